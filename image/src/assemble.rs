@@ -87,36 +87,39 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
             || path.ends_with("/modules.builtin")
     })?;
     let kernel_tree = &kernel_contents.files;
-    let (kernel_path, kernel) = only(kernel_tree, |path| path.starts_with("boot/vmlinuz-"))?;
+    let (kernel_path, kernel) =
+        single_match(kernel_tree, |path| path.starts_with("boot/vmlinuz-"))?;
     let uname = kernel_path.trim_start_matches("boot/vmlinuz-");
     let boot_tree = deb::files(&boot_package, |path| path.contains("/boot/efi/"))?.files;
-    let (_, stub) = only(&boot_tree, |path| path.ends_with("/linuxx64.efi.stub"))?;
-    let (_, boot_manager) = only(&boot_tree, |path| path.ends_with("/systemd-bootx64.efi"))?;
+    let (_, stub) = single_match(&boot_tree, |path| path.ends_with("/linuxx64.efi.stub"))?;
+    let (_, boot_manager) =
+        single_match(&boot_tree, |path| path.ends_with("/systemd-bootx64.efi"))?;
     let boot_manager = &signer.map_or(Ok(boot_manager.clone()), |it| it.sign(boot_manager))?;
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
     let enrolment = disk::enrolment_files(&keys, variant.enrols);
 
     let built = kernel_contents.modified_seconds;
     let os_release = os_release(version, built);
-    let built_in = modules::built_in(only(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
+    let built_in =
+        modules::built_in(single_match(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
     let wanted = modules::list(variant.hardware, &variant.modules, &built_in);
     let modules = modules::select(kernel_tree, &wanted, variant.hardware)?;
     let mut tree = initramfs::tree(&Contents {
-        init: &program(options, "init")?,
-        node: &program(options, "node")?,
-        shim: &program(options, "shim")?,
+        init: &read_static_binary(options, "init")?,
+        node: &read_static_binary(options, "node")?,
+        shim: &read_static_binary(options, "shim")?,
         modules: &modules,
         template: &ext4_template::make(&options.out)?,
         certificates: &certificates(&certificate_package)?,
         boot_manager,
         os_release: &os_release,
-        more: &own_files(options, boot_manager, &enrolment)?,
+        extra_files: &extra_files(options, boot_manager, &enrolment)?,
     });
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
     let initramfs =
-        initramfs::pack(&tree, CompressionLevel::Great).context("compressing the initramfs")?;
+        initramfs::pack(&tree, CompressionLevel::Best).context("compressing the initramfs")?;
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::UkiSections {
         stub,
@@ -157,7 +160,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
 }
 
 /// Returns the remaining root file system files by path: file system templates and variant-specific files.
-fn own_files(
+fn extra_files(
     options: &BuildOptions,
     boot_manager: &[u8],
     enrolment: &disk::EspFiles<'_>,
@@ -228,7 +231,7 @@ fn check_mke2fs(options: &BuildOptions, lock: &Lock, notes: &mut Vec<String>) ->
 }
 
 /// Reads a binary and checks that it is statically linked, because the image has no dynamic linker.
-fn program(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
+fn read_static_binary(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
     let path = options.programs.join(name);
     let bytes =
         fs::read(&path).with_context(|| format!("reading the binary {}", path.display()))?;
@@ -238,7 +241,7 @@ fn program(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn only(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> {
+fn single_match(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> {
     let mut found = tree.iter().filter(|(path, _)| wanted(path));
     match (found.next(), found.next()) {
         (Some((path, bytes)), None) => Ok((path, bytes)),

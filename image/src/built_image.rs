@@ -33,7 +33,7 @@ impl BuiltImage {
 }
 
 /// Creates a directory atomically: `fill` populates a temporary directory, which is then renamed.
-pub(crate) fn new_folder<T>(
+pub(crate) fn create_dir_atomically<T>(
     out: &Path,
     fill: impl FnOnce(&Path) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {

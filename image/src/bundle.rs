@@ -18,7 +18,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 
-use crate::built_image::{BuiltImage, new_folder};
+use crate::built_image::{BuiltImage, create_dir_atomically};
 use crate::{checksums, host_tools};
 
 const IMAGE: &str = "image";
@@ -77,7 +77,7 @@ impl Bundle {
             named.read(&text).with_context(|| file.display().to_string())?;
             texts.push(text);
         }
-        new_folder(out, |out| {
+        create_dir_atomically(out, |out| {
             for name in &named.images {
                 let copied = copy(name, local(name), &out.join(CONTAINERS));
                 copied.with_context(|| format!("the image {name}"))?;

@@ -55,9 +55,9 @@ fn found(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
 /// Hashes a file in chunks, because it may be a large disk image.
 fn digest(path: &Path) -> anyhow::Result<String> {
     let mut file = File::open(path).with_context(|| path.display().to_string())?;
-    let (mut hash, mut piece) = (Context::new(&SHA256), vec![0; 1 << 20]);
-    while let length @ 1.. = file.read(&mut piece)? {
-        hash.update(&piece[..length]);
+    let (mut hash, mut chunk) = (Context::new(&SHA256), vec![0; 1 << 20]);
+    while let length @ 1.. = file.read(&mut chunk)? {
+        hash.update(&chunk[..length]);
     }
     Ok(hex(hash.finish().as_ref()))
 }

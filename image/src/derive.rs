@@ -54,7 +54,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
     };
     let mut initramfs = match &change.root {
-        Some(root) => initramfs::pack(root, CompressionLevel::Small)?,
+        Some(root) => initramfs::pack(root, CompressionLevel::Fast)?,
         None => section(".initrd")?.to_vec(),
     };
     if change.damage == Some(Corruption::Initramfs) {
@@ -124,7 +124,7 @@ mod tests {
         let tree: Tree = [("init", "one"), ("node", "two")]
             .map(|(path, text)| (path.to_owned(), file(text)))
             .into();
-        let uki = image(&stub, &initramfs::pack(&tree, CompressionLevel::Small).expect("packed"));
+        let uki = image(&stub, &initramfs::pack(&tree, CompressionLevel::Fast).expect("packed"));
         let mut other = root(&uki).expect("its root");
         assert_eq!(other, tree);
         other.remove("init");
@@ -132,7 +132,7 @@ mod tests {
         let change = Change { root: Some(other.clone()), ..Change::default() };
         let derived = derive(&uki, &stub, &change).expect("derived");
         let initramfs = section(&derived, ".initrd").expect("a section");
-        let packed = initramfs::pack(&other, CompressionLevel::Small).expect("packed");
+        let packed = initramfs::pack(&other, CompressionLevel::Fast).expect("packed");
         assert!(initramfs.starts_with(&packed));
         let said = Manifest::read(&derived).expect("an image").contents;
         let digest = <sha2::Sha256 as sha2::Digest>::digest(initramfs);

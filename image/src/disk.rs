@@ -190,7 +190,7 @@ impl fatfs::TimeProvider for Epoch {
     }
 }
 
-fn dated() -> fatfs::FsOptions {
+fn fs_options() -> fatfs::FsOptions {
     fatfs::FsOptions::new().time_provider(&Epoch)
 }
 
@@ -218,7 +218,7 @@ pub(crate) fn fill(
     files: &EspFiles<'_>,
 ) -> io::Result<u64> {
     fatfs::format_volume(&mut *disk, options)?;
-    let volume = fatfs::FileSystem::new(disk, dated())?;
+    let volume = fatfs::FileSystem::new(disk, fs_options())?;
     for (path, bytes) in files {
         let mut folder = volume.root_dir();
         let mut parts: Vec<&str> = path.split('/').collect();
@@ -262,7 +262,7 @@ fn esp_of(mut disk: File) -> io::Result<fscommon::StreamSlice<File>> {
 pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
     let file = File::options().read(true).write(true).open(path)?;
     let part = esp_of(file)?;
-    let volume = fatfs::FileSystem::new(fscommon::BufStream::new(part), dated())?;
+    let volume = fatfs::FileSystem::new(fscommon::BufStream::new(part), fs_options())?;
     {
         let folder = volume.root_dir().create_dir("podium")?;
         let mut config = folder.create_file("config.yaml")?;

@@ -18,12 +18,12 @@ pub enum ElfError {
 
 /// Returns the contents of the section `name`.
 pub fn section<'a>(file: &'a [u8], name: &str) -> Result<&'a [u8], ElfError> {
-    let Range { start, end } = place(file, name)?;
+    let Range { start, end } = section_range(file, name)?;
     Ok(bytes::slice(file, start, end - start)?)
 }
 
 /// Returns the byte range of a section within the file.
-pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
+pub fn section_range(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
     if !file.starts_with(b"\x7fELF\x02\x01") {
         return Err(ElfError::Magic);
     }
@@ -51,7 +51,7 @@ pub fn place(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> {
 }
 
 /// Maps a virtual address to a file offset. Returns `None` for zero-initialized memory.
-pub fn place_of_address(file: &[u8], address: u64) -> Option<usize> {
+pub fn offset_of_address(file: &[u8], address: u64) -> Option<usize> {
     let table = usize::try_from(bytes::u64_le(file, 0x20).ok()?).ok()?;
     let entry_bytes = usize::from(bytes::u16_le(file, 0x36).ok()?);
     let count = usize::from(bytes::u16_le(file, 0x38).ok()?);
@@ -78,9 +78,9 @@ mod tests {
     fn entry_point_maps_into_text_section() {
         let program = std::fs::read(std::env::current_exe().expect("a path")).expect("readable");
         let entry = bytes::u64_le(&program, 0x18).expect("an address");
-        let begins = place_of_address(&program, entry).expect("in the file");
-        assert!(place(&program, ".text").expect("code").contains(&begins));
-        assert_eq!(place_of_address(&program, u64::MAX), None);
+        let begins = offset_of_address(&program, entry).expect("in the file");
+        assert!(section_range(&program, ".text").expect("code").contains(&begins));
+        assert_eq!(offset_of_address(&program, u64::MAX), None);
     }
 
     #[test]

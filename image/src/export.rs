@@ -66,7 +66,7 @@ pub fn disk(
         Format::Vmdk => convert(&["vmdk", "-o", "subformat=streamOptimized"]),
         Format::Gce => {
             let mut command = Command::new("tar");
-            command.args(host_tools::TAR_ALIKE);
+            command.args(host_tools::TAR_REPRODUCIBLE);
             command.args(["--format=oldgnu", "-Sczf"]).arg(out).arg("-C").arg(folder.path());
             host_tools::run("tar", command.arg("disk.raw"))
         }

@@ -84,7 +84,7 @@ pub fn locked(role: Role, input: &Input, cache: &Path) -> Result<Vec<u8>, FetchE
         let (package, version) = (package.clone(), version.clone());
         return Err(FetchError::Checksum { package, version, found, locked: input.sha256.clone() });
     }
-    keep(&path, &bytes)?;
+    write_cache(&path, &bytes)?;
     Ok(bytes)
 }
 
@@ -102,7 +102,7 @@ pub fn latest(role: Role, cache: &Path) -> Result<Input, FetchError> {
     let (package, version) = newest(role)?;
     let bytes = download(&package, &version, cache)?;
     let sha256 = sha256_hex(&bytes);
-    keep(&cache.join(format!("{sha256}.deb")), &bytes)?;
+    write_cache(&cache.join(format!("{sha256}.deb")), &bytes)?;
     Ok(Input {
         package,
         version,
@@ -120,7 +120,7 @@ pub fn check_tool(input: &Input) -> Result<(), FetchError> {
     Err(FetchError::Tool { package: input.package.clone(), found, locked: input.version.clone() })
 }
 
-fn keep(path: &Path, bytes: &[u8]) -> Result<(), FetchError> {
+fn write_cache(path: &Path, bytes: &[u8]) -> Result<(), FetchError> {
     let failed = |source| FetchError::Cache { path: path.to_owned(), source };
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed)?;
@@ -194,8 +194,8 @@ fn run(command: &mut Command) -> Result<String, FetchError> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let reason = said
+    let stderr_text = String::from_utf8_lossy(&output.stderr);
+    let reason = stderr_text
         .lines()
         .rev()
         .find(|line| !line.trim().is_empty())

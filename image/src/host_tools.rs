@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 
 /// tar options for reproducible archives, without owners or timestamps.
-pub(crate) const TAR_ALIKE: [&str; 6] = [
+pub(crate) const TAR_REPRODUCIBLE: [&str; 6] = [
     "--sort=name",
     "--mtime=@0",
     "--owner=0",
@@ -17,11 +17,11 @@ pub(crate) const TAR_ALIKE: [&str; 6] = [
 
 /// Runs a tool from the Debian `package` to completion.
 pub(crate) fn run(package: &str, command: &mut Command) -> anyhow::Result<()> {
-    ask(package, command).map(drop)
+    capture(package, command).map(drop)
 }
 
 /// Runs a tool to completion and returns its standard output.
-pub(crate) fn ask(package: &str, command: &mut Command) -> anyhow::Result<String> {
+pub(crate) fn capture(package: &str, command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("running {name} (package {package})"))?;
     ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr).trim());

@@ -39,10 +39,10 @@ pub struct Contents<'a> {
     /// Text of os-release(5).
     pub os_release: &'a str,
     /// Additional files by path. Parent directories are created.
-    pub more: &'a BTreeMap<String, Vec<u8>>,
+    pub extra_files: &'a BTreeMap<String, Vec<u8>>,
 }
 
-const FOLDERS: &[&str] = &[
+const DIRECTORIES: &[&str] = &[
     "dev",
     "etc",
     "etc/ssl",
@@ -63,15 +63,15 @@ const FOLDERS: &[&str] = &[
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompressionLevel {
     /// Takes about a second. For images that are booted once.
-    Small,
+    Fast,
     /// Takes about 30 seconds and saves megabytes. For released images.
-    Great,
+    Best,
 }
 
 /// The tree, without `/etc/podium-release`: that file contains a hash of all the others.
 pub fn tree(contents: &Contents<'_>) -> Tree {
     let mut tree = Tree::new();
-    for folder in FOLDERS {
+    for folder in DIRECTORIES {
         tree.insert(
             (*folder).to_owned(),
             Node::Folder(if *folder == "root" { 0o700 } else { 0o755 }),
@@ -82,7 +82,7 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     {
         tree.insert(name.to_owned(), Node::File(0o755, program.to_vec()));
     }
-    for path in contents.more.keys() {
+    for path in contents.extra_files.keys() {
         for (folder, _) in path.match_indices('/').map(|(at, _)| path.split_at(at)) {
             tree.insert(folder.to_owned(), Node::Folder(0o755));
         }
@@ -99,7 +99,7 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     for (name, bytes) in &contents.modules.packed {
         file(&format!("lib/modules/{name}.ko.xz"), bytes);
     }
-    contents.more.iter().for_each(|(path, bytes)| file(path, bytes));
+    contents.extra_files.iter().for_each(|(path, bytes)| file(path, bytes));
     file("lib/modules/index", contents.modules.index.as_bytes());
     file("lib/podium/state.template", contents.template);
     file("lib/podium/loader.efi", contents.boot_manager);
@@ -120,8 +120,8 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
 pub fn pack(tree: &Tree, effort: CompressionLevel) -> io::Result<Vec<u8>> {
     let archive = cpio::write(tree);
     let level = match effort {
-        CompressionLevel::Small => 3,
-        CompressionLevel::Great => 19,
+        CompressionLevel::Fast => 3,
+        CompressionLevel::Best => 19,
     };
     let mut encoder = zstd::Encoder::new(Vec::new(), level)?;
     encoder.include_checksum(false)?;
@@ -147,7 +147,7 @@ mod tests {
             certificates: b"c",
             boot_manager: b"b",
             os_release: "",
-            more: &BTreeMap::new(),
+            extra_files: &BTreeMap::new(),
         });
         let executables: Vec<&str> = tree
             .iter()

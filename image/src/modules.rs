@@ -51,10 +51,10 @@ pub enum ModuleError {
     },
     /// The module dependencies form a cycle.
     #[error("the module {0} depends on itself")]
-    Circle(String),
+    Cycle(String),
     /// The bare-metal image has no driver for a device listed in `cards.txt`.
     #[error("no driver for {0}")]
-    Card(String),
+    MissingDriver(String),
 }
 
 /// Metadata from a module's `.modinfo` section.
@@ -154,7 +154,7 @@ pub fn select(
         let section = elf::section(&file, ".modinfo")
             .map_err(|source| ModuleError::Elf { name: name.clone(), source })?;
         let mut info = parse_modinfo(section);
-        let before = metal::BEFORE.iter().filter(|(of, _)| is_metal && *of == name);
+        let before = metal::SOFT_DEPENDENCIES.iter().filter(|(of, _)| is_metal && *of == name);
         info.depends.extend(before.map(|(_, needed)| (*needed).to_owned()));
         open.extend(info.depends.iter().map(|dependency| (dependency.clone(), name.clone())));
         infos.insert(name.clone(), info);
@@ -163,7 +163,7 @@ pub fn select(
     if is_metal {
         metal::check_cards(&infos)?;
     }
-    let is_rare = |when| when == LoadStage::Asked || (is_metal && when == LoadStage::Hardware);
+    let is_rare = |when| when == LoadStage::OnDemand || (is_metal && when == LoadStage::Hardware);
     let mut always = Vec::new();
     for wanted in wanted.iter().filter(|wanted| !is_rare(wanted.when)) {
         closure(&infos, &canonical(wanted.name), &mut Vec::new(), &mut always)?;
@@ -215,7 +215,7 @@ fn closure(
         return Ok(());
     }
     if path.iter().any(|open| open == name) {
-        return Err(ModuleError::Circle(name.to_owned()));
+        return Err(ModuleError::Cycle(name.to_owned()));
     }
     path.push(name.to_owned());
     for dependency in infos.get(name).map(|info| info.depends.as_slice()).unwrap_or_default() {
@@ -271,7 +271,7 @@ mod tests {
             ("a".to_owned(), info(&["b"], &[])),
             ("b".to_owned(), info(&["a"], &[])),
         ]);
-        assert!(matches!(index(&infos, &[], BUSES), Err(ModuleError::Circle(_))));
+        assert!(matches!(index(&infos, &[], BUSES), Err(ModuleError::Cycle(_))));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use podium_init::os_image::Manifest;
 use serde_json::json;
 
-use crate::built_image::{BuiltImage, PACKAGES, new_folder};
+use crate::built_image::{BuiltImage, PACKAGES, create_dir_atomically};
 use crate::bytes::sha256_hex;
 use crate::lock::Lock;
 use crate::sign::SigningKey;
@@ -35,7 +35,7 @@ pub struct Options {
     pub programs: PathBuf,
     pub key: SigningKey,
     /// True if the signing key is ephemeral, which the key's file name then indicates.
-    pub is_thrown_away: bool,
+    pub is_ephemeral_key: bool,
     /// Base URL at which the release will be published. If set, an upgrade channel file is generated.
     pub url: Option<String>,
 }
@@ -65,7 +65,7 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     tags.sort_unstable();
     ensure!(tags.windows(2).all(|two| two[0] != two[1]), "two images are for the same hardware");
     let (commit, programs) = (Commit::of(project)?, Components::of(project)?);
-    new_folder(out, |out| {
+    create_dir_atomically(out, |out| {
         for image in &images {
             formats::write(image, out)?;
             fs::write(image.file(out, ".cdx.json"), programs.of_image(image, &commit)?)?;
@@ -81,10 +81,10 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
         fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
             .context("copy CHANGELOG.md")?;
-        let public = if options.is_thrown_away { "THROW-AWAY-KEY.pub" } else { "release.pub" };
+        let public = if options.is_ephemeral_key { "THROW-AWAY-KEY.pub" } else { "release.pub" };
         fs::write(out.join(public), key.public_pem())?;
         let text = checksums::write(out)?;
-        fs::write(out.join("SHA256SUMS.sig"), key.sign_sums(&text))?;
+        fs::write(out.join("SHA256SUMS.sig"), key.sign_checksums(&text))?;
         Ok(text)
     })
 }

@@ -108,7 +108,7 @@ impl Signer {
     }
 
     /// Signs the PCR policy for the sections that the stub measures. Returns the `.pcrsig` section in the format of systemd-measure(1).
-    pub(crate) fn vouch(&self, measured: &[(&str, &[u8])]) -> anyhow::Result<String> {
+    pub(crate) fn sign_pcr_policy(&self, measured: &[(&str, &[u8])]) -> anyhow::Result<String> {
         let (policy, mut signature) = (sealing::policy(measured), vec![0; MODULUS_BYTES]);
         let signed =
             self.key()?.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), &policy, &mut signature);

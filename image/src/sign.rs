@@ -61,7 +61,7 @@ impl SigningKey {
 
     /// Returns the 64-byte signature of a release's checksum file. That file starts with a digest, so the signature is never valid for an
     /// image.
-    pub(crate) fn sign_sums(&self, text: &str) -> Vec<u8> {
+    pub(crate) fn sign_checksums(&self, text: &str) -> Vec<u8> {
         self.0.sign(text.as_bytes()).as_ref().to_vec()
     }
 

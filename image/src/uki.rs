@@ -55,12 +55,13 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let command_line = (".cmdline", parts.command_line.as_bytes());
     let os_release = (".osrel", parts.os_release.as_bytes());
     // The sections that the stub measures, in measurement order.
-    let vouched = parts.signer.map(|it| it.vouch(&[kernel, os_release, command_line, initramfs]));
-    let vouched = vouched.transpose()?;
+    let pcr_signature =
+        parts.signer.map(|it| it.sign_pcr_policy(&[kernel, os_release, command_line, initramfs]));
+    let pcr_signature = pcr_signature.transpose()?;
     // The manifest goes first, so that an image can be checked by reading only its start.
     let mut sections = vec![(SECTION, manifest.as_bytes()), command_line];
     sections.extend([(".uname", parts.uname.as_bytes()), initramfs, kernel]);
-    sections.extend(vouched.as_ref().map(|text| (".pcrsig", text.as_bytes())));
+    sections.extend(pcr_signature.as_ref().map(|text| (".pcrsig", text.as_bytes())));
     // os-release goes last: the boot manager skips images where it is unreadable, and therefore skips truncated images.
     sections.push(os_release);
     let plain = pe::append(parts.stub, &sections)?;

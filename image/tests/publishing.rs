@@ -66,7 +66,7 @@ fn released(folder: &Path, key: &str) -> PathBuf {
         images: vec![built(folder, "6.12-cloud-amd64"), built(folder, "6.12-amd64")],
         programs,
         key: SigningKey::read(key).expect("a key"),
-        is_thrown_away: false,
+        is_ephemeral_key: false,
         url: Some("https://example.com/1.2.3/".to_owned()),
     };
     let out = folder.join("release");

@@ -24,7 +24,7 @@ mod sources;
 use persisted::PersistedConfig;
 
 /// Delay between accepting a config for try mode and activating it, so that the response can be sent over the old network configuration.
-const NOTICE: Duration = Duration::from_secs(1);
+const ACTIVATION_DELAY: Duration = Duration::from_secs(1);
 
 /// A machine config and its source text.
 #[derive(Clone)]
@@ -55,8 +55,8 @@ impl std::fmt::Debug for ParsedConfig {
 /// State of a config in try mode, which is rolled back unless confirmed.
 #[derive(Debug)]
 enum TryState {
-    Announced { new: ParsedConfig, begins: Duration, limit: Duration },
-    InForce { old: ParsedConfig, ends: Duration, limit: Duration },
+    Scheduled { new: ParsedConfig, begins: Duration, limit: Duration },
+    Active { old: ParsedConfig, ends: Duration, limit: Duration },
 }
 
 /// The active machine config, if any.
@@ -64,15 +64,15 @@ enum TryState {
 pub(crate) struct ActiveConfig {
     written: Option<ParsedConfig>,
     /// An external config that only an earlier release would accept. STATE records whether one did.
-    refused: Option<ParsedConfig>,
+    rejected: Option<ParsedConfig>,
     status: ConfigStatus,
     attempt: Option<TryState>,
-    kept: PersistedConfig,
+    stored: PersistedConfig,
 }
 
 impl ActiveConfig {
     /// Loads a config from an external source, unless one is already active.
-    pub(crate) fn look_outside(&mut self, modules: &mut ModuleLoader) {
+    pub(crate) fn load_external(&mut self, modules: &mut ModuleLoader) {
         if self.written.is_some() {
             return;
         }
@@ -88,7 +88,7 @@ impl ActiveConfig {
             Ok(config) => self.take(ParsedConfig { config, text }, source),
             Err(error) => {
                 self.status.problems = error.problems;
-                self.refused = config::decode_stored(&text)
+                self.rejected = config::decode_stored(&text)
                     .ok()
                     .map(|(config, _)| ParsedConfig { config, text });
             }
@@ -97,7 +97,7 @@ impl ActiveConfig {
 
     /// The disk on which to look for an existing STATE.
     pub(crate) fn state_disk(&self) -> Option<&str> {
-        self.written.as_ref().or(self.refused.as_ref())?.config.machine.state_disk.as_deref()
+        self.written.as_ref().or(self.rejected.as_ref())?.config.machine.state_disk.as_deref()
     }
 
     /// Activates an initial config. The stored config may override it once STATE is mounted.
@@ -127,29 +127,33 @@ impl ActiveConfig {
     }
 
     /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one.
-    pub(crate) fn settle(&mut self, encrypted: bool) {
+    pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool) {
         use ConfigSource::{Esp, FwCfg, NoCloud};
         let may_replace = !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
-        let kept = self.kept.config();
-        if self.refused.take().is_some_and(|it| kept.is_some() && self.kept.was_offered(&it.text)) {
+        let stored = self.stored.config();
+        if self
+            .rejected
+            .take()
+            .is_some_and(|it| stored.is_some() && self.stored.was_offered(&it.text))
+        {
             self.status.problems.clear();
         }
         if let Some(offered) = &self.written
-            && (kept.is_none() || (may_replace && !self.kept.was_offered(&offered.text)))
+            && (stored.is_none() || (may_replace && !self.stored.was_offered(&offered.text)))
         {
-            if let Err(error) = self.kept.keep_offered(&offered.text) {
+            if let Err(error) = self.stored.save_external(&offered.text) {
                 warn(&format!("cannot save the machine config on STATE: {error}"));
             }
-        } else if let Some(kept) = kept.filter(|kept| self.text() != Some(kept)) {
-            self.restore(kept, may_replace);
+        } else if let Some(stored) = stored.filter(|stored| self.text() != Some(stored)) {
+            self.restore(stored, may_replace);
         }
-        if let Some(digest) = self.kept.take_attempt().filter(|it| *it != self.status.digest) {
-            self.note_undone(&digest, "the machine has rebooted before it was confirmed");
+        if let Some(digest) = self.stored.take_attempt().filter(|it| *it != self.status.digest) {
+            self.record_rollback(&digest, "the machine has rebooted before it was confirmed");
         }
     }
 
-    fn restore(&mut self, kept: String, may_stay: bool) {
-        match config::decode_stored(&kept) {
+    fn restore(&mut self, stored: String, may_stay: bool) {
+        match config::decode_stored(&stored) {
             Ok((config, warnings)) => {
                 for warning in warnings {
                     warn(&format!("the stored config needs correcting: {warning}"));
@@ -158,7 +162,7 @@ impl ActiveConfig {
                     warn("running with the last good config, from STATE");
                 }
                 self.status.source = Some(ConfigSource::LastGood);
-                self.put(ParsedConfig { config, text: kept });
+                self.put(ParsedConfig { config, text: stored });
             }
             // The stored config was accepted by a newer version.
             Err(error) => {
@@ -170,19 +174,18 @@ impl ActiveConfig {
     }
 
     /// Schedules a new config to become active shortly, in try mode, for at most `limit`.
-    pub(crate) fn announce(&mut self, now: Duration, new: ParsedConfig, limit: Duration) {
+    pub(crate) fn schedule_try(&mut self, now: Duration, new: ParsedConfig, limit: Duration) {
         // Recorded only so that the next boot can report the outcome.
-        let _ = self.kept.note_attempt(&new.digest());
-        self.attempt = Some(TryState::Announced { new, begins: now.saturating_add(NOTICE), limit });
+        let _ = self.stored.note_attempt(&new.digest());
+        self.attempt =
+            Some(TryState::Scheduled { new, begins: now.saturating_add(ACTIVATION_DELAY), limit });
         (self.status.on_trial, self.status.undone) = (true, None);
     }
 
     /// Time of the next required call to [`ActiveConfig::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
         match self.attempt.as_ref()? {
-            TryState::Announced { begins: at, .. } | TryState::InForce { ends: at, .. } => {
-                Some(*at)
-            }
+            TryState::Scheduled { begins: at, .. } | TryState::Active { ends: at, .. } => Some(*at),
         }
     }
 
@@ -191,13 +194,13 @@ impl ActiveConfig {
         if self.next_wake().is_none_or(|at| now < at) {
             return false;
         }
-        if let Some(TryState::InForce { limit, .. }) = &self.attempt {
-            return self.undo(&format!("it was not confirmed within {} s", limit.as_secs()));
+        if let Some(TryState::Active { limit, .. }) = &self.attempt {
+            return self.roll_back(&format!("it was not confirmed within {} s", limit.as_secs()));
         }
-        let Some(TryState::Announced { new, limit, .. }) = self.attempt.take() else {
+        let Some(TryState::Scheduled { new, limit, .. }) = self.attempt.take() else {
             return false;
         };
-        self.attempt = self.put(new).map(|old| TryState::InForce {
+        self.attempt = self.put(new).map(|old| TryState::Active {
             old,
             ends: now.saturating_add(limit),
             limit,
@@ -206,11 +209,11 @@ impl ActiveConfig {
     }
 
     /// Rolls back the config in try mode. Returns false if there is none.
-    pub(crate) fn undo(&mut self, why: &str) -> bool {
-        let tried = self.attempt.take_if(|it| matches!(it, TryState::InForce { .. }));
-        let Some(TryState::InForce { old, .. }) = tried else { return false };
-        self.kept.take_attempt();
-        self.note_undone(&self.status.digest.clone(), why);
+    pub(crate) fn roll_back(&mut self, why: &str) -> bool {
+        let tried = self.attempt.take_if(|it| matches!(it, TryState::Active { .. }));
+        let Some(TryState::Active { old, .. }) = tried else { return false };
+        self.stored.take_attempt();
+        self.record_rollback(&self.status.digest.clone(), why);
         self.status.on_trial = false;
         self.put(old);
         true
@@ -222,10 +225,10 @@ impl ActiveConfig {
             let undone = self.status.undone.clone();
             return Err(undone.unwrap_or_else(|| format!("config {digest} is not in force")));
         };
-        if matches!(self.attempt, Some(TryState::InForce { .. })) {
-            let kept = self.kept.keep(&written.text);
-            kept.map_err(|error| format!("cannot save the machine config on STATE: {error}"))?;
-            self.kept.take_attempt();
+        if matches!(self.attempt, Some(TryState::Active { .. })) {
+            let stored = self.stored.save(&written.text);
+            stored.map_err(|error| format!("cannot save the machine config on STATE: {error}"))?;
+            self.stored.take_attempt();
             self.attempt = None;
             (self.status.on_trial, self.status.source) = (false, Some(ConfigSource::LastGood));
         }
@@ -233,11 +236,11 @@ impl ActiveConfig {
     }
 
     /// Clears the last rollback from the status.
-    pub(crate) fn forget_undone(&mut self) {
+    pub(crate) fn clear_rollback(&mut self) {
         self.status.undone = None;
     }
 
-    fn note_undone(&mut self, digest: &str, why: &str) {
+    fn record_rollback(&mut self, digest: &str, why: &str) {
         let undone = format!("config {digest} is undone: {why}");
         warn(&undone);
         self.status.undone = Some(undone);

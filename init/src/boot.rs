@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use podium_init::protocol::{PhaseOutcome, PhaseReport};
 
-use crate::console::{say, uptime};
+use crate::console::{info, uptime};
 use crate::init::Init;
 use crate::recorder_supervisor;
 
@@ -22,12 +22,12 @@ pub(crate) struct Phase {
     run: fn(&mut Init) -> Result<String, String>,
     /// Delegates the work to a helper process and returns true if there is one. PID 1 then handles events until the helper finishes, and
     /// runs the phase afterwards.
-    hand_over: Option<fn(&mut Init) -> bool>,
+    delegate: Option<fn(&mut Init) -> bool>,
 }
 
 impl Phase {
     const fn new(name: &'static str, run: fn(&mut Init) -> Result<String, String>) -> Self {
-        Self { name, run, hand_over: None }
+        Self { name, run, delegate: None }
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase {
         name: "late",
         run: phases::finish_late_modules,
-        hand_over: Some(phases::request_late_modules),
+        delegate: Some(phases::request_late_modules),
     },
     // After the last module was loaded and deleted.
     Phase::new("seal", phases::seal_root),
@@ -108,23 +108,23 @@ pub(crate) struct Boot {
     /// The remaining phases.
     phases: &'static [Phase],
     /// Time at which the next phase was delegated to a helper process, if it was.
-    handed_over: Option<Duration>,
+    delegated_at: Option<Duration>,
 }
 
 impl Boot {
     pub(crate) fn new(phases: &'static [Phase]) -> Self {
-        Self { phases, handed_over: None }
+        Self { phases, delegated_at: None }
     }
 
     /// Runs phases in order until one is delegated. Call again when the delegated work has finished.
     pub(crate) fn advance(&mut self, init: &mut Init) {
         while let Some((phase, rest)) = self.phases.split_first() {
-            let began = match self.handed_over.take() {
+            let began = match self.delegated_at.take() {
                 Some(began) => began,
                 None => {
                     let now = uptime();
-                    if phase.hand_over.is_some_and(|hand_over| hand_over(init)) {
-                        self.handed_over = Some(now);
+                    if phase.delegate.is_some_and(|delegate| delegate(init)) {
+                        self.delegated_at = Some(now);
                         return;
                     }
                     now
@@ -145,7 +145,7 @@ fn run(phase: &Phase, began: Duration, init: &mut Init) {
     };
     let took = uptime().saturating_sub(began);
     let mark = if outcome == PhaseOutcome::Failed { "!! " } else { "" };
-    say(&format!("{:<9}{:>5} ms  {mark}{detail}", phase.name, took.as_millis()));
+    info(&format!("{:<9}{:>5} ms  {mark}{detail}", phase.name, took.as_millis()));
     // If a phase is rerun, keep only its latest outcome.
     init.boot_trace.retain(|report| report.name != phase.name);
     init.boot_trace.push(PhaseReport { name: phase.name.to_owned(), began, took, outcome, detail });
@@ -163,9 +163,9 @@ mod tests {
         Phase {
             name: "second",
             run: |_| Ok("done elsewhere".to_owned()),
-            hand_over: Some(|_| true),
+            delegate: Some(|_| true),
         },
-        Phase { name: "third", run: |_| Ok("done here".to_owned()), hand_over: Some(|_| false) },
+        Phase { name: "third", run: |_| Ok("done here".to_owned()), delegate: Some(|_| false) },
     ];
 
     fn names(init: &Init) -> Vec<(&str, PhaseOutcome)> {
@@ -190,12 +190,12 @@ mod tests {
         let mut init = Init::new();
         let mut boot = Boot::new(TWO_OF_THREE_WORK);
         boot.advance(&mut init);
-        let handed_over = uptime();
-        while uptime() < handed_over + WORK {
+        let delegated_at = uptime();
+        while uptime() < delegated_at + WORK {
             std::thread::yield_now();
         }
         boot.advance(&mut init);
         let second = init.boot_trace.get(1).expect("the second phase");
-        assert!(second.began <= handed_over && second.took >= WORK, "{second:?}");
+        assert!(second.began <= delegated_at && second.took >= WORK, "{second:?}");
     }
 }

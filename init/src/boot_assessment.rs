@@ -17,7 +17,7 @@ const STEADY: Duration = Duration::from_secs(30);
 /// Deadline, from kernel start, for the node to become healthy. Ten times what a working version needs.
 const LIMIT: Duration = Duration::from_secs(120);
 /// Health report timeout. The node reports every ten seconds and is considered hung after three missed reports.
-pub(crate) const SILENCE: Duration = Duration::from_secs(30);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const ENDED: &str = "the node has ended";
 
@@ -25,9 +25,9 @@ const ENDED: &str = "the node has ended";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// The node reported its health.
-    Heard(Health),
+    HealthReport(Health),
     /// The node process exited.
-    NodeGone,
+    NodeExited,
     /// A timer fired.
     Tick,
 }
@@ -56,9 +56,9 @@ pub(crate) struct BootAssessment {
     /// True if the cluster has no leader, which is not held against this version.
     leaderless: bool,
     /// Time of the last step, and the part of [`LIMIT`] used by then.
-    seen: Duration,
+    last_step: Duration,
     spent: Duration,
-    heard: Duration,
+    last_report: Duration,
 }
 
 impl BootAssessment {
@@ -70,27 +70,29 @@ impl BootAssessment {
             lacking: Some("the node has not started".to_owned()),
             serving_since: Duration::ZERO,
             leaderless: false,
-            seen: Duration::ZERO,
+            last_step: Duration::ZERO,
             spent: Duration::ZERO,
-            heard: Duration::ZERO,
+            last_report: Duration::ZERO,
         }
     }
 
     /// Handles one event. `now` is the uptime.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
         if !self.leaderless {
-            self.spent = self.spent.saturating_add(now.saturating_sub(self.seen));
+            self.spent = self.spent.saturating_add(now.saturating_sub(self.last_step));
         }
-        self.seen = now;
+        self.last_step = now;
         match event {
-            Event::Heard(health) => {
-                self.heard = now;
+            Event::HealthReport(health) => {
+                self.last_report = now;
                 self.take(now, health);
             }
-            Event::NodeGone => self.lack(ENDED),
+            Event::NodeExited => self.mark_unhealthy(ENDED),
             // The node's exit is a more useful reason than the missed reports that follow it.
             Event::Tick if self.lacking.as_deref() == Some(ENDED) => {}
-            Event::Tick if now >= self.silent_at() => self.lack("the node is silent"),
+            Event::Tick if now >= self.report_deadline() => {
+                self.mark_unhealthy("the node is silent")
+            }
             Event::Tick => {}
         }
         match &self.lacking {
@@ -116,7 +118,7 @@ impl BootAssessment {
         };
     }
 
-    fn lack(&mut self, what: &str) {
+    fn mark_unhealthy(&mut self, what: &str) {
         self.leaderless = false;
         self.lacking = Some(what.to_owned());
     }
@@ -126,21 +128,24 @@ impl BootAssessment {
         let steady = self.lacking.is_none().then_some(self.serving_since.saturating_add(STEADY));
         let counts = self.fallback && self.lacking.is_some() && !self.leaderless;
         let limit =
-            counts.then(|| self.seen.saturating_add(self.limit().saturating_sub(self.spent)));
-        let silence = Some(self.silent_at()).filter(|at| *at > self.seen);
+            counts.then(|| self.last_step.saturating_add(self.limit().saturating_sub(self.spent)));
+        let silence = Some(self.report_deadline()).filter(|at| *at > self.last_step);
         [steady, limit, silence].into_iter().flatten().min()
     }
 
     /// Returns true while the watchdog should still be fed. This deadline is later than PID 1's own recovery actions, which record a reason
     /// and so should act first.
-    pub(crate) fn may_go_on(&self, now: Duration) -> bool {
-        let last_measure =
-            self.heard.saturating_add(SILENCE.saturating_mul(self.factor)).max(self.limit());
-        !self.fallback || now < last_measure.saturating_add(SILENCE.saturating_mul(self.factor))
+    pub(crate) fn should_feed_watchdog(&self, now: Duration) -> bool {
+        let last_measure = self
+            .last_report
+            .saturating_add(REPORT_TIMEOUT.saturating_mul(self.factor))
+            .max(self.limit());
+        !self.fallback
+            || now < last_measure.saturating_add(REPORT_TIMEOUT.saturating_mul(self.factor))
     }
 
-    fn silent_at(&self) -> Duration {
-        self.heard.saturating_add(SILENCE.saturating_mul(self.factor))
+    fn report_deadline(&self) -> Duration {
+        self.last_report.saturating_add(REPORT_TIMEOUT.saturating_mul(self.factor))
     }
 
     fn limit(&self) -> Duration {
@@ -153,13 +158,13 @@ mod tests {
     use super::*;
 
     fn lacking(what: &str) -> Event {
-        Event::Heard(Health::Lacking(what.to_owned()))
+        Event::HealthReport(Health::Lacking(what.to_owned()))
     }
 
-    const SERVING: Event = Event::Heard(Health::Serving);
+    const SERVING: Event = Event::HealthReport(Health::Serving);
 
     fn leaderless() -> Event {
-        Event::Heard(Health::Leaderless("nobody leads".to_owned()))
+        Event::HealthReport(Health::Leaderless("nobody leads".to_owned()))
     }
 
     fn gives_up(why: &str) -> Option<Verdict> {
@@ -169,17 +174,17 @@ mod tests {
     /// Replays timestamped events with the requested ticks in between. Returns the verdict and its time in seconds.
     fn verdict(
         mut trial: BootAssessment,
-        story: &[(u64, Event)],
+        timeline: &[(u64, Event)],
         end: u64,
     ) -> Option<(u64, Verdict)> {
-        let mut story = story.iter().peekable();
+        let mut timeline = timeline.iter().peekable();
         let mut now = Duration::ZERO;
         loop {
             let wake = trial.next_wake();
-            let (at, event) = match story.peek() {
+            let (at, event) = match timeline.peek() {
                 Some((at, event)) if wake.is_none_or(|wake| Duration::from_secs(*at) <= wake) => {
                     let next = (Duration::from_secs(*at), event.clone());
-                    story.next();
+                    timeline.next();
                     next
                 }
                 Some(_) | None => (wake?, Event::Tick),
@@ -202,29 +207,32 @@ mod tests {
 
     #[test]
     fn version_is_marked_good_after_30_healthy_seconds() {
-        let story = every_ten(&SERVING, 15, 100);
-        assert_eq!(verdict(BootAssessment::new(1, true), &story, 200), Some((45, Verdict::Bless)));
+        let timeline = every_ten(&SERVING, 15, 100);
+        assert_eq!(
+            verdict(BootAssessment::new(1, true), &timeline, 200),
+            Some((45, Verdict::Bless))
+        );
     }
 
     #[test]
     fn unhealthy_report_restarts_healthy_period() {
-        let story = [
+        let timeline = [
             every_ten(&SERVING, 10, 30),
             every_ten(&lacking("the API is silent"), 30, 40),
             every_ten(&SERVING, 40, 200),
         ];
         assert_eq!(
-            verdict(BootAssessment::new(1, true), &story.concat(), 200),
+            verdict(BootAssessment::new(1, true), &timeline.concat(), 200),
             Some((70, Verdict::Bless))
         );
     }
 
     #[test]
     fn assessment_fails_after_two_minutes_with_last_reason() {
-        let story = every_ten(&lacking("the API is silent"), 10, 300);
-        let (at, found) = verdict(BootAssessment::new(1, true), &story, 300).expect("a verdict");
+        let timeline = every_ten(&lacking("the API is silent"), 10, 300);
+        let (at, found) = verdict(BootAssessment::new(1, true), &timeline, 300).expect("a verdict");
         assert_eq!((at, Some(found)), (120, gives_up("the API is silent")));
-        let (at, _) = verdict(BootAssessment::new(2, true), &story, 300).expect("a verdict");
+        let (at, _) = verdict(BootAssessment::new(2, true), &timeline, 300).expect("a verdict");
         assert_eq!(at, 240, "an emulated machine has longer");
         let (at, found) = verdict(BootAssessment::new(1, true), &[], 300).expect("a verdict");
         assert_eq!((at, Some(found)), (120, gives_up("the node is silent")));
@@ -232,30 +240,33 @@ mod tests {
 
     #[test]
     fn node_healthy_at_deadline_may_finish_healthy_period() {
-        let mut story = every_ten(&lacking("it has not caught up"), 10, 110);
-        story.extend(every_ten(&SERVING, 110, 200));
-        assert_eq!(verdict(BootAssessment::new(1, true), &story, 200), Some((140, Verdict::Bless)));
-        story.retain(|(at, _)| *at < 130);
-        story.push((131, Event::NodeGone));
-        let (at, found) = verdict(BootAssessment::new(1, true), &story, 200).expect("a verdict");
+        let mut timeline = every_ten(&lacking("it has not caught up"), 10, 110);
+        timeline.extend(every_ten(&SERVING, 110, 200));
+        assert_eq!(
+            verdict(BootAssessment::new(1, true), &timeline, 200),
+            Some((140, Verdict::Bless))
+        );
+        timeline.retain(|(at, _)| *at < 130);
+        timeline.push((131, Event::NodeExited));
+        let (at, found) = verdict(BootAssessment::new(1, true), &timeline, 200).expect("a verdict");
         assert_eq!((at, Some(found)), (131, gives_up("the node has ended")));
     }
 
     #[test]
     fn deadline_pauses_while_cluster_has_no_leader() {
-        let mut story = every_ten(&leaderless(), 20, 1000);
-        assert_eq!(verdict(BootAssessment::new(1, true), &story, 999), None);
-        story.extend(every_ten(&lacking("the API is silent"), 1000, 1200));
-        let (at, _) = verdict(BootAssessment::new(1, true), &story, 2000).expect("a verdict");
+        let mut timeline = every_ten(&leaderless(), 20, 1000);
+        assert_eq!(verdict(BootAssessment::new(1, true), &timeline, 999), None);
+        timeline.extend(every_ten(&lacking("the API is silent"), 1000, 1200));
+        let (at, _) = verdict(BootAssessment::new(1, true), &timeline, 2000).expect("a verdict");
         assert_eq!(at, 1100, "20 seconds were gone before");
     }
 
     #[test]
     fn assessment_never_fails_without_fallback() {
-        let story = every_ten(&lacking("the API is silent"), 10, 5000);
-        assert_eq!(verdict(BootAssessment::new(1, false), &story, 10_000), None);
+        let timeline = every_ten(&lacking("the API is silent"), 10, 5000);
+        assert_eq!(verdict(BootAssessment::new(1, false), &timeline, 10_000), None);
         let trial = BootAssessment::new(1, false);
-        assert!(trial.may_go_on(Duration::from_secs(5000)));
+        assert!(trial.should_feed_watchdog(Duration::from_secs(5000)));
     }
 
     #[test]
@@ -263,7 +274,7 @@ mod tests {
         let mut trial = BootAssessment::new(1, true);
         let ends = |trial: &BootAssessment| {
             let mut seconds = (0..1000).map(Duration::from_secs);
-            seconds.find(|now| !trial.may_go_on(*now)).map(|now| now.as_secs())
+            seconds.find(|now| !trial.should_feed_watchdog(*now)).map(|now| now.as_secs())
         };
         assert_eq!(ends(&trial), Some(150), "it is given up before that");
         trial.step(Duration::from_secs(110), SERVING);
@@ -273,7 +284,7 @@ mod tests {
     #[test]
     fn exit_before_first_report_is_not_reported_as_timeout() {
         let mut trial = BootAssessment::new(1, true);
-        assert_eq!(trial.step(Duration::from_secs(105), Event::NodeGone), None);
+        assert_eq!(trial.step(Duration::from_secs(105), Event::NodeExited), None);
         let verdict = trial.step(Duration::from_secs(120), Event::Tick);
         assert_eq!(verdict, gives_up("the node has ended"));
     }

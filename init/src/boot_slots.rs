@@ -25,13 +25,13 @@ pub(crate) struct BootSlots {
     running: OsImageId,
     status: SlotsStatus,
     /// Present while the boot assessment is in progress.
-    trial: Option<BootAssessment>,
+    assessment: Option<BootAssessment>,
     /// A reason to fail the assessment regardless of the node's health.
-    hopeless: Option<String>,
+    fatal_reason: Option<String>,
 }
 
 /// Uptime minus hardware waits, the clock for boot assessment. Slow hardware would otherwise fail every upgrade.
-fn trial_time(uptime: Duration) -> Duration {
+fn assessment_time(uptime: Duration) -> Duration {
     uptime.saturating_sub(hardware_wait::total())
 }
 
@@ -56,7 +56,7 @@ impl BootSlots {
         match find(&partitions, self.running) {
             Ok(Some((path, mut partition, running))) => {
                 self.running = running;
-                let settled = slots::settle(partition.slots(), self.running);
+                let settled = slots::plan_post_boot(partition.slots(), self.running);
                 let renamed = partition.rename(&settled.renames).map_err(|error| chain(&error));
                 let slots = partition.slots().to_vec();
                 self.status.partition = Some(path);
@@ -67,7 +67,7 @@ impl BootSlots {
                 {
                     failed.push_str(&format!("; {why}"));
                 }
-                self.judge(&slots, factor);
+                self.start_assessment(&slots, factor);
                 renamed.map(|()| self.summary())
             }
             Ok(None) => {
@@ -76,7 +76,7 @@ impl BootSlots {
                 if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
                     self.status.blessed = false;
                     let why = format!("the boot entry of {version} was lost in a power failure");
-                    self.hopeless = Some(why.clone());
+                    self.fatal_reason = Some(why.clone());
                     return Err(why);
                 }
                 let trouble = format!(
@@ -93,16 +93,16 @@ impl BootSlots {
     }
 
     /// Determines whether the running version is marked good, needs assessment, or can never be marked good.
-    fn judge(&mut self, slots: &[Slot], factor: u32) {
+    fn start_assessment(&mut self, slots: &[Slot], factor: u32) {
         let own = slots.iter().find(|slot| slot.image == self.running);
         self.status.blessed = own.is_some_and(|slot| slot.tries.is_none());
-        self.trial = None;
+        self.assessment = None;
         match own.and_then(|slot| slot.tries) {
             None => {}
             Some(BootCounter { done: 0, .. }) => self.status.trouble = Some(NOT_COUNTED.to_owned()),
             Some(_) => {
                 let is_good = |slot: &Slot| slot.image != self.running && slot.tries.is_none();
-                self.trial = Some(BootAssessment::new(factor, slots.iter().any(is_good)));
+                self.assessment = Some(BootAssessment::new(factor, slots.iter().any(is_good)));
             }
         }
     }
@@ -129,28 +129,30 @@ impl BootSlots {
     }
 
     /// Returns true while the boot assessment is in progress.
-    pub(crate) fn is_on_trial(&self) -> bool {
-        self.trial.is_some()
+    pub(crate) fn is_assessing(&self) -> bool {
+        self.assessment.is_some()
     }
 
     /// Passes an event to the boot assessment, if one is in progress.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
-        if let Some(why) = self.hopeless.take() {
+        if let Some(why) = self.fatal_reason.take() {
             return Some(Verdict::GiveUp { why });
         }
-        let verdict = self.trial.as_mut()?.step(trial_time(now), event)?;
-        self.trial = None;
+        let verdict = self.assessment.as_mut()?.step(assessment_time(now), event)?;
+        self.assessment = None;
         Some(verdict)
     }
 
     /// Time of the next [`Event::Tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        self.trial.as_ref()?.next_wake().map(|at| at.saturating_add(hardware_wait::total()))
+        self.assessment.as_ref()?.next_wake().map(|at| at.saturating_add(hardware_wait::total()))
     }
 
     /// Whether the watchdog may be fed.
     pub(crate) fn may_go_on(&self, now: Duration) -> bool {
-        self.trial.as_ref().is_none_or(|trial| trial.may_go_on(trial_time(now)))
+        self.assessment
+            .as_ref()
+            .is_none_or(|assessment| assessment.should_feed_watchdog(assessment_time(now)))
     }
 
     /// Marks the running version as good.
@@ -175,15 +177,15 @@ impl BootSlots {
             return Err(format!("{} is not blessed", self.running));
         }
         let mut partition = self.open()?;
-        let wish = slots::prefer(partition.slots(), self.running, wanted)
+        let plan = slots::prefer(partition.slots(), self.running, wanted)
             .map_err(|error| error.to_string())?;
         // Set the EFI variable first: it has no effect until the file it names exists.
-        if let Some(image) = &wish.once {
+        if let Some(image) = &plan.once {
             firmware::boot_once(modules, image).map_err(|error| {
                 format!("cannot set the EFI variable that selects the next boot: {error}")
             })?;
         }
-        partition.rename(&wish.renames).map_err(|error| chain(&error))
+        partition.rename(&plan.renames).map_err(|error| chain(&error))
     }
 
     fn open(&self) -> Result<Partition, String> {
@@ -257,11 +259,11 @@ mod tests {
     fn judged(tries: [Option<BootCounter>; 2]) -> BootSlots {
         let slots = slots(tries);
         let running = slots.last().expect("two slots").image;
-        let settled = slots::settle(&slots, running);
+        let settled = slots::plan_post_boot(&slots, running);
         let other = other(&slots, running, settled.failed);
         let status = SlotsStatus { other, ..SlotsStatus::default() };
         let mut boots = BootSlots { running, status, ..BootSlots::default() };
-        boots.judge(&slots, 1);
+        boots.start_assessment(&slots, 1);
         boots
     }
 
@@ -270,13 +272,13 @@ mod tests {
         let tried = Some(BootCounter { left: 2, done: 1 });
         let boots = judged([None, tried]);
         assert_eq!(boots.summary(), "0.2.0 is on trial; 0.1.0 rests");
-        assert!(boots.is_on_trial() && !boots.may_go_on(Duration::from_secs(150)));
-        let alone = judged([Some(BootCounter::REST), tried]);
+        assert!(boots.is_assessing() && !boots.may_go_on(Duration::from_secs(150)));
+        let alone = judged([Some(BootCounter::INACTIVE), tried]);
         assert!(alone.may_go_on(Duration::from_secs(150)), "it would come back as it is");
         let boots = judged([None, None]);
-        assert!(boots.status.blessed && !boots.is_on_trial());
+        assert!(boots.status.blessed && !boots.is_assessing());
         let boots = judged([None, Some(BootCounter::NEW)]);
-        assert!(!boots.status.blessed && !boots.is_on_trial());
+        assert!(!boots.status.blessed && !boots.is_assessing());
         assert!(boots.summary().starts_with("0.2.0 is not blessed: the firmware does not count"));
     }
 
@@ -288,6 +290,6 @@ mod tests {
         assert_eq!(failed(BootCounter { left: 0, done: 1 }), after("tried once"));
         let passed_by = after("the boot manager has passed it by: its file is damaged");
         assert_eq!(failed(BootCounter::NEW), passed_by);
-        assert_eq!(failed(BootCounter::REST), "0.2.0 is blessed; 0.1.0 rests");
+        assert_eq!(failed(BootCounter::INACTIVE), "0.2.0 is blessed; 0.1.0 rests");
     }
 }

@@ -20,7 +20,7 @@ const SECONDS: u32 = 30;
 /// Starts the timer. PID 1 must call [`cancel`] within [`SECONDS`].
 pub(crate) fn set() {
     // SAFETY: the handler calls `_exit` alone, which is async-signal-safe, and nothing else in this program uses this signal.
-    match unsafe { signal(Signal::SIGALRM, SigHandler::Handler(ring)) } {
+    match unsafe { signal(Signal::SIGALRM, SigHandler::Handler(on_alarm)) } {
         Ok(_) => _ = alarm::set(SECONDS),
         Err(error) => warn(&format!(
             "cannot set the early boot timeout, so an early hang will not reboot the machine: {error}"
@@ -33,7 +33,7 @@ pub(crate) fn cancel() {
     alarm::cancel();
 }
 
-extern "C" fn ring(_: c_int) {
+extern "C" fn on_alarm(_: c_int) {
     // SAFETY: `_exit` does not return and touches no process state.
     unsafe { libc::_exit(HUNG.into()) }
 }

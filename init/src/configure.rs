@@ -9,7 +9,7 @@ use podium_init::protocol::{ConfigPlan, ConfigSource, Event, ShutdownKind, State
 
 use crate::active_config::ParsedConfig;
 use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
-use crate::console::{say, uptime, warn};
+use crate::console::{info, uptime, warn};
 use crate::devices::firmware;
 use crate::disk::scan;
 use crate::disk::selection::{Contents, Decision, DiskPreference, decide, has_state};
@@ -19,10 +19,10 @@ use crate::settings::sysctl;
 use crate::{install, network};
 
 /// Bounds of the try mode timeout: long enough to verify a config, and short enough that it is not forgotten.
-const LIMITS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
+const TRY_TIMEOUT_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
 
 /// See [`podium_init::protocol::Request::Configure`].
-pub(crate) fn take(
+pub(crate) fn apply(
     init: &mut Init,
     text: String,
     limit: Duration,
@@ -32,7 +32,7 @@ pub(crate) fn take(
     if init.shutdown.is_some() {
         return Err("the machine is shutting down".to_owned());
     }
-    if let Some(lack) = lack(init, &new.config.machine) {
+    if let Some(lack) = unmet_requirement(init, &new.config.machine) {
         return Err(lack);
     }
     let digest = new.digest();
@@ -42,15 +42,19 @@ pub(crate) fn take(
     };
     if !dry_run && changes.is_empty() {
         // Reapplying the active config acknowledges any earlier rollback.
-        init.config.forget_undone();
+        init.config.clear_rollback();
         init.broadcast(&Event::Config(init.config.status().clone()));
     }
     if dry_run || changes.is_empty() {
         return Ok(ConfigPlan { digest, changes });
     }
     if init.config.get().is_some() {
-        say(&format!("config {digest} is tried for {} s: {}", limit.as_secs(), changes.join(", ")));
-        init.config.announce(uptime(), new, limit);
+        info(&format!(
+            "config {digest} is tried for {} s: {}",
+            limit.as_secs(),
+            changes.join(", ")
+        ));
+        init.config.schedule_try(uptime(), new, limit);
     } else {
         init.config.take(new, ConfigSource::Maintenance);
         Boot::new(LATE_PHASES).advance(init);
@@ -59,7 +63,7 @@ pub(crate) fn take(
 }
 
 /// Returns an error message if the config needs a module, sysctl or NIC that this machine or its image lacks.
-fn lack(init: &Init, machine: &Machine) -> Option<String> {
+fn unmet_requirement(init: &Init, machine: &Machine) -> Option<String> {
     let modules = &init.modules.loader;
     if let Some(name) = machine.modules.iter().find(|name| !modules.has(name)) {
         return Some(format!(
@@ -80,7 +84,7 @@ fn lack(init: &Init, machine: &Machine) -> Option<String> {
             name.replace('/', ".")
         ));
     }
-    machine.network.lack(&hardware::ports())
+    machine.network.unmatched_link(&hardware::ports())
 }
 
 /// Describes what an unconfigured machine would do with this config.
@@ -91,7 +95,7 @@ fn first(init: &mut Init, machine: &Machine) -> Result<String, String> {
         );
     }
     // The boot disk may hold a STATE, to which an unauthenticated client must not gain root access.
-    install::has_own_drive(&mut init.modules.loader)?;
+    install::check_boot_drive(&mut init.modules.loader)?;
     let disks = scan::disks();
     if machine.install.is_some() && !has_state(&disks) {
         let (drive, _) = install::plan(machine, &mut init.modules.loader)?;
@@ -114,7 +118,7 @@ fn changes(
     new: &MachineConfig,
     limit: Duration,
 ) -> Result<Vec<String>, String> {
-    let [least, most] = LIMITS;
+    let [least, most] = TRY_TIMEOUT_RANGE;
     if limit < least || limit > most {
         return Err(format!(
             "the timeout for trying a config must be from {} to {} s",
@@ -134,9 +138,9 @@ fn changes(
 }
 
 /// Confirms the config in try mode.
-pub(crate) fn keep(init: &mut Init, digest: &str) -> Result<(), String> {
+pub(crate) fn confirm(init: &mut Init, digest: &str) -> Result<(), String> {
     init.config.keep(digest)?;
-    say(&format!("config {digest} stays"));
+    info(&format!("config {digest} stays"));
     init.broadcast(&Event::Config(init.config.status().clone()));
     Ok(())
 }
@@ -163,13 +167,13 @@ pub(crate) fn tick(init: &mut Init) {
         return;
     }
     let failed = init.tune();
-    if !failed.is_empty() && init.config.undo(&failed.join("; ")) {
+    if !failed.is_empty() && init.config.roll_back(&failed.join("; ")) {
         // The network and the node never saw the failed config, so only tuning needs reverting.
         init.tune();
         init.broadcast(&Event::Config(init.config.status().clone()));
         return;
     }
-    init.network.follow(init.config.get(), &mut init.modules.loader);
+    init.network.apply_config(init.config.get(), &mut init.modules.loader);
     init.node.replace(Role::Node(init.config.get().and_then(|it| it.machine.proxy.clone())));
 }
 

@@ -19,20 +19,20 @@ pub(crate) fn uptime() -> Duration {
 }
 
 /// Prints one line.
-pub(crate) fn say(text: &str) {
+pub(crate) fn info(text: &str) {
     let now = uptime().as_secs_f64();
     // One write per line, so that other processes' output cannot interleave with it.
     let line = format!("[{now:8.3}] {text}\r\n");
     podium_init::stderr::write(line.as_bytes());
     // Tests must not write to the host's kernel log.
     if std::process::id() == 1 {
-        LOG.say(text);
+        LOG.log(text);
     }
 }
 
 /// Prints a warning.
 pub(crate) fn warn(text: &str) {
-    say(&format!("!! {text}"));
+    info(&format!("!! {text}"));
     let warning = format!("after {} s: {text}", uptime().as_secs());
     *LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner) = Some(warning);
 }

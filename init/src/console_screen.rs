@@ -23,7 +23,7 @@ const INDENT: usize = 12;
 /// Phases that fail without STATE. The disk row reports that cause once instead.
 const NEED_STATE: [&str; 3] = ["state", "recorder", "slots"];
 /// Minimum interval between reprints. A serial line that echoes its output would otherwise trigger them endlessly.
-const PAUSE: Duration = Duration::from_secs(1);
+const REPRINT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Devices and state of the status screen.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub(crate) struct ConsoleScreen {
     shown: Vec<String>,
     /// Console input, read to detect Enter.
     keyboard: Option<File>,
-    is_asked: bool,
+    reprint_requested: bool,
     /// Time of the last print to the console, and the node's role at that time.
     printed: Option<(Duration, String)>,
 }
@@ -53,13 +53,16 @@ impl ConsoleScreen {
     }
 
     /// Discards console input and requests a reprint.
-    pub(crate) fn hear(&mut self) {
+    pub(crate) fn read_input(&mut self) {
         let is_gone = |keyboard: &mut File| match keyboard.read(&mut [0; 256]) {
             Err(error) if error.kind() != ErrorKind::WouldBlock => true,
             _ => !keyboard.is_terminal(),
         };
-        self.is_asked = self.keyboard.take_if(is_gone).is_none()
-            && self.printed.as_ref().is_none_or(|(at, _)| uptime() > at.saturating_add(PAUSE));
+        self.reprint_requested = self.keyboard.take_if(is_gone).is_none()
+            && self
+                .printed
+                .as_ref()
+                .is_none_or(|(at, _)| uptime() > at.saturating_add(REPRINT_INTERVAL));
     }
 }
 
@@ -68,11 +71,11 @@ pub(crate) fn show(init: &mut Init) {
     let status = init.status();
     let cluster = init.config.get().map(|config| config.cluster.name.as_str());
     let lines = draw(&status, cluster, &init.installer, last_warning());
-    let page = &mut init.page;
+    let page = &mut init.screen;
     let is_settled = |it: &&NodeReport| it.ready || it.role == "maintenance";
     let role = status.node.report.as_ref().filter(is_settled).map(|report| report.role.clone());
     let before = page.printed.as_ref().map(|(_, role)| role.clone());
-    if std::mem::take(&mut page.is_asked) || (role.is_some() && role != before) {
+    if std::mem::take(&mut page.reprint_requested) || (role.is_some() && role != before) {
         podium_init::stderr::write(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
         page.printed = Some((uptime(), role.or(before).unwrap_or_default()));
     }

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 
 const CONTROL: &str = "/dev/mapper/control";
 /// Size of `struct dm_ioctl`.
-const HEAD_BYTES: u32 = 312;
+const HEADER_BYTES: u32 = 312;
 /// Size of `struct dm_target_spec`, which the target's parameters follow.
 const TARGET_BYTES: usize = 40;
 
@@ -47,7 +47,7 @@ struct Request {
     data: [u8; 1024],
 }
 
-const _: () = assert!(std::mem::offset_of!(Request, data) == HEAD_BYTES as usize);
+const _: () = assert!(std::mem::offset_of!(Request, data) == HEADER_BYTES as usize);
 
 /// Handle to the device mapper's control device.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl DeviceMapper {
     /// # Errors
     /// `EBUSY` if the name is in use.
     pub fn create(&self, name: &str, target: &Target) -> io::Result<u64> {
-        let device = self.ask(Command::Create, name, &[])?.device;
+        let device = self.execute(Command::Create, name, &[])?.device;
         self.replace(name, target).map(|()| device)
     }
 
@@ -93,27 +93,27 @@ impl DeviceMapper {
     pub fn replace(&self, name: &str, target: &Target) -> io::Result<()> {
         let (first, status_and_next) = ([0; 8], [0; 8]);
         let head = [first, target.sectors.to_ne_bytes(), status_and_next].concat();
-        let kind = ended::<16>(target.kind.as_bytes());
-        self.ask(Command::Load, name, &[&head, &kind[..], target.text.as_bytes()].concat())?;
-        self.ask(Command::Resume, name, &[]).map(drop).map_err(Into::into)
+        let kind = nul_terminated::<16>(target.kind.as_bytes());
+        self.execute(Command::Load, name, &[&head, &kind[..], target.text.as_bytes()].concat())?;
+        self.execute(Command::Resume, name, &[]).map(drop).map_err(Into::into)
     }
 
     /// Sends a message to a device's target.
-    pub fn tell(&self, name: &str, message: &str) -> io::Result<()> {
+    pub fn send_message(&self, name: &str, message: &str) -> io::Result<()> {
         let sector = [0; 8];
-        self.ask(Command::Message, name, &[&sector, message.as_bytes()].concat())?;
+        self.execute(Command::Message, name, &[&sector, message.as_bytes()].concat())?;
         Ok(())
     }
 
     /// Returns a device's status, or `None` if it does not exist.
     pub fn status(&self, name: &str) -> io::Result<Option<Status>> {
-        let answer = match self.ask(Command::Status, name, &[]) {
+        let response = match self.execute(Command::Status, name, &[]) {
             Err(Errno::ENXIO) => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
-        let target = read_target(&answer.data).filter(|_| answer.target_count > 0);
-        let suspended = answer.flags & SUSPENDED != 0;
-        Ok(Some(Status { device: answer.device, suspended, target: target.unwrap_or_default() }))
+        let target = read_target(&response.data).filter(|_| response.target_count > 0);
+        let suspended = response.flags & SUSPENDED != 0;
+        Ok(Some(Status { device: response.device, suspended, target: target.unwrap_or_default() }))
     }
 
     /// Removes a device. Succeeds if it does not exist.
@@ -121,27 +121,27 @@ impl DeviceMapper {
     /// # Errors
     /// `EBUSY` while the device is open.
     pub fn remove(&self, name: &str) -> io::Result<()> {
-        match self.ask(Command::Remove, name, &[]) {
+        match self.execute(Command::Remove, name, &[]) {
             Ok(_) | Err(Errno::ENXIO) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn ask(&self, command: Command, name: &str, data: &[u8]) -> nix::Result<Request> {
+    fn execute(&self, command: Command, name: &str, data: &[u8]) -> nix::Result<Request> {
         let mut request = Request {
             version: [4, 0, 0],
             data_size: u32::try_from(size_of::<Request>()).unwrap_or_default(),
-            data_start: HEAD_BYTES,
+            data_start: HEADER_BYTES,
             target_count: matches!(command, Command::Load).into(),
             open_count: 0,
             flags: SECURE_DATA | NO_FLUSH | SKIP_LOCKFS,
             event_and_padding: [0; 2],
             device: 0,
-            name: ended(name.as_bytes()),
+            name: nul_terminated(name.as_bytes()),
             uuid_and_data: [0; 136],
-            data: ended(data),
+            data: nul_terminated(data),
         };
-        let code = nix::request_code_readwrite!(0xfd, command as u8, HEAD_BYTES);
+        let code = nix::request_code_readwrite!(0xfd, command as u8, HEADER_BYTES);
         // SAFETY: the kernel reads and writes at most `data_size` bytes, which are those of a request that lives for the call.
         let done = unsafe { nix::libc::ioctl(self.0.as_raw_fd(), code, &raw mut request) };
         Errno::result(done).map(|_| request)
@@ -149,7 +149,7 @@ impl DeviceMapper {
 }
 
 /// Copies text into a NUL-terminated buffer.
-fn ended<const BYTES: usize>(text: &[u8]) -> [u8; BYTES] {
+fn nul_terminated<const BYTES: usize>(text: &[u8]) -> [u8; BYTES] {
     let mut bytes = [0; BYTES];
     bytes.iter_mut().take(BYTES.saturating_sub(1)).zip(text).for_each(|(to, from)| *to = *from);
     bytes

@@ -49,7 +49,7 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
                 EventSource::Signals => signals::handle(&mut init, signals.as_ref()),
                 EventSource::Uevents => devices::handle_uevents(&mut init),
                 EventSource::PowerButton(index) => devices::handle_power_button(&mut init, index),
-                EventSource::Keyboard => init.page.hear(),
+                EventSource::Keyboard => init.screen.read_input(),
                 EventSource::Network => network::handle_reports(&mut init),
                 EventSource::Modules => {
                     if init.modules.receive() {
@@ -72,12 +72,12 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
 fn tick(init: &mut Init) {
     configure::tick(init);
     init.node.tick();
-    if let Some(patience) = init.patience() {
-        init.node.end_silence(uptime(), patience);
+    if let Some(patience) = init.node_report_timeout() {
+        init.node.kill_if_hung(uptime(), patience);
     }
     init.network.tick();
     init.recorder.tick();
-    init.step_trial(boot_assessment::Event::Tick);
+    init.step_assessment(boot_assessment::Event::Tick);
     init.feed_watchdog();
     console_screen::show(init);
     init.step_shutdown(shutdown::Event::Tick);
@@ -87,12 +87,12 @@ fn tick(init: &mut Init) {
 fn next_wake(init: &Init) -> Option<Duration> {
     let due = [
         init.node.next_wake(),
-        init.patience().and_then(|patience| init.node.hangs_at(patience)),
+        init.node_report_timeout().and_then(|patience| init.node.report_deadline(patience)),
         init.network.next_wake(),
         init.recorder.next_wake(),
         init.config.next_wake(),
         init.installer.next_wake(),
-        init.boots.next_wake(),
+        init.boot_slots.next_wake(),
         init.devices.watchdog.as_ref().map(Watchdog::next_wake),
         init.shutdown.as_ref().and_then(Shutdown::next_wake),
     ];
@@ -133,7 +133,7 @@ fn descriptors<'a>(
     let buttons = init.devices.power_buttons.iter().enumerate();
     descriptors
         .extend(buttons.map(|(index, button)| (EventSource::PowerButton(index), button.as_fd())));
-    descriptors.extend(init.page.fd().map(|fd| (EventSource::Keyboard, fd)));
+    descriptors.extend(init.screen.fd().map(|fd| (EventSource::Keyboard, fd)));
     descriptors.extend(init.network.fd().map(|fd| (EventSource::Network, fd)));
     descriptors.extend(init.modules.fd().map(|fd| (EventSource::Modules, fd)));
     let control = init.control.iter().flat_map(ControlSocket::fds);

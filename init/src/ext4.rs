@@ -62,7 +62,7 @@ pub enum TemplateError {
 /// Writes a template to a partition or file. The first block, which makes the file system recognizable, is written last.
 pub fn make(template: &Path, device: &Path) -> Result<(), TemplateError> {
     let partition = fs::File::options().write(true).open(device).map_err(TemplateError::Write)?;
-    write(template, &partition, 0, begin_elsewhere)
+    write(template, &partition, 0, randomize_journal_sequence)
 }
 
 /// Writes a template into a zero-filled file at byte offset `from`. The result is deterministic.
@@ -94,7 +94,7 @@ fn write(
 
 /// Randomizes the journal's sequence number. The disk may hold the journal of an earlier file system from the same template, whose
 /// transactions would otherwise be replayed after a power loss.
-fn begin_elsewhere(partition: &fs::File, journal_at: u64) -> io::Result<()> {
+fn randomize_journal_sequence(partition: &fs::File, journal_at: u64) -> io::Result<()> {
     let mut sequence = [0u8; 4];
     rustix::rand::getrandom(&mut sequence, rustix::rand::GetRandomFlags::empty())?;
     partition.write_all_at(&sequence, journal_at.saturating_add(SEQUENCE_AT))

@@ -37,12 +37,12 @@ pub const HUNG: u8 = 124;
 /// Size limit of the panic log. The kernel saves about 10 KiB per panic, and a boot loop may leave several.
 const PANIC_BYTES: usize = 128 * 1024;
 /// Length limit for a version, kernel release or ID.
-const WORD_LETTERS: usize = 64;
+const FIELD_CHARS_MAX: usize = 64;
 /// Length limit for a shutdown reason, enough for a PID 1 panic message with its location.
-const END_LETTERS: usize = 1000;
+const REASON_CHARS_MAX: usize = 1000;
 
 /// Returns the current boot ID.
-pub fn this_boot() -> String {
+pub fn current_boot_id() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     id.trim().to_owned()
 }
@@ -76,7 +76,7 @@ impl BootInfo {
 
     fn to_text(&self) -> String {
         let word = |text: &str| -> String {
-            text.chars().filter(char::is_ascii_graphic).take(WORD_LETTERS).collect()
+            text.chars().filter(char::is_ascii_graphic).take(FIELD_CHARS_MAX).collect()
         };
         format!(
             "boot={} version={} kernel={} began={}\n",
@@ -129,12 +129,12 @@ pub fn cause(evidence: &ShutdownEvidence) -> String {
 }
 
 /// Records the shutdown reason in the newest boot, if that boot has the given ID.
-pub fn note_end(root: &Path, boot: &str, why: &str) -> io::Result<()> {
+pub fn record_shutdown(root: &Path, boot: &str, why: &str) -> io::Result<()> {
     match boots(root).first() {
         Some(newest) if newest.about.boot == boot => {
             // The reason may come from another machine, so force it onto one line.
             let plain = |letter: char| if letter.is_control() { ' ' } else { letter };
-            let why: String = why.chars().take(END_LETTERS).map(plain).collect();
+            let why: String = why.chars().take(REASON_CHARS_MAX).map(plain).collect();
             fs::write(newest.folder.join("end"), why)
         }
         Some(_) | None => Ok(()),
@@ -142,7 +142,7 @@ pub fn note_end(root: &Path, boot: &str, why: &str) -> io::Result<()> {
 }
 
 /// Adds the panic log and watchdog reset flag found at startup to the newest recorded boot. Call this before starting a [`Writer`].
-pub fn note_found(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
+pub fn record_crash(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
     if panic.is_empty() && !watchdog {
         return Ok(());
     }
@@ -160,7 +160,7 @@ pub fn note_found(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
 }
 
 /// Records which build the newest boot runs.
-pub fn note_build(root: &Path, build: BuildId) -> io::Result<()> {
+pub fn record_build(root: &Path, build: BuildId) -> io::Result<()> {
     boots(root)
         .first()
         .map_or(Ok(()), |boot| fs::write(boot.folder.join("build"), build.to_string()))
@@ -200,7 +200,7 @@ impl RecordedBoot {
     pub fn lines(&self) -> Vec<Line> {
         let parts = segments::read(&self.folder);
         let mut lines: Vec<Line> = parts.into_iter().flat_map(|(_, lines)| lines).collect();
-        let words = last_words(&self.text("panic"));
+        let words = parse_panic_log(&self.text("panic"));
         if let Some(first) = words.first() {
             // Where the two logs overlap, prefer the panic log, which continues to the end.
             let known = lines.iter().rposition(|line| line == first);
@@ -250,7 +250,7 @@ fn numbers(root: &Path) -> Vec<u32> {
 }
 
 /// Parses a kernel log dump, whose lines start with a log level: `<6>[   12.345678] text`.
-fn last_words(panic: &str) -> Vec<Line> {
+fn parse_panic_log(panic: &str) -> Vec<Line> {
     let line = |line: &str| Line::parse(line.strip_prefix('<')?.split_once('>')?.1);
     panic.lines().filter_map(line).collect()
 }

@@ -133,7 +133,7 @@ pub fn drives() -> Vec<Drive> {
 
 /// Returns true for an NVMe/TCP device, such as a remote volume replica. It may become unresponsive, and its partition names are untrusted.
 /// `device` is the controller, or a subsystem that links to it.
-fn is_far(folder: &Path) -> bool {
+fn is_remote(folder: &Path) -> bool {
     let device = folder.join("device");
     let below = fs::read_dir(&device).into_iter().flatten().flatten().map(|entry| entry.path());
     below.chain([device]).any(|it| text(&it.join("transport")) == "tcp")
@@ -142,12 +142,14 @@ fn is_far(folder: &Path) -> bool {
 fn drive(folder: &Path) -> Option<Drive> {
     let (name, read) = (last(folder), |file: &str| text(&folder.join(file)));
     let sectors: u64 = read("size").parse().ok()?;
-    if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" || is_far(folder) {
+    if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" || is_remote(folder)
+    {
         return None;
     }
     // SCSI reports the serial number in VPD page 0x80, after a four-byte header.
     let page = fs::read(folder.join("device/vpd_pg80")).unwrap_or_default();
-    let serials = [read("serial"), read("device/serial"), plain(page.get(4..).unwrap_or_default())];
+    let serials =
+        [read("serial"), read("device/serial"), printable(page.get(4..).unwrap_or_default())];
     let kind = match read("queue/rotational").as_str() {
         _ if name.starts_with("nvme") => DriveKind::Nvme,
         "0" => DriveKind::Ssd,
@@ -164,13 +166,13 @@ fn drive(folder: &Path) -> Option<Drive> {
 }
 
 /// Reads a DMI attribute, such as `sys_vendor`.
-pub fn firmware_says(what: &str) -> String {
+pub fn dmi_attribute(what: &str) -> String {
     text(&Path::new("/sys/class/dmi/id").join(what))
 }
 
 /// Returns a one-line hardware summary.
 pub fn summary() -> String {
-    let made = ["sys_vendor", "product_name", "product_serial"].map(firmware_says).join(" ");
+    let made = ["sys_vendor", "product_name", "product_serial"].map(dmi_attribute).join(" ");
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = rustix::system::sysinfo();
     let mebibytes = memory.totalram.saturating_mul(u64::from(memory.mem_unit)) >> 20;
@@ -212,11 +214,11 @@ fn last(path: &Path) -> String {
 }
 
 fn text(file: &Path) -> String {
-    plain(&fs::read(file).unwrap_or_default())
+    printable(&fs::read(file).unwrap_or_default())
 }
 
 /// Keeps only printable ASCII, because device-supplied strings are shown on consoles.
-fn plain(bytes: &[u8]) -> String {
+fn printable(bytes: &[u8]) -> String {
     let letters = bytes.iter().filter(|byte| byte.is_ascii_graphic() || **byte == b' ');
     letters.map(|byte| char::from(*byte)).collect::<String>().trim().to_owned()
 }

@@ -21,20 +21,20 @@ const PAUSE_PER_ROUND: u32 = 1000;
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Starts a thread that periodically returns free heap pages to the kernel.
-pub fn keep_small() -> io::Result<()> {
+pub fn start_trimming() -> io::Result<()> {
     let rounds = || {
         let mut took = Duration::ZERO;
         loop {
             thread::sleep(took.saturating_mul(PAUSE_PER_ROUND).clamp(PAUSE_MIN, PAUSE_MAX));
             let begun = Instant::now();
-            give_back();
+            trim();
             took = begun.elapsed();
         }
     };
     thread::Builder::new().name("heap".to_owned()).spawn(rounds).map(drop)
 }
 
-fn give_back() {
+fn trim() {
     // SAFETY: `malloc_trim` takes no pointers, touches only free memory, and holds each arena's lock while it works.
     unsafe { nix::libc::malloc_trim(0) };
 }
@@ -54,7 +54,7 @@ mod tests {
         let mut pieces: Vec<_> = (0..128 * 1024).map(|at| (at, vec![1_u8; 1024])).collect();
         pieces.retain(|(at, _)| at % 1024 == 0);
         let before = own_mebibytes();
-        give_back();
+        trim();
         assert!(own_mebibytes() + 64 < before, "{} MiB of {before} stay", own_mebibytes());
         assert!(pieces.iter().all(|(_, bytes)| *bytes == [1; 1024]));
     }

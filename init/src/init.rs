@@ -9,7 +9,7 @@ use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status
 use crate::active_config::ActiveConfig;
 use crate::boot_assessment::{self, Verdict};
 use crate::boot_slots::BootSlots;
-use crate::console::{chain, say, uptime, warn};
+use crate::console::{chain, info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::Devices;
@@ -37,14 +37,14 @@ pub(crate) struct Init {
     pub(crate) config: ActiveConfig,
     pub(crate) state: StatePartition,
     pub(crate) installer: Installer,
-    pub(crate) boots: BootSlots,
+    pub(crate) boot_slots: BootSlots,
     /// Description of how the previous boot ended.
     pub(crate) ended: Option<String>,
     pub(crate) settings: Settings,
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
     pub(crate) recorder: RecorderSupervisor,
-    pub(crate) page: ConsoleScreen,
+    pub(crate) screen: ConsoleScreen,
     /// Set once the boot has opened the control socket.
     pub(crate) control: Option<ControlSocket>,
     /// Set once a shutdown has been requested.
@@ -62,13 +62,13 @@ impl Init {
             config: ActiveConfig::default(),
             state: StatePartition::default(),
             installer: Installer::default(),
-            boots: BootSlots::default(),
+            boot_slots: BootSlots::default(),
             ended: None,
             settings: Settings::new(),
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
             recorder: RecorderSupervisor::new(),
-            page: ConsoleScreen::default(),
+            screen: ConsoleScreen::default(),
             control: None,
             shutdown: None,
         }
@@ -89,7 +89,7 @@ impl Init {
             clock: self.settings.clock.clone(),
             node: self.node.status(),
             shutdown: self.shutdown.as_ref().map(|shutdown| shutdown.kind),
-            slots: self.boots.status().clone(),
+            slots: self.boot_slots.status().clone(),
             ended: self.ended.clone(),
         }
     }
@@ -141,7 +141,7 @@ impl Init {
             ShutdownKind::Reboot => "rebooting",
             ShutdownKind::PowerOff => "powering off",
         };
-        say(&format!("{verb}: {reason}; pods have {} s", grace.as_secs()));
+        info(&format!("{verb}: {reason}; pods have {} s", grace.as_secs()));
         self.shutdown = Some(Shutdown::begin(uptime(), kind, reason, grace));
         self.node.stop();
         self.broadcast(&Event::ShuttingDown { kind, reason: reason.to_owned(), grace });
@@ -157,7 +157,7 @@ impl Init {
         let Some(shutdown) = &mut self.shutdown else { return };
         match shutdown.step(uptime(), event) {
             Some(shutdown::Action::Terminate) => {
-                say("ending all processes");
+                info("ending all processes");
                 self.network.stop();
                 self.recorder.stop();
                 shutdown::signal_all(Signal::SIGTERM);
@@ -169,23 +169,23 @@ impl Init {
     }
 
     /// Handles a status report from the node.
-    pub(crate) fn hear_node(&mut self, report: NodeReport) {
+    pub(crate) fn handle_node_report(&mut self, report: NodeReport) {
         let health = report.health.clone();
         self.node.take_report(report);
-        self.step_trial(boot_assessment::Event::Heard(health));
+        self.step_assessment(boot_assessment::Event::HealthReport(health));
     }
 
     /// Passes an event to the boot assessment and acts on its verdict.
-    pub(crate) fn step_trial(&mut self, event: boot_assessment::Event) {
-        match self.boots.step(uptime(), event) {
+    pub(crate) fn step_assessment(&mut self, event: boot_assessment::Event) {
+        match self.boot_slots.step(uptime(), event) {
             Some(Verdict::Bless) => {
-                match self.boots.bless() {
-                    Ok(()) => say(&format!("version {} is blessed", self.release.version)),
+                match self.boot_slots.bless() {
+                    Ok(()) => info(&format!("version {} is blessed", self.release.version)),
                     Err(error) => {
                         warn(&format!("cannot mark the running version as good: {error}"));
                     }
                 }
-                self.broadcast(&Event::Slots(self.boots.status().clone()));
+                self.broadcast(&Event::Slots(self.boot_slots.status().clone()));
             }
             Some(Verdict::GiveUp { why }) => {
                 let reason = format!("not blessed: {why}");
@@ -200,7 +200,7 @@ impl Init {
         if self.shutdown.is_some() {
             return Err("the machine is shutting down".to_owned());
         }
-        self.boots.prefer(version, &mut self.modules.loader)?;
+        self.boot_slots.prefer(version, &mut self.modules.loader)?;
         self.shut_down(ShutdownKind::Reboot, &format!("upgrade to {version}"), grace);
         Ok(())
     }
@@ -209,15 +209,15 @@ impl Init {
     pub(crate) fn feed_watchdog(&mut self) {
         let now = uptime();
         let has_ended = self.shutdown.as_ref().is_some_and(|it| it.next_wake().is_none());
-        let may_go_on = !has_ended && self.boots.may_go_on(now);
+        let may_go_on = !has_ended && self.boot_slots.may_go_on(now);
         if let Some(watchdog) = &mut self.devices.watchdog {
             watchdog.tick(now, may_go_on);
         }
     }
 
     /// Timeout for the node's health reports. `None` during boot assessment, which has its own, and during shutdown.
-    pub(crate) fn patience(&self) -> Option<Duration> {
-        let may_be_ended = self.shutdown.is_none() && !self.boots.is_on_trial();
-        may_be_ended.then(|| boot_assessment::SILENCE.saturating_mul(self.factor()))
+    pub(crate) fn node_report_timeout(&self) -> Option<Duration> {
+        let may_be_ended = self.shutdown.is_none() && !self.boot_slots.is_assessing();
+        may_be_ended.then(|| boot_assessment::REPORT_TIMEOUT.saturating_mul(self.factor()))
     }
 }

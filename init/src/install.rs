@@ -14,7 +14,7 @@ use podium_init::config::{Install, Machine};
 use podium_init::hardware::Drive;
 use podium_init::maintenance;
 
-use crate::console::{chain, say, warn};
+use crate::console::{chain, info, warn};
 use crate::devices::firmware;
 use crate::disk::encryption::EncryptionHeader;
 use crate::disk::gpt::SECTOR;
@@ -26,7 +26,7 @@ pub(crate) mod child;
 
 /// Settle time for disks. Those behind USB and RAID controllers appear one by one, and a later one may be a better match or already have
 /// Podium.
-const QUIET: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Minimum disk size: the EFI system partition, a minimal STATE and one container image.
 const BYTES_MIN: u64 = 1 << 30;
 
@@ -47,9 +47,9 @@ pub(crate) enum Installer {
 
 impl Installer {
     /// Schedules the installation for when no new drive has appeared for a while.
-    pub(crate) fn want(&mut self, now: Duration) {
+    pub(crate) fn schedule(&mut self, now: Duration) {
         if self.pid().is_none() {
-            *self = Self::Due(now.saturating_add(QUIET));
+            *self = Self::Due(now.saturating_add(SETTLE_TIME));
         }
     }
 
@@ -72,7 +72,7 @@ impl Installer {
     /// Starts the installer process, or logs why it cannot.
     pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
         let started = plan(machine, modules).and_then(|(drive, source)| {
-            say(&format!("installing to {drive}"));
+            info(&format!("installing to {drive}"));
             let mut command = Command::new("/init");
             command.args(["install", &drive.path, &source]).env_clear();
             let child = crate::spawn::spawn(command.stdin(Stdio::null()).stderr(Stdio::piped()));
@@ -84,13 +84,15 @@ impl Installer {
 
     /// Handles the installer's exit. Returns the target disk on success.
     pub(crate) fn exited(&mut self, succeeded: bool) -> Option<String> {
-        let Self::Writing { disk, complaints, .. } = std::mem::take(self) else { return None };
+        let Self::Writing { disk, complaints: stderr_pipe, .. } = std::mem::take(self) else {
+            return None;
+        };
         if succeeded {
             return Some(disk);
         }
-        let mut said = String::new();
-        let _ = complaints.map(|mut pipe| pipe.read_to_string(&mut said));
-        *self = Self::refused(format!("{disk}: {}", said.trim()));
+        let mut message = String::new();
+        let _ = stderr_pipe.map(|mut pipe| pipe.read_to_string(&mut message));
+        *self = Self::refused(format!("{disk}: {}", message.trim()));
         None
     }
 
@@ -108,7 +110,7 @@ pub(crate) fn plan(
 ) -> Result<(Drive, String), String> {
     let install = machine.install.as_ref().ok_or("the config has no machine.install")?;
     // The boot disk may already have Podium, and the config may come from installer media left in a drive.
-    has_own_drive(modules)?;
+    check_boot_drive(modules)?;
     let drive = choose(&scan::drives(), install)?.clone();
     if let Some(bytes) = drive.sector_bytes().filter(|bytes| *bytes != SECTOR) {
         return Err(format!("{drive} has sectors of {bytes} bytes; Podium needs {SECTOR}"));
@@ -127,7 +129,7 @@ pub(crate) fn plan(
 }
 
 /// Checks that the boot disk has appeared, unless the machine booted from installer media or the network.
-pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
+pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), String> {
     let from =
         firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
     match from.is_none_or(|id| scan::has_partition(&id)) {
@@ -141,10 +143,10 @@ pub(crate) fn has_own_drive(modules: &mut ModuleLoader) -> Result<(), String> {
 /// Selects the smallest matching blank disk, leaving larger ones for data. A non-blank disk is selected only if wiping is enabled and it is
 /// the only match.
 fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, String> {
-    let is_meant =
-        |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.means(drive);
-    let meant: Vec<_> = drives.iter().filter(is_meant).collect();
-    let blank = meant.iter().filter(|(_, disk)| disk.contents == Contents::Blank);
+    let is_match =
+        |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.selects(drive);
+    let matching: Vec<_> = drives.iter().filter(is_match).collect();
+    let blank = matching.iter().filter(|(_, disk)| disk.contents == Contents::Blank);
     if let Some((drive, _)) = blank.min_by_key(|(drive, _)| drive.bytes) {
         return Ok(drive);
     }
@@ -152,7 +154,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
         let all: Vec<String> = drives.iter().map(|(drive, _)| drive.to_string()).collect();
         if all.is_empty() { "none".to_owned() } else { all.join(", ") }
     };
-    match meant.as_slice() {
+    match matching.as_slice() {
         [] => Err(format!(
             "machine.install.disk matches no disk of 1 GiB or more; the machine has {}",
             list(drives.iter().collect())
@@ -167,7 +169,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
         }
         _ => Err(format!(
             "machine.install.disk matches several disks, and all hold data; name one of {}",
-            list(meant)
+            list(matching)
         )),
     }
 }
@@ -197,7 +199,7 @@ mod tests {
         assert_eq!(chosen(&disks, "*", false), Ok("d".into()));
         assert_eq!(chosen(&disks, "*", true), Ok("d".into()), "a blank one comes first");
         assert_eq!(chosen(&disks, "b", true), Ok("b".into()));
-        for (path, wipe, said) in [
+        for (path, wipe, message) in [
             ("b", false, "b (8.6 GB, hdd) holds data (XFS); `machine.install.wipe: true`"),
             ("[be]", true, "machine.install.disk matches several disks"),
             (
@@ -207,7 +209,7 @@ mod tests {
             ),
         ] {
             let refusal = chosen(&disks, path, wipe).expect_err(path);
-            assert!(refusal.starts_with(said), "{refusal}");
+            assert!(refusal.starts_with(message), "{refusal}");
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::hardware::{Drive, NetworkPort};
 
 /// Announcement that an unconfigured machine sends on its network, so that the cluster that network-booted it can find it.
-pub const CALL: &[u8] = b"podium: a machine waits";
+pub const ANNOUNCEMENT: &[u8] = b"podium: a machine waits";
 /// Kernel parameter with the URL from which an unconfigured machine fetches its config.
 pub const CONFIG_URL: &str = "podium.config";
 /// Path at which an uploaded image is stored until it is installed.

@@ -95,7 +95,7 @@ pub(crate) struct NetworkSupervisor {
     supervisor: Supervisor,
     child: Option<NetworkChild>,
     /// The desired configuration, or `None` before the first start.
-    wanted: Option<NetworkConfig>,
+    desired: Option<NetworkConfig>,
     /// See [`NetworkConfig::is_another`].
     is_another: bool,
 }
@@ -107,22 +107,26 @@ impl NetworkSupervisor {
             status: NetworkStatus::default(),
             supervisor: Supervisor::new(),
             child: None,
-            wanted: None,
+            desired: None,
             is_another: false,
         }
     }
 
     /// Starts the network process, or restarts it if the network config has changed. It has no state worth preserving.
-    pub(crate) fn follow(&mut self, config: Option<&MachineConfig>, modules: &mut ModuleLoader) {
-        let wanted = NetworkConfig::of(config);
-        for failed in modules_for(&wanted.network).filter_map(|name| modules.load(name).err()) {
+    pub(crate) fn apply_config(
+        &mut self,
+        config: Option<&MachineConfig>,
+        modules: &mut ModuleLoader,
+    ) {
+        let desired = NetworkConfig::of(config);
+        for failed in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
             warn(&chain(&failed));
         }
-        match self.wanted.replace(wanted.clone()) {
+        match self.desired.replace(desired.clone()) {
             None => self.step(Event::Start),
-            Some(before) if before == wanted => {}
+            Some(before) if before == desired => {}
             Some(before) => {
-                if before.network.links != wanted.network.links {
+                if before.network.links != desired.network.links {
                     (self.status, self.is_another) = (NetworkStatus::default(), true);
                 }
                 // This exit is intentional, so skip the restart backoff.
@@ -180,7 +184,7 @@ impl NetworkSupervisor {
             let (child, pid) = NetworkChild::spawn(&NetworkConfig {
                 seed: u64::from_le_bytes(seed),
                 is_another: self.is_another,
-                ..self.wanted.clone().unwrap_or_default()
+                ..self.desired.clone().unwrap_or_default()
             })?;
             (self.child, self.is_another) = (Some(child), false);
             Ok(pid)

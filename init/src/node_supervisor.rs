@@ -10,7 +10,7 @@ use podium_init::protocol::{Health, NodeReport, NodeStatus};
 use podium_init::{heap, log_filter, native};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
-use crate::console::{say, uptime, warn};
+use crate::console::{info, uptime, warn};
 use crate::hardware_wait;
 use crate::supervisor::{Event, Supervisor};
 
@@ -35,7 +35,7 @@ pub(crate) struct NodeSupervisor {
     last_exit: Option<String>,
     report: Option<NodeReport>,
     /// The uptime at its last health report, less the time blocked on hardware. After the first report it must keep reporting.
-    heard: Option<Duration>,
+    last_report_at: Option<Duration>,
     role: Role,
     /// True if the process was killed deliberately in order to restart it.
     is_replaced: bool,
@@ -48,7 +48,7 @@ impl NodeSupervisor {
             supervisor: Supervisor::new(),
             last_exit: None,
             report: None,
-            heard: None,
+            last_report_at: None,
             role: Role::Maintenance,
             is_replaced: false,
         }
@@ -95,7 +95,7 @@ impl NodeSupervisor {
     pub(crate) fn exited(&mut self, pid: u32, how: String) {
         self.last_exit = Some(how);
         self.report = None;
-        (self.heard, self.is_replaced) = (None, false);
+        (self.last_report_at, self.is_replaced) = (None, false);
         self.step(Event::Exited(pid));
     }
 
@@ -106,33 +106,34 @@ impl NodeSupervisor {
 
     /// Stores a node report and prints it on the console if the status changed.
     pub(crate) fn take_report(&mut self, report: NodeReport) {
-        let news = |it: &NodeReport| (it.ready, it.name.clone(), it.message.clone());
-        if self.report.as_ref().map(news) != Some(news(&report)) {
+        let summary = |it: &NodeReport| (it.ready, it.name.clone(), it.message.clone());
+        if self.report.as_ref().map(summary) != Some(summary(&report)) {
             let state = if report.ready { "ready" } else { "not ready" };
-            say(&format!("node {} is {state}: {}", report.name, report.message));
+            info(&format!("node {} is {state}: {}", report.name, report.message));
         }
         if report.ready {
             self.step(Event::Serving);
         }
         if report.health != Health::Unknown {
-            self.heard = Some(uptime().saturating_sub(hardware_wait::total()));
+            self.last_report_at = Some(uptime().saturating_sub(hardware_wait::total()));
         }
         self.report = Some(report);
     }
 
     /// Kills a node that has not reported within the timeout, so that it is restarted. Pods are unaffected.
-    pub(crate) fn end_silence(&mut self, now: Duration, patience: Duration) {
-        let is_silent = self.hangs_at(patience).is_some_and(|at| now >= at);
+    pub(crate) fn kill_if_hung(&mut self, now: Duration, timeout: Duration) {
+        let is_silent = self.report_deadline(timeout).is_some_and(|at| now >= at);
         if is_silent && self.kill() {
-            warn(&format!("the node has not reported for {} s; restarting it", patience.as_secs()));
-            self.heard = None;
+            warn(&format!("the node has not reported for {} s; restarting it", timeout.as_secs()));
+            self.last_report_at = None;
         }
     }
 
     /// Returns the time at which the node counts as hung unless it reports again.
-    pub(crate) fn hangs_at(&self, patience: Duration) -> Option<Duration> {
-        self.heard
-            .map(|heard| heard.saturating_add(hardware_wait::total()).saturating_add(patience))
+    pub(crate) fn report_deadline(&self, timeout: Duration) -> Option<Duration> {
+        self.last_report_at.map(|last_report_at| {
+            last_report_at.saturating_add(hardware_wait::total()).saturating_add(timeout)
+        })
     }
 
     pub(crate) fn pid(&self) -> Option<u32> {

@@ -80,13 +80,13 @@ pub(crate) fn start(init: &mut Init) -> Result<String, String> {
     }
     let root = Path::new(FOLDER);
     let was_reset = init.devices.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_reset);
-    let found = move_last_words(|words| flight_recorder::note_found(root, words, was_reset));
+    let found = drain_pstore(|words| flight_recorder::record_crash(root, words, was_reset));
     init.ended = flight_recorder::boots(root).first().map(RecordedBoot::cause);
     // Create the boot's directory here, so that a shutdown reason can be stored even if the child never runs.
     Writer::begin(root, &about(&init.release), BOOTS).map_err(|error| error.to_string())?;
     init.recorder.step(Event::Start);
     if let Some(build) = init.release.build {
-        flight_recorder::note_build(root, build)
+        flight_recorder::record_build(root, build)
             .map_err(|error| format!("cannot record the build ID: {error}"))?;
     }
     found.map_err(|error| format!("cannot save the kernel panic log: {error}"))?;
@@ -107,7 +107,7 @@ fn about(release: &Release) -> BootInfo {
 }
 
 /// Passes the pstore panic logs to `keep`, and deletes them on success because firmware storage is scarce.
-fn move_last_words(keep: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
+fn drain_pstore(keep: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     // Not every machine supports pstore.
     let is_mounted = mount("pstore", PSTORE, "pstore", flags, None).is_ok();

@@ -10,12 +10,12 @@ pub const GATE: &str = "podium-gate-";
 /// Name prefix of the MD RAID arrays, in `/dev` and `/sys/block`.
 pub const ARRAY: &str = "md_podium-";
 /// Prefix of the NVMe Qualified Names of exported replicas.
-pub const OFFER: &str = "nqn.2026-12.dev.podium:";
+pub const EXPORT_PREFIX: &str = "nqn.2026-12.dev.podium:";
 /// The kernel's NVMe target, in configfs.
 pub const TARGET: &str = "/sys/kernel/config/nvmet";
 
 /// Closes the connections to an exported replica and waits for its last write. Ignores parts that are already removed.
-pub fn shut_offer(name: &str) -> io::Result<()> {
+pub fn close_export(name: &str) -> io::Result<()> {
     let unless_gone = |done: io::Result<()>| match done {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         done => done,
@@ -33,8 +33,8 @@ pub fn namespace(offer: &str) -> PathBuf {
 }
 
 /// Lists the directory entries with the given prefix. Returns nothing if the directory is unreadable.
-pub fn named(folder: &Path, beginning: &str) -> Vec<String> {
+pub fn named(folder: &Path, prefix: &str) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with(beginning)).collect()
+    names.filter(|name| name.starts_with(prefix)).collect()
 }

@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use podium_init::flight_recorder::{FOLDER, note_end, this_boot};
+use podium_init::flight_recorder::{FOLDER, current_boot_id, record_shutdown};
 use podium_init::native;
 use podium_init::protocol::ShutdownKind;
 use rustix::system::{RebootCommand, reboot};
 
-use crate::console::{say, warn};
+use crate::console::{info, warn};
 use crate::disk::partition_table;
 
 /// Time for the remaining non-pod processes to flush their data after SIGTERM.
@@ -134,24 +134,24 @@ pub(crate) fn signal_all(signal: Signal) {
 /// Records the reason, unmounts and syncs file systems, and reboots or powers off. Returns only if reboot(2) fails.
 pub(crate) fn finish(shutdown: &Shutdown) {
     replicated_volumes::release_gates();
-    note(&shutdown.end());
+    record_reason(&shutdown.end());
     file_systems::close();
     if native::is_native() {
         exit_native(shutdown);
     }
     for device in &shutdown.wipes {
         match partition_table::blank(device) {
-            Ok(()) => say(&format!("{} is blank", device.display())),
+            Ok(()) => info(&format!("{} is blank", device.display())),
             Err(error) => warn(&format!("cannot wipe {}: {error}", device.display())),
         }
     }
     let command = match shutdown.kind {
         ShutdownKind::Reboot => {
-            say("rebooting");
+            info("rebooting");
             RebootCommand::Restart
         }
         ShutdownKind::PowerOff => {
-            say("powering off");
+            info("powering off");
             RebootCommand::PowerOff
         }
     };
@@ -168,14 +168,14 @@ fn exit_native(shutdown: &Shutdown) -> ! {
         ShutdownKind::Reboot if shutdown.wipes.is_empty() => ("rebooting", native::EXIT_REBOOT),
         ShutdownKind::Reboot => ("rebooting with a blank disk", native::EXIT_WIPE),
     };
-    say(action);
+    info(action);
     podium_init::stderr::flush();
     std::process::exit(code)
 }
 
 /// Records the shutdown reason in the flight recorder. Does nothing without STATE.
-fn note(why: &str) {
-    if let Err(error) = note_end(Path::new(FOLDER), &this_boot(), why) {
+fn record_reason(why: &str) {
+    if let Err(error) = record_shutdown(Path::new(FOLDER), &current_boot_id(), why) {
         warn(&format!("cannot record the shutdown reason: {error}"));
     }
 }
@@ -187,7 +187,7 @@ pub(crate) fn reboot_on_panic() {
         let why = format!("init has a bug: {panic}");
         warn(&why);
         podium_init::stderr::flush();
-        note(&why);
+        record_reason(&why);
         signal_all(Signal::SIGKILL);
         replicated_volumes::release_gates();
         file_systems::sync();

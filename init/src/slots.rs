@@ -43,7 +43,7 @@ const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
 /// Boot attempts for a version that the boot manager selects by default.
 const TRIES: u16 = 3;
 /// Sentinel attempt count for an image that the boot manager skipped. No real count gets this high.
-const PASSED_BY: u16 = 9;
+const SKIPPED: u16 = 9;
 
 /// An image on the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl BootCounter {
     /// Counter of an image that is due to boot.
     pub const NEW: Self = Self { left: TRIES, done: 0 };
     /// Counter of an inactive image.
-    pub const REST: Self = Self { left: 0, done: 0 };
+    pub const INACTIVE: Self = Self { left: 0, done: 0 };
     /// Counter of an older image, which is booted through a one-shot request.
     const ONCE: Self = Self { left: 1, done: 0 };
 }
@@ -160,7 +160,7 @@ pub fn booted_from(slots: &[Slot], running: OsImageId) -> Option<OsImageId> {
 
 /// The image that the boot manager starts by default: the newest that has tries left or is blessed, or else the newest.
 pub fn chosen(slots: &[Slot]) -> Option<OsImageId> {
-    let best = slots.iter().max_by_key(|slot| (!rests(slot), slot.stem()));
+    let best = slots.iter().max_by_key(|slot| (!is_inactive(slot), slot.stem()));
     best.map(|slot| slot.image)
 }
 
@@ -169,12 +169,12 @@ fn is_newer(slot: &Slot, slots: &[Slot], running: OsImageId) -> bool {
     slots.iter().any(|own| own.image == running && slot.stem() > own.stem())
 }
 
-fn rests(slot: &Slot) -> bool {
+fn is_inactive(slot: &Slot) -> bool {
     slot.tries.is_some_and(|tries| tries.left == 0)
 }
 
 /// Plans the cleanup after a boot: deactivates every other slot that has attempts left.
-pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
+pub fn plan_post_boot(slots: &[Slot], running: OsImageId) -> PostBootPlan {
     let mut settled = PostBootPlan::default();
     let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
     for slot in slots.iter().filter(|slot| slot.image != running) {
@@ -184,13 +184,13 @@ pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
             None if was_blessed && is_newer(slot, slots, running) => BootCounter::NEW,
             None => continue,
         };
-        let done = if left > 0 && done == 0 { PASSED_BY } else { done };
+        let done = if left > 0 && done == 0 { SKIPPED } else { done };
         if left > 0 {
             let tries = Some(BootCounter { left: 0, done });
             settled.renames.push(Rename { image: slot.image, tries });
         }
         if done > 0 {
-            let times = if done == PASSED_BY { 0 } else { done };
+            let times = if done == SKIPPED { 0 } else { done };
             let failed = (slot.image, times);
             settled.failed = settled.failed.max(Some(failed));
         }
@@ -200,8 +200,8 @@ pub fn settle(slots: &[Slot], running: OsImageId) -> PostBootPlan {
 
 /// Plans marking the running version as good: deactivates newer slots first, then removes its boot counter.
 pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
-    let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !rests(slot));
-    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::REST) });
+    let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !is_inactive(slot));
+    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::INACTIVE) });
     let own = slots.iter().filter(|slot| slot.image == running && slot.tries.is_some());
     aside.chain(own.map(|slot| Rename { image: slot.image, tries: None })).collect()
 }
@@ -220,10 +220,10 @@ pub fn prefer(
     let slot = slot.ok_or(NoSlot(wanted))?;
     slot.tries = Some(BootCounter::NEW);
     let (image, stem) = (slot.image, slot.stem());
-    let by_itself = chosen(&then) == Some(image);
-    let tries = Some(if by_itself { BootCounter::NEW } else { BootCounter::ONCE });
+    let is_default = chosen(&then) == Some(image);
+    let tries = Some(if is_default { BootCounter::NEW } else { BootCounter::ONCE });
     Ok(BootPreference {
         renames: vec![Rename { image, tries }],
-        once: (!by_itself).then(|| stem.file_name(tries)),
+        once: (!is_default).then(|| stem.file_name(tries)),
     })
 }

@@ -96,7 +96,7 @@ impl Table {
             let cells: ClientResults = if command.0.contains("NODE") {
                 clients.iter().map(|client| client.run(*command, node)).collect()
             } else {
-                side_by_side(clients, |client| client.run(*command, node))
+                in_parallel(clients, |client| client.run(*command, node))
             };
             table.add(command.0, cells, stop)?;
         }
@@ -133,7 +133,7 @@ impl Table {
                 .iter()
                 .map(|cell| match cell {
                     Ok(_) => "ok".to_owned(),
-                    Err(error) => last_words(&error.to_string()),
+                    Err(error) => last_line(&error.to_string()),
                 })
                 .collect();
             let what = what.replace('|', "\\|");
@@ -144,7 +144,7 @@ impl Table {
 }
 
 /// Maps over the items in parallel and preserves their order.
-pub fn side_by_side<T: Sync>(
+pub fn in_parallel<T: Sync>(
     all: &[T],
     work: impl Fn(&T) -> anyhow::Result<Duration> + Sync,
 ) -> ClientResults {
@@ -160,7 +160,7 @@ fn told(cell: &anyhow::Result<Duration>) -> String {
 }
 
 /// Formats the last output line for a table cell.
-fn last_words(said: &str) -> String {
+fn last_line(said: &str) -> String {
     const MOST: usize = 160;
     let line = said.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("nothing");
     let line: String = line.trim().chars().take(MOST).collect();

@@ -99,7 +99,7 @@ impl Database {
         let ended = "--for=jsonpath={.status.phase}=Succeeded";
         rig.kubectl.run(&["wait", ended, "pods", "-l", "app=pull", POD_LIMIT])?;
         rig.kubectl.run(&["delete", "pods", "-l", "app=pull", "--wait=false"])?;
-        let ways = machines.map(|it| rig.way_to(it, PORT)).collect::<anyhow::Result<_>>()?;
+        let ways = machines.map(|it| rig.forward_port(it, PORT)).collect::<anyhow::Result<_>>()?;
         let database = Self { writer: Writer::start(ways) };
         database.settle(rig)?;
         Ok(database)
@@ -113,7 +113,7 @@ impl Database {
             ensure!(
                 told.len() >= WRITES,
                 "too few acknowledged writes; connection errors: {:?}",
-                self.writer.complaints()
+                self.writer.last_errors()
             );
             Ok(told.last().map(|it| it.machine))
         })

@@ -29,7 +29,7 @@ pub use cli::{podium, refused};
 pub use gateway_client::{GatewayClient, SHOP};
 pub use pods::client_on;
 pub use replicated_volumes::ReplicaStatus;
-pub use snapshot::frozen;
+pub use snapshot::snapshot_options;
 
 /// How long a machine may take to become Ready on a busy host.
 pub const BOOT_LIMIT: Duration = Duration::from_secs(300);
@@ -38,7 +38,7 @@ pub const BOOT_LIMIT: Duration = Duration::from_secs(300);
 pub const BOOT_LIMIT_EACH: Duration = Duration::from_secs(60);
 
 /// Timeout for any condition that a scenario waits for on a busy host.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The timeout flag for kubectl commands that wait.
 pub const POD_LIMIT: &str = "--timeout=300s";
@@ -125,7 +125,7 @@ pub fn wait_console(cluster: &mut Cluster, text: &str) -> anyhow::Result<String>
         if let Some(line) = console.lines().into_iter().find(|line| line.contains(text)) {
             return Ok(line);
         }
-        if !cluster.machine(0).is_on() || started.elapsed() > PATIENCE {
+        if !cluster.machine(0).is_on() || started.elapsed() > WAIT_TIMEOUT {
             bail!("the console does not show {text:?}\n{}", cluster.consoles());
         }
         std::thread::sleep(Duration::from_millis(100));
@@ -135,7 +135,7 @@ pub fn wait_console(cluster: &mut Cluster, text: &str) -> anyhow::Result<String>
 /// Sends an HTTP GET request and returns the raw response, including headers.
 pub fn http_get(server: SocketAddr, path: &str) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(server)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -211,7 +211,7 @@ impl Rig {
     }
 
     /// Forwards a host port to a port of one machine, and returns the host address.
-    pub fn way_to(&self, machine: u16, port: u16) -> anyhow::Result<SocketAddr> {
+    pub fn forward_port(&self, machine: u16, port: u16) -> anyhow::Result<SocketAddr> {
         let inside = SocketAddrV4::new(self.cluster.address(machine), port);
         Ok(self.cluster.switch().forward(0, inside)?)
     }
@@ -221,7 +221,7 @@ impl Rig {
         self.kubectl.run(&[&["exec", "client", "--"], arguments].concat())
     }
 
-    /// Polls `look` until it returns a value or [`PATIENCE`] expires. Errors are retried, because a machine may be restarting; the last one
+    /// Polls `look` until it returns a value or [`WAIT_TIMEOUT`] expires. Errors are retried, because a machine may be restarting; the last one
     /// is reported on timeout.
     pub fn until<T>(
         &mut self,
@@ -230,7 +230,7 @@ impl Rig {
     ) -> anyhow::Result<T> {
         let started = Instant::now();
         let mut last = None;
-        while started.elapsed() < PATIENCE {
+        while started.elapsed() < WAIT_TIMEOUT {
             let looked = Instant::now();
             match look(self) {
                 Ok(Some(found)) => return Ok(found),
@@ -242,8 +242,8 @@ impl Rig {
             std::thread::sleep(pause.clamp(Duration::from_millis(200), Duration::from_secs(1)));
         }
         match last {
-            Some(error) => Err(error.context(format!("waited {PATIENCE:?} for {what}"))),
-            None => bail!("waited {PATIENCE:?} for {what}"),
+            Some(error) => Err(error.context(format!("waited {WAIT_TIMEOUT:?} for {what}"))),
+            None => bail!("waited {WAIT_TIMEOUT:?} for {what}"),
         }
     }
 }

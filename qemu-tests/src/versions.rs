@@ -99,7 +99,7 @@ impl NextVersion {
     }
 
     /// Uploads the image to one machine, which validates it and shares it with the others.
-    pub fn hand_over(&self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
+    pub fn upload(&self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
         let mut session = rig.cluster.api()?.session()?;
         let head = format!(
             "POST {MACHINES}/{}/image?digest={} HTTP/1.1\r\nHost: podium\r\n\
@@ -108,10 +108,10 @@ impl NextVersion {
             self.digest,
             self.image.len()
         );
-        session.say(head.as_bytes())?;
+        session.send_raw(head.as_bytes())?;
         let mut answer = session.answer()?;
         if answer.status == 100 {
-            session.say(&self.image)?;
+            session.send_raw(&self.image)?;
             answer = session.answer()?;
         }
         answer.json().map(drop)

@@ -20,9 +20,9 @@ pub use ca_discovery::cluster_authority;
 pub use session::{AbortHandle, Events, Session};
 
 /// An emulated machine can take seconds to respond while it boots.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size limit for a response.
-const ANSWER_BYTES_MAX: u64 = 64 << 20;
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
 
 /// A server address and its TLS configuration.
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ impl HttpsClient {
             // The kernel reports a socket timeout as EAGAIN (socket(7), SO_RCVTIMEO), which would confuse users.
             let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
             if kind == Some(std::io::ErrorKind::WouldBlock) {
-                anyhow::anyhow!("no response within {ANSWER_DEADLINE:?}")
+                anyhow::anyhow!("no response within {RESPONSE_TIMEOUT:?}")
             } else {
                 error
             }
@@ -106,9 +106,9 @@ impl HttpsClient {
         &self,
         path: &str,
     ) -> anyhow::Result<(CertificateDer<'static>, HttpResponse)> {
-        let socket = TcpStream::connect_timeout(&self.address, ANSWER_DEADLINE)?;
-        socket.set_read_timeout(Some(ANSWER_DEADLINE))?;
-        socket.set_write_timeout(Some(ANSWER_DEADLINE))?;
+        let socket = TcpStream::connect_timeout(&self.address, RESPONSE_TIMEOUT)?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        socket.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         let connection = ClientConnection::new(Arc::clone(&self.config), self.name.clone())?;
         let mut stream = StreamOwned::new(connection, socket);
         write!(
@@ -117,7 +117,7 @@ impl HttpsClient {
             self.address
         )?;
         let mut bytes = Vec::new();
-        match std::io::Read::by_ref(&mut stream).take(ANSWER_BYTES_MAX).read_to_end(&mut bytes) {
+        match std::io::Read::by_ref(&mut stream).take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes) {
             // A missing TLS close_notify is tolerated, because the body length is checked below.
             Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => {
                 return Err(error.into());

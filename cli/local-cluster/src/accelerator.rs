@@ -32,7 +32,7 @@ impl Accelerator {
     /// Detects the accelerator that can run `kernel`. Also returns the reason, for display.
     #[must_use]
     pub fn detect(kernel: &Path) -> (Self, String) {
-        match refuse_kvm(kernel) {
+        match kvm_unusable_reason(kernel) {
             None => (Self::Kvm, "KVM: a trial boot of the kernel worked".to_owned()),
             Some(reason) => (Self::Tcg, format!("software emulation: {reason}")),
         }
@@ -66,14 +66,14 @@ impl Accelerator {
     /// Timeout multiplier relative to real hardware. A kernel reaches PID 1 in 2.4 s under TCG and about 0.3 s under KVM, and three
     /// emulated machines may share two cores.
     #[must_use]
-    pub fn patience(self) -> u32 {
+    pub fn timeout_multiplier(self) -> u32 {
         match self {
             Self::Kvm | Self::Native => 1,
             Self::Tcg => 10,
         }
     }
 
-    /// The machine config's `timings.factor`. It is lower than [`Self::patience`] because emulation delays messages less than a boot. It is
+    /// The machine config's `timings.factor`. It is lower than [`Self::timeout_multiplier`] because emulation delays messages less than a boot. It is
     /// low enough for a failed leader's pods to run elsewhere within a minute: 5 s for the election, 17.5 s of missed heartbeats, and pod
     /// startup.
     #[must_use]
@@ -86,7 +86,7 @@ impl Accelerator {
 }
 
 /// Returns the reason why KVM is unusable, or `None` if it works.
-fn refuse_kvm(kernel: &Path) -> Option<String> {
+fn kvm_unusable_reason(kernel: &Path) -> Option<String> {
     let device = std::fs::OpenOptions::new().read(true).write(true).open("/dev/kvm");
     if let Err(error) = device {
         return Some(format!("/dev/kvm: {error}"));
@@ -128,8 +128,8 @@ fn trial_boot(kernel: &Path) -> anyhow::Result<bool> {
     // With -no-reboot, QEMU exits when the kernel panics for lack of a root file system.
     let mut child = Child::spawn(command)?;
     let ended = child.wait_for(PROBE_DEADLINE)?;
-    let said = std::fs::read(&console).unwrap_or_default();
-    Ok(ended.is_some() && String::from_utf8_lossy(&said).contains("Unable to mount root fs"))
+    let output = std::fs::read(&console).unwrap_or_default();
+    Ok(ended.is_some() && String::from_utf8_lossy(&output).contains("Unable to mount root fs"))
 }
 
 #[cfg(test)]

@@ -167,7 +167,7 @@ impl ClusterOptions {
     }
 
     fn expected(&self) -> u32 {
-        let open = (0..self.machines).filter(|it| !self.wiring.hides(*it));
+        let open = (0..self.machines).filter(|it| !self.wiring.is_behind_nat(*it));
         self.expect.unwrap_or_else(|| open.take(VOTERS.into()).map(|_| 1).sum())
     }
 }
@@ -306,8 +306,8 @@ impl Cluster {
 
     /// Scales a timeout for real hardware to this cluster's accelerator.
     #[must_use]
-    pub fn patient(&self, limit: Duration) -> Duration {
-        limit * self.accelerator.patience()
+    pub fn scale_timeout(&self, limit: Duration) -> Duration {
+        limit * self.accelerator.timeout_multiplier()
     }
 
     pub fn machines(&mut self) -> &mut [Vm] {
@@ -387,7 +387,7 @@ impl Cluster {
     }
 
     /// Assigns a machine a new address, effective at its next DHCP renewal, and returns the address.
-    pub fn readdress_under_way(&mut self, index: u16) -> anyhow::Result<Ipv4Addr> {
+    pub fn readdress_running(&mut self, index: u16) -> anyhow::Result<Ipv4Addr> {
         let mut addresses = self.addresses.clone();
         let address = &mut addresses[usize::from(index)];
         *address = Ipv4Addr::from_bits(address.to_bits() + u32::from(ADDRESS_STEP));

@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 
 /// Unpacks `packages` without their dependencies and returns the directory. A complete earlier result is reused.
 pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
-    let _alone = alone(cache)?;
+    let _alone = lock_directory(cache)?;
     let folder = cache.join(name);
     let complete = cache.join(format!("{name}.complete"));
     let wanted = packages.join("\n");
@@ -40,7 +40,7 @@ pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<Pat
 
 /// Takes an exclusive lock on the shared directory `folder`, across threads and processes, until the result is dropped. The lock is not
 /// reentrant.
-pub fn alone(folder: &Path) -> anyhow::Result<File> {
+pub fn lock_directory(folder: &Path) -> anyhow::Result<File> {
     let path = make(folder)?.join(".lock");
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
     rustix::fs::flock(&lock, FlockOperation::LockExclusive)?;
@@ -66,8 +66,8 @@ pub fn run(mut command: Command) -> anyhow::Result<Vec<u8>> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().with_context(|| format!("start {name}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        bail!("{name} failed ({}): {}", output.status, said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{name} failed ({}): {}", output.status, stderr.trim());
     }
     Ok(output.stdout)
 }

@@ -69,9 +69,9 @@ impl Cluster {
                 self.existing(*index)?;
                 Ok(self.switch().set_skew(MacAddress::of_vm(*index), *milliseconds)?)
             }
-            Fault::Names(answers) => Ok(self.switch().set_names(*answers)?),
+            Fault::Names(answers) => Ok(self.switch().set_dns_enabled(*answers)?),
             Fault::SlowDisk(index, requests) => self.existing(*index)?.throttle_disk(*requests),
-            Fault::StrangeCard(index, there) => self.existing(*index)?.set_strange_card(*there),
+            Fault::StrangeCard(index, there) => self.existing(*index)?.set_unsupported_nic(*there),
             Fault::ReplaceDisk(index) => self.existing(*index)?.blank_disk(),
             Fault::Readdress => self.readdress(),
         }

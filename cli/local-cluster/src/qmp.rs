@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 
 /// QEMU normally responds immediately, but a swapping host can delay it.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection in command mode.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Qmp {
 impl Qmp {
     /// Waits for QEMU's socket, connects and completes capability negotiation.
     pub fn connect(path: &Path) -> anyhow::Result<Self> {
-        let deadline = Instant::now() + ANSWER_DEADLINE;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let stream = loop {
             match UnixStream::connect(path) {
                 Ok(stream) => break stream,
@@ -31,7 +31,7 @@ impl Qmp {
                 Err(_) => std::thread::park_timeout(Duration::from_millis(10)),
             }
         };
-        stream.set_read_timeout(Some(ANSWER_DEADLINE))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut qmp = Self { reader: BufReader::new(stream), resets: Vec::new() };
         qmp.line()?;
         qmp.command("qmp_capabilities", json!({}))?;

@@ -174,7 +174,7 @@ impl Registry {
     pub fn push(&self, image: &content::Image) -> anyhow::Result<()> {
         let layouts = self.cache.join("images");
         // Other registry instances share both the data directory and the cached layouts.
-        let _alone = (debian::alone(&self.folder)?, debian::alone(&layouts)?);
+        let _alone = (debian::lock_directory(&self.folder)?, debian::lock_directory(&layouts)?);
         let layout = layouts.join(image.name);
         image.write_layout(&layout)?;
         let source = format!("oci:{}:{}", layout.display(), content::LAYOUT_TAG);
@@ -183,7 +183,7 @@ impl Registry {
 
     /// Pushes the images of an archive. Machine configs written afterwards mirror the registries in the image names.
     pub fn push_archive(&mut self, file: &Path) -> anyhow::Result<()> {
-        let _alone = debian::alone(&self.folder)?;
+        let _alone = debian::lock_directory(&self.folder)?;
         for archive::ArchivedImage { source, name } in archive::images(file)? {
             self.copy(&source, &name.repository, &name.tag)?;
             self.hosts.insert(name.host);
@@ -245,7 +245,7 @@ impl Drop for Registry {
 
 /// Returns the registry CA in PEM. The CA, serving certificate and key are generated once per directory.
 pub(crate) fn authority(folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<String> {
-    let _alone = debian::alone(folder)?;
+    let _alone = debian::lock_directory(folder)?;
     let authority_file = folder.join("ca.crt");
     if let Ok(pem) = std::fs::read_to_string(&authority_file) {
         return Ok(pem);

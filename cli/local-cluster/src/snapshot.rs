@@ -199,7 +199,7 @@ impl Snapshot {
 
     fn copy_to(&self, layout: &Layout) -> anyhow::Result<()> {
         copy_cluster(&self.folder, &layout.cluster())?;
-        together(0..self.machines(), |index| {
+        in_parallel(0..self.machines(), |index| {
             let name = machine_name(u16::try_from(index)?);
             copy_machine(&self.machine(&name), &layout.cluster().join("machines").join(name))
         })
@@ -215,10 +215,10 @@ impl Snapshot {
         let on = |power: &Power| *power != Power::Off;
         // Start QEMU on this thread, because a child dies with the thread that spawned it.
         for (vm, _) in cluster.machines().iter_mut().zip(&powers).filter(|it| on(it.1)) {
-            vm.start_frozen()?;
+            vm.start_incoming()?;
         }
         let machines = cluster.machines().iter_mut().zip(&powers).filter(|it| on(it.1));
-        together(machines, |(vm, _)| vm.load_memory(&self.machine(&vm.name()).join(MEMORY)))?;
+        in_parallel(machines, |(vm, _)| vm.load_memory(&self.machine(&vm.name()).join(MEMORY)))?;
         for (vm, power) in cluster.machines().iter_mut().zip(&powers) {
             if *power == Power::On {
                 vm.resume()?;
@@ -295,7 +295,7 @@ fn write(cluster: &mut Cluster, running: &[u16], folder: &Path) -> anyhow::Resul
     let record = Record::of(cluster, running)?;
     let layout = cluster.layout().clone();
     copy_cluster(&layout.cluster(), folder)?;
-    together(cluster.machines().iter_mut(), |vm| {
+    in_parallel(cluster.machines().iter_mut(), |vm| {
         let to = folder.join("machines").join(vm.name());
         copy_machine(&layout.machine(vm.options().index), &to)?;
         if vm.is_on() { vm.save_memory(&to.join(MEMORY)) } else { Ok(()) }
@@ -365,7 +365,7 @@ fn copy(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
 }
 
 /// Runs `work` on all items in parallel.
-fn together<T: Send>(
+fn in_parallel<T: Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> anyhow::Result<()> + Sync,
 ) -> anyhow::Result<()> {

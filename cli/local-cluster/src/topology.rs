@@ -63,13 +63,13 @@ impl Topology {
 
     /// Returns the static peers for the machine config, because discovery broadcasts do not cross routers.
     pub(crate) fn peers(&self, machines: u16) -> Vec<String> {
-        let named = (0..machines).filter(|it| !self.subnets.is_empty() && !self.hides(*it));
+        let named = (0..machines).filter(|it| !self.subnets.is_empty() && !self.is_behind_nat(*it));
         named.map(|it| self.address(it).to_string()).collect()
     }
 
     /// Configures a machine behind NAT as join-only and unreachable for inbound connections.
     pub(crate) fn adjust(&self, machine: u16, config: &mut Document) {
-        if self.hides(machine) {
+        if self.is_behind_nat(machine) {
             config.cluster.expect = Some(0);
             let labels = &mut config.machine.get_or_insert_default().labels;
             labels.insert("podium.dev/behind-nat".to_owned(), "true".to_owned());
@@ -77,7 +77,7 @@ impl Topology {
     }
 
     /// Whether a machine is behind NAT.
-    pub(crate) fn hides(&self, machine: u16) -> bool {
+    pub(crate) fn is_behind_nat(&self, machine: u16) -> bool {
         self.subnet_of(machine).is_some_and(|(_, subnet)| subnet.nat)
     }
 

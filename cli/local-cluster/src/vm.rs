@@ -230,7 +230,7 @@ impl Vm {
     }
 
     /// Saves a PNG screenshot. The machine must be running and have a display.
-    pub fn photograph(&mut self, file: &Path) -> anyhow::Result<()> {
+    pub fn screenshot(&mut self, file: &Path) -> anyhow::Result<()> {
         let running = self.running.as_mut().context("the machine is off")?;
         running.qmp.command("screendump", json!({"filename": file, "format": "png"})).map(drop)
     }
@@ -270,7 +270,7 @@ impl Vm {
         // The guest may have powered itself off.
         self.running = None;
         self.boots += 1;
-        command.stdout(Stdio::null()).stderr(std::fs::File::create(self.complaints())?);
+        command.stdout(Stdio::null()).stderr(std::fs::File::create(self.qemu_log())?);
         // Remove any stale socket of a killed QEMU.
         let _ = std::fs::remove_file(self.socket("qmp"));
         let _ = std::fs::remove_file(self.socket("guest"));
@@ -287,12 +287,12 @@ impl Vm {
     }
 
     /// Path of QEMU's own log.
-    fn complaints(&self) -> PathBuf {
+    fn qemu_log(&self) -> PathBuf {
         self.folder.join("qemu.log")
     }
 
     fn explained(&self, error: anyhow::Error) -> anyhow::Error {
-        let said = std::fs::read_to_string(self.complaints()).unwrap_or_default();
+        let said = std::fs::read_to_string(self.qemu_log()).unwrap_or_default();
         error.context(format!("start QEMU: {}", said.trim()))
     }
 

@@ -1,7 +1,7 @@
 //! CLI commands that work on any cluster through its API.
 //!
 //! Each command flattens [`crate::connect::ClusterArgs`] into its options to get an API client, and prints its result with
-//! [`crate::output::tell`]. None reads a local cluster's directory directly.
+//! [`crate::output::print_result`]. None reads a local cluster's directory directly.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -119,10 +119,10 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Rotate(what) => rotate::run(dir, &what),
         Command::Token(command) => token::run(dir, &command),
         Command::Voters(at) => voters::list(dir, &at),
-        Command::Promote(machine) => voters::say(dir, &machine, VoterAction::Promote),
-        Command::Demote(machine) => voters::say(dir, &machine, VoterAction::Demote),
-        Command::Replace(machine) => voters::say(dir, &machine, VoterAction::Replace),
-        Command::Expel(machine) => voters::say(dir, &machine, VoterAction::Expel),
+        Command::Promote(machine) => voters::set_voting(dir, &machine, VoterAction::Promote),
+        Command::Demote(machine) => voters::set_voting(dir, &machine, VoterAction::Demote),
+        Command::Replace(machine) => voters::set_voting(dir, &machine, VoterAction::Replace),
+        Command::Expel(machine) => voters::set_voting(dir, &machine, VoterAction::Expel),
         Command::Load(options) => load_image::run(dir, &options),
         Command::Unload(options) => load_image::unload(dir, &options),
         Command::Upgrade(options) => upgrade::run(dir, &options),

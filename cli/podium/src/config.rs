@@ -24,12 +24,12 @@ pub(crate) fn run(Command::Validate { file }: &Command) -> anyhow::Result<()> {
     let text = config::text_from_bytes(&read_bytes(file)?).map_err(|problem| vec![problem]);
     let name = file.display();
     match text.and_then(|text| config::decode(&text).map_err(|error| error.problems)) {
-        Ok(config) => output::tell(
+        Ok(config) => output::print_result(
             &json!({"valid": true, "level": config.level, "problems": []}),
             format!("{name} is a valid machine config for cluster {}", config.cluster.name),
         ),
         Err(problems) => {
-            output::tell(&json!({"valid": false, "problems": problems}), "")?;
+            output::print_result(&json!({"valid": false, "problems": problems}), "")?;
             let lines: Vec<_> = problems.iter().map(ToString::to_string).collect();
             bail!("{name} is not a valid machine config:\n  {}", lines.join("\n  "))
         }

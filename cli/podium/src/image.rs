@@ -168,14 +168,14 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
             let lock = progress::during("querying the Debian archive", || {
                 pin(&options.lock, &packages(dir)?)
             })?;
-            output::tell(&json!({"lock": lock.to_string()}), lock.to_string())
+            output::print_result(&json!({"lock": lock.to_string()}), lock.to_string())
         }
         Command::Key(options) => make_key(&options.file),
         Command::Sign(options) => sign(&options),
         Command::SecureBootKey(SecureBootKey { folder, also }) => {
             Signer::create(&folder, &also)?;
             let folder = folder.display().to_string();
-            output::tell(
+            output::print_result(
                 &json!({"folder": folder}),
                 format!("podium image build --secure-boot {folder}"),
             )
@@ -231,7 +231,7 @@ fn make_key(path: &Path) -> anyhow::Result<()> {
     let pem = new_key()?;
     secret::write(path, &pem)?;
     let key = SigningKey::read(&pem)?.public();
-    output::tell(&json!({"upgradeKey": key}), format!("cluster.upgradeKeys: [\"{key}\"]"))
+    output::print_result(&json!({"upgradeKey": key}), format!("cluster.upgradeKeys: [\"{key}\"]"))
 }
 
 fn sign(options: &SignArgs) -> anyhow::Result<()> {
@@ -248,7 +248,7 @@ fn sign(options: &SignArgs) -> anyhow::Result<()> {
 
 fn tell_file(path: &Path) -> anyhow::Result<()> {
     let file = path.display().to_string();
-    output::tell(&json!({"file": file}), &file)
+    output::print_result(&json!({"file": file}), &file)
 }
 
 fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
@@ -299,7 +299,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
     let (uki_sum, disk_sum) = (checksum(&artifacts.uki)?, checksum(&artifacts.disk)?);
     let mebibytes = std::fs::metadata(&artifacts.uki)?.len() as f64 / f64::from(1 << 20);
     let seconds = started.elapsed().as_secs_f64();
-    output::tell(
+    output::print_result(
         &json!({"uki": {"file": uki, "sha256": uki_sum}, "disk": {"file": disk, "sha256": disk_sum}}),
         format!("{uki_sum}  {uki}\n{disk_sum}  {disk}\nUKI of {mebibytes:.1} MiB in {seconds:.1}s"),
     )

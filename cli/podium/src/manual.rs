@@ -18,7 +18,7 @@ pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
         &mut script,
     );
     let script = String::from_utf8(script)?;
-    output::tell(&json!({"script": script}), &script)
+    output::print_result(&json!({"script": script}), &script)
 }
 
 /// Writes a man page for each command.
@@ -27,5 +27,5 @@ pub(crate) fn pages(folder: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(help::command(), folder))
         .with_context(|| name.clone())?;
-    output::tell(&json!({"folder": name}), format!("man {name}/podium.1"))
+    output::print_result(&json!({"folder": name}), format!("man {name}/podium.1"))
 }

@@ -33,11 +33,11 @@ pub(crate) fn is_structured() -> bool {
 }
 
 /// Prints a command's result in the selected format. Called once per command.
-pub(crate) fn tell(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> {
+pub(crate) fn print_result(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> {
     let text = match FORMAT.get() {
         Some(Format::Json) => format!("{value:#}"),
         Some(Format::Yaml) => serde_saphyr::to_string(value)?,
-        Some(Format::Text) | None => harmless(words.as_ref()),
+        Some(Format::Text) | None => sanitize(words.as_ref()),
     };
     lines(&mut std::io::stdout().lock(), text.lines()).map(drop)
 }
@@ -47,7 +47,7 @@ pub(crate) fn log<'a>(said: impl IntoIterator<Item = &'a str>) -> anyhow::Result
     let mut out = std::io::stdout().lock();
     if !is_structured() {
         if out.is_terminal() {
-            return lines(&mut out, said.into_iter().map(harmless));
+            return lines(&mut out, said.into_iter().map(sanitize));
         }
         return lines(&mut out, said);
     }
@@ -74,7 +74,7 @@ pub(crate) fn table<'a, const N: usize>(
 }
 
 /// Removes terminal control characters from untrusted text.
-pub(crate) fn harmless(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     text.replace(|it: char| it.is_control() && it != '\n' && it != '\t', "")
 }
 
@@ -116,6 +116,6 @@ mod tests {
 
     #[test]
     fn terminal_control_characters_are_removed() {
-        assert_eq!(harmless("a\u{1b}[2J\rb\n\u{9b}c"), "a[2Jb\nc");
+        assert_eq!(sanitize("a\u{1b}[2J\rb\n\u{9b}c"), "a[2Jb\nc");
     }
 }

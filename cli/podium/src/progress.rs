@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use crate::output::harmless;
+use crate::output::sanitize;
 
 /// Operations faster than this show no progress.
 const QUIET: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ pub(crate) fn note(words: impl AsRef<str>) {
     let mut error = std::io::stderr();
     let clear = if error.is_terminal() { CLEAR } else { "" };
     // A closed stderr must not abort the operation.
-    let _ = error.write_all(format!("{clear}{}\n", harmless(words.as_ref())).as_bytes());
+    let _ = error.write_all(format!("{clear}{}\n", sanitize(words.as_ref())).as_bytes());
 }
 
 /// Runs `work` and shows `what` if it is slow. Print results afterwards, and intermediate steps with [`note`].

@@ -79,7 +79,7 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         images: image.iter().map(|folder| built(folder)).collect::<anyhow::Result<_>>()?,
         programs: programs.path().to_owned(),
         key,
-        is_thrown_away: throw_away_key,
+        is_ephemeral_key: throw_away_key,
         url,
     };
     let sums = progress::during("building the release", || publish::release(&options, &out))?;
@@ -88,7 +88,10 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         false => format!("cluster.upgradeKeys: [\"{public}\"]"),
     };
     let folder = out.display().to_string();
-    output::tell(&json!({"folder": folder, "key": public}), format!("{folder}:\n{sums}\n{last}"))
+    output::print_result(
+        &json!({"folder": folder, "key": public}),
+        format!("{folder}:\n{sums}\n{last}"),
+    )
 }
 
 pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
@@ -112,7 +115,7 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
     let folder = out.display().to_string();
     let images: String = named.images.iter().map(|name| format!("{name}\n")).collect();
     let words = format!("{images}\n  podium up --bundle {folder}\n  podium load {folder}");
-    output::tell(&json!({"folder": folder, "images": named.images}), words)
+    output::print_result(&json!({"folder": folder, "images": named.images}), words)
 }
 
 fn kept_key() -> anyhow::Result<String> {

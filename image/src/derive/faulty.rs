@@ -27,12 +27,12 @@ const ESI: u8 = 0xBE;
 const EDX: u8 = 0xBA;
 const SYSCALL: [u8; 2] = [0x0F, 0x05];
 /// A jump to itself.
-const FOR_EVER: [u8; 2] = [0xEB, 0xFE];
+const SPIN: [u8; 2] = [0xEB, 0xFE];
 
 /// `struct sockaddr_in`.
 const SOCKET_ADDRESS_BYTES: u32 = 16;
-const INTERNET: u16 = 2;
-const DATAGRAMS: u32 = 2;
+const AF_INET: u16 = 2;
+const SOCK_DGRAM: u32 = 2;
 
 /// `SECCOMP_SET_MODE_FILTER` and the filter return values (linux/seccomp.h).
 const FILTER: u32 = 1;
@@ -41,7 +41,7 @@ const ALLOW: u32 = 0x7FFF_0000;
 /// Classic BPF opcodes (linux/filter.h): load word, jump if equal, return.
 const LOAD: u16 = 0x20;
 const IF_EQUAL: u16 = 0x15;
-const ANSWER: u16 = 0x06;
+const RETURN: u16 = 0x06;
 /// `struct sock_fprog`.
 const FILTER_HEAD_BYTES: u32 = 16;
 
@@ -51,7 +51,7 @@ const SIGNED: &[u8] = b"~Module signature appended~\n";
 const FUNCTION: &[u8] = &[0xF3, 0x0F, 0x1E, 0xFA, 0xE8, 0, 0, 0, 0];
 
 /// Returns an executable that exits immediately.
-pub fn ends(code: u8) -> Vec<u8> {
+pub fn exits(code: u8) -> Vec<u8> {
     program(&call(EXIT, &[code.into()]), &[])
 }
 
@@ -61,12 +61,12 @@ pub fn hangs() -> Vec<u8> {
 }
 
 /// Returns an executable that binds a UDP port, never serves it, and execs the binary at `path`.
-pub fn occupies(port: u16, path: &str) -> Vec<u8> {
-    let mut address = [INTERNET.to_le_bytes(), port.to_be_bytes()].concat();
+pub fn blocks_port(port: u16, path: &str) -> Vec<u8> {
+    let mut address = [AF_INET.to_le_bytes(), port.to_be_bytes()].concat();
     address.resize(number(SOCKET_ADDRESS_BYTES), 0);
     let bind = |address: u32| {
         [
-            call(SOCKET, &[INTERNET.into(), DATAGRAMS, 0]),
+            call(SOCKET, &[AF_INET.into(), SOCK_DGRAM, 0]),
             // mov edi, eax: the socket.
             vec![0x89, 0xC7],
             set(ESI, address),
@@ -75,11 +75,11 @@ pub fn occupies(port: u16, path: &str) -> Vec<u8> {
         ]
         .concat()
     };
-    before(path, bind, |_| address.clone())
+    exec_wrapper(path, bind, |_| address.clone())
 }
 
 /// Returns an executable that execs the binary at `path` under a seccomp filter that kills it on `fdatasync`.
-pub fn dies_writing(path: &str) -> Vec<u8> {
+pub fn crashes_on_sync(path: &str) -> Vec<u8> {
     let rule = |code: u16, skip: u8, value: u32| {
         [code.to_le_bytes().as_slice(), &[0, skip], &value.to_le_bytes()].concat()
     };
@@ -87,19 +87,23 @@ pub fn dies_writing(path: &str) -> Vec<u8> {
     let rules = [
         rule(LOAD, 0, 0),
         rule(IF_EQUAL, 1, FDATASYNC),
-        rule(ANSWER, 0, KILL),
-        rule(ANSWER, 0, ALLOW),
+        rule(RETURN, 0, KILL),
+        rule(RETURN, 0, ALLOW),
     ];
     let filter = |at: u32| {
         let head = [rules.len() as u64, u64::from(at + FILTER_HEAD_BYTES)].map(u64::to_le_bytes);
         [head.concat(), rules.concat()].concat()
     };
-    before(path, |filter| call(SECCOMP, &[FILTER, 0, filter]), filter)
+    exec_wrapper(path, |filter| call(SECCOMP, &[FILTER, 0, filter]), filter)
 }
 
 /// Returns an executable that runs the given code and then execs the binary at `path`. Both closures receive the address of the data, and
 /// the length of their output must not depend on it.
-fn before(path: &str, code: impl Fn(u32) -> Vec<u8>, data: impl Fn(u32) -> Vec<u8>) -> Vec<u8> {
+fn exec_wrapper(
+    path: &str,
+    code: impl Fn(u32) -> Vec<u8>,
+    data: impl Fn(u32) -> Vec<u8>,
+) -> Vec<u8> {
     let all = |at: u32| {
         [
             code(at),
@@ -139,18 +143,18 @@ pub fn phases_of(init: &[u8]) -> anyhow::Result<Vec<String>> {
 /// # Errors
 /// Fails if the file is not a kernel module or has an unexpected function prologue.
 pub fn hanging_driver(driver: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let code = elf::place(driver, ".init.text")?;
+    let code = elf::section_range(driver, ".init.text")?;
     let mut functions = driver.get(code.clone()).unwrap_or_default().windows(FUNCTION.len());
     let first = functions.position(|at| at == FUNCTION);
     let first = code.start + first.context("no kernel function prologue found in .init.text")?;
     let mut driver = driver.strip_suffix(SIGNED).unwrap_or(driver).to_vec();
-    bytes::put(&mut driver, first + FUNCTION.len(), &FOR_EVER)?;
+    bytes::put(&mut driver, first + FUNCTION.len(), &SPIN)?;
     Ok(driver)
 }
 
 /// Returns code that blocks without using CPU. It spins only after a non-fatal signal.
 fn wait() -> Vec<u8> {
-    [call(PAUSE, &[]), FOR_EVER.to_vec()].concat()
+    [call(PAUSE, &[]), SPIN.to_vec()].concat()
 }
 
 fn set(register: u8, value: u32) -> Vec<u8> {
@@ -211,7 +215,7 @@ mod tests {
     #[test]
     fn generated_executables_exit_or_hang() {
         let folder = tempfile::tempdir().expect("a folder");
-        let ended = started(&folder, &ends(3)).status().expect("it starts");
+        let ended = started(&folder, &exits(3)).status().expect("it starts");
         assert_eq!(ended.code(), Some(3));
         let mut waits = started(&folder, &hangs()).spawn().expect("it starts");
         assert_eq!(waits.try_wait().expect("asked"), None);
@@ -227,7 +231,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         // Local addresses are hexadecimal there.
         let script = format!("grep -q ' 00000000:{port:04X} ' /proc/net/udp && exit $CODE");
-        let mut command = started(&folder, &occupies(port, "/bin/sh"));
+        let mut command = started(&folder, &blocks_port(port, "/bin/sh"));
         let ended = command.args(["-c", &script]).env("CODE", "7").status().expect("it starts");
         assert_eq!(ended.code(), Some(7));
     }
@@ -236,7 +240,7 @@ mod tests {
     fn fdatasync_filter_kills_process_after_write() {
         let folder = tempfile::tempdir().expect("a folder");
         let copied = |words: &[&str]| {
-            let mut command = started(&folder, &dies_writing("/bin/dd"));
+            let mut command = started(&folder, &crashes_on_sync("/bin/dd"));
             command.current_dir(folder.path()).args(["if=/dev/zero", "of=log", "status=none"]);
             let ended = command.args(words).status().expect("it starts");
             (ended.signal(), fs::read(folder.path().join("log")).expect("a file").len())
@@ -269,7 +273,7 @@ mod tests {
         driver.extend(code);
         let hangs = hanging_driver(&[driver.as_slice(), SIGNED].concat()).expect("a driver");
         let (same, last) = hangs.split_at(driver.len() - 2);
-        assert_eq!((same, last), (&driver[..driver.len() - 2], FOR_EVER.as_slice()));
+        assert_eq!((same, last), (&driver[..driver.len() - 2], SPIN.as_slice()));
         assert!(hanging_driver(b"#!/bin/sh").is_err());
     }
 }

@@ -17,17 +17,17 @@ pub enum LoadStage {
     /// When an EFI system partition is to be mounted.
     Esp,
     /// On every boot, before all other modules: watchdog drivers.
-    Guard,
+    Watchdog,
     /// When no hardware watchdog was found.
-    SoftGuard,
+    SoftWatchdog,
     /// Before EFI variables are read or written.
-    Variables,
+    EfiVariables,
     /// Before a CD or similar medium is mounted.
     Medium,
     /// When STATE is encrypted.
     Encryption,
     /// On request from the node or `machine.modules`. Until then the module stays compressed in memory.
-    Asked,
+    OnDemand,
 }
 
 impl LoadStage {
@@ -39,12 +39,12 @@ impl LoadStage {
             Self::Data => "data",
             Self::Late => "late",
             Self::Esp => "esp",
-            Self::Guard => "guard",
-            Self::SoftGuard => "softguard",
-            Self::Variables => "variables",
+            Self::Watchdog => "guard",
+            Self::SoftWatchdog => "softguard",
+            Self::EfiVariables => "variables",
             Self::Medium => "medium",
             Self::Encryption => "encryption",
-            Self::Asked => "asked",
+            Self::OnDemand => "asked",
         }
     }
 }
@@ -69,17 +69,17 @@ pub(super) const fn wanted<'a>(
 /// Modules included in every image.
 pub const WANTED: &[ModuleSpec] = &[
     // Watchdogs load before the pstore backend, because firmware calls can hang too.
-    wanted("i6300esb", LoadStage::Guard, "watchdog of QEMU"),
-    wanted("wdat_wdt", LoadStage::Guard, "ACPI watchdog of servers"),
+    wanted("i6300esb", LoadStage::Watchdog, "watchdog of QEMU"),
+    wanted("wdat_wdt", LoadStage::Watchdog, "ACPI watchdog of servers"),
     wanted("efi-pstore", LoadStage::Early, "saves the kernel log in EFI variables on a panic"),
     wanted(
         "softdog",
-        LoadStage::SoftGuard,
+        LoadStage::SoftWatchdog,
         "software watchdog for machines without a hardware one",
     ),
     wanted(
         "efivarfs",
-        LoadStage::Variables,
+        LoadStage::EfiVariables,
         "requested by mount: which version the boot manager starts next",
     ),
     // QEMU and KVM guests.
@@ -144,19 +144,19 @@ pub const WANTED: &[ModuleSpec] = &[
         "requested by the expression reject: Services without endpoints",
     ),
     wanted("nft_reject_ipv6", LoadStage::Data, "requested by the expression reject, for IPv6"),
-    wanted("sctp", LoadStage::Asked, "requested by sockets of pods that speak SCTP"),
+    wanted("sctp", LoadStage::OnDemand, "requested by sockets of pods that speak SCTP"),
     // Volumes, for both built-in drivers and drivers that run in pods.
-    wanted("loop", LoadStage::Asked, "volumes of the class local"),
-    wanted("raid1", LoadStage::Asked, "volumes of the class replicated: the mirror"),
-    wanted("dm-multipath", LoadStage::Asked, "I/O hold for replicated volumes"),
-    wanted("dm-round-robin", LoadStage::Asked, "requested by dm-multipath"),
-    wanted("nvme-tcp", LoadStage::Asked, "NVMe/TCP initiator for remote volume replicas"),
-    wanted("nvmet-tcp", LoadStage::Asked, "NVMe/TCP target for volume replicas"),
-    wanted("nfsv4", LoadStage::Asked, "requested by mount: NFS 4.0 to 4.2"),
-    wanted("nfsv3", LoadStage::Asked, "requested by mount: NFS 3"),
-    wanted("iscsi_tcp", LoadStage::Asked, "disks over iSCSI"),
-    wanted("rbd", LoadStage::Asked, "disks of Ceph"),
-    wanted("ceph", LoadStage::Asked, "requested by mount: CephFS"),
+    wanted("loop", LoadStage::OnDemand, "volumes of the class local"),
+    wanted("raid1", LoadStage::OnDemand, "volumes of the class replicated: the mirror"),
+    wanted("dm-multipath", LoadStage::OnDemand, "I/O hold for replicated volumes"),
+    wanted("dm-round-robin", LoadStage::OnDemand, "requested by dm-multipath"),
+    wanted("nvme-tcp", LoadStage::OnDemand, "NVMe/TCP initiator for remote volume replicas"),
+    wanted("nvmet-tcp", LoadStage::OnDemand, "NVMe/TCP target for volume replicas"),
+    wanted("nfsv4", LoadStage::OnDemand, "requested by mount: NFS 4.0 to 4.2"),
+    wanted("nfsv3", LoadStage::OnDemand, "requested by mount: NFS 3"),
+    wanted("iscsi_tcp", LoadStage::OnDemand, "disks over iSCSI"),
+    wanted("rbd", LoadStage::OnDemand, "disks of Ceph"),
+    wanted("ceph", LoadStage::OnDemand, "requested by mount: CephFS"),
     // File systems and the modules they request.
     wanted("vfat", LoadStage::Esp, "requested by mount: the EFI system partition"),
     wanted("isofs", LoadStage::Medium, "requested by mount: the installation medium, and NoCloud"),

@@ -12,7 +12,7 @@ pub(super) const BUSES: &[&str] =
     &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "auxiliary:"];
 
 /// Soft dependencies: modules that another module requests during initialization, and that must be loaded first.
-pub(super) const BEFORE: &[(&str, &str)] = &[
+pub(super) const SOFT_DEPENDENCIES: &[(&str, &str)] = &[
     ("jbd2", "crc32c_generic"),
     ("libcrc32c", "crc32c_generic"),
     ("r8169", "realtek"),
@@ -24,7 +24,7 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
     ("ext4", LoadStage::Early, "STATE; the cloud's kernel has it built in"),
     (
         "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
-        LoadStage::Guard,
+        LoadStage::Watchdog,
         "Intel, AMD and HPE watchdogs, and their parent devices",
     ),
     ("dm-crypt xts aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
@@ -88,7 +88,7 @@ pub(super) fn check_cards(infos: &BTreeMap<String, ModuleInfo>) -> Result<(), Mo
         Some(infos.get(driver)?.aliases.iter().any(|alias| matches(alias, &modalias)))
     };
     match cards.find(|line| is_driven(line) != Some(true)) {
-        Some(card) => Err(ModuleError::Card(card.to_owned())),
+        Some(card) => Err(ModuleError::MissingDriver(card.to_owned())),
         None => Ok(()),
     }
 }

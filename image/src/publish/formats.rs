@@ -33,10 +33,10 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
     export::disk(raw, (Format::Gce, IMPORTED_GIBIBYTES), None, &file(".gce.tar.gz"))?;
     export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
-    settle_vmdk(&file(".vmdk"), &id[..4])?;
+    normalize_vmdk(&file(".vmdk"), &id[..4])?;
     let vhd = work.path().join("disk.vhd");
     export::disk(raw, (Format::Vhd, IMPORTED_GIBIBYTES), None, &vhd)?;
-    settle_vhd(&vhd, &id[..16])?;
+    normalize_vhd(&vhd, &id[..16])?;
     compress(&vhd, &file(".vhd.zst"))?;
     let rig = work.path().join("rig");
     image.built.copy_to(&rig.join("image"))?;
@@ -53,7 +53,7 @@ pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
     }
     names.sort();
     let mut command = Command::new("tar");
-    command.args(host_tools::TAR_ALIKE).args([
+    command.args(host_tools::TAR_REPRODUCIBLE).args([
         "--format=gnu",
         "--sparse",
         "--hole-detection=raw",
@@ -70,7 +70,7 @@ fn compress(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// Makes a VHD reproducible by rewriting the footer's timestamp, ID and checksum (Virtual Hard Disk Image Format Specification, "Hard Disk
 /// Footer Format").
-fn settle_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
+fn normalize_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let at = file.metadata()?.len().saturating_sub(SECTOR_BYTES as u64);
     let mut footer = [0; SECTOR_BYTES];
@@ -86,7 +86,7 @@ fn settle_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
 
 /// Makes a VMDK reproducible by rewriting the descriptor's content ID. The header gives the descriptor's offset and length (Virtual Disk
 /// Format 5.0, "Hosted Sparse Extents").
-fn settle_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
+fn normalize_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut header = [0; SECTOR_BYTES];
     file.read_exact_at(&mut header, 0)?;

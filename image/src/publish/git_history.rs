@@ -25,7 +25,7 @@ impl Commit {
 fn git(project: &Path, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("git");
     command.args(["--no-optional-locks", "-c", "log.showSignature=false"]).args(arguments);
-    host_tools::ask("git", command.current_dir(project).env("TZ", "UTC"))
+    host_tools::capture("git", command.current_dir(project).env("TZ", "UTC"))
 }
 
 #[cfg(test)]

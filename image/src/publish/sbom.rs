@@ -49,17 +49,21 @@ impl Components {
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
         cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
-        let mut all = Self::read(&host_tools::ask("cargo", cargo.current_dir(project))?)?;
-        let programs: Vec<String> =
-            IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| all.called(name)).collect();
+        let mut all = Self::read(&host_tools::capture("cargo", cargo.current_dir(project))?)?;
+        let programs: Vec<String> = IN_IMAGE
+            .iter()
+            .chain([&COMMAND_LINE])
+            .flat_map(|name| all.find_by_name(name))
+            .collect();
         let mut rustc = Command::new(of_toolchain("rustc"));
-        let rust = host_tools::ask("rustc", rustc.arg("--version").current_dir(project))?;
+        let rust = host_tools::capture("rustc", rustc.arg("--version").current_dir(project))?;
         let rust = rust.split(' ').nth(1).context("cannot parse the output of rustc --version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, by) in LIBRARIES {
             let mut query = Command::new("dpkg-query");
-            let version = host_tools::ask("dpkg", query.args(["-W", "-f=${Version}", package]))?;
-            let users = by.map_or_else(|| programs.clone(), |name| all.called(name));
+            let version =
+                host_tools::capture("dpkg", query.args(["-W", "-f=${Version}", package]))?;
+            let users = by.map_or_else(|| programs.clone(), |name| all.find_by_name(name));
             all.add(&users, part("deb/debian", package, &version, licence));
         }
         for program in &programs {
@@ -73,11 +77,11 @@ impl Components {
     fn read(tree: &str) -> anyhow::Result<Self> {
         let (mut all, mut above) = (Self::default(), Vec::<String>::new());
         for line in tree.lines().filter(|line| !line.is_empty()) {
-            let strange = || format!("unexpected line in cargo tree output: {line:?}");
+            let parse_error = || format!("unexpected line in cargo tree output: {line:?}");
             let rest = line.trim_start_matches(|it: char| it.is_ascii_digit());
-            above.truncate(line[..line.len() - rest.len()].parse().with_context(strange)?);
-            let (package, licence) = rest.rsplit_once('|').with_context(strange)?;
-            let (name, version) = package.split_once(" v").with_context(strange)?;
+            above.truncate(line[..line.len() - rest.len()].parse().with_context(parse_error)?);
+            let (package, licence) = rest.rsplit_once('|').with_context(parse_error)?;
+            let (name, version) = package.split_once(" v").with_context(parse_error)?;
             let version = version.split(' ').next().unwrap_or(version);
             let licence = UNNAMED.iter().find(|it| it.0 == name).map_or(licence, |it| it.1);
             // Older crates write `MIT/Apache-2.0`.
@@ -96,7 +100,7 @@ impl Components {
         whole["type"] = json!("operating-system");
         whole["hashes"] = hashes(image.digest.trim_start_matches("sha256:"));
         let whole = [all.add(&[], whole)];
-        let programs = IN_IMAGE.iter().flat_map(|name| self.called(name));
+        let programs = IN_IMAGE.iter().flat_map(|name| self.find_by_name(name));
         all.needs.insert(whole[0].clone(), programs.collect());
         for (role, licence) in [
             (image.hardware.kernel(), "GPL-2.0-only"),
@@ -112,7 +116,8 @@ impl Components {
     }
 
     pub(super) fn of_command_line(&self, commit: &Commit) -> anyhow::Result<String> {
-        let program = self.called(COMMAND_LINE).pop().context("cargo tree does not name podium")?;
+        let program =
+            self.find_by_name(COMMAND_LINE).pop().context("cargo tree does not name podium")?;
         Ok(self.document(&program, commit))
     }
 
@@ -126,7 +131,7 @@ impl Components {
         id
     }
 
-    fn called(&self, name: &str) -> Vec<String> {
+    fn find_by_name(&self, name: &str) -> Vec<String> {
         self.parts.iter().filter(|(_, part)| part["name"] == name).map(|it| it.0.clone()).collect()
     }
 

@@ -28,7 +28,7 @@ impl PersistedConfig {
         self.read(CONFIG)
     }
 
-    pub(super) fn keep(&self, text: &str) -> io::Result<()> {
+    pub(super) fn save(&self, text: &str) -> io::Result<()> {
         self.write(CONFIG, text)
     }
 
@@ -37,8 +37,8 @@ impl PersistedConfig {
     }
 
     /// Saves an external config. After a power loss between the two writes, the config is treated as new again.
-    pub(super) fn keep_offered(&self, text: &str) -> io::Result<()> {
-        self.keep(text)?;
+    pub(super) fn save_external(&self, text: &str) -> io::Result<()> {
+        self.save(text)?;
         self.write(OFFERED, text)
     }
 

@@ -21,11 +21,11 @@ machine: {{hostname: {name}}}"
 
 fn boot(state: &Path, offered: Option<(ConfigSource, &str)>, encrypted: bool) -> ActiveConfig {
     let mut config =
-        ActiveConfig { kept: PersistedConfig(state.to_owned()), ..ActiveConfig::default() };
+        ActiveConfig { stored: PersistedConfig(state.to_owned()), ..ActiveConfig::default() };
     if let Some((source, name)) = offered {
         config.take(written(name), source);
     }
-    config.settle(encrypted);
+    config.reconcile_with_stored(encrypted);
     config
 }
 
@@ -36,10 +36,10 @@ fn name(config: &ActiveConfig) -> &str {
 /// Returns a machine that booted with the external config `first` and has had `second` in try mode since uptime 1 s.
 fn trying(state: &Path) -> ActiveConfig {
     let mut config = boot(state, Some((ConfigSource::Esp, "first")), false);
-    config.announce(Duration::ZERO, written("second"), LIMIT);
+    config.schedule_try(Duration::ZERO, written("second"), LIMIT);
     assert!(!config.tick(Duration::ZERO) && name(&config) == "first");
     assert!(config.keep(&written("second").digest()).is_err(), "nobody has seen it work");
-    assert!(config.tick(NOTICE) && name(&config) == "second");
+    assert!(config.tick(ACTIVATION_DELAY) && name(&config) == "second");
     config
 }
 
@@ -47,7 +47,7 @@ fn trying(state: &Path) -> ActiveConfig {
 fn unconfirmed_config_rolls_back_on_timeout_or_reboot() {
     let state = tempfile::tempdir().expect("a folder");
     let mut config = trying(state.path());
-    assert!(!config.tick(LIMIT) && config.tick(NOTICE + LIMIT));
+    assert!(!config.tick(LIMIT) && config.tick(ACTIVATION_DELAY + LIMIT));
     assert_eq!((name(&config), config.next_wake(), config.status.on_trial), ("first", None, false));
     let late = config.keep(&written("second").digest()).expect_err("too late");
     assert!(late.ends_with("it was not confirmed within 40 s"), "{late}");
@@ -87,7 +87,7 @@ fn stored_config_is_not_replaced_from_untrusted_sources() {
     for (source, encrypted) in strangers {
         assert_eq!(name(&boot(state.path(), Some((source, "theirs")), encrypted)), "own");
     }
-    PersistedConfig(state.path().to_owned()).keep("of: a later version").expect("written");
+    PersistedConfig(state.path().to_owned()).save("of: a later version").expect("written");
     for (source, encrypted) in strangers {
         let config = boot(state.path(), Some((source, "theirs")), encrypted);
         assert!(name(&config) == "none" && !config.is_missing());
@@ -101,14 +101,14 @@ fn legacy_config_is_accepted_only_if_already_stored() {
     let state = tempfile::tempdir().expect("a folder");
     let kept = || PersistedConfig(state.path().to_owned());
     let boot_with_offer = || {
-        let mut config = ActiveConfig { kept: kept(), ..ActiveConfig::default() };
+        let mut config = ActiveConfig { stored: kept(), ..ActiveConfig::default() };
         config.offer(ConfigSource::Esp, text.clone());
         assert_eq!(config.state_disk(), Some("/dev/vdb"));
-        config.settle(false);
+        config.reconcile_with_stored(false);
         (name(&config).to_owned(), config.status.problems.len())
     };
     assert_eq!(boot_with_offer(), ("none".to_owned(), 1));
-    kept().keep_offered(&text).expect("written");
+    kept().save_external(&text).expect("written");
     assert_eq!(boot_with_offer(), ("old".to_owned(), 0));
     assert_eq!(name(&boot(state.path(), None, false)), "old");
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use podium_init::protocol::{self, ClockSource, StateStatus};
 
 use crate::boot_timeout;
-use crate::console::{chain, say, uptime, warn};
+use crate::console::{chain, info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
@@ -44,7 +44,7 @@ pub(super) fn set_kernel_parameters(init: &mut Init) -> Outcome {
     // Ctrl-Alt-Del becomes a signal to process 1 instead of a reset.
     let _ = rustix::system::reboot(rustix::system::RebootCommand::CadOff);
     init.release = Release::read();
-    say(&format!("Podium {} on Linux {}", init.release.version, init.release.kernel));
+    info(&format!("Podium {} on Linux {}", init.release.version, init.release.kernel));
     if missing.is_empty() {
         return Ok(format!("{set} settings"));
     }
@@ -64,7 +64,7 @@ pub(super) fn set_clock(init: &mut Init) -> Outcome {
 pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     let modules = &mut init.modules.loader;
     let mut failed = modules.load_list(ModuleList::Guard);
-    let own = Watchdog::is_there();
+    let own = Watchdog::is_present();
     if !own {
         failed.extend(modules.load_list(ModuleList::SoftGuard));
     }
@@ -101,7 +101,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     let mut failed = modules.load_list(ModuleList::Early);
     failed.extend(modules.load_for_devices());
     init.devices.power_buttons = PowerButton::find();
-    init.page = ConsoleScreen::open();
+    init.screen = ConsoleScreen::open();
     let found = format!(
         "{} modules, {} disks, {} power buttons",
         modules.count(),
@@ -114,7 +114,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
 
 pub(super) fn find_config(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-    init.config.look_outside(&mut init.modules.loader);
+    init.config.load_external(&mut init.modules.loader);
     let status = init.config.status();
     match (init.config.get(), status.source) {
         (Some(config), Some(source)) => {
@@ -126,7 +126,7 @@ pub(super) fn find_config(init: &mut Init) -> Outcome {
 }
 
 pub(super) fn start_network(init: &mut Init) -> Outcome {
-    init.network.follow(init.config.get(), &mut init.modules.loader);
+    init.network.apply_config(init.config.get(), &mut init.modules.loader);
     let mut links = init.config.get().into_iter().flat_map(|it| &it.machine.network.links);
     let is_fixed = links.any(|link| !link.addressing.addresses.is_empty());
     Ok(if is_fixed { "fixed addresses" } else { "asking for an address" }.to_owned())
@@ -139,7 +139,7 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     let outcome = match init.state.status() {
         StateStatus::Mounted { device, size_bytes, made, encrypted } => {
             close_tpm();
-            init.config.settle(*encrypted);
+            init.config.reconcile_with_stored(*encrypted);
             if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
                 warn(
                     "STATE was created without encryption and stays unencrypted until the machine is reset",
@@ -156,7 +156,7 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
         StateStatus::Pending => Err("undecided".to_owned()),
     };
     // The network was started with the previous config, or without one.
-    init.network.follow(init.config.get(), &mut init.modules.loader);
+    init.network.apply_config(init.config.get(), &mut init.modules.loader);
     outcome
 }
 
@@ -175,7 +175,7 @@ fn close_tpm() {
 pub(super) fn settle_slots(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let (version, factor) = (&init.release.version, init.factor());
-    init.boots.settle(version, init.state.status(), factor, &mut init.modules.loader)
+    init.boot_slots.settle(version, init.state.status(), factor, &mut init.modules.loader)
 }
 
 pub(super) fn set_hostname(init: &mut Init) -> Outcome {
@@ -220,7 +220,7 @@ pub(super) fn start_node(init: &mut Init) -> Outcome {
         _ if is_locked || init.config.is_missing() => Role::Maintenance,
         None => return Err("not started: there is no usable config".to_owned()),
         Some(_) if init.state.awaits_install() => {
-            init.installer.want(uptime());
+            init.installer.schedule(uptime());
             return Ok("starts when Podium is installed".to_owned());
         }
         Some(_) if !init.state.is_mounted() => {

@@ -66,17 +66,17 @@ pub struct DriveMatch {
 
 impl DriveMatch {
     /// Returns true if the selector matches the drive.
-    pub fn means(&self, drive: &Drive) -> bool {
-        fits(self.path.as_deref(), &drive.path)
-            && fits(self.model.as_deref(), &drive.model)
-            && fits(self.serial.as_deref(), &drive.serial)
+    pub fn selects(&self, drive: &Drive) -> bool {
+        matches_optional_glob(self.path.as_deref(), &drive.path)
+            && matches_optional_glob(self.model.as_deref(), &drive.model)
+            && matches_optional_glob(self.serial.as_deref(), &drive.serial)
             && self.kind.is_none_or(|kind| kind == drive.kind)
             && (self.bytes_min.unwrap_or(0)..=self.bytes_max.unwrap_or(u64::MAX))
                 .contains(&drive.bytes)
     }
 }
 
-pub(super) fn fits(glob: Option<&str>, text: &str) -> bool {
+pub(super) fn matches_optional_glob(glob: Option<&str>, text: &str) -> bool {
     glob.is_none_or(|glob| matches(glob, text))
 }
 

@@ -7,7 +7,7 @@ use podium_link::routes::StaticRoute;
 use serde::{Deserialize, Serialize};
 
 use super::Cidr;
-use super::machine::fits;
+use super::machine::matches_optional_glob;
 use crate::hardware::NetworkPort;
 
 /// A machine's network configuration.
@@ -75,11 +75,11 @@ pub struct Addressing {
 }
 
 impl PortMatch {
-    fn means(&self, port: &NetworkPort) -> bool {
-        fits(self.name.as_deref(), &port.name)
-            && fits(self.mac.as_deref(), &port.mac)
-            && fits(self.driver.as_deref(), &port.driver)
-            && fits(self.pci.as_deref(), &port.pci)
+    fn selects(&self, port: &NetworkPort) -> bool {
+        matches_optional_glob(self.name.as_deref(), &port.name)
+            && matches_optional_glob(self.mac.as_deref(), &port.mac)
+            && matches_optional_glob(self.driver.as_deref(), &port.driver)
+            && matches_optional_glob(self.pci.as_deref(), &port.pci)
     }
 }
 
@@ -93,14 +93,14 @@ impl Network {
                 LinkKind::Bond { ports, .. } => (ports.as_slice(), usize::MAX),
                 LinkKind::Vlan { .. } => return Vec::new(),
             };
-            let is_meant = |port: &mut &NetworkPort| wanted.iter().any(|it| it.means(port));
-            free.extract_if(.., is_meant).take(most).collect()
+            let is_selected = |port: &mut &NetworkPort| wanted.iter().any(|it| it.selects(port));
+            free.extract_if(.., is_selected).take(most).collect()
         };
         self.links.iter().map(of).collect()
     }
 
     /// Returns an error message for the first link that matches no NIC, listing the available NICs.
-    pub fn lack(&self, ports: &[NetworkPort]) -> Option<String> {
+    pub fn unmatched_link(&self, ports: &[NetworkPort]) -> Option<String> {
         let mut links = self.links.iter().zip(self.assign(ports));
         let at = links.position(|(link, its)| {
             its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })

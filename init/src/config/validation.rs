@@ -110,7 +110,7 @@ pub(super) fn check(
     let machine = checker.machine("machine", document.machine.unwrap_or_default());
     let registries = checker.registries(document.registries);
     let image_signatures = checker.image_signatures(document.image_signatures);
-    let netboot = document.netboot.map(|netboot| checker.newcomers(netboot.machine));
+    let netboot = document.netboot.map(|netboot| checker.netboot_machine(netboot.machine));
     let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
     checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
     checker.empty_fields();

@@ -36,14 +36,14 @@ const EXTEND: Command = (0x182, "to extend the PCR");
 const POLICY_DIGEST: Command = (0x189, "to return the policy digest");
 
 const OWNER: u32 = 0x4000_0001;
-const NOBODY: u32 = 0x4000_0007;
+const NULL_HANDLE: u32 = 0x4000_0007;
 /// Handle of the password session, used with an empty password.
 const PASSWORD: u32 = 0x4000_0009;
 const SHA256: [u8; 2] = [0, 0x0b];
 const NULL: [u8; 2] = [0, 0x10];
 const EMPTY: [u8; 2] = [0, 0];
 /// Empty outside info and PCR selection for a new object's creation data.
-const UNRECORDED: [u8; 6] = [0; 6];
+const NO_CREATION_DATA: [u8; 6] = [0; 6];
 
 /// Storage key template from "TCG TPM v2.0 Provisioning Guidance": P-256 with AES-128-CFB. The TPM derives the same key every time.
 const STORAGE_KEY: [u8; 26] = [
@@ -69,7 +69,7 @@ pub(crate) enum TpmError {
     #[error("the TPM refuses {what} (code {code:#x})")]
     Refused { what: &'static str, code: u32 },
     #[error("the TPM's response is truncated")]
-    Short,
+    Truncated,
 }
 
 /// A TPM-sealed secret: `TPM2B_PRIVATE` and `TPM2B_PUBLIC`.
@@ -104,17 +104,17 @@ impl Tpm {
         let public = [&SEALED_DATA[..], &sized(&sha256(&[&authorized])), &NULL, &EMPTY].concat();
         let sensitive = [&EMPTY[..], &sized(secret)].concat();
         let parent = self.storage_key()?;
-        let parameters = [&sized(&sensitive)[..], &sized(&public), &UNRECORDED];
-        let answer = self.call(CREATE, &[parent], Some(PASSWORD), &parameters)?;
-        let (private, rest) = take_sized(answer.get(4..).unwrap_or_default())?;
+        let parameters = [&sized(&sensitive)[..], &sized(&public), &NO_CREATION_DATA];
+        let response = self.call(CREATE, &[parent], Some(PASSWORD), &parameters)?;
+        let (private, rest) = take_sized(response.get(4..).unwrap_or_default())?;
         let sealed = SealedSecret([sized(private), sized(take_sized(rest)?.0)].concat());
-        self.unseal_below(parent, &sealed).map(|_| sealed)
+        self.unseal_with_parent(parent, &sealed).map(|_| sealed)
     }
 
     /// Unseals the secret. Works only if a signed image was booted and [`Tpm::close`] has not been called.
     pub(crate) fn unseal(&mut self, sealed: &SealedSecret) -> Result<Vec<u8>, TpmError> {
         let parent = self.storage_key()?;
-        self.unseal_below(parent, sealed)
+        self.unseal_with_parent(parent, sealed)
     }
 
     /// Blocks unsealing until the next boot, because code started from a config is untrusted.
@@ -128,11 +128,15 @@ impl Tpm {
         self.call(EXTEND, &[sealing::PCR], Some(PASSWORD), &parameters).map(drop)
     }
 
-    fn unseal_below(&mut self, parent: u32, sealed: &SealedSecret) -> Result<Vec<u8>, TpmError> {
+    fn unseal_with_parent(
+        &mut self,
+        parent: u32,
+        sealed: &SealedSecret,
+    ) -> Result<Vec<u8>, TpmError> {
         let object = handle(&self.call(LOAD, &[parent], Some(PASSWORD), &[&sealed.0])?)?;
         let session = self.signed_session()?;
-        let answer = self.call(UNSEAL, &[object], Some(session), &[])?;
-        Ok(take_sized(answer.get(4..).unwrap_or_default())?.0.to_vec())
+        let response = self.call(UNSEAL, &[object], Some(session), &[])?;
+        Ok(take_sized(response.get(4..).unwrap_or_default())?.0.to_vec())
     }
 
     /// Starts a policy session that proves the signer authorized the booted image.
@@ -143,10 +147,11 @@ impl Tpm {
         let parameters = [&EMPTY[..], &sized(&signer), &OWNER.to_be_bytes()];
         let key = handle(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
         let parameters = [&sized(&[0; 16])[..], &EMPTY, &POLICY, &NULL, &SHA256];
-        let session = handle(&self.call(START_SESSION, &[NOBODY, NOBODY], None, &parameters)?)?;
+        let session =
+            handle(&self.call(START_SESSION, &[NULL_HANDLE, NULL_HANDLE], None, &parameters)?)?;
         self.call(POLICY_PCR, &[session], None, &[&EMPTY, &sealing::SELECTION])?;
-        let answer = self.call(POLICY_DIGEST, &[session], None, &[])?;
-        let (policy, _) = take_sized(&answer)?;
+        let response = self.call(POLICY_DIGEST, &[session], None, &[])?;
+        let (policy, _) = take_sized(&response)?;
         let parameters = [&sized(&sha256(&[policy]))[..], &RSASSA, &SHA256, &sized(&signature)];
         let ticket = self.call(VERIFY_SIGNATURE, &[key], None, &parameters)?;
         let parameters = [&sized(policy)[..], &EMPTY, &sized(&name(&signer)), &ticket];
@@ -154,7 +159,7 @@ impl Tpm {
     }
 
     fn storage_key(&mut self) -> Result<u32, TpmError> {
-        let parameters = [&sized(&[0; 4])[..], &sized(&STORAGE_KEY), &UNRECORDED];
+        let parameters = [&sized(&[0; 4])[..], &sized(&STORAGE_KEY), &NO_CREATION_DATA];
         handle(&self.call(CREATE_PRIMARY, &[OWNER], Some(PASSWORD), &parameters)?)
     }
 
@@ -167,7 +172,7 @@ impl Tpm {
         parameters: &[&[u8]],
     ) -> Result<Vec<u8>, TpmError> {
         /// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`, returned after the kernel's own retries.
-        const AGAIN: [u32; 3] = [0x908, 0x90a, 0x922];
+        const RETRYABLE: [u32; 3] = [0x908, 0x90a, 0x922];
         let mut body: Vec<u8> = handles.iter().flat_map(|handle| handle.to_be_bytes()).collect();
         if let Some(session) = session {
             // Without a nonce, attributes or a password.
@@ -180,12 +185,12 @@ impl Tpm {
         let mut code = 0;
         for _ in 0..3 {
             self.device.write_all(&command.concat())?;
-            let mut answer = vec![0; 4096];
-            let length = self.device.read(&mut answer)?;
-            code = handle(answer.get(6..length).unwrap_or_default())?;
+            let mut response = vec![0; 4096];
+            let length = self.device.read(&mut response)?;
+            code = handle(response.get(6..length).unwrap_or_default())?;
             match code {
-                0 => return Ok(answer.get(10..length).unwrap_or_default().to_vec()),
-                code if AGAIN.contains(&code) => {}
+                0 => return Ok(response.get(10..length).unwrap_or_default().to_vec()),
+                code if RETRYABLE.contains(&code) => {}
                 _ => break,
             }
         }
@@ -223,10 +228,10 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn take_sized(bytes: &[u8]) -> Result<(&[u8], &[u8]), TpmError> {
-    let (length, rest) = bytes.split_first_chunk().ok_or(TpmError::Short)?;
-    rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(TpmError::Short)
+    let (length, rest) = bytes.split_first_chunk().ok_or(TpmError::Truncated)?;
+    rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(TpmError::Truncated)
 }
 
-fn handle(answer: &[u8]) -> Result<u32, TpmError> {
-    answer.first_chunk().copied().map(u32::from_be_bytes).ok_or(TpmError::Short)
+fn handle(response: &[u8]) -> Result<u32, TpmError> {
+    response.first_chunk().copied().map(u32::from_be_bytes).ok_or(TpmError::Truncated)
 }

@@ -13,7 +13,7 @@ use crate::hardware_wait;
 
 const DEVICE: &str = "/dev/watchdog";
 /// Boot status flags, read by the driver when it was loaded.
-const FOUND: &str = "/sys/class/watchdog/watchdog0/bootstatus";
+const BOOT_STATUS: &str = "/sys/class/watchdog/watchdog0/bootstatus";
 /// `WDIOF_CARDRESET` of linux/watchdog.h.
 const HAS_RESET: u32 = 0x20;
 /// Watchdogs reset the machine after 30 seconds or more.
@@ -30,13 +30,13 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     /// Returns true if a watchdog device exists.
-    pub(crate) fn is_there() -> bool {
+    pub(crate) fn is_present() -> bool {
         Path::new(DEVICE).exists()
     }
 
     /// The machine's watchdog, if it has one.
     pub(crate) fn open(now: Duration) -> Option<Self> {
-        let found = fs::read_to_string(FOUND).unwrap_or_default();
+        let found = fs::read_to_string(BOOT_STATUS).unwrap_or_default();
         let has_reset = found.trim().parse().is_ok_and(|flags: u32| flags & HAS_RESET != 0);
         let device = File::options().write(true).open(DEVICE).ok()?;
         if let Err(error) = device.try_clone().and_then(feed_during_hardware_waits) {
@@ -51,9 +51,9 @@ impl Watchdog {
     }
 
     /// Pings the watchdog if due, unless the machine should be reset.
-    pub(crate) fn tick(&mut self, now: Duration, may_go_on: bool) {
+    pub(crate) fn tick(&mut self, now: Duration, should_feed: bool) {
         if now >= self.next {
-            if may_go_on {
+            if should_feed {
                 let _ = self.device.write_all(&[0]);
             }
             self.next = now.saturating_add(PING_EVERY);

@@ -23,7 +23,7 @@ use crate::modules::{ModuleList, ModuleLoader};
 mod tests;
 
 const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
-const HEAD_BYTES: usize = 512;
+const HEADER_BYTES: usize = 512;
 /// Offset of the file system in the partition.
 const OFFSET_SECTORS: u64 = 2048;
 
@@ -35,11 +35,11 @@ pub(crate) enum VaultError {
     #[error("the STATE key is not sealed to a TPM")]
     NotSealed,
     #[error("the secret unsealed by the TPM does not match this STATE partition")]
-    Another,
+    SecretMismatch,
     #[error(transparent)]
     Tpm(#[from] TpmError),
     #[error("writing the STATE encryption header")]
-    Head(#[source] io::Error),
+    Header(#[source] io::Error),
     #[error("setting up dm-crypt")]
     Map(#[source] io::Error),
 }
@@ -77,7 +77,7 @@ impl EncryptionHeader {
         control(modules)?;
         let mut random = [0; 32];
         rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())
-            .map_err(|error| VaultError::Head(error.into()))?;
+            .map_err(|error| VaultError::Header(error.into()))?;
         let (challenge, secret) = sealing::new_secret(random, encryption.recovery_key);
         let sealed = encryption.tpm.then(|| Tpm::open()?.seal(&secret)).transpose()?;
         let secret = Secret(secret);
@@ -86,7 +86,7 @@ impl EncryptionHeader {
 
     /// Reads a partition's header. Returns `None` if the partition is not encrypted.
     pub(crate) fn read(device: &Path) -> io::Result<Option<Self>> {
-        let mut sector = [0; HEAD_BYTES];
+        let mut sector = [0; HEADER_BYTES];
         File::open(device)?.read_exact_at(&mut sector, 0)?;
         let head = sector.strip_prefix(MAGIC).map(postcard::from_bytes);
         head.transpose().map_err(io::Error::other)
@@ -94,16 +94,16 @@ impl EncryptionHeader {
 
     pub(crate) fn write(&self, device: &Path) -> Result<(), VaultError> {
         let write = || {
-            let mut sector = [0; HEAD_BYTES];
+            let mut sector = [0; HEADER_BYTES];
             postcard::to_slice(&(MAGIC, self), &mut sector).map_err(io::Error::other)?;
             let file = File::options().write(true).open(device)?;
             file.write_all_at(&sector, 0)?;
             file.sync_all()
         };
-        write().map_err(VaultError::Head)
+        write().map_err(VaultError::Header)
     }
 
-    pub(crate) fn fits(&self, secret: &Secret) -> bool {
+    pub(crate) fn verifies(&self, secret: &Secret) -> bool {
         secret.derive("check") == self.check
     }
 
@@ -111,11 +111,11 @@ impl EncryptionHeader {
     pub(crate) fn unseal(&self) -> Result<Secret, VaultError> {
         let sealed = self.sealed.as_ref().ok_or(VaultError::NotSealed)?;
         let secret = Tpm::open()?.unseal(sealed)?.try_into().ok().map(Secret);
-        secret.filter(|secret| self.fits(secret)).ok_or(VaultError::Another)
+        secret.filter(|secret| self.verifies(secret)).ok_or(VaultError::SecretMismatch)
     }
 
     /// Reseals the secret to the current TPM and image signer, if it was sealed before.
-    pub(crate) fn seal_again(&mut self, secret: &Secret) -> Result<(), VaultError> {
+    pub(crate) fn reseal(&mut self, secret: &Secret) -> Result<(), VaultError> {
         if let Some(sealed) = &mut self.sealed {
             *sealed = Tpm::open()?.seal(&secret.0)?;
         }

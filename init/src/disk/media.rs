@@ -43,7 +43,7 @@ pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
 }
 
 /// Returns true if a drive's first bytes identify it as an installer or NoCloud medium rather than a disk.
-pub(super) fn is_one(head: &[u8]) -> bool {
+pub(super) fn is_medium(head: &[u8]) -> bool {
     [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
 }
 
@@ -78,6 +78,6 @@ mod tests {
             assert_eq!(format_of(disk.get_ref(), NO_CLOUD), Some("vfat"));
             assert_eq!(format_of(disk.get_ref(), "CID"), None);
         }
-        assert!(!is_one(&[0; HEAD_BYTES]) && !is_one(&[]));
+        assert!(!is_medium(&[0; HEAD_BYTES]) && !is_medium(&[]));
     }
 }

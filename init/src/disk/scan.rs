@@ -52,7 +52,7 @@ fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
         Ok(buffer)
     };
     let (head, tail) = (read(0)?, read(bytes.saturating_sub(length))?);
-    Ok((!media::is_one(&head)).then(|| classify(&head, &tail)))
+    Ok((!media::is_medium(&head)).then(|| classify(&head, &tail)))
 }
 
 /// Classifies a disk by its first and last bytes.

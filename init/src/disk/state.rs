@@ -28,7 +28,7 @@ const OPTIONS: &std::ffi::CStr = c"errors=remount-ro,resuid=4294967294";
 const PROVIDED_DEVICE: &str = "disk.raw";
 
 /// Directories that other components expect on STATE.
-const FOLDERS: &[&str] = &[
+const DIRECTORIES: &[&str] = &[
     "lib",
     "lib/podium",
     "lib/podium/raft",
@@ -76,7 +76,7 @@ pub(crate) enum StateError {
     },
     /// Encrypting or unlocking the partition failed.
     #[error(transparent)]
-    Vault(#[from] VaultError),
+    Encryption(#[from] VaultError),
 }
 
 /// Setup state of the STATE partition.
@@ -86,7 +86,7 @@ pub(crate) struct StatePartition {
     /// The drives present at the first and at the latest scan.
     drives: Option<(Vec<String>, Vec<String>)>,
     /// Paths of the disk and partition, once known.
-    place: Option<(String, PathBuf)>,
+    location: Option<(String, PathBuf)>,
     /// Unlock secret supplied by the administrator.
     secret: Option<Secret>,
     awaits_install: bool,
@@ -116,7 +116,7 @@ impl StatePartition {
         let mounted = match decide(&disks, preference) {
             _ if self.awaits_install => Ok(refused("Podium is on no disk yet")),
             Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
-            Decision::Make { .. } if machine.is_none() => Ok(refused(UNMADE)),
+            Decision::Make { .. } if machine.is_none() => Ok(refused(NOT_CREATED)),
             Decision::Make { disk } => {
                 make_table(&disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
             }
@@ -152,11 +152,12 @@ impl StatePartition {
 
     /// Verifies and stores the unlock secret for the next [`StatePartition::mount`].
     pub(crate) fn unlock(&mut self, secret: [u8; 32]) -> Result<(), String> {
-        let (StateStatus::Locked { .. }, Some((_, device))) = (&self.status, &self.place) else {
+        let (StateStatus::Locked { .. }, Some((_, device))) = (&self.status, &self.location) else {
             return Err("STATE is not locked".to_owned());
         };
         let secret = Secret(secret);
-        if !EncryptionHeader::read(device).ok().flatten().is_some_and(|head| head.fits(&secret)) {
+        if !EncryptionHeader::read(device).ok().flatten().is_some_and(|head| head.verifies(&secret))
+        {
             return Err("this is not the recovery key that STATE was made for".to_owned());
         }
         self.secret = Some(secret);
@@ -168,7 +169,7 @@ impl StatePartition {
         if native::is_native() {
             return vec![PROVIDED_DEVICE.into()];
         }
-        let Some((disk, partition)) = self.place.clone() else { return Vec::new() };
+        let Some((disk, partition)) = self.location.clone() else { return Vec::new() };
         match wipe {
             WipeScope::State => vec![partition],
             // Also wipe the first partition, because the next installation starts at the same offset.
@@ -185,15 +186,15 @@ impl StatePartition {
         modules: &mut ModuleLoader,
     ) -> Result<StateStatus, StateError> {
         let device = scan::partition_device(&disk, number);
-        self.place = Some((disk, device.clone()));
+        self.location = Some((disk, device.clone()));
         let unreadable = |source| StateError::Probe { device: device.clone(), source };
         if let Some(head) = EncryptionHeader::read(&device).map_err(unreadable)? {
-            return self.open_vault(&device, head, modules);
+            return self.open_encrypted(&device, head, modules);
         }
         match (ext4::probe(&device).map_err(unreadable)?, machine) {
             (PartitionContents::Ext4, _) => mount(&device, &device, false),
             (PartitionContents::Foreign, _) => Err(StateError::Foreign(device)),
-            (PartitionContents::Empty, None) => Ok(refused(UNMADE)),
+            (PartitionContents::Empty, None) => Ok(refused(NOT_CREATED)),
             (PartitionContents::Empty, Some(Machine { encryption: None, .. })) => {
                 make_file_system(&device)?;
                 mount(&device, &device, true)
@@ -209,7 +210,7 @@ impl StatePartition {
         }
     }
 
-    fn open_vault(
+    fn open_encrypted(
         &mut self,
         device: &Path,
         mut head: EncryptionHeader,
@@ -217,7 +218,7 @@ impl StatePartition {
     ) -> Result<StateStatus, StateError> {
         let secret = match self.secret.take() {
             Some(secret) => {
-                if let Err(error) = head.seal_again(&secret).and_then(|()| head.write(device)) {
+                if let Err(error) = head.reseal(&secret).and_then(|()| head.write(device)) {
                     warn(&format!(
                         "cannot reseal the STATE key, so the next boot will also need the recovery key: {}",
                         chain(&error)
@@ -237,7 +238,7 @@ impl StatePartition {
     }
 }
 
-const UNMADE: &str = "it will be created once the machine has a config";
+const NOT_CREATED: &str = "it will be created once the machine has a config";
 
 fn refused(reason: &str) -> StateStatus {
     StateStatus::Refused { reason: reason.to_owned() }
@@ -276,7 +277,7 @@ fn provided() -> StateStatus {
 }
 
 fn create_directories() {
-    for name in FOLDERS {
+    for name in DIRECTORIES {
         // A full disk must not stop the machine. The component that needs the directory reports the error.
         let _ = fs::create_dir_all(Path::new(MOUNT_POINT).join(name));
     }

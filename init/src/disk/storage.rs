@@ -70,7 +70,7 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         .filter(|(_, disk)| {
             disk.contents == Contents::Blank && disk.sectors > STATE_SECTORS_MIN * 2
         })
-        .find(|(drive, _)| storage.disk.means(drive))
+        .find(|(drive, _)| storage.disk.selects(drive))
         .ok_or("no disk has this name, and the selector matches no blank disk larger than 1 GiB")?;
     let new = partition_table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
     let start =

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use podium_init::protocol::{Event, NetworkStatus};
 
-use crate::console::{say, warn};
+use crate::console::{info, warn};
 use crate::init::Init;
 use crate::network::Report;
 use crate::settings::clock;
@@ -27,7 +27,7 @@ pub(super) fn handle_reports(init: &mut Init) {
 fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>) {
     if status.address() != init.network.status.address() {
         match status.address() {
-            Some(address) => say(&format!("address {address} on {}", links(&status))),
+            Some(address) => info(&format!("address {address} on {}", links(&status))),
             None => warn("the machine has no address any more"),
         }
     }
@@ -47,7 +47,7 @@ fn correct_clock(init: &mut Init, server: IpAddr, offset_milliseconds: i64) {
         ));
         return;
     };
-    say(&match status.stepped_milliseconds {
+    info(&match status.stepped_milliseconds {
         0 => format!("the clock is right, by the time server {server}"),
         off => format!("clock set from {server}, it was off by {off} ms"),
     });

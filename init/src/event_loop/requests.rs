@@ -9,19 +9,19 @@ pub(super) fn serve(init: &mut Init, token: u64) {
     let requests = init.control.as_mut().map(|control| control.serve(token)).unwrap_or_default();
     for request in requests {
         let subscribes = request == Request::Subscribe;
-        let reply = answer(init, request);
+        let reply = handle_request(init, request);
         let Some(control) = &mut init.control else { return };
         control.reply(token, &reply);
         if subscribes {
             control.subscribe(token);
             control.notify(token, &Event::Network(init.network.status.clone()));
-            control.notify(token, &Event::Slots(init.boots.status().clone()));
+            control.notify(token, &Event::Slots(init.boot_slots.status().clone()));
             control.notify(token, &Event::Config(init.config.status().clone()));
         }
     }
 }
 
-fn answer(init: &mut Init, request: Request) -> Reply {
+fn handle_request(init: &mut Init, request: Request) -> Reply {
     match request {
         Request::GetStatus => Reply::Status(Box::new(init.status())),
         Request::GetConfig => Reply::Config(init.config.get().cloned().map(Box::new)),
@@ -30,15 +30,15 @@ fn answer(init: &mut Init, request: Request) -> Reply {
             Reply::Accepted
         }
         Request::ReportNode(report) => {
-            init.hear_node(report);
+            init.handle_node_report(report);
             Reply::Accepted
         }
         Request::Subscribe => Reply::Accepted,
         Request::BootSlot { version, grace } => accepted(init.boot_slot(version, grace)),
         Request::GetConfigText => Reply::Text(init.config.text().unwrap_or_default().to_owned()),
-        Request::Configure { text, limit, dry_run } => configure::take(init, text, limit, dry_run)
+        Request::Configure { text, limit, dry_run } => configure::apply(init, text, limit, dry_run)
             .map_or_else(|reason| Reply::Refused { reason }, Reply::Plan),
-        Request::KeepConfig { digest } => accepted(configure::keep(init, &digest)),
+        Request::KeepConfig { digest } => accepted(configure::confirm(init, &digest)),
         Request::Unlock { secret, dry_run } => accepted(configure::unlock(init, secret, dry_run)),
         Request::Reset(wipe) => accepted(init.reset(wipe)),
         Request::LoadModule(name) => accepted(init.modules.load(&name)),

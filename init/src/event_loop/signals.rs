@@ -68,7 +68,7 @@ fn exited(init: &mut Init, pid: Pid, how: String) {
             warn(&format!("the node ended ({how}); it will be started again"));
         }
         init.node.exited(pid, how);
-        init.step_trial(boot_assessment::Event::NodeGone);
+        init.step_assessment(boot_assessment::Event::NodeExited);
         init.step_shutdown(shutdown::Event::NodeGone);
     } else if init.network.pid() == Some(pid) {
         init.network.exited(pid);

@@ -20,7 +20,7 @@ const DEVICE: &str = "/dev/kmsg";
 /// Read buffer size. The kernel rejects a buffer that is too small for a record.
 const RECORD_BYTES: usize = 8192;
 /// Maximum text per write. The kernel rejects writes of 1,000 bytes, and the level and name prefix need space too.
-const PIECE_BYTES: usize = 900;
+const CHUNK_BYTES: usize = 900;
 /// Placeholder for records that were overwritten before they were read.
 const LOST: &str = "(log records lost: the kernel log buffer overflowed)";
 
@@ -112,13 +112,13 @@ fn parse(record: &[u8]) -> Option<Line> {
     let record = String::from_utf8_lossy(record);
     let (head, text) = record.split_once(';')?;
     let micros = head.split(',').nth(2)?.parse().ok()?;
-    let text = plain(text.lines().next().unwrap_or_default());
+    let text = unescape(text.lines().next().unwrap_or_default());
     Some(Line { at: Duration::from_micros(micros), text })
 }
 
 /// Decodes escapes such as `\x0a`, which the kernel uses for all but printable ASCII. Control characters become spaces, to keep the text on
 /// one line.
-fn plain(escaped: &str) -> String {
+fn unescape(escaped: &str) -> String {
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut parts = escaped.split("\\x");
     bytes.extend_from_slice(parts.next().unwrap_or_default().as_bytes());
@@ -144,14 +144,14 @@ impl KmsgWriter {
     }
 
     /// Logs a message. Drops it if the kernel rejects it, because logging must not block the caller.
-    pub fn say(&self, text: &str) {
+    pub fn log(&self, text: &str) {
         if self.device.get().is_none()
             && let Ok(device) = open_writer()
         {
             let _ = self.device.set(device);
         }
         let Some(mut device) = self.device.get() else { return };
-        for piece in pieces(text) {
+        for piece in chunks(text) {
             // At level 6 (info), the `quiet` kernel parameter keeps the message from appearing on the console a second time.
             let _ = device.write_all(format!("<6>{}: {piece}", self.name).as_bytes());
         }
@@ -161,7 +161,7 @@ impl KmsgWriter {
 /// Adapter for loggers that write one event per call.
 impl Write for &KmsgWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        self.say(&String::from_utf8_lossy(event));
+        self.log(&String::from_utf8_lossy(event));
         Ok(event.len())
     }
 
@@ -186,11 +186,11 @@ pub fn serve_native_log() -> io::Result<()> {
 }
 
 /// Splits text into lines, and lines into chunks that the kernel accepts.
-fn pieces(text: &str) -> impl Iterator<Item = &str> {
+fn chunks(text: &str) -> impl Iterator<Item = &str> {
     text.lines().map(str::trim).flat_map(|line| {
         let mut rest = line;
         std::iter::from_fn(move || {
-            let (piece, more) = rest.split_at_checked(rest.floor_char_boundary(PIECE_BYTES))?;
+            let (piece, more) = rest.split_at_checked(rest.floor_char_boundary(CHUNK_BYTES))?;
             rest = more;
             (!piece.is_empty()).then_some(piece)
         })
@@ -232,11 +232,11 @@ mod tests {
 
     #[test]
     fn long_message_is_split_without_loss() {
-        let long = "é".repeat(PIECE_BYTES);
+        let long = "é".repeat(CHUNK_BYTES);
         let event = format!("  INFO first\n\n{long}\n");
-        let said: Vec<&str> = pieces(&event).collect();
+        let said: Vec<&str> = chunks(&event).collect();
         assert_eq!(said.first(), Some(&"INFO first"));
-        assert!(said.iter().all(|piece| piece.len() <= PIECE_BYTES), "{said:?}");
+        assert!(said.iter().all(|piece| piece.len() <= CHUNK_BYTES), "{said:?}");
         assert_eq!(said[1..].concat(), long);
     }
 }

@@ -29,7 +29,7 @@ impl Segment {
         }
     }
 
-    pub(super) fn room_bytes(self) -> u64 {
+    pub(super) fn capacity_bytes(self) -> u64 {
         match self {
             Self::Begin => BEGIN_BYTES,
             Self::Recent | Self::OtherRecent => RECENT_BYTES,

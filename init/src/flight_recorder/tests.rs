@@ -91,7 +91,7 @@ fn recorder_recovers_from_torn_write_at_any_offset() {
     for line in &said {
         writer.line(line).expect("written");
     }
-    note_end(whole.path(), "a", "upgrade to 0.2.0").expect("noted");
+    record_shutdown(whole.path(), "a", "upgrade to 0.2.0").expect("noted");
     let files = ["about", "begin", "end"].map(|name| {
         let bytes = fs::read(newest(&whole).join(name)).expect(name);
         (name, bytes)
@@ -172,7 +172,7 @@ fn upgrade_failure_reason_is_found_in_recent_boots() {
         let about = BootInfo { version: version.to_owned(), ..about(id) };
         Writer::begin(root.path(), &about, BOOTS).expect("begun");
     };
-    let end = |id: &str, why: &str| note_end(root.path(), id, why).expect("noted");
+    let end = |id: &str, why: &str| record_shutdown(root.path(), id, why).expect("noted");
     let image = OsImageId { version: "0.2.0".parse().expect("a version"), build: Some(BuildId(1)) };
     let why = || failure(root.path(), image);
     boot("a", "0.1.0");
@@ -181,18 +181,19 @@ fn upgrade_failure_reason_is_found_in_recent_boots() {
     boot("b", "0.1.0");
     assert_eq!(why().as_deref(), Some("it never reached STATE"));
     end("b", "upgrade to 0.2.0");
-    note_found(root.path(), "<0>[    1.0] Kernel panic - not syncing: VFS", false).expect("noted");
+    record_crash(root.path(), "<0>[    1.0] Kernel panic - not syncing: VFS", false)
+        .expect("noted");
     boot("c", "0.1.0");
     assert_eq!(why().as_deref(), Some("panic: VFS"));
     end("c", "upgrade to 0.2.0");
     boot("d", "0.2.0");
-    note_build(root.path(), BuildId(1)).expect("noted");
+    record_build(root.path(), BuildId(1)).expect("noted");
     end("d", "not blessed: the API does not answer");
     boot("e", "0.1.0");
     end("e", "the power button");
     // A boot of another build of that version is not the one that failed.
     boot("f", "0.2.0");
-    note_build(root.path(), BuildId(2)).expect("noted");
+    record_build(root.path(), BuildId(2)).expect("noted");
     assert_eq!(why().as_deref(), Some("not blessed: the API does not answer"));
 }
 
@@ -200,9 +201,9 @@ fn upgrade_failure_reason_is_found_in_recent_boots() {
 fn shutdown_reason_is_recorded_only_for_matching_boot() {
     let root = root();
     begin(&root, "a");
-    note_end(root.path(), "b", "the power button").expect("nothing to do");
+    record_shutdown(root.path(), "b", "the power button").expect("nothing to do");
     assert_eq!(boots(root.path())[0].cause(), "power loss, or a reset from outside");
-    note_end(root.path(), "a", "the power\nbutton").expect("noted");
+    record_shutdown(root.path(), "a", "the power\nbutton").expect("noted");
     assert_eq!(boots(root.path())[0].cause(), "the power button");
 }
 
@@ -217,7 +218,7 @@ fn panic_log_extends_recorded_log() {
     let dump: String = words.iter().map(|line| format!("<6>{line}\n")).collect();
     let dump =
         format!("Panic#1 Part1\n{dump}<0>[   99.000000] Kernel panic - not syncing: hung_task\n");
-    note_found(root.path(), &dump, false).expect("noted");
+    record_crash(root.path(), &dump, false).expect("noted");
     let boot = boots(root.path()).remove(0);
     let mut lines = boot.lines();
     let last = lines.pop().expect("a line");
@@ -229,7 +230,7 @@ fn panic_log_extends_recorded_log() {
 #[test]
 fn panic_log_is_kept_without_earlier_recorded_boot() {
     let root = root();
-    note_found(root.path(), "<0>[    1.000000] Kernel panic - not syncing: VFS\n", false)
+    record_crash(root.path(), "<0>[    1.000000] Kernel panic - not syncing: VFS\n", false)
         .expect("noted");
     begin(&root, "a");
     let all = boots(root.path());

@@ -62,7 +62,7 @@ impl Writer {
     pub fn line(&mut self, line: &Line) -> io::Result<()> {
         let text = format!("{line}\n");
         let bytes = text.len() as u64;
-        if self.bytes.saturating_add(bytes) > self.part.room_bytes() {
+        if self.bytes.saturating_add(bytes) > self.part.capacity_bytes() {
             let next = self.part.next();
             self.file = append(&self.folder, next)?;
             self.part = next;

@@ -71,7 +71,7 @@ impl ModulesChild {
         }
         while let Some(report) = self.inbox.next().map_err(io::Error::other)? {
             match report {
-                Report::Loaded(name) => loader.remember(name),
+                Report::Loaded(name) => loader.mark_loaded(name),
                 Report::Failed(text) => self.failed.push(text),
                 Report::Done => return Ok(Some(std::mem::take(&mut self.failed))),
             }

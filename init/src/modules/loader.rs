@@ -40,7 +40,7 @@ pub(crate) enum ModuleList {
 /// Buses that are scanned for devices.
 const BUSES: &[&str] = &["pci", "virtio", "acpi", "vmbus", "xen", "scsi", "platform", "usb"];
 /// The CPU's modalias, which is not found on any of the buses.
-const PROCESSOR: &str = "/sys/devices/system/cpu/modalias";
+const CPU_MODALIAS: &str = "/sys/devices/system/cpu/modalias";
 /// `MODULE_INIT_COMPRESSED_FILE` of linux/module.h.
 const COMPRESSED: i32 = 4;
 
@@ -130,7 +130,7 @@ impl ModuleLoader {
     }
 
     /// Records a module that another process has loaded.
-    pub(crate) fn remember(&mut self, name: String) {
+    pub(crate) fn mark_loaded(&mut self, name: String) {
         self.done.insert(name);
     }
 
@@ -223,7 +223,7 @@ fn modaliases() -> BTreeSet<String> {
         .flatten();
     devices
         .map(|device| device.path().join("modalias"))
-        .chain([PROCESSOR.into()])
+        .chain([CPU_MODALIAS.into()])
         .filter_map(|file| fs::read_to_string(file).ok())
         .map(|text| text.trim().to_owned())
         .collect()

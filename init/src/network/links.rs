@@ -25,7 +25,7 @@ use crate::console::chain;
 const FIRST_METRIC: u32 = 100;
 /// Time for which a link without a lease withholds its SLAAC addresses, enough for three DHCP attempts. Router advertisements arrive faster
 /// than DHCP, and the machine's address must not change right after it is reported.
-const LEASE_PATIENCE: Duration = Duration::from_secs(15);
+const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The links that are configured, by index.
 #[derive(Debug)]
@@ -65,23 +65,23 @@ enum LeaseWait {
     Leased,
     Until(Duration),
     /// The wait timed out; there is probably no DHCP server.
-    Over,
+    TimedOut,
 }
 
 impl LeaseWait {
     fn next(self, now: Duration, has_lease: bool) -> Self {
         match self {
             _ if has_lease => Self::Leased,
-            Self::Leased => Self::Until(now.saturating_add(LEASE_PATIENCE)),
+            Self::Leased => Self::Until(now.saturating_add(LEASE_TIMEOUT)),
             Self::Until(end) if now < end => self,
-            Self::Until(_) | Self::Over => Self::Over,
+            Self::Until(_) | Self::TimedOut => Self::TimedOut,
         }
     }
 
     fn end(self) -> Option<Duration> {
         match self {
             Self::Until(end) => Some(end),
-            Self::Leased | Self::Over => None,
+            Self::Leased | Self::TimedOut => None,
         }
     }
 }
@@ -105,7 +105,7 @@ impl ManagedLink {
     }
 
     /// Assigns the static addresses once, and the static routes unless they depend on a lease.
-    fn fix(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+    fn apply_static(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
         let Addressing { addresses, routes, .. } = &self.addressing;
         if self.fixed || addresses.is_empty() {
             return Ok(());
@@ -223,7 +223,7 @@ impl Links {
     ) -> Result<(), NetlinkError> {
         let (index, Some(mac)) = (link.index, link.mac) else { return Ok(()) };
         if !self.links.contains_key(&index) {
-            hear_routers(&link.name, addressing.dhcp);
+            set_accept_ra(&link.name, addressing.dhcp);
         }
         if !link.up {
             self.netlink.set_up(index, true)?;
@@ -243,17 +243,18 @@ impl Links {
             routes: Vec::new(),
             fixed: false,
             advertised: Vec::new(),
-            lease_wait: LeaseWait::Until(now.saturating_add(LEASE_PATIENCE)),
+            lease_wait: LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT)),
         });
         // A bond inherits the MAC address of its first member.
         (configured.link, configured.mac) = (link.clone(), mac);
         if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
-            configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_PATIENCE));
+            configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
         }
-        let (asks, fixed) = (configured.addressing.dhcp, configured.fix(&mut self.netlink));
+        let (uses_dhcp, fixed) =
+            (configured.addressing.dhcp, configured.apply_static(&mut self.netlink));
         match (had_carrier, link.carrier) {
-            (false, true) if asks => self.step_client(index, now, Event::LinkUp),
-            (true, false) if asks => self.step_client(index, now, Event::LinkDown),
+            (false, true) if uses_dhcp => self.step_client(index, now, Event::LinkUp),
+            (true, false) if uses_dhcp => self.step_client(index, now, Event::LinkDown),
             _ => {}
         }
         fixed
@@ -322,7 +323,7 @@ impl Links {
     fn send(&mut self, index: u32, outgoing: &Outgoing) -> io::Result<()> {
         let hostname = self.config.hostname.as_deref();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        if let Some((ours, server)) = outgoing.between() {
+        if let Some((ours, server)) = outgoing.unicast_addresses() {
             let datagram = message::datagram(configured.mac, hostname, outgoing);
             let socket = match configured.renewing.take() {
                 Some(socket) => socket,
@@ -364,9 +365,9 @@ impl Links {
 }
 
 /// Sets accept_ra. With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is 2.
-fn hear_routers(link: &str, hears: bool) {
+fn set_accept_ra(link: &str, accept: bool) {
     let file = format!("/proc/sys/net/ipv6/conf/{link}/accept_ra");
-    match std::fs::write(&file, if hears { "2" } else { "0" }) {
+    match std::fs::write(&file, if accept { "2" } else { "0" }) {
         // Without the file the link has no IPv6.
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             report(&Report::Warning(format!("{file}: {error}")));
@@ -389,6 +390,6 @@ mod tests {
         let waiting = LeaseWait::Leased.next(at(100), false);
         assert_eq!(waiting.next(at(114), false).end(), Some(at(115)));
         assert_eq!(waiting.next(at(101), true), LeaseWait::Leased);
-        assert_eq!(waiting.next(at(115), false).next(at(200), false), LeaseWait::Over);
+        assert_eq!(waiting.next(at(115), false).next(at(200), false), LeaseWait::TimedOut);
     }
 }

@@ -26,7 +26,7 @@ const JUMP: Duration = Duration::from_secs(60);
 /// First delay of a burst. Delays double, so a burst costs eight extra queries if the clock stays correct.
 const BURST: Duration = Duration::from_millis(250);
 /// A slower response is too imprecise to use.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polls the servers received on the channel, until the channel closes.
 pub(super) fn follow(servers: &Receiver<Vec<String>>) {
@@ -48,11 +48,11 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
             continue;
         }
         let asked_at = monotonic();
-        let outcome = ask(in_turn(addresses(&current), turn), query);
+        let outcome = poll_servers(rotated(addresses(&current), turn), query);
         if let Some(news) = outcome.report(last.as_ref(), asked_at) {
             report(&news);
         }
-        if matches!(outcome, Outcome::Right(_)) {
+        if matches!(outcome, Outcome::InSync(_)) {
             retry = RETRY_MIN;
         } else {
             wait = retry;
@@ -89,13 +89,13 @@ fn booted_at() -> Duration {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
     /// The clock is within tolerance.
-    Right(ServerSample),
+    InSync(ServerSample),
     /// The clock must be stepped.
     Off(ServerSample),
     /// No majority of servers agrees.
     Disputed(Vec<ServerSample>),
     /// No server responded.
-    Silence,
+    NoResponse,
 }
 
 impl Outcome {
@@ -104,19 +104,19 @@ impl Outcome {
         match self {
             Self::Off(answer) => Some(time(answer, asked_at)),
             // Report only once, so that PID 1 knows the clock is synchronized.
-            Self::Right(answer) => (!matches!(last, Some(Self::Right(_) | Self::Off(_))))
+            Self::InSync(answer) => (!matches!(last, Some(Self::InSync(_) | Self::Off(_))))
                 .then(|| time(answer, asked_at)),
             Self::Disputed(answers) if !matches!(last, Some(Self::Disputed(_))) => {
-                let said = answers.iter().map(|answer| {
+                let descriptions = answers.iter().map(|answer| {
                     format!("{} says {} ms", answer.server, answer.offset_milliseconds)
                 });
-                let said: Vec<String> = said.collect();
+                let descriptions: Vec<String> = descriptions.collect();
                 Some(Report::Warning(format!(
                     "the time servers disagree on the clock offset, so the clock was not changed: {}",
-                    said.join(", ")
+                    descriptions.join(", ")
                 )))
             }
-            Self::Disputed(_) | Self::Silence => None,
+            Self::Disputed(_) | Self::NoResponse => None,
         }
     }
 }
@@ -127,7 +127,7 @@ fn time(answer: &ServerSample, asked_at: Duration) -> Report {
 }
 
 /// Queries one server and, if the clock appears to be off, further ones up to [`SERVERS`].
-fn ask(
+fn poll_servers(
     servers: Vec<SocketAddr>,
     mut query: impl FnMut(SocketAddr) -> io::Result<ServerSample>,
 ) -> Outcome {
@@ -135,7 +135,7 @@ fn ask(
     for server in servers {
         let Ok(answer) = query(server) else { continue };
         if answers.is_empty() && answer.is_tolerable() {
-            return Outcome::Right(answer);
+            return Outcome::InSync(answer);
         }
         answers.push(answer);
         if answers.len() == SERVERS {
@@ -143,14 +143,14 @@ fn ask(
         }
     }
     loop {
-        match selection::judge(&answers) {
-            Verdict::Follow(answer) if answer.is_tolerable() => return Outcome::Right(answer),
+        match selection::select(&answers) {
+            Verdict::Follow(answer) if answer.is_tolerable() => return Outcome::InSync(answer),
             Verdict::Follow(answer) => return Outcome::Off(answer),
             Verdict::AskAgain(server) => match query(SocketAddr::new(server, PORT)) {
                 Ok(answer) => answers.push(answer),
-                Err(_) => return Outcome::Silence,
+                Err(_) => return Outcome::NoResponse,
             },
-            Verdict::Disagreement if answers.is_empty() => return Outcome::Silence,
+            Verdict::Disagreement if answers.is_empty() => return Outcome::NoResponse,
             Verdict::Disagreement => return Outcome::Disputed(answers),
         }
     }
@@ -167,7 +167,7 @@ fn addresses(names: &[String]) -> Vec<SocketAddr> {
 }
 
 /// Rotates the server list for round-robin polling.
-fn in_turn(mut servers: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
+fn rotated(mut servers: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     let first = turn.checked_rem(servers.len()).unwrap_or_default();
     servers.rotate_left(first);
     servers
@@ -180,18 +180,18 @@ fn query(server: SocketAddr) -> io::Result<ServerSample> {
     socket.connect(server)?;
     let mut nonce = [0u8; 8];
     rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
-    let question = SntpRequest::new(u64::from_le_bytes(nonce));
+    let request = SntpRequest::new(u64::from_le_bytes(nonce));
     let sent = Instant::now();
-    socket.send(&question.packet())?;
+    socket.send(&request.packet())?;
     let reading = loop {
-        let left = ANSWER_TIMEOUT.saturating_sub(sent.elapsed());
+        let left = RESPONSE_TIMEOUT.saturating_sub(sent.elapsed());
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         socket.set_read_timeout(Some(left))?;
         let mut packet = [0u8; PACKET_BYTES];
         let length = socket.recv(&mut packet)?;
-        match question.answered(packet.get(..length).unwrap_or_default(), sent.elapsed()) {
+        match request.parse_reply(packet.get(..length).unwrap_or_default(), sent.elapsed()) {
             // Ignore a spoofed response and keep waiting for the real one.
             Err(SntpError::Foreign) => {}
             answered => break answered.map_err(io::Error::other)?,
@@ -222,7 +222,7 @@ mod tests {
     fn round(offsets: &[Option<i64>]) -> (Outcome, Vec<u8>) {
         let servers = (0..).zip(offsets).map(|(last, _)| server(last)).collect();
         let mut asked = Vec::new();
-        let outcome = ask(servers, |address| {
+        let outcome = poll_servers(servers, |address| {
             let IpAddr::V4(ip) = address.ip() else { panic!("an IPv4 address") };
             let last = ip.octets()[3];
             asked.push(last);
@@ -238,15 +238,15 @@ mod tests {
 
     #[test]
     fn accurate_clock_needs_one_query() {
-        assert_eq!(round(&[Some(5), Some(0), Some(0)]), (Outcome::Right(answer(0, 5)), vec![0]));
-        assert_eq!(round(&[None, Some(5)]), (Outcome::Right(answer(1, 5)), vec![0, 1]));
-        assert_eq!(round(&[None, None]), (Outcome::Silence, vec![0, 1]));
+        assert_eq!(round(&[Some(5), Some(0), Some(0)]), (Outcome::InSync(answer(0, 5)), vec![0]));
+        assert_eq!(round(&[None, Some(5)]), (Outcome::InSync(answer(1, 5)), vec![0, 1]));
+        assert_eq!(round(&[None, None]), (Outcome::NoResponse, vec![0, 1]));
     }
 
     #[test]
     fn apparent_offset_is_checked_with_three_servers() {
         let (outcome, asked) = round(&[Some(DAY), Some(0), None, Some(3), Some(0)]);
-        assert_eq!((outcome, asked), (Outcome::Right(answer(1, 0)), vec![0, 1, 2, 3]));
+        assert_eq!((outcome, asked), (Outcome::InSync(answer(1, 0)), vec![0, 1, 2, 3]));
         let (outcome, _) = round(&[Some(DAY), Some(DAY + 4), Some(0)]);
         assert_eq!(outcome, Outcome::Off(answer(0, DAY)));
         let (outcome, _) = round(&[Some(-DAY), Some(0)]);
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn steps_and_first_synchronization_are_reported() {
         const AT: Duration = Duration::from_secs(7);
-        let (right, off) = (Outcome::Right(answer(0, 0)), Outcome::Off(answer(0, DAY)));
+        let (right, off) = (Outcome::InSync(answer(0, 0)), Outcome::Off(answer(0, DAY)));
         assert_eq!(right.report(None, AT), Some(time(&answer(0, 0), AT)));
         assert_eq!(right.report(Some(&right), AT), None);
         assert_eq!(off.report(Some(&off), AT), Some(time(&answer(0, DAY), AT)));
@@ -284,8 +284,8 @@ mod tests {
         let names = ["10.0.0.1", "10.0.0.2", "10.0.0.1"].map(str::to_owned);
         let all = addresses(&names);
         assert_eq!(all, [server(1), server(2)]);
-        assert_eq!(in_turn(all, 3), [server(2), server(1)]);
-        assert_eq!(in_turn(Vec::new(), 3), []);
+        assert_eq!(rotated(all, 3), [server(2), server(1)]);
+        assert_eq!(rotated(Vec::new(), 3), []);
     }
 
     #[test]

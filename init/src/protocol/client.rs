@@ -13,7 +13,7 @@ use crate::config::MachineConfig;
 use crate::os_image::OsVersion;
 
 /// Response timeout. PID 1 responds from memory, so a longer delay indicates a fault that the caller should see.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Error communicating with PID 1.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ impl Client {
         let path = path.as_ref();
         let stream = UnixStream::connect(path)
             .map_err(|source| ClientError::Connect { path: path.display().to_string(), source })?;
-        stream.set_read_timeout(Some(ANSWER_DEADLINE)).map_err(ClientError::Io)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(ClientError::Io)?;
         Ok(Self { stream, inbox: FrameBuffer::default() })
     }
 

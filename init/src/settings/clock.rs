@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use podium_init::protocol::{ClockSource, ClockStatus};
-use podium_link::sntp::selection::TOLERATED;
+use podium_link::sntp::selection::TOLERANCE_MILLISECONDS;
 use rustix::time::{ClockId, Timespec, clock_settime};
 
 /// Advances the clock to the image's build time if it is earlier. A machine without an RTC starts in 1970, and the real time cannot precede
@@ -29,7 +29,7 @@ pub(crate) fn correct(
     if wanted < built {
         return None;
     }
-    let is_off = offset > Duration::from_millis(TOLERATED);
+    let is_off = offset > Duration::from_millis(TOLERANCE_MILLISECONDS);
     if is_off && !set(wanted) {
         return None;
     }

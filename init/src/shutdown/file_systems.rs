@@ -14,7 +14,7 @@ use crate::console::warn;
 use crate::disk::state::MOUNT_POINT;
 
 /// Timeout for network file systems. Pods have closed their files, so little remains to flush to a healthy server.
-const SERVERS: Duration = Duration::from_secs(5);
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Type prefixes of network and FUSE file systems.
 const REMOTE: [&str; 5] = ["nfs", "ceph", "cifs", "smb", "fuse"];
 
@@ -30,13 +30,13 @@ pub(super) fn close() {
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let (remote, local): (Vec<_>, Vec<_>) = mounts(&table).partition(|mount| mount.remote);
     if !remote.is_empty() {
-        within_limit(move || {
+        with_timeout(move || {
             for mount in remote {
                 let _ = unmount(&mount.target, UnmountFlags::FORCE | UnmountFlags::DETACH);
             }
         });
     }
-    within_limit(super::replicated_volumes::take_down);
+    with_timeout(super::replicated_volumes::take_down);
     for Mount { target, .. } in local {
         if unmount(&target, UnmountFlags::empty()).is_ok() {
             continue;
@@ -50,7 +50,7 @@ pub(super) fn close() {
         }
     }
     // sync also covers detached file systems, which may still be waiting for their servers.
-    within_limit(sync);
+    with_timeout(sync);
 }
 
 /// Flushes all file systems, unless that would include those of a native machine's host.
@@ -71,13 +71,13 @@ fn mounts(table: &str) -> impl Iterator<Item = Mount> {
     })
 }
 
-fn within_limit(work: impl FnOnce() + Send + 'static) {
+fn with_timeout(work: impl FnOnce() + Send + 'static) {
     let (done, waiting) = mpsc::channel();
     let worker = thread::Builder::new().spawn(move || {
         work();
         let _ = done.send(());
     });
-    if worker.is_err() || waiting.recv_timeout(SERVERS).is_err() {
+    if worker.is_err() || waiting.recv_timeout(REMOTE_TIMEOUT).is_err() {
         warn("timed out waiting for a network file system; continuing the shutdown");
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use podium_init::device_mapper::DeviceMapper;
-use podium_init::replicated_volumes::{ARRAY, GATE, OFFER, TARGET, named, shut_offer};
+use podium_init::replicated_volumes::{ARRAY, EXPORT_PREFIX, GATE, TARGET, close_export, named};
 
 const DEVICES: &str = "/sys/block";
 
@@ -14,7 +14,7 @@ pub(super) fn release_gates() {
     let Ok(mapper) = DeviceMapper::open() else { return };
     for gate in gates() {
         // An abandoned device rejects the message, but holds no I/O either.
-        let _ = mapper.tell(&gate, "fail_if_no_path");
+        let _ = mapper.send_message(&gate, "fail_if_no_path");
     }
 }
 
@@ -24,8 +24,8 @@ pub(super) fn take_down() {
         // sysfs lists the host's arrays.
         return;
     }
-    for offer in named(&Path::new(TARGET).join("subsystems"), OFFER) {
-        let _ = shut_offer(&offer);
+    for offer in named(&Path::new(TARGET).join("subsystems"), EXPORT_PREFIX) {
+        let _ = close_export(&offer);
     }
     for array in named(Path::new(DEVICES), ARRAY) {
         let _ = fs::write(Path::new(DEVICES).join(array).join("md/array_state"), "clear");

@@ -15,7 +15,7 @@ use super::{LOADER, Rename, Slot, chosen};
 use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
 /// Chunk size for copying and verification.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Error reading or writing boot slots.
 #[derive(Debug, thiserror::Error)]
@@ -28,13 +28,13 @@ pub enum SlotsError {
     Damaged(#[from] FatError),
     /// The partition is full.
     #[error("not enough space on the EFI system partition")]
-    NoRoom(#[from] NoSpace),
+    Full(#[from] NoSpace),
     /// There is no such image.
     #[error("the partition has no image of {0}")]
     NoSlot(OsImageId),
     /// The running image must not be overwritten.
     #[error("{0} runs")]
-    Runs(OsImageId),
+    AlreadyRunning(OsImageId),
     /// There is no boot manager where the firmware looks for it.
     #[error("the partition has no {LOADER}")]
     NoLoader,
@@ -45,7 +45,7 @@ pub enum SlotsError {
     Image(#[source] io::Error),
     /// Read-back verification failed.
     #[error("verification failed: the data read back at sector {0} differs from what was written")]
-    Differs(u64),
+    VerifyFailed(u64),
 }
 
 /// An open EFI system partition. All calls block.
@@ -103,10 +103,10 @@ impl Partition {
         let head = read(image, 0..bytes.min(HEAD_BYTES as u64)).map_err(SlotsError::Image)?;
         let id = OsImageId { version, build: Manifest::read(&head).ok().and_then(|it| it.build) };
         if kept == Some(id) {
-            return Err(SlotsError::Runs(id));
+            return Err(SlotsError::AlreadyRunning(id));
         }
         let steps = plan::stage(&self.volume, version, kept, bytes)?;
-        self.carry_out(steps, image).map(|()| id)
+        self.execute(steps, image).map(|()| id)
     }
 
     /// Replaces the boot manager, unless it is unchanged. After an error, either the old or the new one is intact.
@@ -122,7 +122,7 @@ impl Partition {
             return Ok(false);
         }
         let steps = plan::replace(&self.volume, folder, &name, loader.len() as u64)?;
-        self.carry_out(steps, &loader)?;
+        self.execute(steps, &loader)?;
         Ok(true)
     }
 
@@ -132,7 +132,7 @@ impl Partition {
         if steps.is_empty() {
             return Ok(());
         }
-        self.carry_out(steps, &b"".as_slice())
+        self.execute(steps, &b"".as_slice())
     }
 
     fn reader(&self, name: &Name) -> Result<Reader, SlotsError> {
@@ -149,7 +149,7 @@ impl Partition {
     }
 
     /// Executes a write plan and rereads the partition.
-    fn carry_out(&mut self, steps: Vec<Step>, image: &dyn ReadAt) -> Result<(), SlotsError> {
+    fn execute(&mut self, steps: Vec<Step>, image: &dyn ReadAt) -> Result<(), SlotsError> {
         for step in steps {
             match step {
                 Step::Write { sector, bytes } => {
@@ -169,7 +169,7 @@ impl Partition {
                         let there = at..at.saturating_add(piece.end.saturating_sub(piece.start));
                         let wanted = read(image, piece).map_err(SlotsError::Image)?;
                         if read(&self.disk, there).map_err(FatError::Read)? != wanted {
-                            return Err(SlotsError::Differs(sector));
+                            return Err(SlotsError::VerifyFailed(sector));
                         }
                     }
                 }
@@ -184,11 +184,11 @@ impl Partition {
 /// Splits a range of an image into chunks, each with its disk offset.
 fn pieces(at: u64, from: Range<u64>) -> impl Iterator<Item = (u64, Range<u64>)> {
     let Range { start, end } = from;
-    let starts = (start..end).step_by(PIECE_BYTES);
+    let starts = (start..end).step_by(CHUNK_BYTES);
     starts.map(move |piece| {
         (
             at.saturating_add(piece).saturating_sub(start),
-            piece..end.min(piece.saturating_add(PIECE_BYTES as u64)),
+            piece..end.min(piece.saturating_add(CHUNK_BYTES as u64)),
         )
     })
 }

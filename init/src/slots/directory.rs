@@ -94,7 +94,7 @@ fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)>
         if byte(entry, 11) != LONG || byte(entry, 13) != sum || order & !LAST != ordinal {
             return None;
         }
-        letters.extend(letter_places().map(|place| short(entry, place)));
+        letters.extend(char_offsets().map(|place| short(entry, place)));
         if order & LAST != 0 {
             let length = letters.iter().position(|letter| *letter == 0).unwrap_or(letters.len());
             letters.truncate(length);
@@ -105,7 +105,7 @@ fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)>
 }
 
 /// Byte offsets of the 13 characters in a long name entry.
-fn letter_places() -> impl Iterator<Item = usize> {
+fn char_offsets() -> impl Iterator<Item = usize> {
     (1..11).chain(14..26).chain(28..32).step_by(2)
 }
 
@@ -134,7 +134,7 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
         put(&mut entry, 13, &[sum]);
         // The name ends with one NUL, followed by 0xFFFF padding.
         let letters = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
-        for (place, letter) in letter_places().zip(letters) {
+        for (place, letter) in char_offsets().zip(letters) {
             put(&mut entry, place, &letter.to_le_bytes());
         }
         entries.push(entry);
@@ -145,13 +145,13 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
     for place in [16, 18, 24] {
         put(&mut entry, place, &DATE);
     }
-    lead_to(&mut entry, first, bytes);
+    set_target(&mut entry, first, bytes);
     entries.push(entry);
     entries
 }
 
 /// Sets an entry's first cluster and file size.
-pub(super) fn lead_to(entry: &mut Entry, first: u32, bytes: u32) {
+pub(super) fn set_target(entry: &mut Entry, first: u32, bytes: u32) {
     let [low, second, third, high] = first.to_le_bytes();
     put(entry, 20, &[third, high]);
     put(entry, 26, &[low, second]);

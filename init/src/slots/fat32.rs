@@ -28,7 +28,7 @@ const TABLE_SECTORS_MAX: u64 = 32 * 1024;
 /// Sectors per read.
 const PIECE_SECTORS: usize = 128;
 /// Signature of the FSInfo sector, which stores the free cluster count.
-const INFORMATION: &[u8] = b"RRaA";
+const FSINFO_SIGNATURE: &[u8] = b"RRaA";
 
 /// Positioned reads from a disk, file or buffer.
 pub(super) trait ReadAt {
@@ -84,7 +84,7 @@ pub(super) struct Volume {
     /// The first sector of cluster 2.
     clusters_at: u64,
     /// Number and contents of the FSInfo sector.
-    pub(super) information: Option<(u64, Vec<u8>)>,
+    pub(super) fs_info: Option<(u64, Vec<u8>)>,
     /// The complete FAT: each cluster's successor. May have more entries than there are clusters.
     pub(super) links: Vec<u32>,
     /// Whether each cluster is reachable from a directory entry. Cluster numbers start at 2.
@@ -152,9 +152,9 @@ impl Volume {
         }
         let table = read_sectors(disk, reserved, table_sectors)?;
         let links = table.as_chunks::<4>().0.iter().map(|link| u32::from_le_bytes(*link));
-        let information = read_sectors(disk, short(48), 1)?;
+        let fs_info = read_sectors(disk, short(48), 1)?;
         let is_information =
-            short(48) > 0 && short(48) < reserved && information.starts_with(INFORMATION);
+            short(48) > 0 && short(48) < reserved && fs_info.starts_with(FSINFO_SIGNATURE);
         let root = u32::try_from(long(44)).unwrap_or_default();
         let volume = Self {
             sectors_per_cluster: per_cluster,
@@ -162,7 +162,7 @@ impl Volume {
                 .map(|copy| reserved.saturating_add(copy.saturating_mul(table_sectors)))
                 .collect(),
             clusters_at,
-            information: is_information.then_some((short(48), information)),
+            fs_info: is_information.then_some((short(48), fs_info)),
             links: links.collect(),
             used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),
@@ -196,7 +196,7 @@ impl Volume {
     fn claim(&mut self, first: u32, path: &str) -> Result<(Vec<u32>, bool), FatError> {
         let (clusters, whole) = self.chain(first);
         for cluster in &clusters {
-            match self.used.get_mut(place(*cluster)) {
+            match self.used.get_mut(cluster_index(*cluster)) {
                 Some(used) if !*used => *used = true,
                 Some(_) | None => return Err(FatError::Shared(path.to_owned())),
             }
@@ -209,8 +209,9 @@ impl Volume {
         let mut clusters = Vec::new();
         let mut next = first;
         // Bound the length, in case the chain has a cycle.
-        while next >= 2 && place(next) < self.used.len() && clusters.len() < self.used.len() {
-            let link = self.links.get(place(next)).copied().unwrap_or_default();
+        while next >= 2 && cluster_index(next) < self.used.len() && clusters.len() < self.used.len()
+        {
+            let link = self.links.get(cluster_index(next)).copied().unwrap_or_default();
             clusters.push(next);
             next = link & LINK;
             if next >= LAST_FROM {
@@ -267,7 +268,7 @@ impl Volume {
 fn slots(
     names: &[Name],
     builds: &BTreeMap<u32, BuildId>,
-    is_whole: impl Fn(&Name) -> bool,
+    is_complete: impl Fn(&Name) -> bool,
 ) -> Vec<(Slot, Name)> {
     let mut found: Vec<(Slot, Name)> = Vec::new();
     for name in names.iter().filter(|name| name.kind == Kind::File && name.bytes > 0) {
@@ -275,7 +276,7 @@ fn slots(
         let image = OsImageId { version: stem.version, build: builds.get(&name.first).copied() };
         let slot = Slot { image, rebuild: stem.rebuild, tries, bytes: name.bytes };
         match found.iter_mut().find(|(known, _)| known.stem() == stem || known.image == image) {
-            _ if !is_whole(name) => {}
+            _ if !is_complete(name) => {}
             // After an interrupted rename, the higher-ranked name is the intended one.
             Some(known) if rank(&slot) > rank(&known.0) => *known = (slot, name.clone()),
             Some(_) => {}
@@ -292,12 +293,12 @@ fn rank(slot: &Slot) -> (bool, u16, u16) {
 
 /// Sets a cluster's successor in the FAT. `None` ends the chain.
 pub(super) fn link(links: &mut [u32], cluster: u32, next: Option<u32>) {
-    if let Some(link) = links.get_mut(place(cluster)) {
+    if let Some(link) = links.get_mut(cluster_index(cluster)) {
         *link = (*link & !LINK) | next.unwrap_or(LAST);
     }
 }
 
-fn place(cluster: u32) -> usize {
+fn cluster_index(cluster: u32) -> usize {
     usize::try_from(cluster).unwrap_or(usize::MAX)
 }
 

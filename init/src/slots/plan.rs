@@ -66,22 +66,22 @@ pub(super) fn stage(
     let is_old = |name: &Name| is_slot(name) && !is_kept(name);
     let mut old = directory::names(&folder.entries);
     old.retain(is_old);
-    let mut draft = DirectoryEditor::new(volume, folder);
+    let mut editor = DirectoryEditor::new(volume, folder);
     if let Some((slot, file)) = kept.as_ref().filter(|(slot, _)| slot.rebuild) {
         // The kept image takes the plain name, which the old one must give up first.
-        draft.exchange(is_old, None, None)?;
+        editor.exchange(is_old, None, None)?;
         let text = Stem { rebuild: false, ..slot.stem() }.file_name(slot.tries);
-        draft.exchange(
+        editor.exchange(
             is_slot,
             Some(NewEntry { text, first: file.first, bytes: file.bytes }),
             None,
         )?;
     }
     let rebuild = kept.as_ref().is_some_and(|(slot, _)| slot.image.version == version);
-    let text = Stem { version, rebuild }.file_name(Some(BootCounter::REST));
-    draft.exchange(is_old, Some(NewEntry { text, first, bytes }), Some(SLOT_SECTOR))?;
-    draft.tidy();
-    steps.extend(draft.steps);
+    let text = Stem { version, rebuild }.file_name(Some(BootCounter::INACTIVE));
+    editor.exchange(is_old, Some(NewEntry { text, first, bytes }), Some(SLOT_SECTOR))?;
+    editor.tidy();
+    steps.extend(editor.steps);
     steps.extend(release(volume, &links, &old));
     Ok(steps)
 }
@@ -94,12 +94,12 @@ pub(super) fn replace(
     bytes: u64,
 ) -> Result<Vec<Step>, NoSpace> {
     let UnlinkedFile { first, bytes, links, mut steps } = store(volume, bytes)?;
-    let mut draft = DirectoryEditor::new(volume, folder);
-    let mut entries = draft.entries.clone();
+    let mut editor = DirectoryEditor::new(volume, folder);
+    let mut entries = editor.entries.clone();
     let head = entries.iter_mut().skip(name.head()).take(1);
-    head.for_each(|entry| directory::lead_to(entry, first, bytes));
-    draft.save(entries);
-    steps.extend(draft.steps);
+    head.for_each(|entry| directory::set_target(entry, first, bytes));
+    editor.save(entries);
+    steps.extend(editor.steps);
     steps.extend(release(volume, &links, std::slice::from_ref(name)));
     Ok(steps)
 }
@@ -107,7 +107,7 @@ pub(super) fn replace(
 /// Plans renaming slots in order, leaving one name per slot. Also removes stale entries left by a power loss.
 pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, NoSpace> {
     let Some(folder) = volume.folder(FOLDER) else { return Ok(Vec::new()) };
-    let mut draft = DirectoryEditor::new(volume, folder);
+    let mut editor = DirectoryEditor::new(volume, folder);
     let slots = volume.slots();
     let is_renamed = |image: OsImageId| renames.iter().any(|rename| rename.image == image);
     let others = slots.iter().filter(|(slot, _)| !is_renamed(slot.image));
@@ -117,7 +117,7 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
             continue;
         };
         let text = slot.stem().file_name(tries);
-        let names = directory::names(&draft.entries);
+        let names = directory::names(&editor.entries);
         let right = names.iter().find(|name| name.first == file.first && name.text == text);
         let new =
             right.is_none().then_some(NewEntry { text, first: file.first, bytes: file.bytes });
@@ -126,10 +126,10 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
                 .is_some_and(|(of, _)| of == slot.stem() || name.first == file.first)
                 && Some(name) != right
         };
-        draft.exchange(is_old, new, None)?;
+        editor.exchange(is_old, new, None)?;
     }
-    draft.tidy();
-    Ok(draft.steps)
+    editor.tidy();
+    Ok(editor.steps)
 }
 
 /// File data that has no directory entry yet.
@@ -145,17 +145,17 @@ struct UnlinkedFile {
 fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     let free = volume.free();
     let free_bytes = (free.len() as u64).saturating_mul(volume.cluster_bytes());
-    let no_room = NoSpace::File { bytes, free: free_bytes };
-    let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_room)?;
+    let no_space = NoSpace::File { bytes, free: free_bytes };
+    let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_space)?;
     // Prefer a contiguous run, which firmware reads in one operation.
-    let is_one_piece = |piece: &&[u32]| match piece {
+    let is_contiguous = |piece: &&[u32]| match piece {
         [first, .., last] => (last.saturating_sub(*first) as usize).saturating_add(1) == count,
         [_] | [] => true,
     };
-    let piece = free.windows(count.max(1)).find(is_one_piece);
+    let piece = free.windows(count.max(1)).find(is_contiguous);
     let clusters = piece.or_else(|| free.get(..count)).filter(|clusters| !clusters.is_empty());
     let (Some(clusters), Ok(file_bytes)) = (clusters, u32::try_from(bytes)) else {
-        return Err(no_room);
+        return Err(no_space);
     };
     let mut links = volume.links.clone();
     free.iter().for_each(|cluster| link(&mut links, *cluster, Some(0)));
@@ -173,7 +173,7 @@ fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     let copies = places.iter().cloned().map(|(sector, from)| Step::Copy { sector, from });
     let mut steps: Vec<Step> = copies.collect();
     steps.extend(write_links(volume, &volume.links, &links));
-    steps.extend(forget_how_much_is_free(volume));
+    steps.extend(invalidate_free_count(volume));
     steps.push(Step::Sync);
     steps.extend(places.into_iter().map(|(sector, from)| Step::Compare { sector, from }));
     let first = clusters.first().copied().unwrap_or_default();
@@ -205,8 +205,8 @@ fn write_links(volume: &Volume, before: &[u32], after: &[u32]) -> Vec<Step> {
 }
 
 /// Invalidates the FSInfo free count, so that other drivers recount.
-fn forget_how_much_is_free(volume: &Volume) -> Option<Step> {
-    let (sector, before) = volume.information.as_ref()?;
+fn invalidate_free_count(volume: &Volume) -> Option<Step> {
+    let (sector, before) = volume.fs_info.as_ref()?;
     let mut bytes = before.clone();
     bytes.iter_mut().skip(FREE_AT).zip(UNKNOWN).for_each(|(to, from)| *to = from);
     (bytes != *before).then_some(Step::Write { sector: *sector, bytes })
@@ -234,9 +234,10 @@ impl<'a> DirectoryEditor<'a> {
         let mut entries = folder.entries.clone();
         let end = entries.iter().position(is_end).unwrap_or(entries.len());
         entries.iter_mut().skip(end).for_each(|entry| *entry = [END; 32]);
-        let mut draft = Self { volume, folder, entries: folder.entries.clone(), steps: Vec::new() };
-        draft.save(entries);
-        draft
+        let mut editor =
+            Self { volume, folder, entries: folder.entries.clone(), steps: Vec::new() };
+        editor.save(entries);
+        editor
     }
 
     /// Adds write steps for the changed sectors.
@@ -276,7 +277,7 @@ impl<'a> DirectoryEditor<'a> {
             let at = wanted
                 .filter(|sector| *sector < sectors)
                 .chain(0..sectors)
-                .find_map(|sector| place(&names, &old, sector, new.len()))
+                .find_map(|sector| find_free_run(&names, &old, sector, new.len()))
                 .ok_or(NoSpace::Name)?;
             // No earlier entry may be an end-of-directory marker.
             let mut entries = self.entries.clone();
@@ -285,14 +286,16 @@ impl<'a> DirectoryEditor<'a> {
             self.save(entries.clone());
             entries.iter_mut().take(at).filter(|entry| is_end(entry)).for_each(free);
             for name in old.iter().filter(|name| sector_of(name.head()) == sector_of(at)) {
-                take_away(&mut entries, name);
+                remove_entries(&mut entries, name);
             }
             entries.iter_mut().skip(at).zip(new).for_each(|(entry, new)| *entry = new);
             self.save(entries);
         }
         let left = directory::names(&self.entries);
         let mut entries = self.entries.clone();
-        left.iter().filter(|name| old.contains(name)).for_each(|it| take_away(&mut entries, it));
+        left.iter()
+            .filter(|name| old.contains(name))
+            .for_each(|it| remove_entries(&mut entries, it));
         self.save(entries);
         Ok(())
     }
@@ -314,7 +317,7 @@ impl<'a> DirectoryEditor<'a> {
 }
 
 /// Finds the first run of `count` entries in a sector that are free or will be freed by the same write.
-fn place(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<usize> {
+fn find_free_run(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<usize> {
     let stays = |name: &&Name| !old.contains(name) || sector_of(name.head()) != sector;
     let is_taken = |at: usize| names.iter().filter(stays).any(|name| name.entries.contains(&at));
     let from = sector.saturating_mul(ENTRIES_PER_SECTOR);
@@ -323,7 +326,7 @@ fn place(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<u
 }
 
 /// Frees those entries of a file that share a sector with its short entry, which deletes the file.
-fn take_away(entries: &mut [Entry], name: &Name) {
+fn remove_entries(entries: &mut [Entry], name: &Name) {
     let sector = sector_of(name.head());
     for at in name.entries.clone().filter(|at| sector_of(*at) == sector) {
         entries.iter_mut().skip(at).take(1).for_each(free);

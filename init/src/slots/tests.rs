@@ -86,16 +86,16 @@ impl Machine {
         let boot = loader::boot(&self.disk, once.as_deref()).expect("something boots");
         self.disk.write(&boot.counted);
         self.running = boot.image;
-        let settled = settle(&slots_of(&self.disk), self.running);
+        let settled = plan_post_boot(&slots_of(&self.disk), self.running);
         self.rename(&settled.renames, |_| {});
     }
 
     /// Executes the steps, and calls `cut` with each state that a power loss could leave.
     fn carry_out(&mut self, steps: &[Step], image: &[u8], mut cut: impl FnMut(Self)) {
-        for disk in self.disk.cuts(steps, image) {
+        for disk in self.disk.crash_states(steps, image) {
             cut(Self { disk, ..self.clone() });
         }
-        self.disk.carry_out(steps, image);
+        self.disk.execute(steps, image);
     }
 
     fn rename(&mut self, renames: &[Rename], cut: impl FnMut(Self)) {
@@ -113,9 +113,10 @@ impl Machine {
     }
 
     fn order(&mut self, id: OsImageId, cut: impl FnMut(Self)) {
-        let wish = prefer(&slots_of(&self.disk), self.running, id.version).expect("it is there");
-        self.once = wish.once;
-        self.rename(&wish.renames, cut);
+        let preference =
+            prefer(&slots_of(&self.disk), self.running, id.version).expect("it is there");
+        self.once = preference.once;
+        self.rename(&preference.renames, cut);
     }
 
     fn bless(&mut self, cut: impl FnMut(Self)) {
@@ -133,7 +134,10 @@ impl Machine {
         self.order(version(99), |_| {});
         self.boot();
         assert_eq!(self.running, version(99));
-        self.disk.judge(&[("EFI/BOOT/BOOTX64.EFI", BOOT_MANAGER), ("podium/config.yaml", CONFIG)]);
+        self.disk.assert_files(&[
+            ("EFI/BOOT/BOOTX64.EFI", BOOT_MANAGER),
+            ("podium/config.yaml", CONFIG),
+        ]);
     }
 }
 
@@ -192,7 +196,7 @@ fn failing_build_falls_back_to_the_previous_build_after_three_tries() {
     }
     machine.boot();
     assert_eq!(machine.running, version(1));
-    assert_eq!(settle(&slots_of(&machine.disk), version(1)).failed, Some((bad, 3)));
+    assert_eq!(plan_post_boot(&slots_of(&machine.disk), version(1)).failed, Some((bad, 3)));
 }
 
 #[test]
@@ -263,7 +267,7 @@ fn failed_version_and_attempts_are_reported_on_later_boots() {
     for _ in 0..2 {
         machine.boot();
         assert_eq!(machine.running, version(1));
-        let settled = settle(&slots_of(&machine.disk), version(1));
+        let settled = plan_post_boot(&slots_of(&machine.disk), version(1));
         assert_eq!(settled, PostBootPlan { renames: Vec::new(), failed: Some((version(2), 3)) });
     }
 }
@@ -292,7 +296,7 @@ fn boot_manager_replacement_survives_power_loss() {
     let newer = b"a newer boot manager".repeat(200);
     let steps = plan::replace(&volume, folder, &name, newer.len() as u64).expect("room");
     let mut found = [0, 0];
-    for disk in machine.disk.cuts(&steps, &newer) {
+    for disk in machine.disk.crash_states(&steps, &newer) {
         let is_new = disk.read(LOADER) == newer;
         assert!(is_new || disk.read(LOADER) == BOOT_MANAGER);
         *found.get_mut(usize::from(is_new)).expect("two") += 1;
@@ -308,12 +312,15 @@ fn staged_image_reads_back_from_file_backed_partition() {
     std::fs::write(&new, image(version(2))).expect("written");
     let new = std::fs::File::open(&new).expect("opened");
     let mut partition = Partition::open(&path).expect("a partition");
-    assert!(matches!(partition.stage(version(1).version, &new), Err(SlotsError::Runs(_))));
+    assert!(matches!(
+        partition.stage(version(1).version, &new),
+        Err(SlotsError::AlreadyRunning(_))
+    ));
     partition.stage(version(2).version, &new).expect("staged");
     let rests = Slot {
         image: version(2),
         rebuild: false,
-        tries: Some(BootCounter::REST),
+        tries: Some(BootCounter::INACTIVE),
         bytes: u32::try_from(image(version(2)).len()).expect("small"),
     };
     assert_eq!(partition.slots().last(), Some(&rests));
@@ -326,7 +333,7 @@ fn staged_image_reads_back_from_file_backed_partition() {
     assert!(matches!(partition.read(version(3)), Err(SlotsError::NoSlot(_))));
     let huge = tempfile::tempfile().expect("a file");
     huge.set_len(partition.free_bytes() + 1).expect("a hole");
-    assert!(matches!(partition.stage(version(3).version, &huge), Err(SlotsError::NoRoom(_))));
+    assert!(matches!(partition.stage(version(3).version, &huge), Err(SlotsError::Full(_))));
 }
 
 #[test]
@@ -363,10 +370,10 @@ proptest! {
     #[test]
     fn post_boot_cleanup_and_blessing_are_idempotent(slots in some_slots(), running: prop::sample::Index) {
         let running = running.get(&slots).image;
-        let settled = settle(&slots, running);
+        let settled = plan_post_boot(&slots, running);
         let after = renamed(&slots, &settled.renames);
         let again = PostBootPlan { renames: Vec::new(), failed: settled.failed };
-        prop_assert_eq!(settle(&after, running), again);
+        prop_assert_eq!(plan_post_boot(&after, running), again);
         let after = renamed(&after, &bless(&after, running));
         prop_assert_eq!(bless(&after, running), Vec::new());
         prop_assert_eq!(chosen(&after), Some(running));

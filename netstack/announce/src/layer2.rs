@@ -25,8 +25,8 @@ use crate::quorum_contact::QuorumContact;
 
 /// The dummy interface that exists while this machine announces any address.
 pub const SINK: &str = "podium-pool";
-/// The interval between calls of [`Responder::look`]. An interface loses its proxy entries when it goes down.
-pub const LOOK: Duration = Duration::from_secs(1);
+/// The interval between calls of [`Responder::reconcile`]. An interface loses its proxy entries when it goes down.
+pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The number of gratuitous announcements. A frame may be lost, and the previous announcer may stop slightly late.
 const REPEATS: u8 = 5;
@@ -73,7 +73,7 @@ pub struct Responder {
     is_port: fn(&Link) -> bool,
     answered: BTreeMap<OnLink, AnnounceSchedule>,
     /// The time and the addresses of the last ARP and NDP probes.
-    asked: Option<(Duration, BTreeSet<OnLink>)>,
+    probed: Option<(Duration, BTreeSet<OnLink>)>,
     /// Probed addresses for which no other host replied.
     free: BTreeSet<OnLink>,
 }
@@ -82,25 +82,25 @@ impl Responder {
     /// Opens the netlink socket without changing kernel state. `is_port` selects the interfaces that connect to other machines.
     pub fn open(is_port: fn(&Link) -> bool) -> Result<Self, LinkError> {
         let (answered, free) = (BTreeMap::new(), BTreeSet::new());
-        Ok(Self { netlink: Netlink::open()?, is_port, answered, asked: None, free })
+        Ok(Self { netlink: Netlink::open()?, is_port, answered, probed: None, free })
     }
 
     /// Announces exactly these addresses, as far as the node's contact with the quorum allows. Returns the subnets of the interfaces that
     /// have a carrier. `now` is monotonic. After an error, the next call completes the work.
-    pub fn look(
+    pub fn reconcile(
         &mut self,
-        drawn: &AnnouncedAddresses,
-        standing: QuorumContact,
+        announced: &AnnouncedAddresses,
+        contact: QuorumContact,
         now: Duration,
     ) -> Result<BTreeSet<Cidr>, LinkError> {
         let links = self.netlink.links()?;
         let sink = links.iter().find(|link| link.name == SINK).map(|link| link.index);
         let ports = self.ports(links)?;
         // Without the dummy interface, any existing proxy entries belong to another program.
-        if sink.is_some() || *drawn != AnnouncedAddresses::default() {
-            let places = places(&drawn.answered, &ports);
-            let places = self.allowed(places, standing, &ports, now)?;
-            let all = drawn.answered.union(&drawn.routed).copied().collect();
+        if sink.is_some() || *announced != AnnouncedAddresses::default() {
+            let places = proxy_entries(&announced.answered, &ports);
+            let places = self.allowed(places, contact, &ports, now)?;
+            let all = announced.answered.union(&announced.routed).copied().collect();
             let sink = self.route(sink, &all, &places)?;
             self.answer(&places, &ports, now)?;
             if all.is_empty() {
@@ -126,26 +126,30 @@ impl Responder {
     /// Selects the entries that this node may announce. Without quorum contact, probes for other announcers.
     fn allowed(
         &mut self,
-        places: BTreeSet<OnLink>,
-        standing: QuorumContact,
+        proxy_entries: BTreeSet<OnLink>,
+        contact: QuorumContact,
         ports: &[Port],
         now: Duration,
     ) -> Result<BTreeSet<OnLink>, LinkError> {
-        if standing == QuorumContact::Sure {
-            (self.asked, self.free) = (None, BTreeSet::new());
-            return Ok(places);
+        if contact == QuorumContact::Sure {
+            (self.probed, self.free) = (None, BTreeSet::new());
+            return Ok(proxy_entries);
         }
-        if self.asked.as_ref().is_none_or(|(at, _)| now >= at.saturating_add(SPACING)) {
-            self.free = self.asked.take().map(|(_, asked)| asked).unwrap_or_default();
-            for (place, mac) in self.netlink.answers()? {
+        if self.probed.as_ref().is_none_or(|(at, _)| now >= at.saturating_add(SPACING)) {
+            self.free = self.probed.take().map(|(_, probed)| probed).unwrap_or_default();
+            for (entry, mac) in self.netlink.reachable()? {
                 if ports.iter().all(|port| port.link.mac != Some(mac)) {
-                    self.free.remove(&place);
+                    self.free.remove(&entry);
                 }
             }
-            places.iter().try_for_each(|place| self.netlink.ask_for(*place))?;
-            self.asked = Some((now, places.clone()));
+            proxy_entries.iter().try_for_each(|entry| self.netlink.probe(*entry))?;
+            self.probed = Some((now, proxy_entries.clone()));
         }
-        Ok(if standing == QuorumContact::Alone { &places & &self.free } else { BTreeSet::new() })
+        Ok(if contact == QuorumContact::Alone {
+            &proxy_entries & &self.free
+        } else {
+            BTreeSet::new()
+        })
     }
 
     /// Routes the addresses to the dummy interface and returns its index. Removes stale proxy entries first, or their packets would loop.
@@ -153,7 +157,7 @@ impl Responder {
         &mut self,
         sink: Option<u32>,
         addresses: &BTreeSet<IpAddr>,
-        places: &BTreeSet<OnLink>,
+        proxy_entries: &BTreeSet<OnLink>,
     ) -> Result<u32, LinkError> {
         let sink = match sink {
             Some(sink) => sink,
@@ -166,9 +170,9 @@ impl Responder {
         let is_host = |it: &Route| it.destination == host(it.destination.address);
         let routes = self.netlink.routes()?.into_iter().filter(|it| it.link == sink && is_host(it));
         let routed: BTreeSet<IpAddr> = routes.map(|route| route.destination.address).collect();
-        for place in self.netlink.proxies()? {
-            if routed.contains(&place.address) && !places.contains(&place) {
-                self.netlink.delete_proxy(place)?;
+        for entry in self.netlink.proxies()? {
+            if routed.contains(&entry.address) && !proxy_entries.contains(&entry) {
+                self.netlink.delete_proxy(entry)?;
             }
         }
         for address in routed.difference(addresses) {
@@ -183,27 +187,27 @@ impl Responder {
     /// Adds proxy entries, and sends gratuitous announcements for those that are new to the kernel or to this process.
     fn answer(
         &mut self,
-        places: &BTreeSet<OnLink>,
+        proxy_entries: &BTreeSet<OnLink>,
         ports: &[Port],
         now: Duration,
     ) -> Result<(), LinkError> {
         let present: BTreeSet<OnLink> = self.netlink.proxies()?.into_iter().collect();
-        self.answered.retain(|place, _| places.contains(place) && present.contains(place));
+        self.answered.retain(|entry, _| proxy_entries.contains(entry) && present.contains(entry));
         for Port { link, .. } in ports {
             let mut frames = Vec::new();
-            for place in places.iter().filter(|place| place.link == link.index) {
-                if !self.answered.contains_key(place) {
-                    answer_at_once(link, place.address)?;
-                    self.netlink.add_proxy(*place)?;
+            for entry in proxy_entries.iter().filter(|entry| entry.link == link.index) {
+                if !self.answered.contains_key(entry) {
+                    disable_proxy_delay(link, entry.address)?;
+                    self.netlink.add_proxy(*entry)?;
                 }
                 let first = AnnounceSchedule { left: REPEATS, due: now };
-                let telling = self.answered.entry(*place).or_insert(first);
+                let telling = self.answered.entry(*entry).or_insert(first);
                 if telling.left > 0 && telling.due <= now {
                     *telling = AnnounceSchedule {
                         left: telling.left.saturating_sub(1),
                         due: now.saturating_add(SPACING),
                     };
-                    frames.extend(link.mac.map(|mac| frame::gratuitous(mac, place.address)));
+                    frames.extend(link.mac.map(|mac| frame::gratuitous(mac, entry.address)));
                 }
             }
             send(link, &frames).map_err(|error| LinkError::Send(link.name.clone(), error))?;
@@ -213,7 +217,7 @@ impl Responder {
 }
 
 /// Pairs each address with the interfaces whose subnets contain it. Skips the machine's own addresses.
-fn places(addresses: &BTreeSet<IpAddr>, ports: &[Port]) -> BTreeSet<OnLink> {
+fn proxy_entries(addresses: &BTreeSet<IpAddr>, ports: &[Port]) -> BTreeSet<OnLink> {
     let own = || ports.iter().flat_map(|port| &port.addresses);
     let foreign = addresses.iter().filter(|address| own().all(|it| it.address != **address));
     let of = |address: &IpAddr| {
@@ -234,7 +238,7 @@ fn route(address: IpAddr, link: u32) -> Route {
 }
 
 /// Disables the proxy delay (up to 0.8 s by default). It lets an address's owner reply first, and these addresses have no owner.
-fn answer_at_once(link: &Link, address: IpAddr) -> Result<(), LinkError> {
+fn disable_proxy_delay(link: &Link, address: IpAddr) -> Result<(), LinkError> {
     let set = |name: String, value: &str| {
         std::fs::write(format!("/proc/sys/net/{name}"), value)
             .map_err(|error| LinkError::Setting(name, error))

@@ -46,7 +46,7 @@ impl ContactTimeouts {
 
 /// Returns how long a majority of voters has been unreachable, given the duration for each voter. A voter's own duration is zero.
 #[must_use]
-pub fn silence_of_most(mut each: Vec<Duration>) -> Duration {
+pub fn majority_silence(mut each: Vec<Duration>) -> Duration {
     each.sort_unstable_by(|one, other| other.cmp(one));
     each.get(each.len() / 2).copied().unwrap_or(Duration::MAX)
 }
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn only_an_unreachable_majority_counts_as_lost_contact() {
         let most = |each: &[u64]| {
-            silence_of_most(each.iter().copied().map(Duration::from_secs).collect()).as_secs()
+            majority_silence(each.iter().copied().map(Duration::from_secs).collect()).as_secs()
         };
         assert_eq!(most(&[0]), 0);
         assert_eq!(most(&[0, 9]), 0, "one of two decides nothing");

@@ -9,7 +9,7 @@ use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use podium_announce::layer2::{AnnouncedAddresses, LOOK, Responder, SINK};
+use podium_announce::layer2::{AnnouncedAddresses, RECONCILE_INTERVAL, Responder, SINK};
 use podium_announce::quorum_contact::QuorumContact;
 use podium_link::netlink::{Netlink, OnLink};
 
@@ -53,21 +53,23 @@ impl Namespace {
     }
 
     /// The number of the machine that the neighbour cache holds for `address`.
-    fn believes(&self, address: &str) -> Option<u8> {
+    fn cached_owner(&self, address: &str) -> Option<u8> {
         let entry = self.ip(&format!("neighbour show {address}"));
         entry.split_once("lladdr 02:00:00:00:00:0")?.1[..1].parse().ok()
     }
 
     /// Resolves `address` again and returns the number of the machine that replied.
-    fn finds(&self, address: &str) -> Option<u8> {
+    fn resolve_owner(&self, address: &str) -> Option<u8> {
         self.run(|| {
             let mut netlink = Netlink::open().expect("rtnetlink");
             let link = netlink.link("eth0").expect("links").expect("eth0").index;
-            netlink.ask_for(OnLink { address: parsed(address), link }).expect("asked");
+            netlink.probe(OnLink { address: parsed(address), link }).expect("asked");
         });
         let asked = Instant::now();
-        until("time passes", || self.believes(address).is_some() || asked.elapsed() > NO_ANSWER);
-        self.believes(address)
+        until("time passes", || {
+            self.cached_owner(address).is_some() || asked.elapsed() > NO_ANSWER
+        });
+        self.cached_owner(address)
     }
 }
 
@@ -83,15 +85,16 @@ impl Machine {
         Self { namespace, responder, now: Duration::ZERO }
     }
 
-    fn look(&mut self, addresses: &[&str], standing: QuorumContact) -> Vec<String> {
+    fn look(&mut self, addresses: &[&str], contact: QuorumContact) -> Vec<String> {
         let answered = addresses.iter().copied().map(parsed).collect();
-        let drawn = AnnouncedAddresses { answered, ..AnnouncedAddresses::default() };
-        self.now += LOOK;
+        let announced = AnnouncedAddresses { answered, ..AnnouncedAddresses::default() };
+        self.now += RECONCILE_INTERVAL;
         // Some kernels lack dummy interfaces. An empty bridge also drops packets, and the responder reuses it.
         if !addresses.is_empty() && !self.namespace.ip("link").contains(SINK) {
             self.namespace.ip(&format!("link add name {SINK} type bridge"));
         }
-        let networks = self.namespace.run(|| self.responder.look(&drawn, standing, self.now));
+        let networks =
+            self.namespace.run(|| self.responder.reconcile(&announced, contact, self.now));
         networks.expect("the kernel takes it").iter().map(ToString::to_string).collect()
     }
 }
@@ -122,14 +125,14 @@ fn address_is_announced_on_its_subnet_and_moves_gratuitously() {
     let (_lan, mut one, mut two, client) = lan();
     let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Sure);
     assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
-    assert_eq!(client.finds("198.51.100.1"), None, "it is of another network");
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
+    assert_eq!(client.resolve_owner("198.51.100.1"), None, "it is of another network");
     one.look(&[], QuorumContact::Sure);
     assert!(!one.namespace.ip("link").contains(SINK));
     assert_eq!(one.namespace.ip("neighbour show proxy"), "");
     until("the client is told", || {
         two.look(&ADDRESSES, QuorumContact::Sure);
-        ADDRESSES.map(|it| client.believes(it)) == [Some(2); 2]
+        ADDRESSES.map(|it| client.cached_owner(it)) == [Some(2); 2]
     });
 }
 
@@ -145,7 +148,7 @@ fn non_service_traffic_is_neither_delivered_nor_forwarded() {
     assert!(connects("192.0.2.1", LIMIT) && connects("fd00::1", LIMIT));
     for address in ADDRESSES {
         assert!(!connects(address, NO_ANSWER));
-        assert_eq!(client.believes(address), Some(1));
+        assert_eq!(client.cached_owner(address), Some(1));
         assert!(one.namespace.ip(&format!("route get {address}")).contains(SINK));
     }
 }
@@ -155,15 +158,15 @@ fn announcements_survive_restart_and_link_flap() {
     let (_lan, mut one, _two, client) = lan();
     one.look(&ADDRESSES, QuorumContact::Sure);
     let mut one = Machine::new(one.namespace);
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
     one.look(&ADDRESSES[..1], QuorumContact::Sure);
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1), None]);
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1), None]);
     one.namespace.ip("link set eth0 down");
     assert_eq!(one.look(&ADDRESSES[..1], QuorumContact::Sure), [""; 0]);
     one.namespace.ip("link set eth0 up");
     until("it answers again", || {
         one.look(&ADDRESSES[..1], QuorumContact::Sure);
-        client.finds(ADDRESSES[0]) == Some(1)
+        client.resolve_owner(ADDRESSES[0]) == Some(1)
     });
 }
 
@@ -172,13 +175,13 @@ fn isolated_node_pauses_then_resumes_only_unclaimed_addresses() {
     let (_lan, mut one, mut two, client) = lan();
     one.look(&ADDRESSES, QuorumContact::Sure);
     one.look(&ADDRESSES, QuorumContact::Paused);
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [None; 2]);
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [None; 2]);
     one.look(&ADDRESSES, QuorumContact::Alone);
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(1); 2]);
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
     two.look(&ADDRESSES, QuorumContact::Sure);
     until("it gives way", || {
         one.look(&ADDRESSES, QuorumContact::Alone);
         one.namespace.ip("neighbour show proxy").is_empty()
     });
-    assert_eq!(ADDRESSES.map(|it| client.finds(it)), [Some(2); 2]);
+    assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(2); 2]);
 }

@@ -48,8 +48,8 @@ struct Flow<'a> {
 impl<'a> Flow<'a> {
     fn parse(family: Family, message: &'a [u8]) -> Option<Self> {
         let original = attribute(message, ORIGINAL)?;
-        let (protocol, _, (address, port)) = ends(family, original)?;
-        let (_, (from, from_port), _) = ends(family, attribute(message, REPLY)?)?;
+        let (protocol, _, (address, port)) = parse_tuple(family, original)?;
+        let (_, (from, from_port), _) = parse_tuple(family, attribute(message, REPLY)?)?;
         Some(Self {
             to: ServiceAddress { address, protocol, port },
             from: Endpoint { address: from, port: from_port },
@@ -69,7 +69,7 @@ impl<'a> Flow<'a> {
 type FlowEndpoint = (IpAddr, u16);
 
 /// The protocol, source and destination of one direction.
-fn ends(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEndpoint)> {
+fn parse_tuple(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEndpoint)> {
     let (addresses, ports) = (attribute(tuple, 1)?, attribute(tuple, 2)?);
     // `ctattr_ip`.
     let source = if family == Family::V4 { 1 } else { 3 };
@@ -80,7 +80,7 @@ fn ends(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEnd
 }
 
 /// Deletes the UDP conntrack entries whose endpoint no longer belongs to their Service.
-pub(crate) fn forget_stale(
+pub(crate) fn delete_stale(
     socket: &NftSocket,
     family: Family,
     services: &ServiceTable,
@@ -91,10 +91,10 @@ pub(crate) fn forget_stale(
         let forget = message::request(family.number(), DELETE, message::ACK, |it| {
             it.nested(ORIGINAL, flow.original).bytes(ID, flow.id);
         });
-        match socket.ask(&forget) {
+        match socket.execute(&forget) {
             // The entry has already expired.
             Err(NftError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
-            asked => asked?,
+            result => result?,
         }
     }
     Ok(())
@@ -124,7 +124,7 @@ mod tests {
     }
 
     /// Encodes a conntrack entry as the kernel does, without the netlink headers.
-    fn told(protocol: Protocol, to: FlowEndpoint, answers: FlowEndpoint) -> Vec<u8> {
+    fn encode_entry(protocol: Protocol, to: FlowEndpoint, answers: FlowEndpoint) -> Vec<u8> {
         let bytes = message::request(Family::V4.number(), GET, 0, |it| {
             for (kind, source, destination) in [(ORIGINAL, CLIENT, to), (REPLY, answers, CLIENT)] {
                 it.nest(kind, |it| {
@@ -156,7 +156,7 @@ mod tests {
             // A direct flow that uses no Service.
             (udp, pod(4), pod(4), false),
         ] {
-            let message = told(protocol, to, answers);
+            let message = encode_entry(protocol, to, answers);
             let flow = Flow::parse(Family::V4, &message).expect("a flow");
             assert_eq!(flow.is_stale(&services), stale, "{flow:?}");
         }

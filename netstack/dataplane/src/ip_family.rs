@@ -61,7 +61,7 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// The host prefix (/32 or /128) of an address.
-pub(crate) fn alone(address: IpAddr) -> Cidr {
+pub(crate) fn host_prefix(address: IpAddr) -> Cidr {
     Cidr::new(address, Family::of(address).bits())
 }
 
@@ -91,8 +91,9 @@ impl FamilyConfig {
     }
 
     /// Finds a configured range or address of the wrong IP family.
-    pub(crate) fn stray(&self) -> Option<Cidr> {
-        let mut others = [self.cluster_pods, self.services].into_iter().chain(self.dns.map(alone));
+    pub(crate) fn mismatched_range(&self) -> Option<Cidr> {
+        let mut others =
+            [self.cluster_pods, self.services].into_iter().chain(self.dns.map(host_prefix));
         others.find(|range| Family::of(range.address) != self.family())
     }
 }

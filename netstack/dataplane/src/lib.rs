@@ -122,7 +122,7 @@ impl Dataplane {
     /// The family is already enabled with a different pod CIDR, or the kernel rejects a request, in which case the next call completes the
     /// work.
     pub fn add_family(&mut self, mut config: FamilyConfig) -> Result<(), DataplaneError> {
-        if let Some(stray) = config.stray() {
+        if let Some(stray) = config.mismatched_range() {
             return Err(DataplaneError::Family(stray));
         }
         let family = config.family();
@@ -139,9 +139,9 @@ impl Dataplane {
                 self.flows_due.insert(family);
             }
         }
-        self.settle_ranges()?;
-        self.settle_nodes()?;
-        self.settle_services(&PreviousRows::new())
+        self.sync_ranges()?;
+        self.sync_nodes()?;
+        self.sync_services(&PreviousRows::new())
     }
 
     /// Replaces all Service entries with `desired` and returns the number changed. Unlike [`Dataplane::change_services`], it compares every
@@ -160,7 +160,7 @@ impl Dataplane {
     /// The kernel rejects the update. The changes are kept, and the next call retries them.
     pub fn change_services(&mut self, changes: ServiceChanges) -> Result<usize, DataplaneError> {
         let services = self.services.get_or_insert_default();
-        let mut former = PreviousRows::new();
+        let mut previous = PreviousRows::new();
         for (service, row) in changes {
             if services.get(&service) == row.as_ref() {
                 continue;
@@ -172,22 +172,22 @@ impl Dataplane {
                 Some(row) => services.insert(service, row),
                 None => services.remove(&service),
             };
-            former.insert(service, before);
+            previous.insert(service, before);
         }
-        self.settle_services(&former).map(|()| former.len())
+        self.sync_services(&previous).map(|()| previous.len())
     }
 
-    fn settle_services(&mut self, former: &PreviousRows) -> Result<(), DataplaneError> {
+    fn sync_services(&mut self, previous: &PreviousRows) -> Result<(), DataplaneError> {
         let Some(services) = &self.services else { return Ok(()) };
         // Update every table, even if an earlier one failed.
         let mut result = Ok(());
         for table in self.tables.values_mut() {
-            result = result.and(table.serve(&self.socket, services, former));
+            result = result.and(table.serve(&self.socket, services, previous));
         }
         result?;
         for family in self.tables.keys() {
             if self.flows_due.contains(family) {
-                conntrack::forget_stale(&self.socket, *family, services)
+                conntrack::delete_stale(&self.socket, *family, services)
                     .map_err(failed("delete stale conntrack entries"))?;
                 self.flows_due.remove(family);
             }
@@ -199,10 +199,10 @@ impl Dataplane {
     /// call retries the whole update.
     pub fn apply_ranges(&mut self, desired: &BTreeSet<Cidr>) -> Result<(), DataplaneError> {
         self.ranges = Some(desired.clone());
-        self.settle_ranges()
+        self.sync_ranges()
     }
 
-    fn settle_ranges(&mut self) -> Result<(), DataplaneError> {
+    fn sync_ranges(&mut self) -> Result<(), DataplaneError> {
         let Some(all) = &self.ranges else { return Ok(()) };
         for (family, table) in &mut self.tables {
             let own = table.config.services.network();
@@ -236,10 +236,10 @@ impl Dataplane {
     /// Sets the node addresses, which pods reach without masquerading. After an error, the next call completes the work.
     pub fn apply_nodes(&mut self, desired: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
         self.nodes = Some(desired.clone());
-        self.settle_nodes()
+        self.sync_nodes()
     }
 
-    fn settle_nodes(&mut self) -> Result<(), DataplaneError> {
+    fn sync_nodes(&mut self) -> Result<(), DataplaneError> {
         let Some(nodes) = &self.nodes else { return Ok(()) };
         self.tables.values_mut().try_for_each(|table| table.apply_nodes(&self.socket, nodes))
     }
@@ -253,7 +253,7 @@ impl Dataplane {
             let table = self.tables.get(&Family::of(*address));
             table
                 .map(|it| it.config.node_address())
-                .ok_or(DataplaneError::Family(ip_family::alone(*address)))
+                .ok_or(DataplaneError::Family(ip_family::host_prefix(*address)))
         };
         let own: Vec<IpAddr> = pod.addresses.iter().map(own).collect::<Result<_, _>>()?;
         pods::attach(&mut self.netlink, pod, &own, self.mtu_bytes)?;
@@ -279,14 +279,14 @@ impl Dataplane {
     /// updated.
     pub fn apply_mtu(&mut self, mtu_bytes: u32) -> Result<usize, DataplaneError> {
         self.mtu_bytes = mtu_bytes;
-        let (mut changed, mut refused) = (0, None);
+        let (mut changed, mut last_error) = (0, None);
         for (name, namespace) in &self.pods {
             match pods::set_mtu(&mut self.netlink, name, namespace.as_fd(), mtu_bytes) {
                 Ok(different) => changed += usize::from(different),
-                Err(error) => refused = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        refused.map_or(Ok(changed), Err)
+        last_error.map_or(Ok(changed), Err)
     }
 
     /// The addresses of all attached pods by interface name, IPv4 first.
@@ -297,8 +297,9 @@ impl Dataplane {
         let mut attached: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
         for route in self.netlink.routes()? {
             let address = route.destination.address;
-            if let Some(name) =
-                names.get(&route.link).filter(|_| route.destination == ip_family::alone(address))
+            if let Some(name) = names
+                .get(&route.link)
+                .filter(|_| route.destination == ip_family::host_prefix(address))
             {
                 attached.entry(name.clone()).or_default().push(address);
             }

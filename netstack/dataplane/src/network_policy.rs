@@ -51,13 +51,8 @@ impl PolicyFilter {
     }
 
     /// Enforces `rules`. If the kernel rejects the update of one IP family, that table is unchanged and the next call rewrites it.
-    pub fn apply(
-        &mut self,
-        surroundings: &NetworkRanges,
-        rules: &Rules,
-    ) -> Result<(), DataplaneError> {
-        let applied =
-            self.tables.each_mut().map(|table| table.apply(&self.socket, surroundings, rules));
+    pub fn apply(&mut self, ranges: &NetworkRanges, rules: &Rules) -> Result<(), DataplaneError> {
+        let applied = self.tables.each_mut().map(|table| table.apply(&self.socket, ranges, rules));
         applied.into_iter().collect::<Result<(), _>>().map_err(failed("update NetworkPolicy rules"))
     }
 }

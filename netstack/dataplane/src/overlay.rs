@@ -41,7 +41,7 @@ pub const VXLAN_PORT: u16 = 4789;
 /// A single VNI suffices, because pod addresses are unique.
 const VXLAN_ID: u32 = 1;
 /// The minimum MTU for IPv6 (RFC 8200, section 5).
-const LEAST_IPV6_MTU_BYTES: u32 = 1280;
+const MIN_IPV6_MTU_BYTES: u32 = 1280;
 
 /// The encapsulation of pod traffic between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +128,7 @@ pub struct ApplyResult {
     /// The number of changes made.
     pub changed: usize,
     /// The failed steps, which the next call retries.
-    pub refused: Vec<OverlayError>,
+    pub errors: Vec<OverlayError>,
 }
 
 /// A failure to read or program the overlay.
@@ -140,7 +140,7 @@ pub enum OverlayError {
     NoUplink(IpAddr),
     /// Direct routes and VXLAN require the peer to have an address of the matching IP family.
     #[error("cannot route {pods}: node {node} has no address of the required IP family")]
-    NoWay {
+    NoRoute {
         node: String,
         /// The node's pod CIDR.
         pods: Cidr,
@@ -163,7 +163,7 @@ pub struct Overlay {
     /// Opened after the interface is created, which loads the kernel module.
     wireguard: Option<WireGuard>,
     /// The endpoints last configured. An endpoint that has roamed since then is left unchanged.
-    told: BTreeMap<PublicKey, SocketAddr>,
+    configured_endpoints: BTreeMap<PublicKey, SocketAddr>,
 }
 
 impl Overlay {
@@ -171,8 +171,16 @@ impl Overlay {
     pub fn open(config: OverlayConfig) -> Result<Self, OverlayError> {
         let node = first(config.node_pods).ok_or(OverlayError::Family(config.node_pods))?;
         let netlink = Netlink::open()?;
-        let (underlay, told) = Default::default();
-        Ok(Self { config, node, ipv6: None, underlay, netlink, wireguard: None, told })
+        let (underlay, configured_endpoints) = Default::default();
+        Ok(Self {
+            config,
+            node,
+            ipv6: None,
+            underlay,
+            netlink,
+            wireguard: None,
+            configured_endpoints,
+        })
     }
 
     /// Enables IPv6 with the cluster CIDR `cluster_pods` at the next [`Overlay::apply`]. The node's own IPv6 pod address must be assigned
@@ -195,7 +203,7 @@ impl Overlay {
     ///
     /// # Errors
     /// No interface has the address, or the overlay interface cannot be created or read. A failure for one peer does not affect others and
-    /// is reported in [`ApplyResult::refused`].
+    /// is reported in [`ApplyResult::errors`].
     pub fn apply(
         &mut self,
         own: IpAddr,
@@ -209,16 +217,16 @@ impl Overlay {
         let link = device.as_ref().map_or(uplink.index, |device| device.index);
         let (mode, behind_nat) = (&self.config.mode, self.underlay.behind_nat);
         let place = LocalEndpoint { mode, link, own, node: self.node, ipv6: self.ipv6, behind_nat };
-        let want = place.want(peers, &mut applied.refused);
+        let want = place.want(peers, &mut applied.errors);
         let mut have = self.observe(device.as_ref())?;
-        self.let_roam(peers, &mut have);
+        self.keep_roamed_endpoints(peers, &mut have);
         for step in plan(&want, &have) {
             match self.perform(link, &step) {
                 Ok(()) => applied.changed += 1,
-                Err(error) => applied.refused.push(error),
+                Err(error) => applied.errors.push(error),
             }
         }
-        self.told.retain(|key, _| want.tunnels.contains_key(key));
+        self.configured_endpoints.retain(|key, _| want.tunnels.contains_key(key));
         Ok(applied)
     }
 
@@ -228,16 +236,16 @@ impl Overlay {
         let overhead = ends.map(overhead).fold(overhead(own), u32::max);
         let passes = self.underlay.limit_bytes.map_or(uplink.mtu, |limit| limit.min(uplink.mtu));
         // Oversized packets are then fragmented in the underlay.
-        let least = if self.ipv6.is_some() { LEAST_IPV6_MTU_BYTES } else { 0 };
+        let least = if self.ipv6.is_some() { MIN_IPV6_MTU_BYTES } else { 0 };
         passes.saturating_sub(overhead).max(least)
     }
 
     /// Accepts an endpoint that WireGuard has learned, unless the peer has since published a different one.
-    fn let_roam(&self, peers: &BTreeMap<String, OverlayPeer>, have: &mut Tables) {
+    fn keep_roamed_endpoints(&self, peers: &BTreeMap<String, OverlayPeer>, have: &mut Tables) {
         for peer in peers.values() {
             let Some(key) = peer.public_key else { continue };
             let Some(tunnel) = have.tunnels.get_mut(&key) else { continue };
-            if peer.roams || self.told.get(&key) == Some(&peer.endpoint) {
+            if peer.roams || self.configured_endpoints.get(&key) == Some(&peer.endpoint) {
                 tunnel.endpoint = tunnel.endpoint.map(|_| peer.endpoint);
             }
         }
@@ -325,7 +333,7 @@ impl Overlay {
     }
 
     fn find(&mut self, name: &str) -> Result<Link, OverlayError> {
-        let absent = || NetlinkError::Answer(format!("looking for the link {name}"));
+        let absent = || NetlinkError::InvalidReply(format!("looking for the link {name}"));
         Ok(self.netlink.link(name)?.ok_or_else(absent)?)
     }
 
@@ -365,7 +373,7 @@ impl Overlay {
                 let Some(wireguard) = &mut self.wireguard else { return Ok(()) };
                 wireguard.set_tunnel(link, *key, *endpoint, allowed, *replace)?;
                 if let Some(endpoint) = endpoint {
-                    self.told.insert(*key, *endpoint);
+                    self.configured_endpoints.insert(*key, *endpoint);
                 }
             }
             Step::KeepAlive(key, seconds) => {

@@ -11,7 +11,7 @@ use std::os::fd::BorrowedFd;
 use podium_link::Cidr;
 use podium_link::netlink::{Link, Neighbour, NeighbourTable, Netlink, NetlinkError, Route};
 
-use crate::ip_family::{Family, FamilyConfig, alone};
+use crate::ip_family::{Family, FamilyConfig, host_prefix};
 use crate::{DataplaneError, NODE_LINK};
 
 pub(crate) const LINK_PREFIX: &str = "veth";
@@ -50,7 +50,7 @@ pub(crate) fn ensure_node_link(
     let link = find(netlink, NODE_LINK)?.index;
     netlink.set_up(link, true)?;
     for address in [own].into_iter().chain(config.dns) {
-        netlink.add_address(link, alone(address))?;
+        netlink.add_address(link, host_prefix(address))?;
     }
     for destination in [config.services, config.cluster_pods] {
         netlink.replace_route(&route(destination.network(), None, link, Some(own)))?;
@@ -97,7 +97,7 @@ pub(crate) fn routed_services(
     let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
     let is_more = |range: &Cidr| {
         Family::of(range.address) == config.family()
-            && *range != alone(range.address)
+            && *range != host_prefix(range.address)
             && !range.contains(config.node_pods.address)
             && !known.contains(range)
     };
@@ -134,35 +134,36 @@ pub(crate) fn attach(
     set_mtu(netlink, pod.name, pod.namespace, mtu_bytes)?;
     let inside =
         in_namespace(pod.name, pod.namespace, || configure_inside(pod.addresses, own, &outside))?;
-    netlink.notice_carrier(outside.index)?;
+    netlink.sync_carrier(outside.index)?;
     for (&address, &own) in pod.addresses.iter().zip(own) {
         match Family::of(address) {
-            Family::V4 => carry_loopback(pod.name)?,
+            Family::V4 => enable_route_localnet(pod.name)?,
             Family::V6 => {
                 netlink.add_address(outside.index, LINK_LOCAL)?;
-                introduce(netlink, outside.index, address, &inside)?;
+                add_static_neighbour(netlink, outside.index, address, &inside)?;
             }
         }
-        netlink.replace_route(&route(alone(address), None, outside.index, Some(own)))?;
+        netlink.replace_route(&route(host_prefix(address), None, outside.index, Some(own)))?;
     }
     Ok(())
 }
 
 /// Enables `route_localnet`, so that host ports work on 127.0.0.1. An nftables rule prevents the pod from exploiting it.
-fn carry_loopback(name: &str) -> Result<(), DataplaneError> {
+fn enable_route_localnet(name: &str) -> Result<(), DataplaneError> {
     let setting = format!("/proc/sys/net/ipv4/conf/{name}/route_localnet");
     std::fs::write(&setting, "1").map_err(|error| DataplaneError::Setting(setting, error))
 }
 
 /// Adds a static neighbour entry for the other end of a veth pair.
-fn introduce(
+fn add_static_neighbour(
     netlink: &mut Netlink,
     link: u32,
     address: IpAddr,
     other: &Link,
 ) -> Result<(), NetlinkError> {
-    let unknown =
-        || NetlinkError::Answer(format!("looking for the hardware address of {}", other.name));
+    let unknown = || {
+        NetlinkError::InvalidReply(format!("looking for the hardware address of {}", other.name))
+    };
     let neighbour = Neighbour { address, mac: other.mac.ok_or_else(unknown)? };
     netlink.replace_neighbour(link, NeighbourTable::Addresses, &neighbour)
 }
@@ -188,7 +189,9 @@ pub(crate) fn set_mtu(
 }
 
 fn find(netlink: &mut Netlink, name: &str) -> Result<Link, NetlinkError> {
-    netlink.link(name)?.ok_or_else(|| NetlinkError::Answer(format!("looking for the link {name}")))
+    netlink
+        .link(name)?
+        .ok_or_else(|| NetlinkError::InvalidReply(format!("looking for the link {name}")))
 }
 
 fn route(destination: Cidr, gateway: Option<IpAddr>, link: u32, source: Option<IpAddr>) -> Route {
@@ -205,15 +208,15 @@ fn configure_inside(
     let link = find(&mut netlink, POD_LINK)?;
     netlink.set_up(link.index, true)?;
     for (&address, &node) in addresses.iter().zip(own) {
-        netlink.add_address(link.index, alone(address))?;
+        netlink.add_address(link.index, host_prefix(address))?;
         let family = Family::of(address);
         let gateway = match family {
             Family::V4 => {
-                netlink.replace_route(&route(alone(node), None, link.index, None))?;
+                netlink.replace_route(&route(host_prefix(node), None, link.index, None))?;
                 node
             }
             Family::V6 => {
-                introduce(&mut netlink, link.index, IPV6_GATEWAY, outside)?;
+                add_static_neighbour(&mut netlink, link.index, IPV6_GATEWAY, outside)?;
                 IPV6_GATEWAY
             }
         };

@@ -100,12 +100,12 @@ impl Table {
         &mut self,
         socket: &NftSocket,
         services: &ServiceTable,
-        former: &PreviousRows,
+        previous: &PreviousRows,
     ) -> Result<(), DataplaneError> {
         let family = self.config.family();
         let (mut shapes, have, want) = if let Some(shapes) = self.shapes.take() {
-            let have = former.iter().filter_map(|(address, row)| Some((address, row.as_ref()?)));
-            let want = former.keys().filter_map(|address| services.get_key_value(address));
+            let have = previous.iter().filter_map(|(address, row)| Some((address, row.as_ref()?)));
+            let want = previous.keys().filter_map(|address| services.get_key_value(address));
             (shapes, Elements::of(family, have), Elements::of(family, want))
         } else {
             let have = Elements::read(socket, id(family)).map_err(failed("read services"))?;
@@ -130,7 +130,7 @@ impl Table {
         if writes_guard {
             base_chains::guard(&mut transaction, family);
         }
-        have.turn_into(&want, &mut transaction);
+        have.write_diff(&want, &mut transaction);
         for shape in idle {
             if shapes.get(&shape) == Some(&0) {
                 shapes.remove(&shape);
@@ -174,7 +174,7 @@ pub(crate) fn remove_pod(socket: &NftSocket, address: IpAddr) -> Result<(), Data
     transaction.delete_elements(HAIRPIN, [octets(address).repeat(2)]);
     match transaction.commit(socket) {
         // The element was already absent.
-        Err(NftError::Refused { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
+        Err(NftError::Rejected { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             Ok(())
         }
         result => result.map_err(failed("remove a pod")),

@@ -25,6 +25,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
             backends: Vec::new(),
         });
     }
-    zone.set_whole();
+    zone.set_synced();
     Ok(Server::bind(&[address], DnsResolver::new(zone, Arc::default())).await?.run().await?)
 }

@@ -31,15 +31,15 @@ use self::cache::{Cache, CachedResponse};
 pub(crate) use self::upstream::UpstreamServer;
 use crate::stats::Source;
 use crate::wire::Reply;
-use crate::zone::plain;
+use crate::zone::normalize;
 
 /// Limits on forwarded queries in flight. A busy node forwards a few hundred per second, each taking milliseconds, or seconds if the
 /// upstream is down. It takes eight flooding pods to fill the total.
-const UNDER_WAY: QuotaLimits = QuotaLimits { all: 512, each: 64 };
+const IN_FLIGHT_LIMITS: QuotaLimits = QuotaLimits { all: 512, each: 64 };
 /// The delay before the next upstream is also queried. Most lookups finish sooner, even recursive ones.
-const PATIENCE: Duration = Duration::from_millis(400);
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// The timeout per attempt. The last attempt ends before a pod's resolver retries at 5 s (resolv.conf(5)).
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of upstreams per query. If all fail, the next query starts with the others.
 const TRIES_MAX: usize = 3;
 
@@ -68,13 +68,13 @@ pub(crate) enum ForwardResult {
 
 /// A forwarded query that awaits its response.
 pub(crate) struct PendingQuery {
-    said: watch::Receiver<Option<CachedResponse>>,
-    _place: Arc<QuotaPermit<IpAddr>>,
+    response: watch::Receiver<Option<CachedResponse>>,
+    _permit: Arc<QuotaPermit<IpAddr>>,
 }
 
 pub(crate) struct Forwarder {
     routes: Mutex<Arc<Routes>>,
-    under_way: Quota<IpAddr>,
+    in_flight: Quota<IpAddr>,
 }
 
 /// One upstream configuration and its cache. Late responses from a previous configuration do not enter it.
@@ -83,18 +83,18 @@ struct Routes {
     upstreams: Upstreams,
     /// Upstreams by stub domain; the empty domain holds the machine's nameservers.
     remotes: HashMap<String, Vec<Arc<UpstreamServer>>>,
-    known: Mutex<QueryCache>,
+    queries: Mutex<QueryCache>,
 }
 
 #[derive(Default)]
 struct QueryCache {
     cache: Cache,
-    asked: HashMap<CacheKey, watch::Receiver<Option<CachedResponse>>>,
+    pending: HashMap<CacheKey, watch::Receiver<Option<CachedResponse>>>,
 }
 
 impl Default for Forwarder {
     fn default() -> Self {
-        Self { routes: Mutex::default(), under_way: Quota::new(UNDER_WAY) }
+        Self { routes: Mutex::default(), in_flight: Quota::new(IN_FLIGHT_LIMITS) }
     }
 }
 
@@ -103,60 +103,63 @@ impl Forwarder {
     pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<UpstreamServer>> {
         let mut routes = lock(&self.routes);
         if routes.upstreams != *upstreams {
-            let stubs = upstreams.stubs.iter().map(|(domain, all)| (plain(domain), all));
+            let stubs = upstreams.stubs.iter().map(|(domain, all)| (normalize(domain), all));
             let mut remotes = HashMap::new();
             for (domain, addresses) in stubs.chain([(String::new(), &upstreams.machine)]) {
                 let before = routes.remotes.get(&domain).map_or(&[][..], Vec::as_slice);
                 let mut all: Vec<Arc<UpstreamServer>> = Vec::new();
                 for address in addresses {
                     if all.iter().all(|it| it.address != *address) {
-                        let known = before.iter().find(|it| it.address == *address).cloned();
-                        all.push(known.unwrap_or_else(|| UpstreamServer::new(*address, &domain)));
+                        let queries = before.iter().find(|it| it.address == *address).cloned();
+                        all.push(queries.unwrap_or_else(|| UpstreamServer::new(*address, &domain)));
                     }
                 }
                 remotes.insert(domain, all);
             }
             let upstreams = upstreams.clone();
-            *routes = Arc::new(Routes { upstreams, remotes, known: Mutex::default() });
+            *routes = Arc::new(Routes { upstreams, remotes, queries: Mutex::default() });
         }
         routes.remotes.values().flatten().cloned().collect()
     }
 
-    /// Answers from the cache or forwards the query. `spelled` is the name in the zone's normal form.
-    pub(crate) fn ask(&self, client: IpAddr, key: CacheKey, spelled: &str) -> ForwardResult {
+    /// Answers from the cache or forwards the query. `normalized` is the name in the zone's normal form.
+    pub(crate) fn resolve(&self, client: IpAddr, key: CacheKey, normalized: &str) -> ForwardResult {
         let routes = Arc::clone(&lock(&self.routes));
-        let remotes = routes.remotes_of(spelled);
-        if remotes.is_empty() || remotes.iter().any(|remote| remote.comes_back(spelled)) {
+        let remotes = routes.remotes_of(normalized);
+        if remotes.is_empty() || remotes.iter().any(|remote| remote.is_loop_probe(normalized)) {
             return ForwardResult::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
         }
         let failure = || ForwardResult::Now(Source::Upstream, Reply::of(ResponseCode::ServFail));
-        let mut known = lock(&routes.known);
-        if let Some((said, age)) = known.cache.get(&key, Instant::now()) {
-            return ForwardResult::Now(Source::Cache, said.reply(age));
+        let mut queries = lock(&routes.queries);
+        if let Some((response, age)) = queries.cache.get(&key, Instant::now()) {
+            return ForwardResult::Now(Source::Cache, response.reply(age));
         }
-        let Some(place) = self.under_way.take(source(client), 1).map(Arc::new) else {
+        let Some(permit) = self.in_flight.take(source(client), 1).map(Arc::new) else {
             return failure();
         };
-        if let Some(said) = known.asked.get(&key) {
-            return ForwardResult::Later(PendingQuery { said: said.clone(), _place: place });
+        if let Some(response) = queries.pending.get(&key) {
+            return ForwardResult::Later(PendingQuery {
+                response: response.clone(),
+                _permit: permit,
+            });
         }
         let tries = upstream::in_order(remotes, &key);
         if tries.is_empty() {
             return failure();
         }
-        let (tell, said) = watch::channel(None);
-        known.asked.insert(key.clone(), said.clone());
-        let (routes, held) = (Arc::clone(&routes), Arc::clone(&place));
+        let (tell, response) = watch::channel(None);
+        queries.pending.insert(key.clone(), response.clone());
+        let (routes, held) = (Arc::clone(&routes), Arc::clone(&permit));
         // Use a separate task, because the first client may disconnect.
         tokio::spawn(async move {
-            let said = find(tries, &key).await;
-            let mut known = lock(&routes.known);
-            known.asked.remove(&key);
-            known.cache.put(key, said.clone(), Instant::now());
-            tell.send_replace(Some(said));
+            let response = find(tries, &key).await;
+            let mut queries = lock(&routes.queries);
+            queries.pending.remove(&key);
+            queries.cache.put(key, response.clone(), Instant::now());
+            tell.send_replace(Some(response));
             drop(held);
         });
-        ForwardResult::Later(PendingQuery { said, _place: place })
+        ForwardResult::Later(PendingQuery { response, _permit: permit })
     }
 }
 
@@ -174,8 +177,13 @@ impl Routes {
 
 impl PendingQuery {
     pub(crate) async fn reply(mut self) -> Reply {
-        let said = self.said.wait_for(Option::is_some).await.ok().and_then(|said| said.clone());
-        said.unwrap_or_default().reply(Duration::ZERO)
+        let response = self
+            .response
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|response| response.clone());
+        response.unwrap_or_default().reply(Duration::ZERO)
     }
 }
 
@@ -189,24 +197,24 @@ async fn find(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedRe
     let (mut next, mut open) = (VecDeque::from(remotes), FuturesUnordered::new());
     let mut last = CachedResponse::default();
     loop {
-        let asked = next.pop_front();
-        if let Some(remote) = asked.clone() {
-            open.push(async move { (remote.ask(key, true, ANSWER_LIMIT).await, remote) });
+        let pending = next.pop_front();
+        if let Some(remote) = pending.clone() {
+            open.push(async move { (remote.ask(key, true, QUERY_TIMEOUT).await, remote) });
         }
         let ended = tokio::select! {
             ended = open.next() => ended,
-            () = tokio::time::sleep(PATIENCE), if asked.is_some() => {
-                asked.iter().for_each(UpstreamServer::doubt);
+            () = tokio::time::sleep(HEDGE_DELAY), if pending.is_some() => {
+                pending.iter().for_each(UpstreamServer::mark_suspect);
                 continue;
             }
         };
         match ended {
-            Some((Some(said), _)) if said.is_answer() => return said,
+            Some((Some(response), _)) if response.is_answer() => return response,
             Some((Some(refusal), remote)) => {
                 next.retain(|other| !Arc::ptr_eq(other, &remote));
                 last = refusal;
             }
-            Some((None, remote)) => remote.doubt(),
+            Some((None, remote)) => remote.mark_suspect(),
             None => return last,
         }
     }

@@ -31,7 +31,7 @@ struct Shared {
     /// The SOA record data in wire format.
     authority_bytes: Vec<u8>,
     forwarder: Forwarder,
-    observed: Arc<DnsStats>,
+    stats: Arc<DnsStats>,
 }
 
 /// Buffers reused across queries.
@@ -47,14 +47,14 @@ pub(crate) enum Resolution {
     /// The response is in the output buffer.
     Answered,
     /// The query was forwarded upstream.
-    Later(Box<DeferredQuery>),
+    Deferred(Box<DeferredQuery>),
     /// No response is sent.
     Ignored,
 }
 
 /// A query that awaits an upstream's response.
 pub(crate) struct DeferredQuery {
-    names: DnsResolver,
+    resolver: DnsResolver,
     question: DnsQuery,
     /// The cluster CNAME records that led to the forwarded name.
     aliases: Vec<Record>,
@@ -71,7 +71,7 @@ enum ZoneLookup {
 impl DnsResolver {
     /// Creates a resolver without upstreams, which refuses names outside the zone.
     #[must_use]
-    pub fn new(zone: Zone, observed: Arc<DnsStats>) -> Self {
+    pub fn new(zone: Zone, stats: Arc<DnsStats>) -> Self {
         let name = |host| wire::name(&format!("{host}.{}", zone.domain())).unwrap_or_default();
         // There are no zone transfers, so only the negative caching TTL matters.
         let authority =
@@ -82,7 +82,7 @@ impl DnsResolver {
         // Two names and five numbers always fit.
         let _ = authority.emit(&mut encoder);
         let (zone, forwarder) = (RwLock::new(zone), Forwarder::default());
-        Self(Arc::new(Shared { zone, authority, authority_bytes, forwarder, observed }))
+        Self(Arc::new(Shared { zone, authority, authority_bytes, forwarder, stats }))
     }
 
     /// Locks the zone for writing. This blocks all queries, so hold it for one Service at a time.
@@ -92,42 +92,42 @@ impl DnsResolver {
 
     /// Sets the upstream servers. A change clears the cache.
     pub fn forward_to(&self, upstreams: &Upstreams) {
-        self.0.observed.set_upstreams(self.0.forwarder.route(upstreams));
+        self.0.stats.set_upstreams(self.0.forwarder.route(upstreams));
     }
 
     pub(crate) fn answer(
         &self,
         message: &[u8],
         (client, transport): (IpAddr, Transport),
-        desk: &mut QueryBuffers,
+        buffers: &mut QueryBuffers,
     ) -> Resolution {
         let question = match DnsQuery::read(message, transport) {
             Ok(question) => question,
-            Err(no_question) => return self.refuse(no_question, &mut desk.out),
+            Err(no_question) => return self.refuse(no_question, &mut buffers.out),
         };
         let (aliases, name) = {
             let zone = self.0.zone.read().unwrap_or_else(PoisonError::into_inner);
-            wire::spell(&question.query.name, &mut desk.name);
-            let answer = zone.lookup(&desk.name, kind_of(&question));
-            if let Some((code, short)) = self.short(&zone, &desk.name, &answer) {
-                let written = question.write_short(message, short, &mut desk.out);
+            wire::normalize(&question.query.name, &mut buffers.name);
+            let answer = zone.lookup(&buffers.name, kind_of(&question));
+            if let Some((code, short)) = self.short(&zone, &buffers.name, &answer) {
+                let written = question.write_fast(message, short, &mut buffers.out);
                 return self.done(Source::Cluster, code, written);
             }
-            match self.follow(&zone, &question, answer, &mut desk.name) {
+            match self.follow(&zone, &question, answer, &mut buffers.name) {
                 ZoneLookup::Reply(reply) => {
-                    return self.reply(Source::Cluster, &question, &reply, &mut desk.out);
+                    return self.reply(Source::Cluster, &question, &reply, &mut buffers.out);
                 }
                 ZoneLookup::Elsewhere(aliases, name) => (aliases, name),
             }
         };
         let key =
             CacheKey { name, kind: question.query.query_type, signatures: question.signatures() };
-        match self.0.forwarder.ask(client, key, &desk.name) {
+        match self.0.forwarder.resolve(client, key, &buffers.name) {
             ForwardResult::Now(source, reply) => {
-                self.reply(source, &question, &behind(aliases, reply), &mut desk.out)
+                self.reply(source, &question, &prepend_aliases(aliases, reply), &mut buffers.out)
             }
-            ForwardResult::Later(pending) => Resolution::Later(Box::new(DeferredQuery {
-                names: self.clone(),
+            ForwardResult::Later(pending) => Resolution::Deferred(Box::new(DeferredQuery {
+                resolver: self.clone(),
                 question,
                 aliases,
                 pending,
@@ -155,13 +155,13 @@ impl DnsResolver {
         Some((code, FastReply::Nothing { code, apex, authority }))
     }
 
-    /// Converts a zone answer to records, following CNAMEs. `spelled` always holds the last name in the chain.
+    /// Converts a zone answer to records, following CNAMEs. `normalized` always holds the last name in the chain.
     fn follow<'a>(
         &self,
         zone: &'a Zone,
         question: &DnsQuery,
         mut answer: Answer<'a>,
-        spelled: &mut String,
+        normalized: &mut String,
     ) -> ZoneLookup {
         let mut reply = Reply { is_authoritative: true, ..Reply::default() };
         let mut name = question.query.name.clone();
@@ -171,8 +171,8 @@ impl DnsResolver {
                 return ZoneLookup::Reply(Reply::of(ResponseCode::ServFail));
             };
             reply.answers.push(record(name, RData::CNAME(CNAME(next.clone()))));
-            wire::spell(&next, spelled);
-            (name, answer) = (next, zone.lookup(spelled, kind_of(question)));
+            wire::normalize(&next, normalized);
+            (name, answer) = (next, zone.lookup(normalized, kind_of(question)));
         }
         match answer {
             Answer::Elsewhere => return ZoneLookup::Elsewhere(reply.answers, name),
@@ -188,7 +188,7 @@ impl DnsResolver {
                 if answer == Answer::NoSuchName {
                     reply.code = ResponseCode::NXDomain;
                 }
-                let apex = wire::name(zone.apex(spelled));
+                let apex = wire::name(zone.apex(normalized));
                 let authority = RData::SOA(self.0.authority.clone());
                 reply.authorities.extend(apex.map(|apex| record(apex, authority)));
             }
@@ -221,7 +221,7 @@ impl DnsResolver {
         match no_question {
             InvalidQuery::Ignored => Resolution::Ignored,
             InvalidQuery::Refused(asked, code) => {
-                self.done(Source::Cluster, code, wire::write_refusal(&asked, code, out))
+                self.done(Source::Cluster, code, wire::write_error(&asked, code, out))
             }
             InvalidQuery::Declined(question, code) => {
                 self.reply(Source::Cluster, &question, &Reply::of(code), out)
@@ -256,7 +256,7 @@ impl DnsResolver {
             ResponseCode::ServFail => Outcome::Failure,
             _ => Outcome::Refused,
         };
-        self.0.observed.counter(source, outcome).fetch_add(1, Ordering::Relaxed);
+        self.0.stats.counter(source, outcome).fetch_add(1, Ordering::Relaxed);
         if written.is_ok() { Resolution::Answered } else { Resolution::Ignored }
     }
 }
@@ -264,15 +264,15 @@ impl DnsResolver {
 impl DeferredQuery {
     /// Waits for the response, which takes at most a few seconds even if upstreams are down.
     pub(crate) async fn answer(self) -> Option<Vec<u8>> {
-        let reply = behind(self.aliases, self.pending.reply().await);
+        let reply = prepend_aliases(self.aliases, self.pending.reply().await);
         let mut out = Vec::new();
-        let step = self.names.reply(Source::Upstream, &self.question, &reply, &mut out);
+        let step = self.resolver.reply(Source::Upstream, &self.question, &reply, &mut out);
         matches!(step, Resolution::Answered).then_some(out)
     }
 }
 
 /// Prepends the cluster's CNAME records to an upstream's reply.
-fn behind(mut aliases: Vec<Record>, reply: Reply) -> Reply {
+fn prepend_aliases(mut aliases: Vec<Record>, reply: Reply) -> Reply {
     if aliases.is_empty() {
         return reply;
     }
@@ -286,7 +286,7 @@ fn record(name: Name, data: RData) -> Record {
 
 /// One more record than fits in the response, so that truncation is flagged.
 fn records_max(question: &DnsQuery) -> usize {
-    usize::from(question.room_bytes) / RECORD_BYTES_MIN + 1
+    usize::from(question.max_response_bytes) / RECORD_BYTES_MIN + 1
 }
 
 fn kind_of(question: &DnsQuery) -> QueryType {

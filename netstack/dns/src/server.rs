@@ -14,7 +14,7 @@ use crate::tcp;
 use crate::wire::{DATAGRAM_BYTES, Transport};
 
 /// The receive buffer size: about 2,500 queries. A dropped query costs its pod five seconds, and the kernel allocates only what is used.
-const WAITING_BYTES: usize = 1 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 /// A fatal error of the DNS server.
 #[derive(Debug, thiserror::Error)]
@@ -28,30 +28,33 @@ pub enum ServerError {
 /// A bound DNS server, driven by [`Server::run`].
 pub struct Server {
     sockets: Vec<(UdpSocket, TcpListener)>,
-    names: DnsResolver,
+    resolver: DnsResolver,
 }
 
 impl Server {
     /// Binds UDP and TCP sockets. Fails if an address is not local or is in use.
-    pub async fn bind(addresses: &[SocketAddr], names: DnsResolver) -> Result<Self, ServerError> {
+    pub async fn bind(
+        addresses: &[SocketAddr],
+        resolver: DnsResolver,
+    ) -> Result<Self, ServerError> {
         let mut sockets = Vec::new();
         for address in addresses {
             let failed = |error| ServerError::Bind(*address, error);
             let socket = UdpSocket::bind(address).await.map_err(failed)?;
             // Without the privilege, the size is capped at the system maximum.
-            let _ = sockopt::set_socket_recv_buffer_size_force(&socket, WAITING_BYTES)
-                .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, WAITING_BYTES));
+            let _ = sockopt::set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES)
+                .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RECEIVE_BUFFER_BYTES));
             sockets.push((socket, TcpListener::bind(address).await.map_err(failed)?));
         }
-        Ok(Self { sockets, names })
+        Ok(Self { sockets, resolver })
     }
 
     /// Serves until a socket fails or the future is dropped.
     pub async fn run(self) -> Result<(), ServerError> {
         let mut tasks = JoinSet::new();
         for (socket, listener) in self.sockets {
-            tasks.spawn(datagrams(Arc::new(socket), self.names.clone()));
-            tasks.spawn(tcp::serve(listener, self.names.clone()));
+            tasks.spawn(serve_udp(Arc::new(socket), self.resolver.clone()));
+            tasks.spawn(tcp::serve(listener, self.resolver.clone()));
         }
         let Some(ended) = tasks.join_next().await else { return Ok(()) };
         ended.unwrap_or_else(|error| Err(error.into())).map_err(ServerError::Stopped)
@@ -59,15 +62,15 @@ impl Server {
 }
 
 /// Serves UDP queries. A response that would block is dropped, so that one client cannot delay others.
-async fn datagrams(socket: Arc<UdpSocket>, names: DnsResolver) -> io::Result<()> {
+async fn serve_udp(socket: Arc<UdpSocket>, resolver: DnsResolver) -> io::Result<()> {
     let mut message = vec![0; usize::from(DATAGRAM_BYTES)];
-    let mut desk = QueryBuffers::default();
+    let mut buffers = QueryBuffers::default();
     socket.writable().await?;
     loop {
         let (length, client) = socket.recv_from(&mut message).await?;
-        match names.answer(&message[..length], (client.ip(), Transport::Udp), &mut desk) {
-            Resolution::Answered => drop(socket.try_send_to(&desk.out, client)),
-            Resolution::Later(later) => {
+        match resolver.answer(&message[..length], (client.ip(), Transport::Udp), &mut buffers) {
+            Resolution::Answered => drop(socket.try_send_to(&buffers.out, client)),
+            Resolution::Deferred(later) => {
                 // Hold a weak reference, so that the address is released as soon as the server stops.
                 let socket = Arc::downgrade(&socket);
                 tokio::spawn(async move {

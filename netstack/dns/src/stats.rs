@@ -46,7 +46,7 @@ pub struct Upstream {
     /// The server's stub domains; `.` marks one of the machine's default nameservers.
     pub domains: Vec<String>,
     /// Queries sent, including probes.
-    pub asked: u64,
+    pub sent: u64,
     /// Queries that timed out or were abandoned.
     pub unanswered: u64,
     /// The time since which the server is down. An unused server counts as up; one that is down is probed until it responds.
@@ -131,7 +131,7 @@ impl Upstream {
     fn add(&mut self, other: &Self) {
         self.domains.extend_from_slice(&other.domains);
         self.domains.sort();
-        self.asked = self.asked.saturating_add(other.asked);
+        self.sent = self.sent.saturating_add(other.sent);
         self.unanswered = self.unanswered.saturating_add(other.unanswered);
         self.silent_since = self.silent_since.into_iter().chain(other.silent_since).min();
         self.loops |= other.loops;

@@ -31,7 +31,7 @@ const ANSWERS_MAX: usize = 32;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Serves until the future is dropped, which closes all connections.
-pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Result<()> {
+pub(crate) async fn serve(listener: TcpListener, resolver: DnsResolver) -> io::Result<()> {
     let clients = UnauthenticatedPool::new(CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
@@ -45,11 +45,11 @@ pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Resu
         };
         let (closer, displaced) = oneshot::channel::<Infallible>();
         let place = clients.enter(client.ip(), closer);
-        let names = names.clone();
+        let resolver = resolver.clone();
         connections.spawn(async move {
             let _place = place;
             tokio::select! {
-                () = answer(stream, client, &names) => {}
+                () = answer(stream, client, &resolver) => {}
                 // Completes only when the connection is evicted.
                 _ = displaced => {}
             }
@@ -57,7 +57,7 @@ pub(crate) async fn serve(listener: TcpListener, names: DnsResolver) -> io::Resu
     }
 }
 
-async fn answer(stream: TcpStream, client: SocketAddr, names: &DnsResolver) {
+async fn answer(stream: TcpStream, client: SocketAddr, resolver: &DnsResolver) {
     let (questions, mut answers) =
         hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
             AsyncIoTokioAsStd(stream),
@@ -67,10 +67,10 @@ async fn answer(stream: TcpStream, client: SocketAddr, names: &DnsResolver) {
     let mut questions = TimeoutStream::new(questions, IDLE);
     while let Some(Ok(question)) = questions.next().await {
         let (bytes, _) = question.into_parts();
-        let mut desk = QueryBuffers::default();
-        let answer = match names.answer(&bytes, (client.ip(), Transport::Tcp), &mut desk) {
-            Resolution::Answered => Some(desk.out),
-            Resolution::Later(later) => later.answer().await,
+        let mut buffers = QueryBuffers::default();
+        let answer = match resolver.answer(&bytes, (client.ip(), Transport::Tcp), &mut buffers) {
+            Resolution::Answered => Some(buffers.out),
+            Resolution::Deferred(later) => later.answer().await,
             Resolution::Ignored => None,
         };
         // Close the connection after a message that is not a query.

@@ -40,7 +40,7 @@ pub(crate) struct DnsQuery {
     /// The DNSSEC OK flag; `None` without EDNS.
     edns: Option<bool>,
     /// The maximum response size.
-    pub(crate) room_bytes: u16,
+    pub(crate) max_response_bytes: u16,
     /// The offset of the end of the question section.
     end: usize,
 }
@@ -89,7 +89,7 @@ impl DnsQuery {
         }
         let (query, end, edns) = body(&mut decoder, counts)
             .ok_or(InvalidQuery::Refused(metadata, ResponseCode::FormErr))?;
-        let room_bytes = match transport {
+        let max_response_bytes = match transport {
             Transport::Udp => edns.as_ref().map_or(0, Edns::max_payload).clamp(512, DATAGRAM_BYTES),
             Transport::Tcp => u16::MAX,
         };
@@ -100,7 +100,7 @@ impl DnsQuery {
             _ => None,
         };
         let edns = edns.map(|edns| edns.flags().dnssec_ok);
-        let question = Self { query, metadata, edns, room_bytes, end };
+        let question = Self { query, metadata, edns, max_response_bytes, end };
         match declined {
             Some(code) => Err(InvalidQuery::Declined(Box::new(question), code)),
             None => Ok(question),
@@ -113,7 +113,7 @@ impl DnsQuery {
     }
 
     /// Encodes a fast-path response. `message` must be the bytes this query was parsed from.
-    pub(crate) fn write_short(
+    pub(crate) fn write_fast(
         &self,
         message: &[u8],
         short: FastReply<'_>,
@@ -185,7 +185,7 @@ impl DnsQuery {
     }
 
     fn records_end(&self) -> u16 {
-        self.room_bytes.saturating_sub(self.edns.map_or(0, |_| EDNS_BYTES))
+        self.max_response_bytes.saturating_sub(self.edns.map_or(0, |_| EDNS_BYTES))
     }
 
     /// Writes the header, then `body`, then an OPT record if the query used EDNS.
@@ -201,7 +201,7 @@ impl DnsQuery {
         header.counts.queries = 1;
         encoder.set_max_size(self.records_end());
         body(&mut encoder, &mut header)?;
-        encoder.set_max_size(self.room_bytes);
+        encoder.set_max_size(self.max_response_bytes);
         if let Some(wants_signatures) = self.edns {
             let mut edns = edns(wants_signatures);
             edns.set_rcode_high(header.metadata.response_code.high());
@@ -220,12 +220,12 @@ impl Reply {
 }
 
 /// Encodes an error response without a question section.
-pub(crate) fn write_refusal(
-    asked: &Metadata,
+pub(crate) fn write_error(
+    request: &Metadata,
     code: ResponseCode,
     out: &mut Vec<u8>,
 ) -> Result<(), ProtoError> {
-    let mut header = response(asked);
+    let mut header = response(request);
     header.metadata.response_code = code;
     out.clear();
     header.emit(&mut BinEncoder::new(out))
@@ -239,7 +239,7 @@ pub(crate) fn edns(wants_signatures: bool) -> Edns {
 }
 
 /// Normalizes a name for zone lookup: lower case, with dots. Characters that no zone label contains become `?`.
-pub(crate) fn spell(name: &Name, text: &mut String) {
+pub(crate) fn normalize(name: &Name, text: &mut String) {
     text.clear();
     for label in name {
         if !text.is_empty() {
@@ -278,8 +278,8 @@ fn body(
     Some((query, end, edns))
 }
 
-fn response(asked: &Metadata) -> Header {
-    let mut metadata = Metadata::response_from_request(asked);
+fn response(request: &Metadata) -> Header {
+    let mut metadata = Metadata::response_from_request(request);
     metadata.recursion_available = true;
     Header { metadata, counts: HeaderCounts::default() }
 }

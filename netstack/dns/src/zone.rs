@@ -91,7 +91,7 @@ pub struct Zone {
     /// The cluster's CIDRs as network and prefix length.
     ranges: Vec<(IpAddr, u8)>,
     own: Vec<IpAddr>,
-    is_whole: bool,
+    is_synced: bool,
 }
 
 impl Zone {
@@ -99,19 +99,19 @@ impl Zone {
     #[must_use]
     pub fn new(domain: &str, own: &[IpAddr]) -> Self {
         Self {
-            domain: plain(domain),
+            domain: normalize(domain),
             services: HashMap::new(),
             namespaces: HashMap::new(),
             pointers: BTreeSet::new(),
             ranges: Vec::new(),
             own: sorted(own.to_vec()),
-            is_whole: false,
+            is_synced: false,
         }
     }
 
     /// Marks the initial sync as complete. Until then the zone returns no NXDOMAIN, which clients would cache.
-    pub fn set_whole(&mut self) {
-        self.is_whole = true;
+    pub fn set_synced(&mut self) {
+        self.is_synced = true;
     }
 
     /// Sets the cluster's CIDRs. Reverse lookups within them are never forwarded.
@@ -152,7 +152,7 @@ impl Zone {
         reverse::apex(name).unwrap_or(&self.domain)
     }
 
-    /// Looks up a name normalized by [`plain`].
+    /// Looks up a name normalized by [`normalize`].
     pub(crate) fn lookup(&self, name: &str, kind: QueryType) -> Answer<'_> {
         let answer = match (below(name, &self.domain), reverse::apex(name)) {
             (Some(inside), _) => self.inside(inside, name, kind),
@@ -160,7 +160,7 @@ impl Zone {
             (None, None) => Answer::Elsewhere,
         };
         match answer {
-            Answer::NoSuchName if !self.is_whole => Answer::NotKnownYet,
+            Answer::NoSuchName if !self.is_synced => Answer::NotKnownYet,
             answer => answer,
         }
     }
@@ -218,7 +218,7 @@ impl Zone {
 }
 
 /// A name in lower case, without the trailing dot.
-pub(crate) fn plain(name: &str) -> String {
+pub(crate) fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 

@@ -28,7 +28,7 @@ fn zone(domain: &str, services: &[(&str, ServiceKind)]) -> DnsResolver {
         };
         zone.replace(service);
     }
-    zone.set_whole();
+    zone.set_synced();
     DnsResolver::new(zone, Arc::default())
 }
 
@@ -37,13 +37,13 @@ fn cluster(last: u8) -> ServiceKind {
 }
 
 /// Starts a server on a free port and returns its address.
-async fn start(names: DnsResolver) -> SocketAddr {
+async fn start(resolver: DnsResolver) -> SocketAddr {
     // The same number must be free for UDP and TCP.
     for _ in 0..50 {
         let probe = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
         let address = probe.local_addr().expect("its address");
         drop(probe);
-        if let Ok(server) = Server::bind(&[address], names.clone()).await {
+        if let Ok(server) = Server::bind(&[address], resolver.clone()).await {
             tokio::spawn(server.run());
             return address;
         }
@@ -120,7 +120,7 @@ async fn bind_error_names_the_address() {
 }
 
 /// Sends a query over TCP. Returns `None` if the server closed the connection.
-async fn ask(stream: &mut TcpStream, name: &str) -> Option<Vec<u8>> {
+async fn query(stream: &mut TcpStream, name: &str) -> Option<Vec<u8>> {
     let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         question.push(label.len() as u8);
@@ -148,8 +148,8 @@ async fn idle_connections_do_not_block_new_clients() {
         silent.push(connect([127, 0, 2, (number / 10) as u8 + 1]).await);
     }
     let mut honest = connect([127, 0, 3, 1]).await;
-    let answer = ask(&mut honest, name).await.expect("an answer");
+    let answer = query(&mut honest, name).await.expect("an answer");
     assert!(answer.ends_with(&[10, 96, 0, 7]), "{answer:?}");
-    assert_eq!(ask(&mut silent[0], name).await, None, "the oldest has made room");
-    assert!(ask(&mut honest, name).await.is_some(), "one that asks more keeps its connection");
+    assert_eq!(query(&mut silent[0], name).await, None, "the oldest has made room");
+    assert!(query(&mut honest, name).await.is_some(), "one that asks more keeps its connection");
 }

@@ -13,9 +13,9 @@ use crate::lock;
 /// The log capacity: at most about 2 MiB.
 const LINES_MAX: usize = 4096;
 /// The limit on the combined length of method, host and path.
-const ASKED_BYTES_MAX: usize = 256;
+const REQUEST_LINE_BYTES_MAX: usize = 256;
 /// nginx's status code for a client that disconnected before the response.
-const GONE: u16 = 499;
+const CLIENT_CLOSED: u16 = 499;
 
 /// The log entry of one request. It omits the query string, which often holds secrets.
 #[derive(Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct AccessLogEntry {
     began: Instant,
     took: Duration,
     client: IpAddr,
-    asked: String,
+    request_line: String,
     pub(crate) status: u16,
     pub(crate) bytes: u64,
     pub(crate) route: Option<Arc<str>>,
@@ -35,12 +35,23 @@ impl AccessLogEntry {
     pub(crate) fn begin(client: IpAddr, [method, host, path]: [&str; 3]) -> Self {
         let parts = [method, " ", host, path];
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        let mut asked = String::with_capacity(length.min(ASKED_BYTES_MAX));
+        let mut request_line = String::with_capacity(length.min(REQUEST_LINE_BYTES_MAX));
         for part in parts {
-            asked.push_str(&part[..part.floor_char_boundary(ASKED_BYTES_MAX - asked.len())]);
+            request_line.push_str(
+                &part[..part.floor_char_boundary(REQUEST_LINE_BYTES_MAX - request_line.len())],
+            );
         }
         let (began, took) = (Instant::now(), Duration::ZERO);
-        Self { began, took, client, asked, status: GONE, bytes: 0, route: None, endpoint: None }
+        Self {
+            began,
+            took,
+            client,
+            request_line,
+            status: CLIENT_CLOSED,
+            bytes: 0,
+            route: None,
+            endpoint: None,
+        }
     }
 }
 
@@ -50,7 +61,7 @@ pub(crate) struct AccessLog(Mutex<LogState>);
 #[derive(Debug, Default)]
 struct LogState {
     lines: VecDeque<AccessLogEntry>,
-    tallies: BTreeMap<Option<Arc<str>>, RouteStats>,
+    route_stats: BTreeMap<Option<Arc<str>>, RouteStats>,
 }
 
 #[derive(Debug, Default)]
@@ -65,11 +76,11 @@ impl AccessLog {
     pub(crate) fn note(&self, mut line: AccessLogEntry) {
         line.took = line.began.elapsed();
         let mut kept = lock(&self.0);
-        let tally = kept.tallies.entry(line.route.clone()).or_default();
-        let total = tally.by_status.entry(line.status).or_default();
+        let stats = kept.route_stats.entry(line.route.clone()).or_default();
+        let total = stats.by_status.entry(line.status).or_default();
         *total = total.saturating_add(1);
-        tally.bytes = tally.bytes.saturating_add(line.bytes);
-        tally.times.note(line.took, 1);
+        stats.bytes = stats.bytes.saturating_add(line.bytes);
+        stats.times.observe(line.took, 1);
         if kept.lines.len() == LINES_MAX {
             kept.lines.pop_front();
         }
@@ -78,14 +89,22 @@ impl AccessLog {
 
     /// Drops the metrics of deleted routes.
     pub(crate) fn keep_routes(&self, exists: impl Fn(&str) -> bool) {
-        lock(&self.0).tallies.retain(|route, _| route.as_deref().is_none_or(&exists));
+        lock(&self.0).route_stats.retain(|route, _| route.as_deref().is_none_or(&exists));
     }
 
     pub(crate) fn log(&self) -> String {
         let (now, wall, mut text) = (Instant::now(), SystemTime::now(), String::new());
         for line in &lock(&self.0).lines {
-            let AccessLogEntry { began, took, client, asked, status, bytes, route, endpoint } =
-                line;
+            let AccessLogEntry {
+                began,
+                took,
+                client,
+                request_line,
+                status,
+                bytes,
+                route,
+                endpoint,
+            } = line;
             let age = now.saturating_duration_since(*began);
             let time = jiff::Timestamp::try_from(wall.checked_sub(age).unwrap_or(wall));
             let (time, seconds) = (time.unwrap_or_default(), took.as_secs_f64());
@@ -94,7 +113,7 @@ impl AccessLog {
             // Writing to a string does not fail.
             let _ = writeln!(
                 text,
-                "{time:.3} {client} {asked:?} {status} {bytes} {seconds:.3} {route} {endpoint}"
+                "{time:.3} {client} {request_line:?} {status} {bytes} {seconds:.3} {route} {endpoint}"
             );
         }
         text
@@ -102,20 +121,21 @@ impl AccessLog {
 
     pub(crate) fn write(&self, page: &mut Exposition) {
         let kept = lock(&self.0);
-        let each = || kept.tallies.iter().map(|(route, it)| (route.as_deref().unwrap_or(""), it));
+        let each =
+            || kept.route_stats.iter().map(|(route, it)| (route.as_deref().unwrap_or(""), it));
         page.counter("podium_gateway_requests_total", "Requests by route and status code.");
-        for (route, tally) in each() {
-            for (status, count) in &tally.by_status {
+        for (route, stats) in each() {
+            for (status, count) in &stats.by_status {
                 page.count(&[("code", &status.to_string()), ("route", route)], *count);
             }
         }
         page.counter("podium_gateway_response_bytes_total", "Bytes sent in response bodies.");
-        each().for_each(|(route, tally)| page.count(&[("route", route)], tally.bytes));
+        each().for_each(|(route, stats)| page.count(&[("route", route)], stats.bytes));
         page.histogram(
             "podium_gateway_request_duration_seconds",
             "Request duration until the response is complete.",
         );
-        each().for_each(|(route, tally)| page.times(&[("route", route)], &tally.times));
+        each().for_each(|(route, stats)| page.times(&[("route", route)], &stats.times));
     }
 }
 
@@ -125,12 +145,12 @@ mod tests {
 
     #[test]
     fn access_log_is_bounded_with_one_line_per_request() {
-        let (journal, path) = (AccessLog::default(), "/\n\"é".repeat(1000));
+        let (access_log, path) = (AccessLog::default(), "/\n\"é".repeat(1000));
         for _ in 0..=LINES_MAX {
-            journal.note(AccessLogEntry::begin([10, 0, 0, 1].into(), ["GET", "a.org", &path]));
+            access_log.note(AccessLogEntry::begin([10, 0, 0, 1].into(), ["GET", "a.org", &path]));
         }
-        let log = journal.log();
+        let log = access_log.log();
         assert_eq!(log.lines().count(), LINES_MAX);
-        assert!(log.lines().all(|line| line.len() < 2 * ASKED_BYTES_MAX));
+        assert!(log.lines().all(|line| line.len() < 2 * REQUEST_LINE_BYTES_MAX));
     }
 }

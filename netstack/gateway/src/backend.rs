@@ -20,17 +20,17 @@ use crate::connection::{BUFFER_BYTES, HEAD_BYTES_MAX, Socket, WINDOW_BYTES};
 use crate::lock;
 
 /// The connect timeout, which allows one SYN retransmission.
-const CONNECT_LIMIT: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The time after which unacknowledged data means that the endpoint's machine is down.
 const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(60);
 /// The time for which an unreachable endpoint is skipped: about the time the cluster needs to detect a dead node.
-const SHUNNED: Duration = Duration::from_secs(5);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 /// The maximum number of endpoints tried per request.
 const ATTEMPTS: usize = 4;
 /// The maximum number of idle connections per endpoint.
 const IDLE_MAX: usize = 256;
 /// The lifetime of an idle connection.
-const IDLE_LIMIT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failure to get a response from a backend.
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +51,7 @@ pub(crate) struct BackendResponse {
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     endpoints: Mutex<Vec<Arc<Endpoint>>>,
-    turn: AtomicUsize,
+    cursor: AtomicUsize,
 }
 
 impl Pool {
@@ -70,14 +70,14 @@ impl Pool {
     /// Closes expired idle connections.
     pub(crate) fn sweep(&self) {
         for endpoint in lock(&self.endpoints).iter() {
-            lock(&endpoint.idle).retain(|(_, since)| since.elapsed() < IDLE_LIMIT);
+            lock(&endpoint.idle).retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
         }
     }
 
     fn next(&self) -> Result<Arc<Endpoint>, Failure> {
         let endpoints = lock(&self.endpoints);
         let mut turns = (0..endpoints.len())
-            .map(|_| &endpoints[self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()]);
+            .map(|_| &endpoints[self.cursor.fetch_add(1, Ordering::Relaxed) % endpoints.len()]);
         let chosen = turns.find(|endpoint| !endpoint.is_shunned());
         let longest_ago = || endpoints.iter().min_by_key(|endpoint| *lock(&endpoint.failed));
         chosen.or_else(longest_ago).cloned().ok_or(Failure::NoEndpoint)
@@ -127,12 +127,15 @@ pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
 /// The failed request, if it may be retried on another endpoint.
 type RetryableRequest = Option<Box<Request<Body>>>;
 
-fn spare(request: &Request<Body>, is_used: bool) -> Option<Request<Body>> {
+fn retry_copy(request: &Request<Body>, is_used: bool) -> Option<Request<Body>> {
     (is_used && request.method().is_idempotent()).then(|| copy(request)).flatten()
 }
 
-fn again(mut error: TrySendError<Request<Body>>, spare: Option<Request<Body>>) -> RetryableRequest {
-    error.take_message().or(spare).map(Box::new)
+fn again(
+    mut error: TrySendError<Request<Body>>,
+    retry_copy: Option<Request<Body>>,
+) -> RetryableRequest {
+    error.take_message().or(retry_copy).map(Box::new)
 }
 
 #[derive(Debug)]
@@ -153,11 +156,12 @@ impl Endpoint {
     }
 
     fn is_shunned(&self) -> bool {
-        lock(&self.failed).is_some_and(|at| at.elapsed() < SHUNNED)
+        lock(&self.failed).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
     }
 
     async fn connect(&self) -> io::Result<TcpStream> {
-        let connected = tokio::time::timeout(CONNECT_LIMIT, TcpStream::connect(self.address)).await;
+        let connected =
+            tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await;
         let connected = connected.unwrap_or_else(|late| Err(late.into()));
         *lock(&self.failed) = connected.is_err().then(Instant::now);
         let stream = connected?;
@@ -193,7 +197,7 @@ impl Endpoint {
         request: Request<Body>,
     ) -> Result<BackendResponse, RetryableRequest> {
         let used = self.used_http1().await;
-        let spare = spare(&request, used.is_some());
+        let spare = retry_copy(&request, used.is_some());
         let sender = match used {
             Some(sender) => Some(sender),
             None => Box::pin(self.new_http1()).await,
@@ -211,13 +215,13 @@ impl Endpoint {
 
     /// Returns the HTTP/2 connection and whether it is reused.
     async fn http2(&self) -> Option<(http2::SendRequest<Body>, bool)> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut shared = self.shared.lock().await;
         if let Some(sender) = shared.as_ref().filter(|sender| !sender.is_closed()) {
             return Some((sender.clone(), true));
         }
         // Requests that waited for a failed attempt fail without repeating it.
-        if lock(&self.failed).is_some_and(|at| at > asked) {
+        if lock(&self.failed).is_some_and(|at| at > requested_at) {
             return None;
         }
         let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -236,7 +240,7 @@ impl Endpoint {
         let Some((mut sender, is_used)) = self.http2().await else {
             return Err(Some(Box::new(request)));
         };
-        let spare = spare(&request, is_used);
+        let spare = retry_copy(&request, is_used);
         let response = sender.try_send_request(request).await.map_err(|it| again(it, spare))?;
         Ok(BackendResponse { response, from: self.address, lease: None })
     }

@@ -17,34 +17,34 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Debug)]
 pub(crate) enum Body {
     /// A fully buffered body, which can be resent.
-    Whole(Bytes),
+    Buffered(Bytes),
     /// A streaming body.
-    Coming(Incoming),
+    Streaming(Incoming),
 }
 
 impl Body {
-    pub(crate) const EMPTY: Self = Self::Whole(Bytes::new());
+    pub(crate) const EMPTY: Self = Self::Buffered(Bytes::new());
 
     pub(crate) fn of(incoming: Incoming) -> Self {
-        if incoming.is_end_stream() { Self::EMPTY } else { Self::Coming(incoming) }
+        if incoming.is_end_stream() { Self::EMPTY } else { Self::Streaming(incoming) }
     }
 
     /// Clones a buffered body.
     pub(crate) fn copy(&self) -> Option<Self> {
         match self {
-            Self::Whole(bytes) => Some(Self::Whole(bytes.clone())),
-            Self::Coming(_) => None,
+            Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
+            Self::Streaming(_) => None,
         }
     }
 
-    /// Buffers the body if its declared length is at most `most_bytes`.
-    pub(crate) async fn gather(&mut self, most_bytes: u64) -> Result<(), Error> {
-        if self.size_hint().exact().is_some_and(|bytes| bytes <= most_bytes) {
+    /// Buffers the body if its declared length is at most `max_bytes`.
+    pub(crate) async fn buffer(&mut self, max_bytes: u64) -> Result<(), Error> {
+        if self.size_hint().exact().is_some_and(|bytes| bytes <= max_bytes) {
             let mut all = Vec::new();
             while let Some(frame) = poll_fn(|it| Pin::new(&mut *self).poll_frame(it)).await {
                 all.extend_from_slice(&frame?.into_data().unwrap_or_default());
             }
-            *self = Self::Whole(all.into());
+            *self = Self::Buffered(all.into());
         }
         Ok(())
     }
@@ -59,23 +59,25 @@ impl hyper::body::Body for Body {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         match self.get_mut() {
-            Self::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
-            Self::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
-            Self::Coming(incoming) => Pin::new(incoming).poll_frame(context).map_err(Error::from),
+            Self::Buffered(bytes) if bytes.is_empty() => Poll::Ready(None),
+            Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Streaming(incoming) => {
+                Pin::new(incoming).poll_frame(context).map_err(Error::from)
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Whole(bytes) => bytes.is_empty(),
-            Self::Coming(incoming) => incoming.is_end_stream(),
+            Self::Buffered(bytes) => bytes.is_empty(),
+            Self::Streaming(incoming) => incoming.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Whole(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Self::Coming(incoming) => incoming.size_hint(),
+            Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Streaming(incoming) => incoming.size_hint(),
         }
     }
 }
@@ -87,7 +89,7 @@ pub(crate) struct ResponseBody {
     pub(crate) lease: Option<PooledConnection>,
     /// The route's timeout.
     pub(crate) deadline: Option<Pin<Box<Sleep>>>,
-    pub(crate) visit: InFlightRequest,
+    pub(crate) in_flight: InFlightRequest,
 }
 
 impl ResponseBody {
@@ -113,7 +115,8 @@ impl hyper::body::Body for ResponseBody {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         match frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
             Some(Ok(Some(data))) => {
-                self.visit.note(|line| line.bytes = line.bytes.saturating_add(data.len() as u64));
+                self.in_flight
+                    .note(|line| line.bytes = line.bytes.saturating_add(data.len() as u64));
             }
             Some(Ok(None)) | None => self.release(),
             Some(Err(_)) => self.lease = None,

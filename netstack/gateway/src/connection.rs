@@ -46,7 +46,7 @@ pub(crate) struct Client {
     /// The local port.
     pub(crate) port: u16,
     /// The client address and local port as header values.
-    pub(crate) told: [HeaderValue; 2],
+    pub(crate) forwarded_values: [HeaderValue; 2],
     /// The SNI name, which may be empty; `None` without TLS.
     pub(crate) server_name: Option<String>,
     activity: Arc<Activity>,
@@ -59,21 +59,21 @@ pub(crate) struct InFlightRequest {
     client: Arc<Client>,
     line: Option<AccessLogEntry>,
     /// The request's slot in the HTTP/2 stream limit.
-    place: Option<ConnectionSlot<Closer>>,
+    slot: Option<ConnectionSlot<Closer>>,
 }
 
 impl InFlightRequest {
     pub(crate) fn begin(client: &Arc<Client>, asked: [&str; 3]) -> Self {
         client.activity.begin();
         let line = Some(AccessLogEntry::begin(client.address, asked));
-        Self { client: Arc::clone(client), line, place: None }
+        Self { client: Arc::clone(client), line, slot: None }
     }
 
     /// Counts the request as an HTTP/2 stream. At the limit an old stream is evicted; rejecting new ones would let a few stalled clients
     /// lock out all browsers.
     pub(crate) fn count_as_stream(&mut self) {
         let closer = Closer(Some(Arc::clone(&self.client.activity)));
-        self.place = Some(self.client.shared.streams.enter(self.client.address, closer));
+        self.slot = Some(self.client.shared.streams.enter(self.client.address, closer));
     }
 
     pub(crate) fn note(&mut self, change: impl FnOnce(&mut AccessLogEntry)) {
@@ -86,25 +86,25 @@ impl InFlightRequest {
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.client.activity.end();
-        if let Some(mut closer) = self.place.take().and_then(ConnectionSlot::leave) {
+        if let Some(mut closer) = self.slot.take().and_then(ConnectionSlot::leave) {
             closer.0.take();
         }
         if let Some(line) = self.line.take() {
-            self.client.shared.journal.note(line);
+            self.client.shared.access_log.note(line);
         }
     }
 }
 
 /// Serves a connection until either side closes it or it times out. Connection errors are not logged.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
-    let Ok(address_told) = HeaderValue::try_from(address.to_string()) else { return };
+    let Ok(address_header) = HeaderValue::try_from(address.to_string()) else { return };
     let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
     let stream = MonitoredSocket(stream, Arc::clone(&activity));
     let client = Client {
         shared,
         address,
         port,
-        told: [address_told, port.into()],
+        forwarded_values: [address_header, port.into()],
         server_name: None,
         activity: Arc::clone(&activity),
         upgrade: Mutex::default(),
@@ -130,16 +130,16 @@ async fn open(mut client: Client, stream: MonitoredSocket) -> io::Result<()> {
 
 /// The TLS termination or passthrough settings for a server name.
 enum TlsHandling {
-    Ended(Arc<ServerConfig>),
-    Passed(Arc<Action>),
+    Terminated(Arc<ServerConfig>),
+    Passthrough(Arc<Action>),
 }
 
 fn way(client: &Client, name: &str) -> Option<TlsHandling> {
     let routing = client.shared.routing();
-    let site = routing.site(client.port, name)?;
+    let site = routing.virtual_host(client.port, name)?;
     match &site.door {
-        TlsMode::Terminate(shown) => routing.door(shown).map(TlsHandling::Ended),
-        TlsMode::Pass => routing.first(site).map(TlsHandling::Passed),
+        TlsMode::Terminate(shown) => routing.tls_config(shown).map(TlsHandling::Terminated),
+        TlsMode::Pass => routing.first(site).map(TlsHandling::Passthrough),
         TlsMode::Plain => None,
     }
 }
@@ -154,12 +154,14 @@ async fn open_secure(
     let (hello, read) = tls::hello(&mut stream).await?;
     let name = hello.client_hello().server_name().unwrap_or_default().to_ascii_lowercase();
     match way(client, &name) {
-        Some(TlsHandling::Ended(config)) => {
+        Some(TlsHandling::Terminated(config)) => {
             client.server_name = Some(name);
             let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
             return Ok(Some(Box::new(stream)));
         }
-        Some(TlsHandling::Passed(action)) => pass(client, &name, &action, (&read, stream)).await?,
+        Some(TlsHandling::Passthrough(action)) => {
+            pass(client, &name, &action, (&read, stream)).await?
+        }
         None => stream.write_all(&UNKNOWN_NAME).await?,
     }
     Ok(None)
@@ -180,7 +182,7 @@ async fn pass(
     (line.route, line.endpoint) =
         (Some(Arc::clone(&action.route)), connected.as_ref().map(|it| it.1));
     line.status = if connected.is_some() { 200 } else { 502 };
-    client.shared.journal.note(line);
+    client.shared.access_log.note(line);
     let Some((mut endpoint, _)) = connected else { return Ok(()) };
     client.activity.tunnel();
     endpoint.write_all(read).await?;

@@ -21,19 +21,19 @@ use crate::process::ROLE;
 use crate::table::{Endpoints, Table};
 
 /// The request size limit, larger than all routes and certificates that a store can hold.
-const ORDER_BYTES_MAX: u32 = 1 << 30;
+const REQUEST_BYTES_MAX: u32 = 1 << 30;
 /// The response size limit, enough for the metrics of a few thousand routes.
-const ANSWER_BYTES_MAX: u32 = 16 << 20;
+const RESPONSE_BYTES_MAX: u32 = 16 << 20;
 /// The timeout for startup and requests, enough to load a thousand keys on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request from the node daemon to the gateway process.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Calls [`Proxy::serve`] and returns [`Proxy::troubles`]. After a table without ports, the process exits when its last connection
+    /// Calls [`Proxy::serve`] and returns [`Proxy::listener_errors`]. After a table without ports, the process exits when its last connection
     /// closes.
     Serve(Table, Endpoints),
-    /// Calls [`Proxy::place`] and returns [`Proxy::troubles`].
+    /// Calls [`Proxy::update_endpoints`] and returns [`Proxy::listener_errors`].
     Place(Endpoints),
     /// [`Proxy::metrics`].
     Metrics,
@@ -57,7 +57,7 @@ impl ControlClient {
         command.arg(ROLE).arg(socket).env_clear().process_group(0);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let mut said = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        let listens = timeout(PATIENCE, said.read_u8()).await;
+        let listens = timeout(TIMEOUT, said.read_u8()).await;
         if listens.is_err() {
             child.start_kill()?;
         }
@@ -68,13 +68,13 @@ impl ControlClient {
 
     /// Sends a request and waits until it has been applied. After an error the process has exited or hangs, and this client must not be
     /// reused.
-    pub async fn ask(&mut self, order: &ControlRequest) -> io::Result<String> {
-        let order = postcard::to_stdvec(order).map_err(io::Error::other)?;
+    pub async fn call(&mut self, request: &ControlRequest) -> io::Result<String> {
+        let request = postcard::to_stdvec(request).map_err(io::Error::other)?;
         let answered = async {
-            write(&mut self.0, &order).await?;
-            read(&mut self.0, ANSWER_BYTES_MAX).await
+            write(&mut self.0, &request).await?;
+            read(&mut self.0, RESPONSE_BYTES_MAX).await
         };
-        String::from_utf8(timeout(PATIENCE, answered).await??).map_err(io::Error::other)
+        String::from_utf8(timeout(TIMEOUT, answered).await??).map_err(io::Error::other)
     }
 
     /// Waits until the process exits or sends unsolicited data. Cancel-safe.
@@ -94,21 +94,21 @@ impl ControlClient {
 }
 
 /// Handles control requests until the connection closes.
-pub(crate) async fn obey(proxy: Arc<Proxy>, mut node: UnixStream) -> io::Result<()> {
+pub(crate) async fn serve_control(proxy: Arc<Proxy>, mut node: UnixStream) -> io::Result<()> {
     loop {
-        let (order, proxy) = (read(&mut node, ORDER_BYTES_MAX).await?, Arc::clone(&proxy));
-        let carry_out = move || {
-            match postcard::from_bytes(&order).map_err(io::Error::other)? {
+        let (request, proxy) = (read(&mut node, REQUEST_BYTES_MAX).await?, Arc::clone(&proxy));
+        let execute = move || {
+            match postcard::from_bytes(&request).map_err(io::Error::other)? {
                 ControlRequest::Serve(table, endpoints) => proxy.serve(table, &endpoints),
-                ControlRequest::Place(endpoints) => proxy.place(&endpoints),
+                ControlRequest::Place(endpoints) => proxy.update_endpoints(&endpoints),
                 ControlRequest::Metrics => return Ok(proxy.metrics()),
                 ControlRequest::Log => return Ok(proxy.log()),
             }
-            io::Result::Ok(proxy.troubles())
+            io::Result::Ok(proxy.listener_errors())
         };
         // Loading keys and compiling regular expressions must not block HTTP requests.
-        let answer = tokio::task::spawn_blocking(carry_out).await??;
-        write(&mut node, answer.as_bytes()).await?;
+        let response = tokio::task::spawn_blocking(execute).await??;
+        write(&mut node, response.as_bytes()).await?;
     }
 }
 

@@ -26,10 +26,10 @@ const STEP: u32 = 5;
 /// The request and traffic activity of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
-    under_way: AtomicUsize,
+    in_flight: AtomicUsize,
     /// True if a request completed since the last check.
     has_worked: AtomicBool,
-    has_moved: AtomicBool,
+    had_traffic: AtomicBool,
     is_tunnel: AtomicBool,
     displaced: Notify,
 }
@@ -48,13 +48,13 @@ impl Drop for Closer {
 impl Activity {
     /// Records the start of a request.
     pub(crate) fn begin(&self) {
-        self.under_way.fetch_add(1, Relaxed);
+        self.in_flight.fetch_add(1, Relaxed);
     }
 
     /// Records the end of a response.
     pub(crate) fn end(&self) {
         self.has_worked.store(true, Relaxed);
-        self.under_way.fetch_sub(1, Relaxed);
+        self.in_flight.fetch_sub(1, Relaxed);
     }
 
     /// Marks the connection as an opaque tunnel.
@@ -64,8 +64,8 @@ impl Activity {
 
     /// Waits until the connection must be closed. `unit` is the duration of one second in the timeouts.
     pub(crate) async fn overdue(&self, unit: Duration) {
-        let mut patience = IdleTimeouts::default();
-        while patience.lasts(self) {
+        let mut timeouts = IdleTimeouts::default();
+        while timeouts.lasts(self) {
             if tokio::time::timeout(unit.saturating_mul(STEP), self.displaced.notified())
                 .await
                 .is_ok()
@@ -86,11 +86,11 @@ struct IdleTimeouts {
 impl IdleTimeouts {
     /// Advances by one check interval and returns whether the connection may stay open.
     fn lasts(&mut self, activity: &Activity) -> bool {
-        let is_busy = activity.under_way.load(Relaxed) > 0;
+        let is_busy = activity.in_flight.load(Relaxed) > 0;
         if activity.has_worked.swap(false, Relaxed) || is_busy {
             (self.has_served, self.without_request) = (true, 0);
         }
-        if activity.has_moved.swap(false, Relaxed) {
+        if activity.had_traffic.swap(false, Relaxed) {
             self.without_byte = 0;
         }
         self.without_request = self.without_request.saturating_add(STEP);
@@ -109,7 +109,7 @@ pub(crate) struct MonitoredSocket(pub(crate) TcpStream, pub(crate) Arc<Activity>
 impl MonitoredSocket {
     fn note<T>(&self, poll: Poll<T>) -> Poll<T> {
         if poll.is_ready() {
-            self.1.has_moved.store(true, Relaxed);
+            self.1.had_traffic.store(true, Relaxed);
         }
         poll
     }
@@ -164,17 +164,17 @@ mod tests {
 
     /// Returns the time until the connection is closed if `each` runs before every check.
     fn lasts(activity: &Activity, each: impl Fn(&Activity)) -> u32 {
-        let mut patience = IdleTimeouts::default();
+        let mut timeouts = IdleTimeouts::default();
         let look = |_: &u32| {
             each(activity);
-            patience.lasts(activity)
+            timeouts.lasts(activity)
         };
         (0..1000).take_while(look).map(|_| STEP).sum()
     }
 
     #[test]
     fn traffic_extends_requests_but_not_incomplete_headers() {
-        let trickles = |activity: &Activity| activity.has_moved.store(true, Relaxed);
+        let trickles = |activity: &Activity| activity.had_traffic.store(true, Relaxed);
         let activity = Activity::default();
         assert_eq!(lasts(&activity, trickles), FIRST);
         activity.begin();

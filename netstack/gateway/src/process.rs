@@ -32,7 +32,7 @@ const CONNECTIONS_MAX: u64 = 24_000;
 const WORKERS_MAX: usize = 8;
 /// Threads for control requests.
 const BLOCKING_THREADS_MAX: usize = 2;
-/// The interval between calls of [`Proxy::tend`].
+/// The interval between calls of [`Proxy::maintain`].
 const ROUND: Duration = Duration::from_secs(2);
 /// The number of intervals for which connections may drain after the last route is removed.
 const LAST_ROUNDS: u32 = 15;
@@ -97,10 +97,10 @@ async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
     loop {
         tokio::select! {
             Ok((node, _)) = listener.accept() => {
-                tokio::spawn(control::obey(Arc::clone(&proxy), node));
+                tokio::spawn(control::serve_control(Arc::clone(&proxy), node));
             }
             _ = rounds.tick() => {
-                proxy.tend();
+                proxy.maintain();
                 unused_rounds = if proxy.is_unused() { unused_rounds.saturating_add(1) } else { 0 };
                 // A connected node daemon is about to send a request.
                 let is_alone = proxy.connections() == 0 && Arc::strong_count(&proxy) == 1;

@@ -53,8 +53,8 @@ pub(crate) struct Shared {
     connections: UnauthenticatedPool<oneshot::Sender<()>>,
     pub(crate) streams: UnauthenticatedPool<Closer>,
     /// The limit on mirrored requests.
-    pub(crate) copies: Quota<IpAddr>,
-    pub(crate) journal: AccessLog,
+    pub(crate) mirror_quota: Quota<IpAddr>,
+    pub(crate) access_log: AccessLog,
 }
 
 impl Shared {
@@ -83,8 +83,8 @@ impl Proxy {
             connections: UnauthenticatedPool::new(QuotaLimits { all, each: all }),
             // A stalled stream holds more memory than a connection.
             streams: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
-            copies: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
-            journal: AccessLog::default(),
+            mirror_quota: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
+            access_log: AccessLog::default(),
         };
         let sessions = ServerSessionMemoryCache::new(SESSIONS);
         Self { shared: Arc::new(shared), sessions, ports: Mutex::default() }
@@ -94,21 +94,21 @@ impl Proxy {
     pub fn serve(&self, table: Table, endpoints: &Endpoints) {
         let mut ports = lock(&self.ports);
         let routing = Arc::new(self.shared.routing().next(table, &self.sessions));
-        place(&routing, endpoints);
+        update_endpoints(&routing, endpoints);
         *lock(&self.shared.routing) = Arc::clone(&routing);
         let routes: BTreeSet<&str> = routing.routes().collect();
-        self.shared.journal.keep_routes(|route| routes.contains(route));
+        self.shared.access_log.keep_routes(|route| routes.contains(route));
         self.listen(&mut ports);
     }
 
     /// Updates backend endpoints. After it returns, no new request goes to a removed endpoint.
-    pub fn place(&self, endpoints: &Endpoints) {
+    pub fn update_endpoints(&self, endpoints: &Endpoints) {
         let _changing = lock(&self.ports);
-        place(&self.shared.routing(), endpoints);
+        update_endpoints(&self.shared.routing(), endpoints);
     }
 
     /// Periodic maintenance: retries failed listeners and closes idle backend connections.
-    pub fn tend(&self) {
+    pub fn maintain(&self) {
         self.listen(&mut lock(&self.ports));
         self.shared.routing().pools.values().for_each(|pool| pool.sweep());
     }
@@ -138,7 +138,7 @@ impl Proxy {
 
     /// A readable list of the ports that could not be bound and why; empty if there are none.
     #[must_use]
-    pub fn troubles(&self) -> String {
+    pub fn listener_errors(&self) -> String {
         let ports = lock(&self.ports);
         let closed = ports.iter().filter_map(|(port, it)| Some((port, it.as_ref().err()?)));
         closed.map(|(port, why)| format!("port {port}: {why}")).collect::<Vec<_>>().join("; ")
@@ -147,7 +147,7 @@ impl Proxy {
     /// The access log of recent requests, one per line.
     #[must_use]
     pub fn log(&self) -> String {
-        self.shared.journal.log()
+        self.shared.access_log.log()
     }
 
     /// The metrics in Prometheus text format.
@@ -163,12 +163,12 @@ impl Proxy {
         for (port, listening) in lock(&self.ports).iter() {
             page.count(&[("port", &port.to_string())], listening.is_ok().into());
         }
-        self.shared.journal.write(&mut page);
+        self.shared.access_log.write(&mut page);
         page.into_text()
     }
 }
 
-fn place(routing: &Routing, endpoints: &Endpoints) {
+fn update_endpoints(routing: &Routing, endpoints: &Endpoints) {
     for (name, addresses) in endpoints {
         if let Some(pool) = routing.pools.get(name) {
             pool.set(addresses);
@@ -209,9 +209,10 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16) {
             }
         };
         let (client, (closer, closed)) = (client.ip().to_canonical(), oneshot::channel());
-        let (place, shared) = (shared.connections.enter(client, closer), Arc::clone(&shared));
+        let (update_endpoints, shared) =
+            (shared.connections.enter(client, closer), Arc::clone(&shared));
         tokio::spawn(async move {
-            let _place = place;
+            let _place = update_endpoints;
             tokio::select! {
                 biased;
                 () = connection::serve(shared, stream, client, port) => {}

@@ -23,7 +23,7 @@ use crate::routing::{Action, below};
 use crate::table::{Backend, Filter, TlsMode};
 
 /// The timeout of a mirrored request.
-const MIRROR_LIMIT: Duration = Duration::from_secs(10);
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
 /// The header count limit. In HTTP/2 a header costs the sender one byte and the proxy a hundred. It exceeds HTTP/1.1's 100 because each
 /// cookie is a separate header.
 const HEADERS_MAX: usize = 256;
@@ -47,7 +47,7 @@ pub(crate) async fn answer(
     let (mut head, body) = request.into_parts();
     let host = head::host(&mut head);
     let asked = [head.method.as_str(), host.as_deref().unwrap_or_default(), head.uri.path()];
-    let mut visit = InFlightRequest::begin(&client, asked);
+    let mut in_flight = InFlightRequest::begin(&client, asked);
     let form = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let is_grpc = form.starts_with(b"application/grpc");
     let mut deadline = None;
@@ -57,14 +57,14 @@ pub(crate) async fn answer(
             return Err(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
         }
         if head.version == Version::HTTP_2 {
-            visit.count_as_stream();
+            in_flight.count_as_stream();
         }
-        let upgrade = head::settle(&mut head)?;
+        let upgrade = head::normalize(&mut head)?;
         let (action, prefix_bytes) = find(&client, &host, &head)?;
-        visit.note(|line| line.route = Some(Arc::clone(&action.route)));
+        in_flight.note(|line| line.route = Some(Arc::clone(&action.route)));
         let matched = MatchedRequest { client: &client, action: &action, prefix_bytes, upgrade };
-        deadline = action.said.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
-        let mut followed = pin!(matched.follow(head, Body::of(body), &mut visit));
+        deadline = action.spec.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
+        let mut followed = pin!(matched.follow(head, Body::of(body), &mut in_flight));
         let Some(deadline) = &mut deadline else { return followed.await };
         tokio::select! {
             outcome = &mut followed => outcome,
@@ -73,19 +73,21 @@ pub(crate) async fn answer(
     };
     let outcome: Outcome = outcome.await;
     let status = outcome.as_ref().map_or_else(|status| *status, |(it, _)| it.status());
-    visit.note(|line| line.status = status.as_u16());
+    in_flight.note(|line| line.status = status.as_u16());
     let deadline = deadline.filter(|_| outcome.is_ok());
-    let (response, lease) = outcome.unwrap_or_else(|status| (refusal(status, is_grpc), None));
-    response.map(|body| ResponseBody { body, lease, deadline, visit })
+    let (response, lease) =
+        outcome.unwrap_or_else(|status| (error_response(status, is_grpc), None));
+    response.map(|body| ResponseBody { body, lease, deadline, in_flight })
 }
 
 fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {
     let routing = client.shared.routing();
-    let site = routing.site(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
+    let site = routing.virtual_host(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
     // Never serve a host under another host's certificate, or a TLS host in plaintext.
     let fits = match (&client.server_name, &site.door) {
         (Some(name), TlsMode::Terminate(_)) => {
-            name == host || routing.site(client.port, name).is_some_and(|it| it.door == site.door)
+            name == host
+                || routing.virtual_host(client.port, name).is_some_and(|it| it.door == site.door)
         }
         (None, TlsMode::Plain) => true,
         _ => false,
@@ -97,13 +99,18 @@ fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize
 }
 
 impl MatchedRequest<'_> {
-    async fn follow(mut self, mut head: Parts, body: Body, visit: &mut InFlightRequest) -> Outcome {
+    async fn follow(
+        mut self,
+        mut head: Parts,
+        body: Body,
+        in_flight: &mut InFlightRequest,
+    ) -> Outcome {
         let (action, drawn) = (self.action, self.action.draw());
         let target = action.target(drawn);
         let of_target = target.map(|target| target.filters.as_slice()).unwrap_or_default();
-        let all = [action.said.filters.as_slice(), of_target];
+        let all = [action.spec.filters.as_slice(), of_target];
         head::forward(&mut head, self.client);
-        let redirect = filters::before(all, &mut head, self.client, self.prefix_bytes)?;
+        let redirect = filters::apply_to_request(all, &mut head, self.client, self.prefix_bytes)?;
         let (mut response, lease) = match redirect {
             Some((status, location)) => {
                 let mut response = Response::new(Body::EMPTY);
@@ -123,10 +130,10 @@ impl MatchedRequest<'_> {
                         Box::pin(self.mirror(mirror, &mut request)).await?;
                     }
                 }
-                self.send(backend, request, visit).await?
+                self.send(backend, request, in_flight).await?
             }
         };
-        filters::behind(all, response.headers_mut());
+        filters::apply_to_response(all, response.headers_mut());
         Ok((response, lease))
     }
 
@@ -136,15 +143,15 @@ impl MatchedRequest<'_> {
         to: &Backend,
         request: &mut Request<Body>,
     ) -> Result<(), StatusCode> {
-        let gathered = request.body_mut().gather(BUFFER_BYTES as u64).await;
+        let gathered = request.body_mut().buffer(BUFFER_BYTES as u64).await;
         gathered.map_err(|_| StatusCode::BAD_REQUEST)?;
-        let share = self.client.shared.copies.take(source(self.client.address), 1);
+        let share = self.client.shared.mirror_quota.take(source(self.client.address), 1);
         let pool = self.action.pool(to).cloned();
         if let (Some(mut copy), Some(share), Some(pool)) = (backend::copy(request), share, pool) {
             head::address(&mut copy, to.is_http2)?;
-            tokio::spawn(tokio::time::timeout(MIRROR_LIMIT, async move {
+            tokio::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
                 let (_share, answer) = (share, pool.send(copy).await.ok()?);
-                Body::of(answer.response.into_body()).gather(BUFFER_BYTES as u64).await.ok()?;
+                Body::of(answer.response.into_body()).buffer(BUFFER_BYTES as u64).await.ok()?;
                 answer.lease.map(PooledConnection::release)
             }));
         }
@@ -155,12 +162,12 @@ impl MatchedRequest<'_> {
         &mut self,
         to: &Backend,
         mut request: Request<Body>,
-        visit: &mut InFlightRequest,
+        in_flight: &mut InFlightRequest,
     ) -> Outcome {
         let pool = self.action.pool(to).ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         let upgrade = self.upgrade.take().filter(|_| !to.is_http2);
         if upgrade.is_some() {
-            head::ask_for_websocket(request.headers_mut());
+            head::set_websocket_headers(request.headers_mut());
         }
         head::address(&mut request, to.is_http2)?;
         let BackendResponse { mut response, from, mut lease } =
@@ -168,13 +175,13 @@ impl MatchedRequest<'_> {
                 Failure::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
                 Failure::Broken => StatusCode::BAD_GATEWAY,
             })?;
-        visit.note(|line| line.endpoint = Some(from));
+        in_flight.note(|line| line.endpoint = Some(from));
         head::drop_hop_by_hop(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let near = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
             *lock(&self.client.upgrade) = Some([near, hyper::upgrade::on(&mut response)]);
-            head::ask_for_websocket(response.headers_mut());
+            head::set_websocket_headers(response.headers_mut());
             lease = None;
         }
         Ok((response.map(Body::of), lease))
@@ -182,7 +189,7 @@ impl MatchedRequest<'_> {
 }
 
 /// Builds the gateway's own error response, as a gRPC status for gRPC calls.
-fn refusal(status: StatusCode, is_grpc: bool) -> Response<Body> {
+fn error_response(status: StatusCode, is_grpc: bool) -> Response<Body> {
     let (mut response, reason) = (Response::new(Body::EMPTY), status.canonical_reason());
     let reason = reason.unwrap_or_default();
     if is_grpc {
@@ -198,7 +205,8 @@ fn refusal(status: StatusCode, is_grpc: bool) -> Response<Body> {
         headers.insert("grpc-message", HeaderValue::from_static(reason));
     } else {
         *response.status_mut() = status;
-        *response.body_mut() = Body::Whole(Bytes::from(format!("{} {reason}\n", status.as_u16())));
+        *response.body_mut() =
+            Body::Buffered(Bytes::from(format!("{} {reason}\n", status.as_u16())));
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     }
     response

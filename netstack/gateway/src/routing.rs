@@ -29,15 +29,15 @@ pub(crate) struct Routing {
     pub(crate) pools: BTreeMap<String, Arc<Pool>>,
     expressions: HashMap<String, Regex>,
     keys: HashMap<Certificate, Arc<CertifiedKey>>,
-    doors: BTreeMap<Vec<usize>, Arc<ServerConfig>>,
+    tls_configs: BTreeMap<Vec<usize>, Arc<ServerConfig>>,
 }
 
 /// The routing state that one request needs, so that the request does not keep the whole table alive.
 pub(crate) struct Action {
     pub(crate) route: Arc<str>,
-    pub(crate) said: table::Action,
+    pub(crate) spec: table::Action,
     pools: BTreeMap<String, Arc<Pool>>,
-    turn: AtomicU32,
+    sequence: AtomicU32,
 }
 
 impl Routing {
@@ -45,15 +45,15 @@ impl Routing {
     pub(crate) fn next(&self, table: Table, sessions: &Arc<dyn StoresServerSessions>) -> Self {
         let Table { ports, rules, actions, certificates } = table;
         let mut next = Self::default();
-        for said in actions {
+        for spec in actions {
             let mut pools = BTreeMap::new();
-            for Backend { name, .. } in backends(&said) {
+            for Backend { name, .. } in backends(&spec) {
                 let known = || self.pools.get(name).cloned().unwrap_or_default();
                 let pool = next.pools.entry(name.clone()).or_insert_with(known);
                 pools.insert(name.clone(), Arc::clone(pool));
             }
-            let (route, turn) = (said.route.as_str().into(), AtomicU32::new(0));
-            next.actions.push(Arc::new(Action { route, said, pools, turn }));
+            let (route, sequence) = (spec.route.as_str().into(), AtomicU32::new(0));
+            next.actions.push(Arc::new(Action { route, spec, pools, sequence }));
         }
         for pattern in rules.iter().flat_map(|rule| &rule.conditions).filter_map(pattern) {
             let made = self.expressions.get(pattern).cloned();
@@ -65,13 +65,14 @@ impl Routing {
             let made = made.or_else(|| tls::certified(certificate).ok().map(Arc::new));
             next.keys.extend(made.map(|made| (certificate.clone(), made)));
         }
-        for site in ports.values().flat_map(|port| port.sites.values()) {
-            if let TlsMode::Terminate(shown) = &site.door
-                && !next.doors.contains_key(shown)
+        for virtual_host in ports.values().flat_map(|port| port.sites.values()) {
+            if let TlsMode::Terminate(certificate_ids) = &virtual_host.door
+                && !next.tls_configs.contains_key(certificate_ids)
             {
-                let keys = shown.iter().filter_map(|at| next.keys.get(certificates.get(*at)?));
+                let keys =
+                    certificate_ids.iter().filter_map(|at| next.keys.get(certificates.get(*at)?));
                 let config = tls::config(keys.cloned().collect(), sessions);
-                next.doors.extend(config.map(|config| (shown.clone(), config)));
+                next.tls_configs.extend(config.map(|config| (certificate_ids.clone(), config)));
             }
         }
         Self { ports, rules, ..next }
@@ -83,29 +84,29 @@ impl Routing {
     }
 
     /// Finds the virtual host for a lower-case host name.
-    pub(crate) fn site(&self, port: u16, host: &str) -> Option<&VirtualHost> {
+    pub(crate) fn virtual_host(&self, port: u16, host: &str) -> Option<&VirtualHost> {
         let sites = &self.ports.get(&port)?.sites;
         covering(host).find_map(|host| sites.get(&*host))
     }
 
     /// The TLS server config for this list of certificates.
-    pub(crate) fn door(&self, shown: &[usize]) -> Option<Arc<ServerConfig>> {
-        self.doors.get(shown).cloned()
+    pub(crate) fn tls_config(&self, certificate_ids: &[usize]) -> Option<Arc<ServerConfig>> {
+        self.tls_configs.get(certificate_ids).cloned()
     }
 
     /// The action for TLS passthrough connections.
-    pub(crate) fn first(&self, site: &VirtualHost) -> Option<Arc<Action>> {
-        self.actions.get(self.rules.get(*site.rules.first()?)?.action).cloned()
+    pub(crate) fn first(&self, virtual_host: &VirtualHost) -> Option<Arc<Action>> {
+        self.actions.get(self.rules.get(*virtual_host.rules.first()?)?.action).cloned()
     }
 
     /// Finds a request's action and the length of the matched path prefix.
     pub(crate) fn find(
         &self,
-        site: &VirtualHost,
+        virtual_host: &VirtualHost,
         host: &str,
         head: &Parts,
     ) -> Option<(Arc<Action>, usize)> {
-        let mut rules = site.rules.iter().filter_map(|at| self.rules.get(*at));
+        let mut rules = virtual_host.rules.iter().filter_map(|at| self.rules.get(*at));
         let rule =
             rules.find(|rule| rule.conditions.iter().all(|it| self.holds(it, host, head)))?;
         let prefix = rule.conditions.iter().find_map(|condition| match condition {
@@ -152,14 +153,14 @@ impl Routing {
 impl Action {
     /// The next number of a golden-ratio sequence, which is evenly distributed even over few samples.
     pub(crate) fn draw(&self) -> u32 {
-        self.turn.fetch_add(0x9E37_79B9, Ordering::Relaxed)
+        self.sequence.fetch_add(0x9E37_79B9, Ordering::Relaxed)
     }
 
     /// Selects a target by weight for a sequence number.
-    pub(crate) fn target(&self, drawn: u32) -> Option<&Target> {
-        let total = self.said.targets.iter().fold(0, |sum, it| it.weight.saturating_add(sum));
-        let (point, mut behind) = (below(total, drawn), 0);
-        self.said.targets.iter().find(|target| {
+    pub(crate) fn target(&self, sample: u32) -> Option<&Target> {
+        let total = self.spec.targets.iter().fold(0, |sum, it| it.weight.saturating_add(sum));
+        let (point, mut behind) = (below(total, sample), 0);
+        self.spec.targets.iter().find(|target| {
             behind = target.weight.saturating_add(behind);
             point < behind
         })
@@ -171,8 +172,8 @@ impl Action {
 }
 
 /// Scales a sequence number to `0..bound`.
-pub(crate) fn below(bound: u32, drawn: u32) -> u32 {
-    (u64::from(bound).saturating_mul(u64::from(drawn)) >> 32) as u32
+pub(crate) fn below(bound: u32, sample: u32) -> u32 {
+    (u64::from(bound).saturating_mul(u64::from(sample)) >> 32) as u32
 }
 
 fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {

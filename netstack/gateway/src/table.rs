@@ -199,7 +199,7 @@ pub fn covering(host: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
 
 /// Returns whether this lower-case header name is hop-by-hop. Such headers are not forwarded, and filters may not set them.
 #[must_use]
-pub fn names_a_hop(name: &str) -> bool {
+pub fn is_hop_by_hop(name: &str) -> bool {
     matches!(
         name,
         "connection"

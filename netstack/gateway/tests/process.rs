@@ -35,7 +35,7 @@ fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
     let ask = |order: ControlRequest| {
         runtime
             .block_on(async {
-                ControlClient::find(&socket).await.expect("there").ask(&order).await
+                ControlClient::find(&socket).await.expect("there").call(&order).await
             })
             .expect("an answer")
     };

@@ -9,7 +9,7 @@ use crate::QuotaLimits;
 /// A resource quota. Clones share the same usage counters.
 #[derive(Debug)]
 pub struct Quota<Who: Ord> {
-    bounds: QuotaLimits,
+    limits: QuotaLimits,
     taken: Arc<Mutex<QuotaUsage<Who>>>,
 }
 
@@ -22,29 +22,29 @@ struct QuotaUsage<Who> {
 /// A client's reserved amount, released on drop.
 #[derive(Debug)]
 pub struct QuotaPermit<Who: Ord + Clone> {
-    shares: Quota<Who>,
-    who: Who,
+    quota: Quota<Who>,
+    owner: Who,
     amount: AtomicUsize,
 }
 
 impl<Who: Ord> Clone for Quota<Who> {
     fn clone(&self) -> Self {
-        Self { bounds: self.bounds, taken: Arc::clone(&self.taken) }
+        Self { limits: self.limits, taken: Arc::clone(&self.taken) }
     }
 }
 
 impl<Who: Ord + Clone> Quota<Who> {
     #[must_use]
-    pub fn new(bounds: QuotaLimits) -> Self {
+    pub fn new(limits: QuotaLimits) -> Self {
         let taken = QuotaUsage { all: 0, each: BTreeMap::new() };
-        Self { bounds, taken: Arc::new(Mutex::new(taken)) }
+        Self { limits, taken: Arc::new(Mutex::new(taken)) }
     }
 
     /// Reserves `amount`. Returns `None` if that would exceed either limit.
     #[must_use]
-    pub fn take(&self, who: Who, amount: usize) -> Option<QuotaPermit<Who>> {
-        let share = QuotaPermit { shares: self.clone(), who, amount: AtomicUsize::new(0) };
-        share.grow(amount).then_some(share)
+    pub fn take(&self, owner: Who, amount: usize) -> Option<QuotaPermit<Who>> {
+        let permit = QuotaPermit { quota: self.clone(), owner, amount: AtomicUsize::new(0) };
+        permit.grow(amount).then_some(permit)
     }
 
     /// The total reserved amount.
@@ -62,46 +62,46 @@ impl<Who: Ord + Clone> QuotaPermit<Who> {
     /// Enlarges the reservation. Returns `false` and leaves it unchanged if a limit would be exceeded.
     #[must_use]
     pub fn grow(&self, more: usize) -> bool {
-        let QuotaLimits { all, each } = self.shares.bounds;
-        let mut taken = self.shares.lock();
-        let own = taken.each.get(&self.who).copied().unwrap_or_default();
+        let QuotaLimits { all, each } = self.quota.limits;
+        let mut taken = self.quota.lock();
+        let own = taken.each.get(&self.owner).copied().unwrap_or_default();
         if more > all.saturating_sub(taken.all) || more > each.saturating_sub(own) {
             return false;
         }
         taken.all += more;
-        taken.each.insert(self.who.clone(), own + more);
+        taken.each.insert(self.owner.clone(), own + more);
         self.amount.fetch_add(more, Ordering::Relaxed);
         true
     }
 
     /// The permit's owner.
-    pub fn who(&self) -> &Who {
-        &self.who
+    pub fn owner(&self) -> &Who {
+        &self.owner
     }
 
     /// Acquires a separate permit for the same owner.
     #[must_use]
-    pub fn beside(&self, amount: usize) -> Option<Self> {
-        self.shares.take(self.who.clone(), amount)
+    pub fn sibling(&self, amount: usize) -> Option<Self> {
+        self.quota.take(self.owner.clone(), amount)
     }
 
     /// Moves the whole reservation to a new permit, leaving this one empty.
     #[must_use]
-    pub fn hand_over(&self) -> Self {
+    pub fn transfer(&self) -> Self {
         let amount = AtomicUsize::new(self.amount.swap(0, Ordering::Relaxed));
-        Self { shares: self.shares.clone(), who: self.who.clone(), amount }
+        Self { quota: self.quota.clone(), owner: self.owner.clone(), amount }
     }
 }
 
 impl<Who: Ord + Clone> Drop for QuotaPermit<Who> {
     fn drop(&mut self) {
         let amount = *self.amount.get_mut();
-        let mut taken = self.shares.lock();
+        let mut taken = self.quota.lock();
         taken.all = taken.all.saturating_sub(amount);
-        if let Some(own) = taken.each.get_mut(&self.who) {
+        if let Some(own) = taken.each.get_mut(&self.owner) {
             *own = own.saturating_sub(amount);
             if *own == 0 {
-                taken.each.remove(&self.who);
+                taken.each.remove(&self.owner);
             }
         }
     }
@@ -115,17 +115,17 @@ mod tests {
 
     #[test]
     fn per_client_limit_is_enforced_and_released_on_drop() {
-        let shares = Quota::new(QuotaLimits { all: 10, each: 6 });
-        let first = shares.take("a", 4).expect("there is room");
+        let quota = Quota::new(QuotaLimits { all: 10, each: 6 });
+        let first = quota.take("a", 4).expect("there is room");
         assert!(!first.grow(3) && first.grow(2));
-        assert!(shares.take("a", 1).is_none());
-        assert!(shares.take("b", 5).is_none());
-        let second = shares.take("b", 4).expect("there is room");
-        assert!(shares.take("c", 1).is_none() && shares.take("c", usize::MAX).is_none());
+        assert!(quota.take("a", 1).is_none());
+        assert!(quota.take("b", 5).is_none());
+        let second = quota.take("b", 4).expect("there is room");
+        assert!(quota.take("c", 1).is_none() && quota.take("c", usize::MAX).is_none());
         drop(first);
-        assert_eq!(shares.taken(), 4);
+        assert_eq!(quota.taken(), 4);
         drop(second);
-        assert!(shares.lock().each.is_empty(), "nobody is remembered for nothing");
+        assert!(quota.lock().each.is_empty(), "nobody is remembered for nothing");
     }
 
     proptest! {
@@ -143,7 +143,7 @@ mod tests {
                 prop_assert_eq!(shares.taken(), held.iter().map(of).sum::<usize>());
                 prop_assert!(shares.taken() <= 100);
                 for who in 0..4 {
-                    prop_assert!(held.iter().filter(|share| share.who == who).map(of).sum::<usize>() <= 50);
+                    prop_assert!(held.iter().filter(|share| share.owner == who).map(of).sum::<usize>() <= 50);
                 }
             }
         }

@@ -15,16 +15,16 @@ pub struct UnauthenticatedPool<Closer>(Arc<Mutex<Table<Closer>>>);
 
 #[derive(Debug)]
 struct Table<Closer> {
-    bounds: QuotaLimits,
+    limits: QuotaLimits,
     /// The next sequence number; smaller numbers are older connections.
     next: u64,
-    places: BTreeMap<IpAddr, BTreeMap<u64, Closer>>,
+    slots: BTreeMap<IpAddr, BTreeMap<u64, Closer>>,
 }
 
 /// A connection's slot in the pool, released on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot<Closer> {
-    strangers: UnauthenticatedPool<Closer>,
+    pool: UnauthenticatedPool<Closer>,
     source: IpAddr,
     number: u64,
 }
@@ -37,8 +37,8 @@ impl<Closer> Clone for UnauthenticatedPool<Closer> {
 
 impl<Closer> UnauthenticatedPool<Closer> {
     #[must_use]
-    pub fn new(bounds: QuotaLimits) -> Self {
-        Self(Arc::new(Mutex::new(Table { bounds, next: 0, places: BTreeMap::new() })))
+    pub fn new(limits: QuotaLimits) -> Self {
+        Self(Arc::new(Mutex::new(Table { limits, next: 0, slots: BTreeMap::new() })))
     }
 
     /// Admits a connection, evicting another if a limit is exceeded.
@@ -48,12 +48,12 @@ impl<Closer> UnauthenticatedPool<Closer> {
         let mut table = self.lock();
         let number = table.next;
         table.next = table.next.saturating_add(1);
-        table.places.entry(source).or_default().insert(number, closer);
-        let displaced = table.make_room(source);
+        table.slots.entry(source).or_default().insert(number, closer);
+        let evicted = table.make_room(source);
         drop(table);
         // Close outside the lock, so that it cannot block other connections.
-        drop(displaced);
-        ConnectionSlot { strangers: self.clone(), source, number }
+        drop(evicted);
+        ConnectionSlot { pool: self.clone(), source, number }
     }
 
     /// Evicts the next candidate. Returns `false` if the pool is empty.
@@ -74,20 +74,20 @@ impl<Closer> UnauthenticatedPool<Closer> {
 
 impl<Closer> Table<Closer> {
     fn count(&self) -> usize {
-        self.places.values().map(BTreeMap::len).sum()
+        self.slots.values().map(BTreeMap::len).sum()
     }
 
     fn make_room(&mut self, newest: IpAddr) -> Option<Closer> {
-        if self.places.get(&newest).is_some_and(|own| own.len() > self.bounds.each) {
+        if self.slots.get(&newest).is_some_and(|own| own.len() > self.limits.each) {
             return self.remove_oldest(newest);
         }
-        if self.count() > self.bounds.all { self.remove_oldest_of_fullest() } else { None }
+        if self.count() > self.limits.all { self.remove_oldest_of_fullest() } else { None }
     }
 
     fn remove_oldest_of_fullest(&mut self) -> Option<Closer> {
         let oldest = |own: &BTreeMap<u64, Closer>| own.keys().next().copied();
         let fullest = self
-            .places
+            .slots
             .iter()
             .max_by_key(|(_, own)| (own.len(), std::cmp::Reverse(oldest(own))))
             .map(|(source, _)| *source)?;
@@ -95,15 +95,15 @@ impl<Closer> Table<Closer> {
     }
 
     fn remove_oldest(&mut self, source: IpAddr) -> Option<Closer> {
-        let number = *self.places.get(&source)?.keys().next()?;
+        let number = *self.slots.get(&source)?.keys().next()?;
         self.remove(source, number)
     }
 
     fn remove(&mut self, source: IpAddr, number: u64) -> Option<Closer> {
-        let own = self.places.get_mut(&source)?;
+        let own = self.slots.get_mut(&source)?;
         let closer = own.remove(&number);
         if own.is_empty() {
-            self.places.remove(&source);
+            self.slots.remove(&source);
         }
         closer
     }
@@ -114,13 +114,13 @@ impl<Closer> ConnectionSlot<Closer> {
     /// evicted.
     #[must_use]
     pub fn leave(self) -> Option<Closer> {
-        self.strangers.lock().remove(self.source, self.number)
+        self.pool.lock().remove(self.source, self.number)
     }
 }
 
 impl<Closer> Drop for ConnectionSlot<Closer> {
     fn drop(&mut self) {
-        let closer = self.strangers.lock().remove(self.source, self.number);
+        let closer = self.pool.lock().remove(self.source, self.number);
         drop(closer);
     }
 }
@@ -136,10 +136,10 @@ mod tests {
         _place: ConnectionSlot<Arc<()>>,
     }
 
-    fn connect(strangers: &UnauthenticatedPool<Arc<()>>, address: impl Into<IpAddr>) -> Connection {
+    fn connect(pool: &UnauthenticatedPool<Arc<()>>, address: impl Into<IpAddr>) -> Connection {
         let closer = Arc::new(());
         let open = Arc::downgrade(&closer);
-        Connection { open, _place: strangers.enter(address.into(), closer) }
+        Connection { open, _place: pool.enter(address.into(), closer) }
     }
 
     fn open(connections: &[Connection]) -> usize {
@@ -148,41 +148,41 @@ mod tests {
 
     #[test]
     fn address_with_most_connections_is_evicted_first() {
-        let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 48 });
-        let greedy: Vec<_> = (0..200).map(|_| connect(&strangers, [10, 0, 0, 1])).collect();
+        let pool = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 48 });
+        let greedy: Vec<_> = (0..200).map(|_| connect(&pool, [10, 0, 0, 1])).collect();
         assert_eq!(open(&greedy), 48, "one address leaves room");
         assert!(greedy[199].open.strong_count() > 0 && greedy[0].open.strong_count() == 0);
-        let modest: Vec<_> = (2..42).map(|host| connect(&strangers, [10, 0, 0, host])).collect();
-        assert_eq!((open(&greedy), open(&modest), strangers.count()), (24, 40, 64));
+        let modest: Vec<_> = (2..42).map(|host| connect(&pool, [10, 0, 0, host])).collect();
+        assert_eq!((open(&greedy), open(&modest), pool.count()), (24, 40, 64));
     }
 
     #[test]
     fn new_connection_survives_until_the_pool_turns_over() {
-        let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 16 });
+        let pool = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 16 });
         let from = |number: u16| [10, 0, (number >> 8) as u8, number as u8];
-        let mut crowd: Vec<_> = (1..300).map(|number| connect(&strangers, from(number))).collect();
-        let newcomer = connect(&strangers, [10, 1, 0, 1]);
-        crowd.extend((300..363).map(|number| connect(&strangers, from(number))));
+        let mut crowd: Vec<_> = (1..300).map(|number| connect(&pool, from(number))).collect();
+        let newcomer = connect(&pool, [10, 1, 0, 1]);
+        crowd.extend((300..363).map(|number| connect(&pool, from(number))));
         assert!(newcomer.open.strong_count() > 0, "nobody came in vain");
-        assert_eq!(strangers.count(), 64);
+        assert_eq!(pool.count(), 64);
         drop((crowd, newcomer));
-        assert!(strangers.lock().places.is_empty());
+        assert!(pool.lock().slots.is_empty());
     }
 
     #[test]
     fn close_one_evicts_the_oldest_connection() {
-        let strangers = UnauthenticatedPool::new(QuotaLimits { all: 8, each: 8 });
-        assert!(!strangers.close_one());
-        let both = [connect(&strangers, [10, 0, 0, 1]), connect(&strangers, [10, 0, 0, 2])];
-        assert!(strangers.close_one());
+        let pool = UnauthenticatedPool::new(QuotaLimits { all: 8, each: 8 });
+        assert!(!pool.close_one());
+        let both = [connect(&pool, [10, 0, 0, 1]), connect(&pool, [10, 0, 0, 2])];
+        assert!(pool.close_one());
         assert_eq!((both[0].open.strong_count(), both[1].open.strong_count()), (0, 1));
     }
 
     #[test]
     fn ipv6_subnet_counts_as_one_client() {
-        let strangers = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 4 });
+        let pool = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 4 });
         let address = |host: u16| IpAddr::from([0x2001, 0xdb8, 0, 1, 0, 0, 0, host]);
-        let all: Vec<_> = (0..50).map(|host| connect(&strangers, address(host))).collect();
+        let all: Vec<_> = (0..50).map(|host| connect(&pool, address(host))).collect();
         assert_eq!(open(&all), 4);
         let mapped = IpAddr::from(std::net::Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped());
         assert_eq!(source(mapped), IpAddr::from([10, 0, 0, 1]));

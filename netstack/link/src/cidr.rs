@@ -67,11 +67,12 @@ impl Cidr {
 
     /// Embeds an IPv4 address or network in the last 32 bits of this IPv6 network, as in RFC 6052. Returns `None` if the families are wrong
     /// or fewer than 32 host bits are free.
-    pub fn twin(self, of: Self) -> Option<Self> {
+    pub fn embed_ipv4(self, of: Self) -> Option<Self> {
         match (self.network().address, of.address) {
             (IpAddr::V6(network), IpAddr::V4(address)) if self.prefix_length <= 96 => {
-                let twin = Ipv6Addr::from_bits(network.to_bits() | u128::from(address.to_bits()));
-                Some(Self::new(twin.into(), 96 + of.prefix_length))
+                let embed_ipv4 =
+                    Ipv6Addr::from_bits(network.to_bits() | u128::from(address.to_bits()));
+                Some(Self::new(embed_ipv4.into(), 96 + of.prefix_length))
             }
             _ => None,
         }
@@ -127,11 +128,11 @@ mod tests {
 
     #[test]
     fn ipv4_is_embedded_in_the_last_32_bits() {
-        let twin = |range: &str, of: &str| cidr(range).twin(cidr(of));
-        assert_eq!(twin("fd00:1::/64", "10.244.1.0/24"), Some(cidr("fd00:1::af4:100/120")));
-        assert_eq!(twin("fd00:1::/96", "10.244.1.5/32"), Some(cidr("fd00:1::af4:105/128")));
-        assert_eq!(twin("fd00:1::/97", "10.244.1.5/32"), None);
-        assert_eq!(twin("10.0.0.0/8", "10.244.1.5/32"), None);
+        let embed_ipv4 = |range: &str, of: &str| cidr(range).embed_ipv4(cidr(of));
+        assert_eq!(embed_ipv4("fd00:1::/64", "10.244.1.0/24"), Some(cidr("fd00:1::af4:100/120")));
+        assert_eq!(embed_ipv4("fd00:1::/96", "10.244.1.5/32"), Some(cidr("fd00:1::af4:105/128")));
+        assert_eq!(embed_ipv4("fd00:1::/97", "10.244.1.5/32"), None);
+        assert_eq!(embed_ipv4("10.0.0.0/8", "10.244.1.5/32"), None);
     }
 
     #[test]

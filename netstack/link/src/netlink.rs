@@ -50,7 +50,7 @@ const EADDRNOTAVAIL: i32 = 99;
 /// rtnetlink's multicast group for changes of links (RTNLGRP_LINK).
 const GROUP_LINK: u32 = 1;
 /// The kernel's default metric for IPv6 routes (`IP6_RT_PRIO_USER`).
-const USUAL_IPV6_METRIC: u32 = 1024;
+const DEFAULT_IPV6_METRIC: u32 = 1024;
 
 /// A failed rtnetlink request, with the operation that was attempted.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub enum NetlinkError {
         source: io::Error,
     },
     #[error("invalid netlink reply while {0}")]
-    Answer(String),
+    InvalidReply(String),
 }
 
 /// A network interface.
@@ -128,8 +128,8 @@ impl Netlink {
     /// Lists all interfaces in index order.
     pub fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
-        let answers = self.call(request, NLM_F_DUMP, "listing the links")?;
-        Ok(answers.into_iter().filter_map(|answer| link(&answer)).collect())
+        let replies = self.call(request, NLM_F_DUMP, "listing the links")?;
+        Ok(replies.into_iter().filter_map(|reply| link(&reply)).collect())
     }
 
     /// Finds an interface by name.
@@ -149,7 +149,7 @@ impl Netlink {
 
     /// Makes an interface that has just gained carrier ready to send. The kernel normally does this asynchronously and drops packets
     /// meanwhile; since Linux 6.8, querying the interface does it immediately.
-    pub fn notice_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {
+    pub fn sync_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         let doing = format!("querying link {index}");
@@ -218,8 +218,8 @@ impl Netlink {
     /// Lists the addresses of an interface.
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Cidr>, NetlinkError> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let answers = self.call(request, NLM_F_DUMP, "listing the addresses")?;
-        Ok(answers.into_iter().filter_map(|answer| address(&answer, index)).collect())
+        let replies = self.call(request, NLM_F_DUMP, "listing the addresses")?;
+        Ok(replies.into_iter().filter_map(|reply| address(&reply, index)).collect())
     }
 
     /// Adds an address without duplicate address detection, so that it is usable immediately.
@@ -247,12 +247,12 @@ impl Netlink {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut message = RouteMessage::default();
             message.header.address_family = family;
-            let answers = self.call(
+            let replies = self.call(
                 RouteNetlinkMessage::GetRoute(message),
                 NLM_F_DUMP,
                 "listing the routes",
             )?;
-            routes.extend(answers.into_iter().filter_map(|answer| route(&answer)));
+            routes.extend(replies.into_iter().filter_map(|reply| route(&reply)));
         }
         Ok(routes)
     }
@@ -305,27 +305,27 @@ impl Netlink {
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
         self.socket.send(&bytes, 0).map_err(failed)?;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         loop {
             let (datagram, _) = self.socket.recv_from_full().map_err(failed)?;
             let mut rest = datagram.as_slice();
             while !rest.is_empty() {
-                let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest)
-                    .map_err(|_| NetlinkError::Answer(doing.to_owned()))?;
-                let length = usize::try_from(answer.header.length)
+                let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest)
+                    .map_err(|_| NetlinkError::InvalidReply(doing.to_owned()))?;
+                let length = usize::try_from(reply.header.length)
                     .unwrap_or(usize::MAX)
                     .next_multiple_of(4)
                     .max(16);
                 rest = rest.get(length..).unwrap_or_default();
-                if answer.header.sequence_number != self.sequence {
+                if reply.header.sequence_number != self.sequence {
                     continue;
                 }
-                match answer.payload {
-                    NetlinkPayload::Done(_) => return Ok(answers),
+                match reply.payload {
+                    NetlinkPayload::Done(_) => return Ok(replies),
                     NetlinkPayload::Error(error) => {
-                        return acknowledged(error.code, doing).map(|()| answers);
+                        return acknowledged(error.code, doing).map(|()| replies);
                     }
-                    NetlinkPayload::InnerMessage(message) => answers.push(message),
+                    NetlinkPayload::InnerMessage(message) => replies.push(message),
                     _ => {}
                 }
             }
@@ -497,7 +497,7 @@ fn route(message: &RouteNetlinkMessage) -> Option<Route> {
             RouteAttribute::Gateway(address) => found.gateway = ip(address),
             RouteAttribute::PrefSource(address) => found.preferred_source = ip(address),
             RouteAttribute::Oif(index) => found.link = *index,
-            RouteAttribute::Priority(USUAL_IPV6_METRIC) if any.is_ipv6() => {}
+            RouteAttribute::Priority(DEFAULT_IPV6_METRIC) if any.is_ipv6() => {}
             RouteAttribute::Priority(metric) => found.metric = *metric,
             _ => {}
         }

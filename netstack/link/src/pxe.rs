@@ -37,8 +37,8 @@ pub enum Port {
 }
 
 /// Builds a reply that offers the boot file at `server`, by TFTP or on `http_port`. Returns `None` for other requests.
-pub fn answer(question: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> Option<Vec<u8>> {
-    let (head, options) = question.split_first_chunk::<HEAD_BYTES>()?;
+pub fn answer(request: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> Option<Vec<u8>> {
+    let (head, options) = request.split_first_chunk::<HEAD_BYTES>()?;
     if head.first() != Some(&1) || !head.ends_with(&COOKIE) {
         return None;
     }
@@ -99,20 +99,20 @@ fn option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
 /// Builds a firmware DHCPDISCOVER for tests and the fuzzer.
 #[doc(hidden)]
 pub fn discovery(architecture: u8, class: &str) -> Vec<u8> {
-    let mut question = [[1, 1, 6, 0, 9, 9, 9, 9].as_slice(), &[0; 228], &COOKIE].concat();
-    question.extend([KIND, 1, DISCOVER, 0, ARCHITECTURE, 2, 0, architecture]);
-    question.extend([CLASS, u8::try_from(class.len()).unwrap_or_default()]);
-    question.extend(class.as_bytes());
-    question.push(END);
-    question
+    let mut request = [[1, 1, 6, 0, 9, 9, 9, 9].as_slice(), &[0; 228], &COOKIE].concat();
+    request.extend([KIND, 1, DISCOVER, 0, ARCHITECTURE, 2, 0, architecture]);
+    request.extend([CLASS, u8::try_from(class.len()).unwrap_or_default()]);
+    request.extend(class.as_bytes());
+    request.push(END);
+    request
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn answered(question: &[u8], port: Port) -> Option<Vec<u8>> {
-        answer(question, port, Ipv4Addr::new(10, 0, 0, 5), 6446)
+    fn answered(request: &[u8], port: Port) -> Option<Vec<u8>> {
+        answer(request, port, Ipv4Addr::new(10, 0, 0, 5), 6446)
     }
 
     #[test]

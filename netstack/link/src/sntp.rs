@@ -60,7 +60,7 @@ impl SntpRequest {
     }
 
     /// Parses a reply received `round_trip` after the request. After [`SntpError::Foreign`], the matching reply may still arrive.
-    pub fn answered(self, packet: &[u8], round_trip: Duration) -> Result<TimeSample, SntpError> {
+    pub fn parse_reply(self, packet: &[u8], round_trip: Duration) -> Result<TimeSample, SntpError> {
         let [first, stratum, ..] = packet else { return Err(SntpError::Malformed) };
         let number = |at: usize| -> Result<u64, SntpError> {
             let bytes = packet
@@ -85,9 +85,9 @@ impl SntpRequest {
             return Err(SntpError::Unsynchronised);
         }
         // Exclude the server's processing time from the network delay.
-        let thinking = since_epoch(transmit).saturating_sub(since_epoch(receive)).min(round_trip);
-        let way = (round_trip - thinking) / 2;
-        Ok(TimeSample { time: since_epoch(transmit) + way, error: distance + way })
+        let processing = since_epoch(transmit).saturating_sub(since_epoch(receive)).min(round_trip);
+        let one_way = (round_trip - processing) / 2;
+        Ok(TimeSample { time: since_epoch(transmit) + one_way, error: distance + one_way })
     }
 }
 
@@ -108,13 +108,13 @@ fn since_epoch(timestamp: u64) -> Duration {
 mod tests {
     use super::*;
 
-    fn answer(question: SntpRequest, receive: u64, transmit: u64) -> Vec<u8> {
-        let mut packet = question.packet().to_vec();
+    fn answer(request: SntpRequest, receive: u64, transmit: u64) -> Vec<u8> {
+        let mut packet = request.packet().to_vec();
         packet[0] = 0b00_100_100;
         packet[1] = 2;
         // A root delay of 20 ms, and a dispersion of 10 ms.
         packet[4..12].copy_from_slice(&[0, 0, 0x05, 0x1f, 0, 0, 0x02, 0x8f]);
-        packet[24..32].copy_from_slice(&question.nonce.to_be_bytes());
+        packet[24..32].copy_from_slice(&request.nonce.to_be_bytes());
         packet[32..40].copy_from_slice(&receive.to_be_bytes());
         packet[40..48].copy_from_slice(&transmit.to_be_bytes());
         packet
@@ -126,9 +126,9 @@ mod tests {
 
     #[test]
     fn half_the_round_trip_is_added() {
-        let question = SntpRequest::new(7);
-        let packet = answer(question, ntp(1_700_000_000.0), ntp(1_700_000_000.1));
-        let read = question.answered(&packet, Duration::from_millis(300)).expect("a good answer");
+        let request = SntpRequest::new(7);
+        let packet = answer(request, ntp(1_700_000_000.0), ntp(1_700_000_000.1));
+        let read = request.parse_reply(&packet, Duration::from_millis(300)).expect("a good answer");
         let near = |a: Duration, b| a.abs_diff(Duration::from_millis(b)) < Duration::from_millis(1);
         assert!(near(read.time, 1_700_000_000_200), "{read:?}");
         assert!(near(read.error, 100 + 20), "{read:?}");
@@ -136,10 +136,10 @@ mod tests {
 
     #[test]
     fn the_year_2040_is_understood() {
-        let question = SntpRequest::new(7);
+        let request = SntpRequest::new(7);
         let wrapped = (2_208_988_800u64 + 2_220_000_000 - (1 << 32)) << 32;
-        let read = question
-            .answered(&answer(question, wrapped, wrapped), Duration::ZERO)
+        let read = request
+            .parse_reply(&answer(request, wrapped, wrapped), Duration::ZERO)
             .expect("a good answer");
         assert_eq!(read.time.as_secs(), 2_220_000_000);
     }
@@ -147,18 +147,21 @@ mod tests {
     #[test]
     fn mismatched_reply_is_rejected() {
         let packet = answer(SntpRequest::new(7), ntp(1.7e9), ntp(1.7e9));
-        assert_eq!(SntpRequest::new(8).answered(&packet, Duration::ZERO), Err(SntpError::Foreign));
+        assert_eq!(
+            SntpRequest::new(8).parse_reply(&packet, Duration::ZERO),
+            Err(SntpError::Foreign)
+        );
     }
 
     #[test]
     fn unreliable_server_is_rejected() {
         use SntpError::{Malformed, Unsynchronised};
-        let question = SntpRequest::new(7);
-        let good = answer(question, ntp(1.7e9), ntp(1.7e9));
+        let request = SntpRequest::new(7);
+        let good = answer(request, ntp(1.7e9), ntp(1.7e9));
         let changed = |at: usize, byte: u8| {
             let mut packet = good.clone();
             packet[at] = byte;
-            question.answered(&packet, Duration::ZERO).err()
+            request.parse_reply(&packet, Duration::ZERO).err()
         };
         assert_eq!(changed(0, 0b00_100_100), None);
         assert_eq!(changed(0, 0b00_011_100), None, "version 3");
@@ -172,7 +175,7 @@ mod tests {
         assert_eq!(changed(9, 6), Some(Unsynchronised), "strayed by six seconds");
         let mut silent = good.clone();
         silent[40..].fill(0);
-        assert_eq!(question.answered(&silent, Duration::ZERO), Err(Unsynchronised));
-        assert_eq!(question.answered(&good[..47], Duration::ZERO), Err(Malformed));
+        assert_eq!(request.parse_reply(&silent, Duration::ZERO), Err(Unsynchronised));
+        assert_eq!(request.parse_reply(&good[..47], Duration::ZERO), Err(Malformed));
     }
 }

@@ -71,23 +71,23 @@ impl Transfer {
             let head = [DATA, number(block + 1)].concat();
             (head, start..self.file_bytes.min(start + self.block_bytes))
         };
-        self.on_their_way().map(packet).collect()
+        self.in_flight().map(packet).collect()
     }
 
     /// Processes a client packet. Returns whether the transfer advanced, or `None` if the client aborted.
-    pub fn hear(&mut self, packet: &[u8]) -> Option<bool> {
-        let heard = packet.strip_prefix(&ACKNOWLEDGEMENT)?.get(..2)?;
+    pub fn receive(&mut self, packet: &[u8]) -> Option<bool> {
+        let acknowledged = packet.strip_prefix(&ACKNOWLEDGEMENT)?.get(..2)?;
         if self.agreed.is_some() {
-            return Some(self.agreed.take_if(|_| heard == [0, 0]).is_some());
+            return Some(self.agreed.take_if(|_| acknowledged == [0, 0]).is_some());
         }
         // Ignore duplicate ACKs, which would cause the Sorcerer's Apprentice bug (RFC 1123, 4.2.3.1).
-        let block = self.on_their_way().find(|block| number(block + 1) == heard);
+        let block = self.in_flight().find(|block| number(block + 1) == acknowledged);
         self.done = block.map_or(self.done, |block| block + 1);
         Some(block.is_some())
     }
 
     /// The zero-based blocks of the current window. The file's last block is short, possibly empty.
-    fn on_their_way(&self) -> Range<u64> {
+    fn in_flight(&self) -> Range<u64> {
         let blocks = self.file_bytes / self.block_bytes + 1;
         self.done..blocks.min(self.done + self.window)
     }
@@ -123,8 +123,8 @@ mod tests {
             }
             if let Some(last) = last {
                 let acknowledgement = [ACKNOWLEDGEMENT, last].concat();
-                assert_eq!(transfer.hear(&acknowledgement), Some(true));
-                assert_eq!(transfer.hear(&acknowledgement), Some(false), "once is enough");
+                assert_eq!(transfer.receive(&acknowledgement), Some(true));
+                assert_eq!(transfer.receive(&acknowledgement), Some(false), "once is enough");
             }
         }
     }
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(transfer.file, "a");
         let agreed = b"\0\x06tsize\x0077\0blksize\x001468\0windowsize\x0016\0";
         assert_eq!(transfer.due(), [(agreed.to_vec(), 0..0)]);
-        assert_eq!(transfer.hear(NOT_FOUND), None);
+        assert_eq!(transfer.receive(NOT_FOUND), None);
         assert_eq!(Transfer::requested(b"\0\x02a\0octet\0", 77), None, "nothing is written");
     }
 }

@@ -33,13 +33,13 @@ pub(crate) struct Server {
     is_routed: bool,
     leases: Vec<Lease>,
     /// The previous leases, which remain renewable.
-    former: Vec<Lease>,
+    previous: Vec<Lease>,
 }
 
 impl Server {
     /// Creates a server at the gateway's address, which it also advertises for DNS and NTP.
     pub(crate) fn new(gateway: Ipv4Addr, is_routed: bool, leases: Vec<Lease>) -> Self {
-        Self { gateway, is_routed, leases, former: Vec::new() }
+        Self { gateway, is_routed, leases, previous: Vec::new() }
     }
 
     pub(crate) fn leases(&self) -> &[Lease] {
@@ -47,8 +47,8 @@ impl Server {
     }
 
     /// Changes the leases. A machine that renews keeps the address that it has; the new one comes with its next boot.
-    pub(crate) fn lease_anew(&mut self, leases: Vec<Lease>) {
-        self.former = std::mem::replace(&mut self.leases, leases);
+    pub(crate) fn replace_leases(&mut self, leases: Vec<Lease>) {
+        self.previous = std::mem::replace(&mut self.leases, leases);
     }
 
     /// The reply to a client's datagram, to be broadcast to port 68.
@@ -76,8 +76,8 @@ impl Server {
 
     fn lease_of(&self, request: &DhcpRepr<'_>) -> Option<&Lease> {
         let mac = MacAddress(request.client_hardware_address.0);
-        let mut former = self.former.iter();
-        let renewed = former.find(|it| it.mac == mac && it.address == request.client_ip);
+        let mut previous = self.previous.iter();
+        let renewed = previous.find(|it| it.mac == mac && it.address == request.client_ip);
         renewed.or_else(|| self.leases.iter().find(|lease| lease.mac == mac))
     }
 
@@ -96,7 +96,8 @@ impl Server {
         message_type: DhcpMessageType,
     ) -> DhcpRepr<'a> {
         let granted = message_type != DhcpMessageType::Nak;
-        let router = if self.is_routed { router::beside(lease.address) } else { self.gateway };
+        let router =
+            if self.is_routed { router::router_address(lease.address) } else { self.gateway };
         let mut reply = DhcpRepr {
             message_type,
             transaction_id: request.transaction_id,
@@ -221,7 +222,7 @@ mod tests {
         let mac = MacAddress::of_vm(1);
         let elsewhere = Ipv4Addr::new(10, 77, 0, 131);
         let mut server = server();
-        server.lease_anew(vec![Lease { mac, address: elsewhere, name: "n2".to_owned() }]);
+        server.replace_leases(vec![Lease { mac, address: elsewhere, name: "n2".to_owned() }]);
         let granted = |client_ip, requested_ip| {
             let message_type = DhcpMessageType::Request;
             let request = DhcpRepr { message_type, client_ip, requested_ip, ..blank(mac) };

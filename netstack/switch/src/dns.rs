@@ -17,7 +17,7 @@ const TTL_SECONDS: u32 = 5;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Reply(Vec<u8>),
-    /// Not a local name: forward the query, or reject it with [`refuse`].
+    /// Not a local name: forward the query, or reject it with [`nxdomain`].
     Elsewhere,
     /// Not a query: send no reply.
     Nothing,
@@ -47,7 +47,7 @@ pub(crate) fn response(query: &[u8], code: u8, addresses: &[Ipv4Addr]) -> Option
 }
 
 /// Builds NXDOMAIN for an [`Answer::Elsewhere`] query when there is no upstream.
-pub(crate) fn refuse(query: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn nxdomain(query: &[u8]) -> Option<Vec<u8>> {
     response(query, NO_SUCH_NAME, &[])
 }
 
@@ -138,13 +138,13 @@ pub(crate) mod tests {
     fn unknown_name_is_forwarded_or_gets_nxdomain() {
         let unknown = query("example.org", TYPE_A);
         assert_eq!(answer(&unknown, &names()), Answer::Elsewhere);
-        assert_eq!(refuse(&unknown).map(|reply| reply[3] & 0x0f), Some(NO_SUCH_NAME));
+        assert_eq!(nxdomain(&unknown).map(|reply| reply[3] & 0x0f), Some(NO_SUCH_NAME));
     }
 
     proptest::proptest! {
         #[test]
         fn parser_never_panics(bytes in proptest::collection::vec(0u8.., 0..80)) {
-            let _ = (answer(&bytes, &names()), refuse(&bytes));
+            let _ = (answer(&bytes, &names()), nxdomain(&bytes));
         }
     }
 }

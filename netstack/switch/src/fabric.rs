@@ -92,11 +92,11 @@ impl Fabric {
         }
         let ports = match self.learned.get(&destination).filter(|_| !is_group(destination)) {
             Some(to) => to.0..to.0 + 1,
-            None if destination == Router::CARD => return,
+            None if destination == Router::MAC => return,
             None => 0..self.ports,
         };
         for to in ports.map(PortId).filter(|to| *to != from) {
-            if self.router.as_ref().is_none_or(|router| router.lets_hear(from, to, frame)) {
+            if self.router.as_ref().is_none_or(|router| router.shares_segment(from, to, frame)) {
                 self.cross(now, from, to, frame, out);
             }
         }

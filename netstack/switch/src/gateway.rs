@@ -30,17 +30,17 @@ const LISTENERS_PER_PORT: usize = 8;
 const UDP_DATAGRAMS: usize = 64;
 const UDP_BYTES: usize = 64 * 1024;
 /// The connect timeout before the next VM is tried. An emulated VM on a busy host accepts within a second.
-const DIAL_PATIENCE: Duration = Duration::from_secs(3);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The connect timeout when there is no other VM. It is needed because smoltcp sends one ARP request per second, so attempts to reach a
 /// stopped VM starve the others.
-const LONE_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// The TCP timeout, longer than any pause from which a VM recovers by itself.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const TCP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The first of the dynamic ports of RFC 6335, which end at 65535.
 const FIRST_DYNAMIC_PORT: u16 = 49152;
 /// The gateway's locally administered MAC address, which no VM uses.
-pub(crate) const CARD: EthernetAddress = EthernetAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xff]);
+pub(crate) const MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xff]);
 
 /// A file descriptor and the poll events to wait for.
 #[derive(Clone, Copy, Debug)]
@@ -90,21 +90,21 @@ pub(crate) struct Gateway {
     time_offset_milliseconds: Option<i64>,
     /// Additional time offsets for individual machines.
     skews_milliseconds: BTreeMap<MacAddress, i64>,
-    answers_names: bool,
+    dns_enabled: bool,
     relay: Option<Relay>,
     outside: Vec<OutsideListener>,
     forwards: Vec<Forward>,
     dials: Vec<PendingConnection>,
     flows: Vec<Flow>,
     /// Closed sockets, kept for one more poll to send their last segment or reset.
-    over: Vec<SocketHandle>,
+    closing: Vec<SocketHandle>,
     next_id: u16,
 }
 
 impl Gateway {
     pub(crate) fn new(config: &SwitchConfig) -> Self {
         let mut wire = QueueDevice::default();
-        let mut settings = Config::new(CARD.into());
+        let mut settings = Config::new(MAC.into());
         settings.random_seed = config.seed;
         let mut interface = Interface::new(settings, &mut wire, Instant::ZERO);
         interface.update_ip_addrs(|addresses| {
@@ -115,7 +115,9 @@ impl Gateway {
         let is_routed = router::has_subnets(config);
         if is_routed {
             let routes = interface.routes_mut();
-            routes.add_default_ipv4_route(router::beside(config.gateway)).expect("the first route");
+            routes
+                .add_default_ipv4_route(router::router_address(config.gateway))
+                .expect("the first route");
         }
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp_socket = sockets.add(udp_socket(67));
@@ -148,12 +150,12 @@ impl Gateway {
             time_socket,
             time_offset_milliseconds: Some(0),
             skews_milliseconds: BTreeMap::new(),
-            answers_names: true,
+            dns_enabled: true,
             relay: Relay::new(config),
             forwards: Vec::new(),
             dials: Vec::new(),
             flows: Vec::new(),
-            over: Vec::new(),
+            closing: Vec::new(),
             next_id: u16::from_le_bytes([first, second]),
         }
     }
@@ -180,7 +182,7 @@ impl Gateway {
                 guest.set_ip(now.address);
             }
         }
-        self.dhcp.lease_anew(leases);
+        self.dhcp.replace_leases(leases);
     }
 
     /// Sets the offset of the served time; `None` disables SNTP replies.
@@ -194,14 +196,14 @@ impl Gateway {
     }
 
     /// Enables or disables DNS replies.
-    pub(crate) fn set_names(&mut self, answers: bool) {
-        self.answers_names = answers;
+    pub(crate) fn set_dns_enabled(&mut self, answers: bool) {
+        self.dns_enabled = answers;
     }
 
     /// Accepts a frame from the switch.
     pub(crate) fn receive(&mut self, now: Duration, mut frame: Vec<u8>) {
         if let Some(relay) = &mut self.relay
-            && relay.receive(instant(now), &frame, self.answers_names)
+            && relay.receive(instant(now), &frame, self.dns_enabled)
         {
             return;
         }
@@ -220,19 +222,19 @@ impl Gateway {
         self.dial(now);
         self.lease();
         self.answer_names();
-        self.tell_time();
+        self.serve_sntp();
         self.accept_from_guests();
         let (flows, sockets) = (&mut self.flows, &mut self.sockets);
-        let over = &mut self.over;
+        let closing = &mut self.closing;
         flows.retain_mut(|flow| {
             let alive = flow.pump(sockets.get_mut(flow.handle));
             if !alive {
-                over.push(flow.handle);
+                closing.push(flow.handle);
             }
             alive
         });
         self.interface.poll(now, &mut self.wire, &mut self.sockets);
-        for handle in self.over.drain(..) {
+        for handle in self.closing.drain(..) {
             self.sockets.remove(handle);
         }
         frames.append(&mut self.wire.leaving);
@@ -271,7 +273,7 @@ impl Gateway {
         }
     }
 
-    fn tell_time(&mut self) {
+    fn serve_sntp(&mut self) {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.time_socket);
         while let Ok((question, from)) = socket.recv() {
             let mut leases = self.dhcp.leases().iter();
@@ -287,13 +289,13 @@ impl Gateway {
     fn answer_names(&mut self) {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.dns_socket);
         while let Ok((query, from)) = socket.recv() {
-            if !self.answers_names {
+            if !self.dns_enabled {
                 continue;
             }
             let reply = match dns::answer(query, &self.names) {
                 Answer::Reply(reply) => Some(reply),
                 Answer::Nothing => None,
-                Answer::Elsewhere => dns::refuse(query),
+                Answer::Elsewhere => dns::nxdomain(query),
             };
             if let Some(reply) = reply {
                 let _ = socket.send_slice(&reply, from.endpoint);
@@ -320,7 +322,7 @@ impl Gateway {
     fn accept_from_guests(&mut self) {
         for outside in &mut self.outside {
             let (sockets, flows) = (&mut self.sockets, &mut self.flows);
-            let over = &mut self.over;
+            let closing = &mut self.closing;
             outside.listening.retain(|handle| {
                 let socket = sockets.get_mut::<tcp::Socket<'_>>(*handle);
                 if matches!(socket.state(), tcp::State::Listen | tcp::State::SynReceived) {
@@ -331,7 +333,7 @@ impl Gateway {
                     // The host port is closed, so send the VM a reset.
                     Err(_) => {
                         socket.abort();
-                        over.push(*handle);
+                        closing.push(*handle);
                     }
                 }
                 false
@@ -368,7 +370,7 @@ impl Gateway {
         if socket.connect(self.interface.context(), IpEndpoint::from(guest), port).is_ok() {
             let handle = self.sockets.add(socket);
             let alone = self.forwards.get(forward).is_some_and(|it| it.guests.len() == 1);
-            let patience = if alone { LONE_PATIENCE } else { DIAL_PATIENCE };
+            let patience = if alone { CONNECT_TIMEOUT } else { FAILOVER_TIMEOUT };
             let (others, since) = (guests, now);
             self.dials.push(PendingConnection {
                 handle,
@@ -391,7 +393,7 @@ impl Gateway {
                 tcp::State::SynSent if !silent => self.dials.push(dial),
                 tcp::State::SynSent | tcp::State::Closed => {
                     socket.abort();
-                    self.over.push(dial.handle);
+                    self.closing.push(dial.handle);
                     self.dial_next(now, dial.host, dial.forward, dial.others);
                 }
                 _ => {
@@ -425,7 +427,7 @@ pub(crate) fn tcp_socket() -> tcp::Socket<'static> {
     socket.set_nagle_enabled(false);
     // Detect a powered-off VM, so that host clients do not wait forever.
     socket.set_keep_alive(Some(KEEP_ALIVE.into()));
-    socket.set_timeout(Some(SILENCE_MAX.into()));
+    socket.set_timeout(Some(TCP_TIMEOUT.into()));
     socket
 }
 

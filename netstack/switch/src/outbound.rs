@@ -98,11 +98,11 @@ impl Relay {
     /// Moves all data that can move without blocking, and appends the frames for the VMs.
     pub(crate) fn turn(&mut self, now: Instant, frames: &mut Vec<Vec<u8>>) {
         frames.append(&mut self.leaving);
-        self.tcp.retain(|_, it| it.turn(now, frames));
-        self.udp.retain(|_, it| it.turn(now, &mut self.buffer, frames));
+        self.tcp.retain(|_, it| it.poll(now, frames));
+        self.udp.retain(|_, it| it.poll(now, &mut self.buffer, frames));
         self.queries.retain_mut(|it| {
             let before = frames.len();
-            it.turn(now, &mut self.buffer, frames) && frames.len() == before
+            it.poll(now, &mut self.buffer, frames) && frames.len() == before
         });
     }
 

@@ -26,12 +26,12 @@ mod nat;
 use nat::Nat;
 
 /// The last octet of the router's address on every subnet.
-const LAST_NUMBER: u8 = 254;
+const LAST_OCTET: u8 = 254;
 /// Advertisements are periodic, because a late or restored VM sends no solicitation.
 const ADVERTISEMENT_PERIOD: Duration = Duration::from_secs(10);
 /// The neighbour table limit, which guards against a VM that floods addresses.
 const NEIGHBOURS_MAX: usize = 4096;
-const EVERYBODY: MacAddress = MacAddress([0xff; 6]);
+const BROADCAST: MacAddress = MacAddress([0xff; 6]);
 const DHCP_PORTS: [u16; 2] = [67, 68];
 
 /// The router's optional features.
@@ -66,24 +66,24 @@ pub struct Router {
 #[derive(Clone, Copy, Debug)]
 struct Sender {
     port: PortId,
-    card: MacAddress,
+    mac: MacAddress,
     subnet: u8,
 }
 
 /// The router's address on the subnet of `address`.
-pub(crate) fn beside(address: Ipv4Addr) -> Ipv4Addr {
+pub(crate) fn router_address(address: Ipv4Addr) -> Ipv4Addr {
     let [a, b, subnet, _] = address.octets();
-    Ipv4Addr::new(a, b, subnet, LAST_NUMBER)
+    Ipv4Addr::new(a, b, subnet, LAST_OCTET)
 }
 
 /// Whether some port is not on the gateway's subnet.
 pub(crate) fn has_subnets(config: &SwitchConfig) -> bool {
-    config.ports.iter().any(|port| beside(port.address) != beside(config.gateway))
+    config.ports.iter().any(|port| router_address(port.address) != router_address(config.gateway))
 }
 
 impl Router {
     /// The router's locally administered MAC address on every subnet, which no VM uses.
-    pub const CARD: MacAddress = MacAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xfe]);
+    pub const MAC: MacAddress = MacAddress([0x52, 0x54, 0x00, 0x70, 0xff, 0xfe]);
 
     /// Creates the router, or returns `None` if the configuration needs none.
     #[must_use]
@@ -101,9 +101,10 @@ impl Router {
 
     /// Returns whether a frame may pass between two ports at layer 2.
     #[must_use]
-    pub fn lets_hear(&self, from: PortId, to: PortId, frame: &[u8]) -> bool {
+    pub fn shares_segment(&self, from: PortId, to: PortId, frame: &[u8]) -> bool {
         let with_gateway = [from.0, to.0].contains(&(self.subnets.len() - 1));
-        self.subnets.get(from.0) == self.subnets.get(to.0) || (with_gateway && is_dhcp_call(frame))
+        self.subnets.get(from.0) == self.subnets.get(to.0)
+            || (with_gateway && is_dhcp_broadcast(frame))
     }
 
     /// Processes a frame from a port, whatever its destination MAC address.
@@ -113,8 +114,8 @@ impl Router {
         else {
             return Vec::new();
         };
-        let from = Sender { port, card: MacAddress(frame.src_addr().0), subnet };
-        let is_for_it = frame.dst_addr().0 == Self::CARD.0;
+        let from = Sender { port, mac: MacAddress(frame.src_addr().0), subnet };
+        let is_for_it = frame.dst_addr().0 == Self::MAC.0;
         let is_heard = is_for_it || frame.dst_addr().is_multicast();
         match frame.ethertype() {
             EthernetProtocol::Arp if is_heard => self.hear_arp(from, frame.payload()),
@@ -153,7 +154,7 @@ impl Router {
         };
         self.learn(source_protocol_addr.into(), from);
         let own = self.own_address(from.subnet);
-        let reply = || arp_frame(ArpOperation::Reply, own, (from.card, source_protocol_addr));
+        let reply = || arp_frame(ArpOperation::Reply, own, (from.mac, source_protocol_addr));
         let is_asked = operation == ArpOperation::Request && target_protocol_addr == own;
         is_asked.then(|| vec![Output::Own(from.port, reply())])
     }
@@ -166,7 +167,7 @@ impl Router {
         let gateway_port = PortId(self.subnets.len() - 1);
         if from.port != gateway_port && !outbound::is_internal(self.gateway, destination) {
             packet.fill_checksum();
-            let frame = frame(MacAddress(gateway::CARD.0), EthernetProtocol::Ipv4, packet.as_ref());
+            let frame = frame(MacAddress(gateway::MAC.0), EthernetProtocol::Ipv4, packet.as_ref());
             return Some(vec![Output::Passed(gateway_port, frame)]);
         }
         if from.port != gateway_port && destination != self.gateway {
@@ -175,38 +176,38 @@ impl Router {
                 return None;
             }
             if is_hidden(from.subnet) {
-                self.nat.leave(now, from.subnet, &mut packet)?;
+                self.nat.translate_outbound(now, from.subnet, &mut packet)?;
             }
             if nat::is_outside_address(destination) {
-                self.nat.enter(now, &mut packet)?;
+                self.nat.translate_inbound(now, &mut packet)?;
             }
         }
         packet.fill_checksum();
-        self.pass_on(packet.dst_addr().into(), &packet.into_inner())
+        self.forward(packet.dst_addr().into(), &packet.into_inner())
     }
 
     fn hear_ipv6(&mut self, from: Sender, is_for_it: bool, packet: &[u8]) -> Option<Vec<Output>> {
         let packet = ipv6::Packet::of(packet)?;
         self.learn(packet.announced().unwrap_or(packet.source).into(), from);
-        match packet.answer(from.subnet, from.card) {
+        match packet.answer(from.subnet, from.mac) {
             Some(answer) => Some(vec![Output::Own(from.port, answer)]),
-            None if is_for_it => self.pass_on(packet.destination.into(), &packet.passed_on()?),
+            None if is_for_it => self.forward(packet.destination.into(), &packet.forwarded()?),
             None => None,
         }
     }
 
     /// Forwards a packet. If the neighbour is unknown, solicits it and drops the packet, which the sender retransmits.
-    fn pass_on(&self, destination: IpAddr, packet: &[u8]) -> Option<Vec<Output>> {
+    fn forward(&self, destination: IpAddr, packet: &[u8]) -> Option<Vec<Output>> {
         let subnet = self.subnet_of(destination)?;
-        if let Some(&(port, card)) = self.neighbours.get(&destination) {
+        if let Some(&(port, mac)) = self.neighbours.get(&destination) {
             let protocol = match destination {
                 IpAddr::V4(_) => EthernetProtocol::Ipv4,
                 IpAddr::V6(_) => EthernetProtocol::Ipv6,
             };
-            return Some(vec![Output::Passed(port, frame(card, protocol, packet))]);
+            return Some(vec![Output::Passed(port, frame(mac, protocol, packet))]);
         }
         let question = match destination {
-            IpAddr::V4(it) => arp_frame(ArpOperation::Request, beside(it), (EVERYBODY, it)),
+            IpAddr::V4(it) => arp_frame(ArpOperation::Request, router_address(it), (BROADCAST, it)),
             IpAddr::V6(it) => ipv6::solicitation(it),
         };
         let ports = self.subnets.iter().enumerate().filter(|(_, it)| **it == subnet);
@@ -217,13 +218,13 @@ impl Router {
         let has_room =
             self.neighbours.len() < NEIGHBOURS_MAX || self.neighbours.contains_key(&address);
         if has_room && self.subnet_of(address) == Some(from.subnet) {
-            self.neighbours.insert(address, (from.port, from.card));
+            self.neighbours.insert(address, (from.port, from.mac));
         }
     }
 
     fn subnet_of(&self, address: IpAddr) -> Option<u8> {
         let is_on = |subnet: &u8| match address {
-            IpAddr::V4(address) => beside(address) == self.own_address(*subnet),
+            IpAddr::V4(address) => router_address(address) == self.own_address(*subnet),
             IpAddr::V6(address) => self.has_ipv6(*subnet) && is_in_prefix(address, *subnet),
         };
         self.subnets.iter().copied().find(is_on)
@@ -235,7 +236,7 @@ impl Router {
 
     fn own_address(&self, subnet: u8) -> Ipv4Addr {
         let [a, b, ..] = self.gateway.octets();
-        Ipv4Addr::new(a, b, subnet, LAST_NUMBER)
+        Ipv4Addr::new(a, b, subnet, LAST_OCTET)
     }
 }
 
@@ -244,7 +245,7 @@ fn is_in_prefix(address: Ipv6Addr, subnet: u8) -> bool {
 }
 
 /// Returns whether the frame is a DHCP broadcast, which a relay would forward.
-fn is_dhcp_call(frame: &[u8]) -> bool {
+fn is_dhcp_broadcast(frame: &[u8]) -> bool {
     let port = || {
         let frame = EthernetFrame::new_checked(frame).ok()?;
         let packet = Ipv4Packet::new_checked(frame.payload()).ok()?;
@@ -259,7 +260,7 @@ fn is_dhcp_call(frame: &[u8]) -> bool {
 fn arp_frame(operation: ArpOperation, own: Ipv4Addr, other: (MacAddress, Ipv4Addr)) -> Vec<u8> {
     let arp = ArpRepr::EthernetIpv4 {
         operation,
-        source_hardware_addr: EthernetAddress(Router::CARD.0),
+        source_hardware_addr: EthernetAddress(Router::MAC.0),
         source_protocol_addr: own,
         target_hardware_addr: EthernetAddress(other.0.0),
         target_protocol_addr: other.1,
@@ -271,7 +272,7 @@ fn arp_frame(operation: ArpOperation, own: Ipv4Addr, other: (MacAddress, Ipv4Add
 
 /// Builds a frame with the router's source address.
 fn frame(to: MacAddress, protocol: EthernetProtocol, packet: &[u8]) -> Vec<u8> {
-    [&to.0[..], &Router::CARD.0, &u16::from(protocol).to_be_bytes(), packet].concat()
+    [&to.0[..], &Router::MAC.0, &u16::from(protocol).to_be_bytes(), packet].concat()
 }
 
 #[cfg(test)]

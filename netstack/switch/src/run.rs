@@ -128,7 +128,7 @@ impl Switch {
         guests: Vec<SocketAddrV4>,
     ) -> Result<SocketAddr, SwitchError> {
         let (reply, answer) = mpsc::channel();
-        self.order(Command::Forward(host_port, guests, reply))?;
+        self.send_command(Command::Forward(host_port, guests, reply))?;
         let bound = answer.recv().map_err(|_| SwitchError::Stopped)?;
         bound.map_err(|error| SwitchError::Forward(host_port, error))
     }
@@ -140,37 +140,37 @@ impl Switch {
         to: PortId,
         condition: LinkCondition,
     ) -> Result<(), SwitchError> {
-        self.order(Command::Condition(from, to, condition))
+        self.send_command(Command::Condition(from, to, condition))
     }
 
     /// Replaces the DHCP leases. A machine gets its new lease at its next boot, and port forwards follow it.
     pub fn lease(&self, leases: Vec<Lease>) -> Result<(), SwitchError> {
-        self.order(Command::Lease(leases))
+        self.send_command(Command::Lease(leases))
     }
 
     /// Sets the offset of the SNTP time from the host's, initially zero. `None` disables replies.
     pub fn set_time(&self, offset_milliseconds: Option<i64>) -> Result<(), SwitchError> {
-        self.order(Command::Time(offset_milliseconds))
+        self.send_command(Command::Time(offset_milliseconds))
     }
 
     /// Sets an additional SNTP time offset for one machine.
     pub fn set_skew(&self, machine: MacAddress, milliseconds: i64) -> Result<(), SwitchError> {
-        self.order(Command::Skew(machine, milliseconds))
+        self.send_command(Command::Skew(machine, milliseconds))
     }
 
     /// Enables or disables the gateway's DNS replies, which are initially enabled.
-    pub fn set_names(&self, answers: bool) -> Result<(), SwitchError> {
-        self.order(Command::Names(answers))
+    pub fn set_dns_enabled(&self, answers: bool) -> Result<(), SwitchError> {
+        self.send_command(Command::Names(answers))
     }
 
     /// Captures traffic between any two of `ports` until the capture is dropped.
     pub fn capture(&self, ports: impl IntoIterator<Item = PortId>) -> Result<Capture, SwitchError> {
         let (recorder, capture) = Recorder::new(ports.into_iter().collect(), self.started);
-        self.order(Command::Record(recorder))?;
+        self.send_command(Command::Record(recorder))?;
         Ok(capture)
     }
 
-    fn order(&self, command: Command) -> Result<(), SwitchError> {
+    fn send_command(&self, command: Command) -> Result<(), SwitchError> {
         self.commands.send(command).map_err(|_| SwitchError::Stopped)?;
         // A full wake socket means that the thread will wake anyway.
         let _ = self.waker.send(&[0]);
@@ -180,7 +180,7 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        let _ = self.order(Command::Stop);
+        let _ = self.send_command(Command::Stop);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -209,7 +209,7 @@ struct Worker {
 impl Worker {
     fn run(&mut self) {
         let mut leaving = Vec::new();
-        while self.obey() {
+        while self.handle_commands() {
             let now = self.started.elapsed();
             self.take_frames(now);
             self.gateway.turn(now, &mut leaving);
@@ -227,7 +227,7 @@ impl Worker {
     }
 
     /// Handles pending commands. Returns `false` if the thread must stop.
-    fn obey(&mut self) -> bool {
+    fn handle_commands(&mut self) -> bool {
         let mut byte = [0; 1];
         while self.woken.recv(&mut byte).is_ok() {}
         loop {
@@ -241,7 +241,7 @@ impl Worker {
                 Ok(Command::Lease(leases)) => self.gateway.lease_anew(leases),
                 Ok(Command::Time(offset)) => self.gateway.set_time(offset),
                 Ok(Command::Skew(machine, by)) => self.gateway.set_skew(machine, by),
-                Ok(Command::Names(answers)) => self.gateway.set_names(answers),
+                Ok(Command::Names(answers)) => self.gateway.set_dns_enabled(answers),
                 Ok(Command::Record(recorder)) => self.recorders.push(recorder),
                 Err(mpsc::TryRecvError::Empty) => return true,
                 Ok(Command::Stop) | Err(mpsc::TryRecvError::Disconnected) => return false,

@@ -20,8 +20,8 @@ pub(crate) fn time(offset_milliseconds: i64) -> Duration {
 }
 
 /// Builds the reply for the Unix time `now`. Returns `None` unless the packet is a client request.
-pub(crate) fn answer(question: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES]> {
-    let [first, _, poll, ..] = *question.get(..PACKET_BYTES)? else { return None };
+pub(crate) fn answer(request: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES]> {
+    let [first, _, poll, ..] = *request.get(..PACKET_BYTES)? else { return None };
     if first & 0b111 != MODE_CLIENT {
         return None;
     }
@@ -32,7 +32,7 @@ pub(crate) fn answer(question: &[u8], now: Duration) -> Option<[u8; PACKET_BYTES
     // The reference, originate, receive and transmit timestamps. Originate echoes the client's value.
     let now = timestamp(now);
     packet[16..24].copy_from_slice(&now);
-    packet[24..32].copy_from_slice(&question[40..48]);
+    packet[24..32].copy_from_slice(&request[40..48]);
     packet[32..40].copy_from_slice(&now);
     packet[40..48].copy_from_slice(&now);
     Some(packet)
@@ -49,7 +49,7 @@ fn timestamp(since_1970: Duration) -> [u8; 8] {
 mod tests {
     use super::*;
 
-    fn question() -> [u8; PACKET_BYTES] {
+    fn request() -> [u8; PACKET_BYTES] {
         let mut packet = [0; PACKET_BYTES];
         packet[0] = 0b00_100_011;
         packet[40..].copy_from_slice(b"a number");
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn reply_echoes_the_nonce_and_carries_the_time() {
         let now = Duration::from_millis(1_700_000_000_500);
-        let answer = answer(&question(), now).expect("an answer");
+        let answer = answer(&request(), now).expect("an answer");
         assert_eq!(answer[0], 0b00_100_100);
         assert_eq!(&answer[24..32], b"a number");
         let seconds = u32::try_from(1_700_000_000 + EPOCH_SECONDS).expect("before 2036");
@@ -69,10 +69,10 @@ mod tests {
 
     #[test]
     fn non_client_packets_are_ignored() {
-        let mut other = question();
+        let mut other = request();
         other[0] = 0b00_100_100;
         assert_eq!(answer(&other, Duration::ZERO), None);
-        assert_eq!(answer(&question()[..47], Duration::ZERO), None);
+        assert_eq!(answer(&request()[..47], Duration::ZERO), None);
     }
 
     #[test]

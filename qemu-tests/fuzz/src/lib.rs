@@ -68,7 +68,7 @@ fn firmware(bytes: &[u8]) {
 /// Fuzzes BGP messages from a router.
 fn router(bytes: &[u8]) {
     let mut session = seeds::session();
-    if session.hear(bytes, Duration::ZERO).is_ok() {
+    if session.receive(bytes, Duration::ZERO).is_ok() {
         let routes =
             [([192, 0, 2, 7].into(), podium_announce::bgp::PathAttributes::default())].into();
         let _ = (session.advance(&routes, Duration::from_secs(2)), session.next_wake());
@@ -86,7 +86,7 @@ fn path(bytes: &[u8]) {
 /// Fuzzes a TFTP request, and reuses its last bytes as the next packet.
 fn file(bytes: &[u8]) {
     if let Some(mut transfer) = podium_link::tftp::Transfer::requested(bytes, 1 << 20) {
-        let _ = (transfer.due(), bytes.last_chunk::<4>().map(|last| transfer.hear(last)));
+        let _ = (transfer.due(), bytes.last_chunk::<4>().map(|last| transfer.receive(last)));
     }
 }
 
@@ -98,7 +98,7 @@ fn lease(bytes: &[u8]) {
 fn time(bytes: &[u8]) {
     let Some(number) = bytes.get(24..32).and_then(|bytes| bytes.try_into().ok()) else { return };
     let question = podium_link::sntp::SntpRequest::new(u64::from_be_bytes(number));
-    let _ = question.answered(bytes, Duration::from_millis(10));
+    let _ = question.parse_reply(bytes, Duration::from_millis(10));
 }
 
 fn layer(bytes: &[u8]) {

@@ -38,7 +38,7 @@ pub(crate) fn session() -> Session {
 pub(crate) fn routers() -> Vec<Vec<u8>> {
     let mut session = session();
     let open = session.take_output();
-    let _ = session.hear(&open, Duration::ZERO);
+    let _ = session.receive(&open, Duration::ZERO);
     vec![[open, session.take_output()].concat()]
 }
 

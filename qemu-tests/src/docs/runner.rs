@@ -14,7 +14,7 @@ use podium_local_cluster::process::Child;
 use podium_tidy::markdown::DocPage;
 use podium_tidy::steps::{self, Step};
 
-use crate::scenario::PATIENCE;
+use crate::scenario::WAIT_TIMEOUT;
 
 /// Retry interval. Faster polling would take CPU time from the cluster.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -83,9 +83,10 @@ impl Shell<'_> {
         let output = File::create(&self.printed)?;
         let mut command = self.bash(&format!("{}\nexport -p > \"$0\"", step.command));
         command.stdout(output.try_clone()?).stderr(output);
-        let status = Child::spawn(command)?.wait_for(PATIENCE)?;
+        let status = Child::spawn(command)?.wait_for(WAIT_TIMEOUT)?;
         let printed = String::from_utf8_lossy(&std::fs::read(&self.printed)?).into_owned();
-        let status = status.with_context(|| format!("no end after {PATIENCE:?}:\n{printed}"))?;
+        let status =
+            status.with_context(|| format!("no end after {WAIT_TIMEOUT:?}:\n{printed}"))?;
         step.judge(status.success(), &printed)
     }
 

@@ -26,7 +26,7 @@ pub enum MachineFault {
 
 impl Database {
     /// Injects the failure under load, waits for recovery, prints its duration and verifies the data. Returns the failed machine, for
-    /// [`Self::mend`]. Fails on data loss or split brain.
+    /// [`Self::recover`]. Fails on data loss or split brain.
     pub fn lose(&self, rig: &mut Rig, loss: MachineFault, chance: &mut Rng) -> anyhow::Result<u16> {
         let copies = rig.wait_for_copies(CLAIM)?.in_sync;
         let lost = self.serving(rig)?;
@@ -49,7 +49,7 @@ impl Database {
             ensure!(
                 first.is_some(),
                 "no write was acknowledged; connection errors: {:?}",
-                self.writer.complaints()
+                self.writer.last_errors()
             );
             Ok(first)
         })?;
@@ -65,7 +65,7 @@ impl Database {
     }
 
     /// Restores the machine and waits until it can host the database again. Also verifies any writes that it acknowledges meanwhile.
-    pub fn mend(&self, rig: &mut Rig, loss: MachineFault, lost: u16) -> anyhow::Result<()> {
+    pub fn recover(&self, rig: &mut Rig, loss: MachineFault, lost: u16) -> anyhow::Result<()> {
         match loss {
             MachineFault::Cable => rig.cluster.change_links(&LinkFault::Heal(None))?,
             MachineFault::Pause => rig.cluster.machine(lost).resume()?,

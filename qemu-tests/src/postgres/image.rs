@@ -36,7 +36,7 @@ recovery_init_sync_method = syncfs
 ";
 
 /// Initial SQL. It keeps a single database, because each has 300 files.
-const FIRST_WORDS: &str = "\
+const INITIAL_SQL: &str = "\
 create table entries (number bigint primary key, filler text)
 alter database template0 is_template false
 drop database template0
@@ -49,7 +49,7 @@ pub(super) fn build(cache: &Path) -> anyhow::Result<Image> {
     let tree = debian::unpack(cache, "postgres", &packages)?.canonicalize()?;
     let libc = debian::unpack(cache, "libc", &["libc6"])?.canonicalize()?;
     let made = tree.join("made");
-    let alone = debian::alone(&made)?;
+    let alone = debian::lock_directory(&made)?;
     if !made.join("seed.tar").exists() {
         empty_tables(&made)?;
         seed(&tree, &made)?;
@@ -113,7 +113,7 @@ fn seed(tree: &Path, made: &Path) -> anyhow::Result<()> {
     debian::run(initdb)?;
     fs::write(data.join("postgresql.conf"), SETTINGS)?;
     fs::write(data.join("pg_hba.conf"), "host all all all trust\n")?;
-    fs::write(work.path().join("words"), FIRST_WORDS)?;
+    fs::write(work.path().join("words"), INITIAL_SQL)?;
     let mut single = program("postgres");
     single.args(["--single", "-F", "-c", "exit_on_error=on", "-D"]).arg(&data).arg("template1");
     single.stdin(File::open(work.path().join("words"))?);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use crate::scenario::PATIENCE;
+use crate::scenario::WAIT_TIMEOUT;
 
 const VERSION: u32 = 3 << 16;
 /// Time for a running server to start a backend, even under emulation.
@@ -31,7 +31,7 @@ impl Connection {
         self.0.get_ref().set_read_timeout(Some(SIGN_IN_LIMIT))?;
         let names = b"user\0postgres\0database\0template1\0\0";
         self.exchange(&[], &[&VERSION.to_be_bytes()[..], names].concat())?;
-        self.0.get_ref().set_read_timeout(Some(PATIENCE))?;
+        self.0.get_ref().set_read_timeout(Some(WAIT_TIMEOUT))?;
         Ok(self)
     }
 

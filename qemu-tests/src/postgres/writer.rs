@@ -25,7 +25,7 @@ pub(super) struct AcknowledgedWrite {
 
 /// The writer threads, which stop on drop.
 pub(super) struct Writer {
-    ways: Vec<SocketAddr>,
+    addresses: Vec<SocketAddr>,
     ledger: Shared,
 }
 
@@ -45,31 +45,31 @@ struct WriteHistory {
 struct WriterConnection {
     stream: Option<TcpStream>,
     /// The last connection error.
-    complaint: String,
+    last_error: String,
 }
 
 impl Writer {
-    /// Starts the threads. `ways` has the database address of each machine.
-    pub(super) fn start(ways: Vec<SocketAddr>) -> Self {
+    /// Starts the threads. `addresses` has the database address of each machine.
+    pub(super) fn start(addresses: Vec<SocketAddr>) -> Self {
         let ledger = Shared::default();
         // Row numbers must not collide with those of an earlier run on the same disks.
         ledger.lock().numbers = jiff::Timestamp::now().as_microsecond().unsigned_abs();
-        ledger.lock().lines.resize_with(ways.len(), WriterConnection::default);
-        for (machine, way) in (0..).zip(ways.clone()) {
+        ledger.lock().lines.resize_with(addresses.len(), WriterConnection::default);
+        for (machine, way) in (0..).zip(addresses.clone()) {
             let ledger = ledger.clone();
             std::thread::spawn(move || {
                 while let Err(error) = ledger.write(machine, way) {
-                    let line = WriterConnection { stream: None, complaint: format!("{error:#}") };
+                    let line = WriterConnection { stream: None, last_error: format!("{error:#}") };
                     ledger.lock().lines[usize::from(machine)] = line;
                     std::thread::park_timeout(RETRY);
                 }
             });
         }
-        Self { ways, ledger }
+        Self { addresses, ledger }
     }
 
     pub(super) fn way_to(&self, machine: u16) -> SocketAddr {
-        self.ways[usize::from(machine)]
+        self.addresses[usize::from(machine)]
     }
 
     pub(super) fn acknowledged(&self) -> Vec<AcknowledgedWrite> {
@@ -81,8 +81,8 @@ impl Writer {
         self.ledger.lock().acknowledged.iter().filter(|it| it.sent > since).copied().collect()
     }
 
-    pub(super) fn complaints(&self) -> Vec<String> {
-        self.ledger.lock().lines.iter().map(|line| line.complaint.clone()).collect()
+    pub(super) fn last_errors(&self) -> Vec<String> {
+        self.ledger.lock().lines.iter().map(|line| line.last_error.clone()).collect()
     }
 
     pub(super) fn hang_up(&self, machine: u16) {
@@ -96,7 +96,7 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         self.ledger.lock().is_over = true;
-        (0..).take(self.ways.len()).for_each(|machine| self.hang_up(machine));
+        (0..).take(self.addresses.len()).for_each(|machine| self.hang_up(machine));
     }
 }
 

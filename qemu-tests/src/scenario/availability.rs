@@ -11,14 +11,14 @@ use super::Rig;
 /// Duration of the hostile load.
 const ATTACK: Duration = Duration::from_secs(10);
 /// Duration of the baseline measurement.
-const CALM: Duration = Duration::from_secs(5);
+const BASELINE: Duration = Duration::from_secs(5);
 /// Request timeout.
 const LIMIT: Duration = Duration::from_secs(30);
 
 impl Rig {
     /// Starts a hostile load with a deadline, and prints a normal client's p99 latency beside its baseline. Fails if that client gets an
     /// error, a `node` process exits, a Node becomes NotReady, or a container in the default namespace changes.
-    pub fn harms_nobody<Attack>(
+    pub fn stays_available_under<Attack>(
         &mut self,
         start: impl FnOnce(&mut Self, Instant) -> anyhow::Result<Attack>,
     ) -> anyhow::Result<Attack> {
@@ -26,7 +26,7 @@ impl Rig {
         let before = self.lives()?;
         // Connect first: all test clients share one source address, whose unauthenticated connection slots the load may fill.
         let mut session = self.cluster.api()?.session_within(LIMIT)?;
-        let (calm, _) = another_user(&mut session, CALM)?;
+        let (calm, _) = another_user(&mut session, BASELINE)?;
         let attack = start(self, Instant::now() + ATTACK)?;
         let (busy, answers) = another_user(&mut session, ATTACK)?;
         println!(

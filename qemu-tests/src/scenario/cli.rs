@@ -60,7 +60,7 @@ impl Rig {
         let line = self
             .wait_for_line(machine, &[&format!("`podium machine {command} "), "--fingerprint"])?;
         let fingerprint = line.trim_end_matches('`').rsplit(' ').next().unwrap_or_default();
-        Ok([self.way_to(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
+        Ok([self.forward_port(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
     }
 
     /// Writes the cluster's machine config with `more` appended, and returns the path.

@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 
-use super::{PATIENCE, Rig};
+use super::{Rig, WAIT_TIMEOUT};
 
 const HOST: &str = "shop.example.org";
 
@@ -89,7 +89,7 @@ impl Rig {
         machine: u16,
         shown: &CertificateDer<'static>,
     ) -> anyhow::Result<GatewayClient> {
-        let outside = self.way_to(machine, 443)?;
+        let outside = self.forward_port(machine, 443)?;
         let mut roots = RootCertStore::empty();
         roots.add(shown.clone())?;
         let config =
@@ -98,7 +98,7 @@ impl Rig {
         let config = std::sync::Arc::new(config.with_no_client_auth());
         self.until("the shop, with its certificate", |_| {
             let stream = TcpStream::connect(outside)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
             let tls = ClientConnection::new(config.clone(), HOST.try_into()?)?;
             let mut visitor = GatewayClient(BufReader::new(StreamOwned::new(tls, stream)));
             visitor.ask().map(|_| Some(visitor))

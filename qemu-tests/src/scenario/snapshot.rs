@@ -9,7 +9,7 @@ use podium_local_cluster::{ClusterOptions, debian};
 use super::{Rig, blank};
 
 /// Returns options for [`Rig::thaw`], after deleting any earlier cluster called `name`.
-pub fn frozen(name: &str) -> anyhow::Result<LoadOptions> {
+pub fn snapshot_options(name: &str) -> anyhow::Result<LoadOptions> {
     let ClusterOptions { layout, image, .. } = blank(name)?;
     // A clock jump during a rollout would exceed its progress deadline.
     Ok(LoadOptions { keep_time: true, ..LoadOptions::new(layout, image) })
@@ -21,7 +21,7 @@ impl Rig {
         let started = Instant::now();
         let folder = options.layout.cache().join("frozen").join(machines.to_string());
         // Keep other tests from replacing the snapshot while it loads.
-        let alone = debian::alone(&folder)?;
+        let alone = debian::lock_directory(&folder)?;
         let snapshot = snapshot(&folder.join("snapshot"), options, machines)?;
         let loading = Instant::now();
         let mut rig = Self::of(snapshot.load(options)?)?;

@@ -99,7 +99,7 @@ impl Rig {
             machine_name(survivor),
             took.as_secs_f64()
         );
-        let limit = self.cluster.patient(WRITABLE);
+        let limit = self.cluster.scale_timeout(WRITABLE);
         ensure!(took <= limit, "that is more than {limit:?}");
         Ok(survivor)
     }

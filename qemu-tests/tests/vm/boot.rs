@@ -11,7 +11,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::{Cluster, ClusterOptions, debian};
 use podium_qemu_tests::scenario::{
-    BOOT_LIMIT, CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, blank, project, wait_console,
+    BOOT_LIMIT, CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, blank, project, wait_console,
 };
 use ring::digest::{Context as Sum, SHA256};
 use rustix::fs::SeekFrom;
@@ -64,7 +64,7 @@ fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["apply", "-f", &example.display().to_string()])?;
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
     // Without a probe, Redis is Ready before it listens.
-    rig.wait_for_redis("redis-master", PATIENCE)?;
+    rig.wait_for_redis("redis-master", WAIT_TIMEOUT)?;
     Ok(())
 }
 
@@ -227,7 +227,7 @@ fn crc32(bytes: &[u8]) -> u32 {
 }
 
 fn switch_off(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let limit = cluster.patient(Duration::from_secs(30));
+    let limit = cluster.scale_timeout(Duration::from_secs(30));
     ensure!(
         cluster.machine(0).shut_down(limit)?,
         "the power button does nothing\n{}",

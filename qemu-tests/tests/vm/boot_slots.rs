@@ -79,7 +79,7 @@ fn the_next_version_keeps_what_the_first_has_written(
     rig.wait_blessed(&first.to_string())?;
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: of-the-first}}")?;
     let from = rig.cluster.machine(0).writes()?.entries().len();
-    next.hand_over(rig, 0)?;
+    next.upload(rig, 0)?;
     next.ask(rig)?;
     wait_console(&mut rig.cluster, &format!("{} is on trial; {first} rests", next.version))?;
     rig.wait_blessed(&next.version)?;

@@ -9,7 +9,7 @@ use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, ListeningCommand, Table};
 use podium_qemu_tests::scenario::{
-    CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, http_get, native_options,
+    CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, http_get, native_options,
 };
 use podium_qemu_tests::terminal::Terminal;
 use podium_qemu_tests::tools::Tool;
@@ -91,9 +91,9 @@ fn a_followed_log_ends_with_its_pod(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&words)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/counter", POD_LIMIT])?;
     let mut follower = Terminal::start(rig.kubectl.command(&["logs", "-f", "counter"]), 24, 80)?;
-    follower.read_until("1\r\n2\r\n3\r\n4\r\n5\r\n", PATIENCE)?;
+    follower.read_until("1\r\n2\r\n3\r\n4\r\n5\r\n", WAIT_TIMEOUT)?;
     rig.kubectl.run(&["delete", "pod", "counter", "--grace-period=1"])?;
-    let end = follower.wait(PATIENCE)?;
+    let end = follower.wait(WAIT_TIMEOUT)?;
     ensure!(end.success(), "logs -f: {end}");
     Ok(())
 }

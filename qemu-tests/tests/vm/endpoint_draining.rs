@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::registry::content::static_bash;
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, native_options};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, native_options};
 use serde_json::Value;
 
 use requests::RequestStats;
@@ -187,7 +187,7 @@ fn a_reboot_of_the_leader_loses_nothing(rig: &mut Rig) -> anyhow::Result<()> {
     let leader = rig.leader()?;
     loses_nothing(rig, &others(leader), |rig| {
         drain(rig, leader)?;
-        let obeys = rig.cluster.machine(leader).shut_down(PATIENCE)?;
+        let obeys = rig.cluster.machine(leader).shut_down(WAIT_TIMEOUT)?;
         ensure!(obeys, "{} does not obey its power button", machine_name(leader));
         rig.until("another leader", |rig| Ok((rig.leader()? != leader).then_some(())))?;
         update(rig)?;

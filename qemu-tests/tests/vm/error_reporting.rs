@@ -7,7 +7,8 @@ use podium_init::config::document;
 use podium_local_cluster::registry::content;
 use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{
-    BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, frozen, native_options, wait_console,
+    BOOT_LIMIT, CLIENT, FILL, POD_LIMIT, Rig, Scenario, blank, native_options, snapshot_options,
+    wait_console,
 };
 
 /// Checks that kubectl rejects the input with exactly this message.
@@ -401,7 +402,7 @@ fn full_disk_is_reported_and_survived() -> anyhow::Result<()> {
         ("pods come to run", pods_come_to_run),
         ("a full disk is survived and told", a_full_disk_is_survived_and_told),
     ];
-    Rig::thaw(&frozen("vm-full-disk")?, 1)?.run(&scenarios)
+    Rig::thaw(&snapshot_options("vm-full-disk")?, 1)?.run(&scenarios)
 }
 
 mod native {
@@ -458,7 +459,7 @@ mod extended {
             let line = wait_console(&mut cluster, "] node ")?;
             ensure!(line.ends_with("!! not started: there is no usable config"), "{line}");
             wait_console(&mut cluster, "address 10.77.0.10 on eth0")?;
-            let limit = cluster.patient(Duration::from_secs(30));
+            let limit = cluster.scale_timeout(Duration::from_secs(30));
             ensure!(cluster.machine(0).shut_down(limit)?, "the power button does nothing");
         }
         std::fs::write(&path, &good)?;

@@ -83,7 +83,7 @@ crane/bin/crane --insecure index append --flatten=false -m $REGISTRY/builders/py
 /// Builds an OCI layout, unless the cache has one from the same recipe. Returns the directory that contains it.
 fn build(cache: &Path) -> anyhow::Result<PathBuf> {
     let directory = cache.join("builders");
-    let _lock = debian::alone(&directory)?;
+    let _lock = debian::lock_directory(&directory)?;
     let (recipe, marker) = ([BASE, NGINX, POSTGRES].concat(), directory.join("recipe"));
     if !std::fs::read_to_string(&marker).is_ok_and(|built| built == recipe) {
         let script = format!("rm -rf recipe oci context storage run bundle{recipe}");

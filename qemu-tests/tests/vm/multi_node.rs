@@ -2,7 +2,7 @@
 //! in order.
 
 use podium_local_cluster::ClusterOptions;
-use podium_qemu_tests::scenario::{Rig, Scenario, blank, frozen, native_options};
+use podium_qemu_tests::scenario::{Rig, Scenario, blank, native_options, snapshot_options};
 
 use crate::traffic;
 
@@ -57,7 +57,7 @@ mod extended {
 
     #[test]
     fn cluster_survives_leader_power_and_disk_failures() -> anyhow::Result<()> {
-        let rig = Rig::thaw(&frozen("vm-multi-node-extended")?, 3)?;
+        let rig = Rig::thaw(&snapshot_options("vm-multi-node-extended")?, 3)?;
         run(
             rig,
             &[

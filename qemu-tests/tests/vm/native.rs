@@ -12,7 +12,7 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::links::{self, LinkEnd, LinkFault};
 use podium_local_cluster::{ClusterOptions, Provider};
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, blank, image, podium, refused};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, WAIT_TIMEOUT, blank, image, podium, refused};
 use podium_qemu_tests::tools::Tool;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Pid, Signal, kill_process};
@@ -262,7 +262,7 @@ fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T>
     let started = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started.elapsed() < PATIENCE => {
+            Err(_) if started.elapsed() < WAIT_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(200));
             }
             result => return result,

@@ -255,7 +255,7 @@ impl Clients {
         };
         let latest = self.record.latest();
         while self.seen < latest {
-            let event = watcher.events.recv_timeout(podium_qemu_tests::scenario::PATIENCE);
+            let event = watcher.events.recv_timeout(podium_qemu_tests::scenario::WAIT_TIMEOUT);
             let event = event.with_context(|| format!("the watch is silent at {}", self.seen))?;
             if is_of_a_writer(&event) {
                 self.unproven.push(event?);

@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::scenario::{CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, native_options};
+use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, native_options};
 use podium_qemu_tests::terminal::Terminal;
 use serde_json::Value;
 
@@ -148,22 +148,22 @@ fn pods_of_every_kind_come_to_run(rig: &mut Rig) -> anyhow::Result<()> {
 fn exec_gives_a_terminal(rig: &mut Rig) -> anyhow::Result<()> {
     let exec = rig.kubectl.command(&["exec", "-i", "-t", "client", "--", "sh"]);
     let mut terminal = Terminal::start(exec, 33, 77)?;
-    terminal.read_until("# ", PATIENCE)?;
+    terminal.read_until("# ", WAIT_TIMEOUT)?;
     terminal.type_text("tty\r")?;
-    terminal.read_until("/dev/pts/", PATIENCE)?;
-    terminal.read_until("# ", PATIENCE)?;
+    terminal.read_until("/dev/pts/", WAIT_TIMEOUT)?;
+    terminal.read_until("# ", WAIT_TIMEOUT)?;
     terminal.type_text("stty size\r")?;
-    terminal.read_until("33 77\r\n", PATIENCE)?;
+    terminal.read_until("33 77\r\n", WAIT_TIMEOUT)?;
     // A terminal turns Ctrl-C into a signal: the sleep ends, the shell does not.
-    terminal.read_until("# ", PATIENCE)?;
+    terminal.read_until("# ", WAIT_TIMEOUT)?;
     terminal.type_text("sleep 4000001\r")?;
     rig.until("the sleep", |rig| {
         Ok((!processes(rig, &["sleep 4000001"])?.is_empty()).then_some(()))
     })?;
     terminal.type_text("\u{3}")?;
-    terminal.read_until("# ", PATIENCE)?;
+    terminal.read_until("# ", WAIT_TIMEOUT)?;
     terminal.type_text("exit 7\r")?;
-    let end = terminal.wait(PATIENCE)?;
+    let end = terminal.wait(WAIT_TIMEOUT)?;
     ensure!(end.code() == Some(7), "{end}");
     Ok(())
 }

@@ -19,7 +19,7 @@ fn three_losses(rig: &mut Rig) -> anyhow::Result<()> {
     let (database, mut chance) = (Database::start(rig)?, Rng::new(rig.cluster.seed()));
     for loss in [MachineFault::Cable, MachineFault::Pause] {
         let lost = database.lose(rig, loss, &mut chance)?;
-        database.mend(rig, loss, lost)?;
+        database.recover(rig, loss, lost)?;
     }
     database.lose(rig, MachineFault::Power, &mut chance).map(drop)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::{
-    BOOT_LIMIT, CLIENT, PATIENCE, POD_LIMIT, Rig, Scenario, frozen, project,
+    BOOT_LIMIT, CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, project, snapshot_options,
 };
 
 fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
@@ -21,7 +21,7 @@ fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn a_pod_finds_the_service_by_name_and_uses_it(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.wait_for_redis("redis-master", PATIENCE)?;
+    rig.wait_for_redis("redis-master", WAIT_TIMEOUT)?;
     let found = rig.exec(&["nslookup", "redis-master.default.svc.cluster.local"])?;
     ensure!(found.contains("10.96."), "{found}");
     let answer = rig.exec(&[
@@ -126,7 +126,7 @@ fn a_power_cut_loses_nothing_that_was_acknowledged(rig: &mut Rig) -> anyhow::Res
 }
 
 fn the_power_button_ends_the_machine_in_order(rig: &mut Rig) -> anyhow::Result<()> {
-    let limit = rig.cluster.patient(Duration::from_secs(30));
+    let limit = rig.cluster.scale_timeout(Duration::from_secs(30));
     ensure!(rig.cluster.machine(0).shut_down(limit)?, "the machine still runs after {limit:?}");
     ensure!(rig.cluster.consoles().contains("powering off"), "the console does not say so");
     Ok(())
@@ -153,5 +153,5 @@ fn redis_example_runs_on_single_node() -> anyhow::Result<()> {
         ),
         ("the power button ends the machine in order", the_power_button_ends_the_machine_in_order),
     ];
-    Rig::thaw(&frozen("vm-redis")?, 1)?.run(&scenarios)
+    Rig::thaw(&snapshot_options("vm-redis")?, 1)?.run(&scenarios)
 }

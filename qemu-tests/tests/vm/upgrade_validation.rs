@@ -66,12 +66,12 @@ fn send(api: &HttpsClient, offer: &ImageUpload) -> anyhow::Result<HttpResponse> 
         "POST /apis/podium.dev/v1/machines/n1/image?digest={digest}&signature={signature} HTTP/1.1\r\n\
          Host: n1\r\nContent-Length: {length}\r\nExpect: 100-continue\r\n\r\n"
     );
-    session.say(head.as_bytes())?;
+    session.send_raw(head.as_bytes())?;
     let answer = session.answer()?;
     if answer.status != 100 {
         return Ok(answer);
     }
-    session.say(body)?;
+    session.send_raw(body)?;
     session.answer()
 }
 

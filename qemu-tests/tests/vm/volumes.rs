@@ -4,12 +4,12 @@ mod claims;
 mod csi;
 mod local;
 
-use podium_qemu_tests::scenario::{Rig, frozen};
+use podium_qemu_tests::scenario::{Rig, snapshot_options};
 
 /// Includes the QEMU smoke test of backups.
 #[test]
 fn persistent_volumes_work_on_single_node() -> anyhow::Result<()> {
-    let mut rig = Rig::thaw(&frozen("vm-disks")?, 1)?;
+    let mut rig = Rig::thaw(&snapshot_options("vm-disks")?, 1)?;
     rig.run_chosen(&[
         claims::SCENARIOS,
         local::SCENARIOS,

@@ -7,11 +7,11 @@ mod resource_metrics;
 mod trust_bundles;
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{Rig, Scenario, frozen, native_options, project};
+use podium_qemu_tests::scenario::{Rig, Scenario, native_options, project, snapshot_options};
 use serde_json::{Value, json};
 
 /// Runs kubectl commands and checks that each output contains its expected text.
-fn type_in(rig: &Rig, commands: &[(&str, &str)]) -> anyhow::Result<()> {
+fn expect_kubectl(rig: &Rig, commands: &[(&str, &str)]) -> anyhow::Result<()> {
     for (command, words) in commands {
         let said = rig.kubectl.run(&command.split(' ').collect::<Vec<_>>())?;
         ensure!(said.contains(words), "{command} does not say {words:?}:\n{said}");
@@ -32,7 +32,7 @@ fn an_indexed_job_with_a_sidecar_finds_stateful_pods_by_name(rig: &mut Rig) -> a
         ("get all", "Europe/Berlin"),
         ("delete cronjob roll-call --cascade=foreground --timeout=300s", "deleted"),
     ];
-    type_in(rig, &commands)
+    expect_kubectl(rig, &commands)
 }
 
 fn a_daemon_is_renewed_and_goes_back(rig: &mut Rig) -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ fn a_daemon_is_renewed_and_goes_back(rig: &mut Rig) -> anyhow::Result<()> {
         ("rollout history daemonset/census", "CHANGE-CAUSE\n2 "),
         ("drain n1 --ignore-daemonsets --dry-run=server", "drained"),
     ];
-    type_in(rig, &commands)
+    expect_kubectl(rig, &commands)
 }
 
 fn kubectl_works_with_a_replication_controller(rig: &mut Rig) -> anyhow::Result<()> {
@@ -76,12 +76,12 @@ fn kubectl_works_with_a_replication_controller(rig: &mut Rig) -> anyhow::Result<
         ("annotate pods -l app=old seen=yes", "annotated"),
         ("delete rc old", "deleted"),
     ];
-    type_in(rig, &commands)
+    expect_kubectl(rig, &commands)
 }
 
 fn a_cron_job_runs_by_itself(rig: &mut Rig) -> anyhow::Result<()> {
     let done = "wait --for=jsonpath={.status.lastSuccessfulTime} cronjob/tick --timeout=300s";
-    type_in(rig, &[(done, "condition met"), ("describe cronjob tick", "Created job tick-")])
+    expect_kubectl(rig, &[(done, "condition met"), ("describe cronjob tick", "Created job tick-")])
 }
 
 /// These need the cgroup controllers and the kernel of the image.
@@ -102,7 +102,7 @@ fn pods_are_limited_isolated_and_measured() -> anyhow::Result<()> {
             resource_metrics::a_busy_pod_is_measured_and_gets_help,
         ),
     ];
-    let mut rig = Rig::thaw(&frozen("vm-workloads")?, 1)?;
+    let mut rig = Rig::thaw(&snapshot_options("vm-workloads")?, 1)?;
     resource_metrics::begin(&rig)?;
     rig.run(&scenarios)
 }

@@ -100,16 +100,17 @@ impl Disk {
     }
 
     /// The space available to new volumes.
-    pub(crate) fn room_bytes(&self) -> Result<u64, DiskError> {
+    pub(crate) fn available_bytes(&self) -> Result<u64, DiskError> {
         let above = self.folder.parent().unwrap_or(&self.folder);
         let disk = rustix::fs::statvfs(above).map_err(failed("measure", above))?;
-        let kept = kept_bytes(self.name.is_empty(), disk.f_blocks.saturating_mul(disk.f_frsize));
-        let owed: u64 = self.owed().map(|(_, bytes)| bytes).sum();
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(owed))
+        let kept =
+            reserved_bytes(self.name.is_empty(), disk.f_blocks.saturating_mul(disk.f_frsize));
+        let holes: u64 = self.holes().map(|(_, bytes)| bytes).sum();
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(holes))
     }
 
     /// Lists volumes with holes, and the size of those holes. A loop device always punches a hole for a write-zeroes request.
-    pub(crate) fn owed(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
+    pub(crate) fn holes(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| is_volume(path)).filter_map(|path| {
             let file = fs::metadata(&path).ok()?;
@@ -136,7 +137,7 @@ fn is_volume(path: &Path) -> bool {
     FORMS.iter().any(|(it, form)| extension == *it && form.purpose != Purpose::Snapshot)
 }
 
-fn kept_bytes(is_state: bool, size_bytes: u64) -> u64 {
+fn reserved_bytes(is_state: bool, size_bytes: u64) -> u64 {
     match is_state {
         true => (size_bytes / 100).saturating_mul(STATE_KEPT_PERCENT).max(STATE_KEPT_BYTES),
         false => size_bytes / 100 * OTHER_KEPT_PERCENT,
@@ -155,9 +156,9 @@ mod tests {
 
     #[test]
     fn state_reserve_is_a_fifth_with_a_minimum() {
-        assert_eq!(kept_bytes(true, 100 << 30), 20 << 30);
-        assert_eq!(kept_bytes(true, 1 << 30), 512 << 20);
-        assert_eq!(kept_bytes(false, 100 << 30), 1 << 30);
+        assert_eq!(reserved_bytes(true, 100 << 30), 20 << 30);
+        assert_eq!(reserved_bytes(true, 1 << 30), 512 << 20);
+        assert_eq!(reserved_bytes(false, 100 << 30), 1 << 30);
     }
 
     #[test]

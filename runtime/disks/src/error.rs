@@ -60,7 +60,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), DiskError> {
 }
 
 /// Ignores `NotFound` from a removal.
-pub(crate) fn unless_gone(removed: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -11,7 +11,7 @@ use podium_init::ext4::{self, VOLUMES};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::disk::{Disk, FileKind, Purpose, VolumeFile, is_mounted};
-use crate::error::{DiskError, check_name, failed, unless_gone};
+use crate::error::{DiskError, check_name, failed, ignore_not_found};
 use crate::locks::VolumeLocks;
 use crate::loop_device::LoopDevice;
 use crate::sparse_copy::{self, Buffer, Extent};
@@ -71,20 +71,22 @@ pub struct Disks {
     pub(crate) layout: Layout,
     pub(crate) turns: VolumeLocks,
     /// Held from checking free space until the space is allocated.
-    taking: Mutex<()>,
+    allocation_lock: Mutex<()>,
 }
 
 impl Disks {
     /// Performs no I/O.
     #[must_use]
     pub fn new(layout: Layout) -> Self {
-        Self { layout, turns: VolumeLocks::default(), taking: Mutex::default() }
+        Self { layout, turns: VolumeLocks::default(), allocation_lock: Mutex::default() }
     }
 
     /// The space available to new volumes on each configured disk, by name. Disks that cannot be measured are omitted.
     #[must_use]
     pub fn room(&self) -> Vec<(String, u64)> {
-        self.given().filter_map(|disk| Some((disk.name.clone(), disk.room_bytes().ok()?))).collect()
+        self.given()
+            .filter_map(|disk| Some((disk.name.clone(), disk.available_bytes().ok()?)))
+            .collect()
     }
 
     /// The size of a volume file, or `None` if no disk has it. Fails if a disk cannot be read.
@@ -95,18 +97,18 @@ impl Disks {
     /// Creates a file unless it exists, and returns its size. A mounted source is frozen while it is read.
     ///
     /// On error no partial file remains. An open block volume cannot be frozen, so as a source it gives [`DiskError::InUse`].
-    pub fn make(&self, order: &FileSpec<'_>) -> Result<u64, DiskError> {
-        let _turn = self.turns.take(order.name)?;
-        if let Some(found) = self.find(order.name)? {
+    pub fn make(&self, spec: &FileSpec<'_>) -> Result<u64, DiskError> {
+        let _turn = self.turns.take(spec.name)?;
+        if let Some(found) = self.find(spec.name)? {
             return found.disk.sync().map(|()| found.bytes);
         }
-        self.sweep(order.name)?;
-        let made = match order.source {
-            "" => self.make_empty(order),
-            _ => self.make_copy(order),
+        self.remove_partial(spec.name)?;
+        let made = match spec.source {
+            "" => self.make_empty(spec),
+            _ => self.make_copy(spec),
         };
-        let named = made.and_then(|(disk, file)| finish(&disk, &file, order));
-        named.inspect_err(|_| drop(self.sweep(order.name)))
+        let named = made.and_then(|(disk, file)| finish(&disk, &file, spec));
+        named.inspect_err(|_| drop(self.remove_partial(spec.name)))
     }
 
     /// Expands a volume to at least `bytes`, even while it is open, and returns its size. On error the volume stays usable.
@@ -137,7 +139,7 @@ impl Disks {
     /// Deletes a volume file and any partial file of that name. Returns [`DiskError::InUse`] while the volume is open.
     pub fn erase(&self, name: &str) -> Result<(), DiskError> {
         let _turn = self.turns.take(name)?;
-        self.sweep(name)?;
+        self.remove_partial(name)?;
         let Some(VolumeFile { disk, path, .. }) = self.find(name)? else { return Ok(()) };
         if self.is_in_use(name, &path)? {
             return Err(DiskError::InUse(name.to_owned()));
@@ -147,8 +149,8 @@ impl Disks {
     }
 
     /// Reallocates the holes that write-zeroes requests have punched. Call it periodically. Tries all volumes and returns the first error.
-    pub fn mend(&self) -> Result<(), DiskError> {
-        let mended = self.all().flat_map(|disk| disk.owed()).map(|(path, _)| fill_holes(&path));
+    pub fn reallocate_holes(&self) -> Result<(), DiskError> {
+        let mended = self.all().flat_map(|disk| disk.holes()).map(|(path, _)| fill_holes(&path));
         mended.collect::<Vec<_>>().into_iter().collect()
     }
 
@@ -191,20 +193,20 @@ impl Disks {
         self.all().filter(|it| given.contains(&it.name) || (given.is_empty() && it.name.is_empty()))
     }
 
-    fn make_empty(&self, order: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
-        let smallest = if order.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
-        let bytes = whole_mib(order.bytes).max(smallest);
-        let head = order.form().head_bytes();
+    fn make_empty(&self, spec: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
+        let smallest = if spec.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
+        let bytes = whole_mib(spec.bytes).max(smallest);
+        let head = spec.form().head_bytes();
         let (disk, file) =
-            self.begin(order, head.saturating_add(bytes), head.saturating_add(bytes))?;
-        let path = disk.unfinished(order.name);
+            self.begin(spec, head.saturating_add(bytes), head.saturating_add(bytes))?;
+        let path = disk.unfinished(spec.name);
         self.reserve(
             &disk,
             (&file, &path),
             &[Extent { at: 0, bytes: head.saturating_add(bytes) }],
         )?;
         let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
-        if let Some(template) = fitting.filter(|_| !order.block) {
+        if let Some(template) = fitting.filter(|_| !spec.block) {
             let written =
                 ext4::make_in_zeroes(&self.layout.templates.join(template.name), &file, head);
             written
@@ -214,36 +216,36 @@ impl Disks {
         Ok((disk, file))
     }
 
-    fn make_copy(&self, order: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
-        let _turn = self.turns.take(order.source)?;
-        let source = self.get(order.source)?;
-        if source.form.block != order.block {
-            return Err(DiskError::Mode(order.source.to_owned()));
+    fn make_copy(&self, spec: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
+        let _turn = self.turns.take(spec.source)?;
+        let source = self.get(spec.source)?;
+        if source.form.block != spec.block {
+            return Err(DiskError::Mode(spec.source.to_owned()));
         }
         let from = File::open(&source.path).map_err(failed("open", &source.path))?;
-        let (skipped, head) = (source.form.head_bytes(), order.form().head_bytes());
+        let (skipped, head) = (source.form.head_bytes(), spec.form().head_bytes());
         let written = || sparse_copy::written(&from, skipped).map_err(failed("read", &source.path));
-        let bytes = head.saturating_add(whole_mib(order.bytes).max(source.bytes));
+        let bytes = head.saturating_add(whole_mib(spec.bytes).max(source.bytes));
         // Check for space first, so that the source is not frozen for a copy that cannot fit.
-        let needed = if order.snapshot { sparse_copy::sum(&written()?) } else { bytes };
-        let (disk, file) = match self.begin(order, bytes, needed) {
+        let needed = if spec.snapshot { sparse_copy::sum(&written()?) } else { bytes };
+        let (disk, file) = match self.begin(spec, bytes, needed) {
             // Much of what was written may be zeroes, which a snapshot does not store.
-            Err(DiskError::NoRoom { .. }) if order.snapshot => {
+            Err(DiskError::NoRoom { .. }) if spec.snapshot => {
                 let needed = sparse_copy::count_nonzero(&source.path, skipped, &written()?);
-                self.begin(order, bytes, needed.map_err(failed("read", &source.path))?)?
+                self.begin(spec, bytes, needed.map_err(failed("read", &source.path))?)?
             }
             begun => begun?,
         };
-        let path = disk.unfinished(order.name);
-        if !order.snapshot {
+        let path = disk.unfinished(spec.name);
+        if !spec.snapshot {
             self.reserve(&disk, (&file, &path), &[Extent { at: 0, bytes }])?;
         }
-        self.while_still(order.source, &source, || {
+        self.while_frozen(spec.source, &source, || {
             let (pieces, mut buffer) = (written()?, Buffer::new());
             for piece in sparse_copy::split(&pieces) {
                 let data =
                     buffer.read(&from, skipped, piece).map_err(failed("read", &source.path))?;
-                if order.snapshot {
+                if spec.snapshot {
                     self.reserve(&disk, (&file, &path), &data.pieces())?;
                 }
                 data.write_to(&file, head).map_err(failed("copy into", &path))?;
@@ -257,15 +259,15 @@ impl Disks {
     /// Creates a sparse temporary file on the disk with the most free space.
     fn begin(
         &self,
-        order: &FileSpec<'_>,
+        spec: &FileSpec<'_>,
         bytes: u64,
         needed: u64,
     ) -> Result<(Disk, File), DiskError> {
-        let meant = self.given().filter(|disk| order.disk.is_empty() || disk.name == order.disk);
-        let measured = meant.filter_map(|disk| Some((disk.room_bytes().ok()?, disk)));
+        let meant = self.given().filter(|disk| spec.disk.is_empty() || disk.name == spec.disk);
+        let measured = meant.filter_map(|disk| Some((disk.available_bytes().ok()?, disk)));
         let (left, disk) = measured.max_by_key(|(left, _)| *left).ok_or(DiskError::NoDisk)?;
         fits(needed, left)?;
-        let (folder, path) = (&disk.folder, disk.unfinished(order.name));
+        let (folder, path) = (&disk.folder, disk.unfinished(spec.name));
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(failed("create", folder))?;
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
@@ -280,33 +282,33 @@ impl Disks {
         (file, path): (&File, &Path),
         pieces: &[Extent],
     ) -> Result<(), DiskError> {
-        let _alone = self.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        fits(sparse_copy::sum(pieces), disk.room_bytes()?)?;
+        let _alone = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        fits(sparse_copy::sum(pieces), disk.available_bytes()?)?;
         let take = |it: &Extent| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
         pieces.iter().try_for_each(take).map_err(failed("allocate space for", path))
     }
 
-    fn sweep(&self, name: &str) -> Result<(), DiskError> {
+    fn remove_partial(&self, name: &str) -> Result<(), DiskError> {
         // Check existence first: on a read-only file system, removing even a missing file fails.
         let mut left = self.all().map(|disk| disk.unfinished(name)).filter(|path| path.exists());
         left.try_for_each(|path| {
-            unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+            ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
         })
     }
 }
 
 /// Syncs the temporary file and renames it to its final name.
-fn finish(disk: &Disk, file: &File, order: &FileSpec<'_>) -> Result<u64, DiskError> {
-    let path = disk.path(order.name, order.form());
+fn finish(disk: &Disk, file: &File, spec: &FileSpec<'_>) -> Result<u64, DiskError> {
+    let path = disk.path(spec.name, spec.form());
     file.sync_all().map_err(failed("sync", &path))?;
     sparse_copy::forget(file);
-    fs::rename(disk.unfinished(order.name), &path).map_err(failed("name", &path))?;
+    fs::rename(disk.unfinished(spec.name), &path).map_err(failed("name", &path))?;
     disk.sync()?;
     Ok(file
         .metadata()
         .map_err(failed("stat", &path))?
         .len()
-        .saturating_sub(order.form().head_bytes()))
+        .saturating_sub(spec.form().head_bytes()))
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::error::{DiskError, check_name};
 
 /// Long enough for an open or close. A copy can take an hour, so callers that wait for one get an error and retry.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The set of locked volume names.
 #[derive(Debug, Default)]
@@ -23,14 +23,15 @@ pub(crate) struct VolumeGuard<'a> {
 }
 
 impl VolumeLocks {
-    pub(crate) fn is_taken(&self, name: &str) -> bool {
+    pub(crate) fn is_locked(&self, name: &str) -> bool {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
     }
 
     pub(crate) fn take<'a>(&'a self, name: &'a str) -> Result<VolumeGuard<'a>, DiskError> {
         check_name(name)?;
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.freed.wait_timeout_while(taken, PATIENCE, |taken| taken.contains(name));
+        let waited =
+            self.freed.wait_timeout_while(taken, LOCK_TIMEOUT, |taken| taken.contains(name));
         let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
         match taken.insert(name.to_owned()) {
             true => Ok(VolumeGuard { turns: self, name }),

@@ -33,9 +33,9 @@ const PORT: u16 = 2049;
 /// NFS versions in the order tried, unless the options specify one.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
 /// The probe timeout, which allows for two lost handshake packets.
-const GREETING: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The mount timeout. A mount takes about twenty RPCs, and pod deletion waits for it.
-const MOUNTING: Duration = Duration::from_secs(15);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Options for creating and deleting directories, which fails after about 30 s and is retried.
 const SOFT: &str = "soft,timeo=50,retrans=2";
 /// One RPC record with the NFSv4 NULL procedure and no credentials. Servers of other versions also reply.
@@ -56,7 +56,7 @@ pub struct Export {
 #[derive(Debug, Default)]
 pub struct Client {
     /// The last timed-out mount of each server, while its thread is alive.
-    left_behind: Mutex<BTreeMap<SocketAddr, Weak<Export>>>,
+    timed_out: Mutex<BTreeMap<SocketAddr, Weak<Export>>>,
 }
 
 impl Client {
@@ -93,18 +93,18 @@ impl Client {
 
     fn detached(&self, export: Export) -> Result<OwnedFd, DiskError> {
         let (server, source) = (export.server(), PathBuf::from(export.source()));
-        let left_behind = || self.left_behind.lock().unwrap_or_else(PoisonError::into_inner);
-        left_behind().retain(|_, export| export.strong_count() > 0);
-        let is_awaited = left_behind().contains_key(&server);
-        if is_awaited || greet(server).is_err() {
+        let timed_out = || self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
+        timed_out().retain(|_, export| export.strong_count() > 0);
+        let is_awaited = timed_out().contains_key(&server);
+        if is_awaited || probe(server).is_err() {
             return Err(DiskError::Silent(server));
         }
         let export = Arc::new(export);
         let in_work = Arc::downgrade(&export);
-        match within(MOUNTING, move || export.negotiate()) {
+        match within(MOUNT_TIMEOUT, move || export.negotiate()) {
             Some(mounted) => mounted.map_err(failed("mount", &source)),
             None => {
-                left_behind().insert(server, in_work);
+                timed_out().insert(server, in_work);
                 Err(DiskError::Silent(server))
             }
         }
@@ -186,7 +186,7 @@ impl MountedExport {
     ///
     /// A killed process waits uninterruptibly to close its files, so this is the only way to let it exit.
     pub fn interrupt_if_silent(&self) {
-        if greet(self.server).is_ok() {
+        if probe(self.server).is_ok() {
             return;
         }
         // The open descriptor makes the unmount itself fail. Neither call contacts the server.
@@ -223,9 +223,9 @@ pub fn within<T: Send + 'static>(
 }
 
 /// Probes a server. The kernel sets up one NFS client at a time, so an unresponsive server would block mounts of all others.
-fn greet(server: SocketAddr) -> io::Result<()> {
-    let mut stream = TcpStream::connect_timeout(&server, GREETING)?;
-    stream.set_read_timeout(Some(GREETING))?;
+fn probe(server: SocketAddr) -> io::Result<()> {
+    let mut stream = TcpStream::connect_timeout(&server, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(NULL_CALL.map(u32::to_be_bytes).as_flattened())?;
     stream.read_exact(&mut [0; 4])
 }

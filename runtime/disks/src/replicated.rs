@@ -62,7 +62,7 @@ pub struct MirroredVolume<'a> {
     name: &'a str,
     /// A digest of the name, for kernel objects with short names.
     id: [u8; 16],
-    notes: RuntimeState,
+    runtime_state: RuntimeState,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,8 +147,8 @@ impl Disks {
     /// Returns a handle to a replicated volume, or [`DiskError::Name`] for an invalid name.
     pub fn mirror<'a>(&'a self, name: &'a str) -> Result<MirroredVolume<'a>, DiskError> {
         check_name(name)?;
-        let notes = RuntimeState(self.layout.run.join(name));
-        Ok(MirroredVolume { disks: self, name, id: digest(name), notes })
+        let runtime_state = RuntimeState(self.layout.run.join(name));
+        Ok(MirroredVolume { disks: self, name, id: digest(name), runtime_state })
     }
 
     /// The names of the mirrored volumes that are open here.
@@ -167,7 +167,7 @@ impl MirroredVolume<'_> {
     pub fn offer(&self, address: Ipv4Addr, offer: &str) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let file = self.copy()?.path;
-        if nvme_target::standing(self.name, &file).as_deref() == Some(offer) {
+        if nvme_target::active_export(self.name, &file).as_deref() == Some(offer) {
             return Ok(());
         }
         if LoopDevice::of(&file)?.is_some() {
@@ -190,13 +190,13 @@ impl MirroredVolume<'_> {
     /// Reads the volume's local state.
     pub fn observe(&self) -> Result<ObservedVolume, DiskError> {
         let copy = self.copy().ok();
-        let offer = copy.as_ref().and_then(|it| nvme_target::standing(self.name, &it.path));
-        let open = self.notes.exist().then(|| self.observe_open()).transpose()?;
+        let offer = copy.as_ref().and_then(|it| nvme_target::active_export(self.name, &it.path));
+        let open = self.runtime_state.exist().then(|| self.observe_open()).transpose()?;
         Ok(ObservedVolume { bytes: copy.map(|it| it.bytes), offer, open })
     }
 
     pub(crate) fn is_offered(&self, file: &Path) -> bool {
-        nvme_target::standing(self.name, file).is_some()
+        nvme_target::active_export(self.name, file).is_some()
     }
 
     /// Notifies the primary that the replica has grown.
@@ -220,18 +220,18 @@ impl MirroredVolume<'_> {
     /// Returns [`DiskError::Missing`] if there is no local replica.
     pub fn open(&self, own: u32, width: u32) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
-        if self.array().runs() {
+        if self.array().is_running() {
             return Ok(());
         }
-        self.take_down()?;
+        self.tear_down()?;
         self.fence()?;
         let copy = self.copy()?;
-        let opened = self.notes.begin(copy.form.block).and_then(|()| {
-            let gate = self.lay(own, &ReplicaLocation::Own, copy.bytes)?;
+        let opened = self.runtime_state.begin(copy.form.block).and_then(|()| {
+            let gate = self.create_hold(own, &ReplicaLocation::Own, copy.bytes)?;
             self.array()
                 .start(&gate, superblock::ArrayGeometry { id: self.id, bytes: copy.bytes, width })
         });
-        opened.inspect_err(|_| drop(self.take_down()))
+        opened.inspect_err(|_| drop(self.tear_down()))
     }
 
     /// Adds a replica as a member, which then resyncs. Does nothing for an existing member.
@@ -240,11 +240,11 @@ impl MirroredVolume<'_> {
     pub fn join(&self, leg: u32, place: &ReplicaLocation, resync: Resync) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
-        self.tidy()?;
+        self.remove_dropped_members()?;
         if let Some(gate) = self.gate(leg).look()? {
             return match array.member(&gate) {
                 Some(_) => Ok(()),
-                None if self.notes.seeded(leg).is_some() => Ok(()),
+                None if self.runtime_state.seeded(leg).is_some() => Ok(()),
                 None => Err(DiskError::InUse(self.name.to_owned())),
             };
         }
@@ -253,7 +253,7 @@ impl MirroredVolume<'_> {
         }
         let shape =
             superblock::ArrayGeometry { id: self.id, bytes: array.bytes(), width: array.width() };
-        let laid = self.lay(leg, place, shape.bytes);
+        let laid = self.create_hold(leg, place, shape.bytes);
         let joined = laid.and_then(|gate| match resync {
             Resync::Partial => array.add(&gate, shape, *place != ReplicaLocation::Own),
             Resync::Whole => self.begin_seeding(leg, &gate),
@@ -266,12 +266,12 @@ impl MirroredVolume<'_> {
     /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays held.
     pub fn heal(&self, leg: u32, place: &ReplicaLocation) -> Result<(), DiskError> {
         let (gate, closed) = (self.gate(leg), || DiskError::Closed(self.name.to_owned()));
-        let before = self.notes.offer(leg).ok_or_else(closed)?;
+        let before = self.runtime_state.offer(leg).ok_or_else(closed)?;
         let ReplicaLocation::Offered { address, offer, patience } = place else {
             return Err(closed());
         };
         let connection = self.connection(offer)?;
-        if before == *offer && !connection.lives() {
+        if before == *offer && !connection.is_live() {
             return Err(closed());
         }
         let device = connection.make(*address, *patience)?;
@@ -280,8 +280,8 @@ impl MirroredVolume<'_> {
             connection.end();
             return Err(closed());
         };
-        self.notes.connect(leg, offer)?;
-        gate.lead_to(device, seen.bytes)?;
+        self.runtime_state.connect(leg, offer)?;
+        gate.redirect(device, seen.bytes)?;
         self.disconnect(Some(before).filter(|old| old != offer));
         Ok(())
     }
@@ -292,14 +292,14 @@ impl MirroredVolume<'_> {
         let gate = self.gate(leg);
         let _turn = self.disks.turns.take(gate.name())?;
         gate.give_up()?;
-        self.disconnect(self.notes.offer(leg));
+        self.disconnect(self.runtime_state.offer(leg));
         Ok(())
     }
 
     /// Drops all members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must have
     /// been killed.
     pub fn abandon(&self) -> Result<(), DiskError> {
-        let each = self.notes.legs().into_iter().map(|leg| self.give_up(leg));
+        let each = self.runtime_state.legs().into_iter().map(|leg| self.give_up(leg));
         each.collect::<Vec<_>>().into_iter().collect()
     }
 
@@ -307,9 +307,9 @@ impl MirroredVolume<'_> {
     pub fn set_width(&self, width: u32) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
-        self.tidy()?;
+        self.remove_dropped_members()?;
         // md does not know that a member which is being seeded needs its slot to stay empty.
-        if self.notes.legs().len() > width as usize {
+        if self.runtime_state.legs().len() > width as usize {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
         array.set_width(width)
@@ -322,20 +322,20 @@ impl MirroredVolume<'_> {
         let _turn = self.disks.turns.take(self.name)?;
         let (array, bytes) = (self.running()?, crate::files::whole_mib(bytes));
         if bytes > array.bytes() {
-            self.tidy()?;
-            for leg in self.notes.legs() {
+            self.remove_dropped_members()?;
+            for leg in self.runtime_state.legs() {
                 let gate = self.gate(leg);
                 let turn = self.disks.turns.take(gate.name())?;
-                let seen = gate.lengthen(HEAD_BYTES.saturating_add(bytes))?;
+                let seen = gate.extend(HEAD_BYTES.saturating_add(bytes))?;
                 drop(turn);
                 array.use_all_of(&seen)?;
             }
-            self.notes.begin_growing(array.bytes())?;
+            self.runtime_state.begin_growing(array.bytes())?;
             array.grow(bytes)?;
         }
-        if let Some(before) = self.notes.grows_from() {
+        if let Some(before) = self.runtime_state.grows_from() {
             array.dirty_behind(before)?;
-            self.notes.end_growing()?;
+            self.runtime_state.end_growing()?;
         }
         self.disks.fit_mounted(self.name, &array.device(), array.bytes())
     }
@@ -375,12 +375,12 @@ impl MirroredVolume<'_> {
     pub fn close(&self) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         self.disks.unmount(self.name)?;
-        self.take_down()
+        self.tear_down()
     }
 
     fn observe_open(&self) -> Result<OpenVolume, DiskError> {
         let (array, mut legs) = (self.array(), BTreeMap::new());
-        for leg in self.notes.legs() {
+        for leg in self.runtime_state.legs() {
             legs.extend(self.observe_leg(&array, leg)?.map(|seen| (leg, seen)));
         }
         let mounted = self.disks.is_mounted(self.name);
@@ -388,15 +388,15 @@ impl MirroredVolume<'_> {
     }
 
     fn observe_leg(&self, array: &RaidArray, leg: u32) -> Result<Option<RaidMember>, DiskError> {
-        let is_at_work = || self.disks.turns.is_taken(self.name);
+        let is_at_work = || self.disks.turns.is_locked(self.name);
         let was_at_work = is_at_work();
         let Some(gate) = self.gate(leg).look()? else { return Ok(None) };
-        let offer = self.notes.offer(leg);
+        let offer = self.runtime_state.offer(leg);
         let connection = offer.as_deref().map(|it| self.connection(it)).transpose()?;
-        let connected = connection.is_none_or(|it| it.lives());
+        let connected = connection.is_none_or(|it| it.is_live());
         let syncing = || RaidMemberState::Syncing { left_bytes: array.left_bytes() };
-        let seeded = self.notes.seeded(leg);
-        let state = match (&gate.passage, array.member(&gate).filter(|_| array.runs())) {
+        let seeded = self.runtime_state.seeded(leg);
+        let state = match (&gate.passage, array.member(&gate).filter(|_| array.is_running())) {
             (HoldState::GivenUp, _) => return Ok(None),
             (_, Some(MemberState::Faulty)) => RaidMemberState::Failed,
             (HoldState::Held, _) => RaidMemberState::Held,
@@ -407,10 +407,10 @@ impl MirroredVolume<'_> {
             (HoldState::Open(_), None) if !was_at_work && !is_at_work() => RaidMemberState::Failed,
             (HoldState::Open(_), None | Some(MemberState::Behind)) => syncing(),
             (HoldState::Open(_), Some(MemberState::InSync)) => {
-                if self.notes.is_joining(leg) && array.is_flushing() {
+                if self.runtime_state.is_joining(leg) && array.is_flushing() {
                     syncing()
                 } else {
-                    self.notes.joined(leg);
+                    self.runtime_state.joined(leg);
                     RaidMemberState::InSync
                 }
             }
@@ -419,7 +419,7 @@ impl MirroredVolume<'_> {
     }
 
     /// Creates an I/O hold in front of a replica of at least `bytes`.
-    fn lay(
+    fn create_hold(
         &self,
         leg: u32,
         place: &ReplicaLocation,
@@ -428,7 +428,7 @@ impl MirroredVolume<'_> {
         let (gate, length) = (self.gate(leg), HEAD_BYTES.saturating_add(bytes));
         match place {
             ReplicaLocation::Own => {
-                self.notes.add(leg, None)?;
+                self.runtime_state.add(leg, None)?;
                 let own = LoopDevice::attach(
                     &self.copy()?.path,
                     BLOCK_BYTES as u32,
@@ -437,15 +437,15 @@ impl MirroredVolume<'_> {
                 gate.make(own.number()?, length)
             }
             ReplicaLocation::Offered { address, offer, patience } => {
-                self.notes.add(leg, Some(offer))?;
+                self.runtime_state.add(leg, Some(offer))?;
                 gate.make(self.connection(offer)?.make(*address, *patience)?, length)
             }
         }
     }
 
     /// Removes dropped members from the array. Blocks while another member is held.
-    fn tidy(&self) -> Result<(), DiskError> {
-        for leg in self.notes.legs() {
+    fn remove_dropped_members(&self) -> Result<(), DiskError> {
+        for leg in self.runtime_state.legs() {
             match self.gate(leg).look()? {
                 Some(gate) if gate.passage != HoldState::GivenUp => continue,
                 Some(gate) => self.array().remove(&gate)?,
@@ -456,16 +456,16 @@ impl MirroredVolume<'_> {
         Ok(())
     }
 
-    fn take_down(&self) -> Result<(), DiskError> {
+    fn tear_down(&self) -> Result<(), DiskError> {
         self.array().stop()?;
-        self.notes.legs().into_iter().try_for_each(|leg| self.forget(leg))?;
-        self.notes.end()
+        self.runtime_state.legs().into_iter().try_for_each(|leg| self.forget(leg))?;
+        self.runtime_state.end()
     }
 
     fn forget(&self, leg: u32) -> Result<(), DiskError> {
         self.give_up(leg)?;
         self.gate(leg).remove()?;
-        self.notes.remove(leg)
+        self.runtime_state.remove(leg)
     }
 
     fn disconnect(&self, offer: Option<String>) {
@@ -476,7 +476,7 @@ impl MirroredVolume<'_> {
 
     fn running_as(&self, block: bool) -> Result<RaidArray, DiskError> {
         let array = self.running()?;
-        match self.notes.is_block() == block {
+        match self.runtime_state.is_block() == block {
             true => Ok(array),
             false => Err(DiskError::Mode(self.name.to_owned())),
         }
@@ -484,7 +484,7 @@ impl MirroredVolume<'_> {
 
     fn running(&self) -> Result<RaidArray, DiskError> {
         Some(self.array())
-            .filter(RaidArray::runs)
+            .filter(RaidArray::is_running)
             .ok_or_else(|| DiskError::Closed(self.name.to_owned()))
     }
 

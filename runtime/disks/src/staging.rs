@@ -14,7 +14,7 @@ use rustix::mount::{UnmountFlags, unmount};
 use sha2::{Digest as _, Sha256};
 
 use crate::disk::{FileKind, Purpose, VolumeFile, is_mounted};
-use crate::error::{DiskError, failed, unless_gone};
+use crate::error::{DiskError, failed, ignore_not_found};
 use crate::files::Disks;
 use crate::loop_device::{DeviceLifetime, LoopDevice};
 use crate::mount;
@@ -90,7 +90,7 @@ impl Disks {
                     if source.kind() == ErrorKind::PermissionDenied && is_native() => {}
                 result => result?,
             }
-            make_own(&open(device)?, &folder, name).map_err(failed("prepare", &folder))?;
+            assign_uuid(&open(device)?, &folder, name).map_err(failed("prepare", &folder))?;
         }
         Ok(folder)
     }
@@ -105,7 +105,7 @@ impl Disks {
             unmount(&folder, UnmountFlags::empty()).map_err(failed("unmount", &folder))?;
         }
         // Removing the mount point also unmounts it in pods that have a copy of the machine's mounts.
-        unless_gone(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
+        ignore_not_found(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
     }
 
     /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and a replicated one after
@@ -147,7 +147,7 @@ impl Disks {
     }
 
     /// Runs `work` while the file is consistent and has no writers. The caller must hold the volume's lock.
-    pub(crate) fn while_still(
+    pub(crate) fn while_frozen(
         &self,
         name: &str,
         found: &VolumeFile,
@@ -236,13 +236,13 @@ fn thaw(mark: &Path) -> Result<(), DiskError> {
 }
 
 /// Gives a file system that was created from a template or another volume a UUID derived from its name.
-fn make_own(device: &File, folder: &Path, name: &str) -> std::io::Result<()> {
+fn assign_uuid(device: &File, folder: &Path, name: &str) -> std::io::Result<()> {
     let mut own = [0; 16];
     own.copy_from_slice(&Sha256::digest(name)[..16]);
     let present = Superblock::read(device)?.uuid;
     if present == VOLUME_UUID {
         // Databases reject a non-empty directory, and fsck never runs.
-        unless_gone(fs::remove_dir(folder.join("lost+found")))?;
+        ignore_not_found(fs::remove_dir(folder.join("lost+found")))?;
         // World-writable like an emptyDir, so that any pod user can write.
         fs::set_permissions(folder, Permissions::from_mode(0o777))?;
     }

@@ -231,7 +231,7 @@ fn a_block_volume_grows_while_open_and_keeps_its_reservation() {
     let file = File::options().write(true).open(machine.file("a.block")).expect("its file");
     rustix::fs::fallocate(&file, punch, MIB, 7 * MIB).expect("a hole");
     assert!(reserved().blocks() * 512 < 2 * MIB && machine.room_mib() <= room + 1);
-    machine.disks.mend().expect("mended");
+    machine.disks.reallocate_holes().expect("mended");
     assert!(reserved().blocks() * 512 >= 8 * MIB);
 
     assert!(matches!(machine.disks.make(&block("b", "a")), Err(DiskError::InUse(_))));

@@ -55,7 +55,8 @@ pub(crate) async fn open(config: &Config, place: &ArtifactSource) -> Result<Remo
         match fetch(&endpoint, place, 0).await {
             Ok(BlobResponse { length, body, .. }) => {
                 let (place, retries) = (place.clone(), config.retries);
-                let download = Download { place, endpoint, body, arrived: 0, given: 0, retries };
+                let download =
+                    Download { place, endpoint, body, arrived: 0, delivered: 0, retries };
                 return Ok(RemoteFile { bytes: length, body: download.into_stream() });
             }
             Err(error) => failed.push(error),
@@ -85,7 +86,7 @@ struct Download {
     /// The file offset that the current response has reached.
     arrived: u64,
     /// The bytes delivered to the caller. More than `arrived` if the server ignores ranges and restarts.
-    given: u64,
+    delivered: u64,
     retries: Retries,
 }
 
@@ -105,14 +106,14 @@ impl Download {
         loop {
             match self.body.next().await {
                 None => return Ok(None),
-                Some(Err(error)) => self.go_on_after(error).await?,
+                Some(Err(error)) => self.resume_after(error).await?,
                 Some(Ok(piece)) => {
-                    let known = usize::try_from(self.given.saturating_sub(self.arrived))
+                    let known = usize::try_from(self.delivered.saturating_sub(self.arrived))
                         .unwrap_or(usize::MAX);
                     self.arrived = self.arrived.saturating_add(piece.len() as u64);
                     let piece = piece.slice(known.min(piece.len())..);
                     if !piece.is_empty() {
-                        self.given = self.given.saturating_add(piece.len() as u64);
+                        self.delivered = self.delivered.saturating_add(piece.len() as u64);
                         return Ok(Some(piece));
                     }
                 }
@@ -120,11 +121,11 @@ impl Download {
         }
     }
 
-    async fn go_on_after(&mut self, mut error: RegistryError) -> Result<(), RegistryError> {
+    async fn resume_after(&mut self, mut error: RegistryError) -> Result<(), RegistryError> {
         while let Some(delay) = error.retry_after().and_then(|it| self.retries.next_delay(it)) {
             tracing::debug!(place = %self.place, %error, "resuming the download");
             tokio::time::sleep(delay).await;
-            match fetch(&self.endpoint, &self.place, self.given).await {
+            match fetch(&self.endpoint, &self.place, self.delivered).await {
                 Ok(BlobResponse { offset, body, .. }) => {
                     (self.arrived, self.body) = (offset, body);
                     return Ok(());

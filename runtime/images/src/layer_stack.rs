@@ -93,7 +93,7 @@ impl LayerStack {
         if !self.layers.is_empty() {
             return self.stored(self.layers.len());
         }
-        if !self.store.has_whole(&self.scratch)? {
+        if !self.store.is_intact(&self.scratch)? {
             self.store.adopt_layer(&self.store.unpacking()?, &self.scratch)?;
         }
         Ok(vec![self.scratch.clone()])
@@ -110,10 +110,10 @@ impl LayerStack {
     }
 
     fn find(&self, LayerIds { diff, chain }: &LayerIds) -> Result<Option<Digest>, StoreError> {
-        if self.store.has_whole(chain)? {
+        if self.store.is_intact(chain)? {
             return Ok(Some(chain.clone()));
         }
-        let is_usable = !self.store.has_implied_parents(diff) && self.store.has_whole(diff)?;
+        let is_usable = !self.store.has_implied_parents(diff) && self.store.is_intact(diff)?;
         Ok(is_usable.then(|| diff.clone()))
     }
 }

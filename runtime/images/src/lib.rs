@@ -126,9 +126,9 @@ impl Images {
         &self,
         reference: &Reference,
         platform: &Platform,
-        neighbours: &[Box<dyn LayerPeer>],
+        peers: &[Box<dyn LayerPeer>],
     ) -> Result<ContainerImage, PullError> {
-        let pull = Pull { neighbours: Some(neighbours), ..self.pulling(reference, platform) };
+        let pull = Pull { neighbours: Some(peers), ..self.pulling(reference, platform) };
         Ok(self.image(reference.clone(), pull.run(None).await?))
     }
 
@@ -191,7 +191,7 @@ impl Images {
         }
         let _layers = leases.take(record.diff_ids.iter().chain([&record.digest]));
         let (store, diff_ids) = (store.clone(), record.diff_ids.clone());
-        let is_whole = pull::blocking(move || store.has_all_whole(&diff_ids)).await?;
+        let is_whole = pull::blocking(move || store.are_intact(&diff_ids)).await?;
         Ok(is_whole.then(|| self.image(reference.clone(), record)))
     }
 

@@ -31,9 +31,9 @@ use archive::Archive;
 use contents::{Layer, VerifiedImage};
 
 /// The idle timeout of an upload. Other uploads queue behind it.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The additional time allowed per byte, for a minimum rate of 100 kB/s.
-const MICROSECONDS_EACH: u64 = 10;
+const MICROSECONDS_PER_BYTE: u64 = 10;
 
 /// The parameters of an archive upload.
 #[derive(Clone, Debug)]
@@ -74,8 +74,8 @@ pub(crate) async fn run(
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
     let alone = Arc::clone(&inner.loading).lock_owned().await;
     fits(offer.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
-    let limit = SILENCE
-        .saturating_add(Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_EACH)));
+    let limit = IDLE_TIMEOUT
+        .saturating_add(Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_PER_BYTE)));
     let slow = |_| LoadError::Broken(format!("timed out after {} s", limit.as_secs()));
     let file = timeout(limit, receive(inner, offer.bytes, body)).await.map_err(slow)??;
     let inner = Arc::clone(inner);
@@ -102,13 +102,14 @@ async fn receive(
     bytes: u64,
     mut body: impl Stream<Item = io::Result<Bytes>> + Unpin,
 ) -> Result<File, LoadError> {
-    let (file, path) = inner.store.nameless()?;
+    let (file, path) = inner.store.anonymous_file()?;
     let disk = |source| StoreError::of("write the archive", &path)(source);
     let mut file = BufWriter::with_capacity(256 << 10, tokio::fs::File::from_std(file));
-    let silent = |_| LoadError::Broken(format!("no data received for {} s", SILENCE.as_secs()));
+    let silent =
+        |_| LoadError::Broken(format!("no data received for {} s", IDLE_TIMEOUT.as_secs()));
     let mut left = bytes;
     while left > 0 {
-        let piece = timeout(SILENCE, body.next()).await.map_err(silent)?;
+        let piece = timeout(IDLE_TIMEOUT, body.next()).await.map_err(silent)?;
         let piece = piece.ok_or_else(|| LoadError::Broken(format!("{left} bytes are missing")))?;
         let piece = piece.map_err(|error| LoadError::Broken(error.to_string()))?;
         let longer = || LoadError::Broken(format!("received more than {bytes} bytes"));
@@ -140,7 +141,7 @@ fn take(
     }
     for (name, record) in &taken {
         let (reference, digest) = (name.clone(), record.digest.clone());
-        inner.store.open_to_all(&digest)?;
+        inner.store.make_public(&digest)?;
         inner.store.put_name(&NameRecord { reference, digest, is_loaded: true })?;
     }
     Ok(taken)

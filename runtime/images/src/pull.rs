@@ -131,7 +131,7 @@ impl Pull<'_> {
             return Ok(record.clone());
         }
         let resolved = remote.resolve(&root, self.platform).await?;
-        self.note_login(&root.digest, login_at(&root.endpoint))?;
+        self.record_credential(&root.digest, login_at(&root.endpoint))?;
         match here {
             Some(record) => self.name(&record).map(|()| record),
             None => self.store_image(&remote, root.digest, resolved).await,
@@ -169,9 +169,13 @@ impl Pull<'_> {
     }
 
     /// Records which credentials may use the image. A public image stays public.
-    fn note_login(&self, image: &Digest, login: Option<&Credential>) -> Result<(), PullError> {
+    fn record_credential(
+        &self,
+        image: &Digest,
+        login: Option<&Credential>,
+    ) -> Result<(), PullError> {
         let noted = match login {
-            None => self.store.open_to_all(image),
+            None => self.store.make_public(image),
             Some(_) if self.has_for(image, login) => Ok(()),
             Some(login) => self.store.add_login(image, self.reference.host(), login),
         };
@@ -186,7 +190,7 @@ impl Pull<'_> {
 
     async fn has_whole(&self, diff_ids: &[Digest]) -> Result<bool, PullError> {
         let (store, diff_ids) = (self.store.clone(), diff_ids.to_vec());
-        blocking(move || store.has_all_whole(&diff_ids)).await.map_err(|source| self.disk(source))
+        blocking(move || store.are_intact(&diff_ids)).await.map_err(|source| self.disk(source))
     }
 
     fn name(&self, record: &ImageRecord) -> Result<(), PullError> {

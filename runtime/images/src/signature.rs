@@ -17,7 +17,7 @@ use crate::reference::{Digest, Reference};
 const POINT_BYTES: usize = 65;
 const STATEMENT: &str = "application/vnd.in-toto+json";
 /// The predicate type of a signature. Other attestations by the same key, such as vulnerability reports, do not approve an image.
-const SIGNS: &str = "https://sigstore.dev/cosign/sign/v1";
+const SIGN_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 
 /// The signing keys required for a set of images.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,15 +51,15 @@ pub(crate) fn rule_for<'a>(
     rules: &'a [SignatureRule],
     reference: &Reference,
 ) -> Option<&'a SignatureRule> {
-    let name = plain(&format!("{}/{}", reference.host(), reference.repository()));
-    let fitting = rules.iter().map(|rule| (plain(&rule.images), rule));
+    let name = normalize(&format!("{}/{}", reference.host(), reference.repository()));
+    let fitting = rules.iter().map(|rule| (normalize(&rule.images), rule));
     let fitting = fitting.filter(|(prefix, _)| prefix == "*/" || name.starts_with(prefix));
     let longest = fitting.max_by_key(|(prefix, _)| prefix.len());
     longest.map(|(_, rule)| rule).filter(|rule| !rule.keys.is_empty())
 }
 
 /// Normalizes the host and appends a slash.
-fn plain(name: &str) -> String {
+fn normalize(name: &str) -> String {
     format!("{name}/").to_ascii_lowercase().replacen(":443/", "/", 1)
 }
 
@@ -100,16 +100,16 @@ impl Signature {
     }
 
     fn is_of(&self, image: &Digest) -> bool {
-        let said: Value = serde_json::from_str(&self.payload).unwrap_or_default();
+        let payload: Value = serde_json::from_str(&self.payload).unwrap_or_default();
         match self.form {
             PayloadFormat::Simple => {
-                let critical = &said["critical"];
+                let critical = &payload["critical"];
                 critical["type"] == "cosign container image signature"
                     && critical["image"]["docker-manifest-digest"] == image.as_str()
             }
             PayloadFormat::Statement => {
-                let mut subjects = said["subject"].as_array().into_iter().flatten();
-                said["predicateType"] == SIGNS
+                let mut subjects = payload["subject"].as_array().into_iter().flatten();
+                payload["predicateType"] == SIGN_PREDICATE
                     && subjects.any(|subject| subject["digest"]["sha256"] == image.hex())
             }
         }

@@ -154,7 +154,7 @@ impl Store {
     }
 
     /// Creates an unlinked temporary file, and returns it with its former path.
-    pub(crate) fn nameless(&self) -> Result<(File, PathBuf), StoreError> {
+    pub(crate) fn anonymous_file(&self) -> Result<(File, PathBuf), StoreError> {
         let path = self.temporary("archive");
         let file = File::create_new(&path).map_err(StoreError::of("create", &path))?;
         remove(&path)?;

@@ -12,7 +12,7 @@ use crate::poll::{Poll, Source};
 
 /// A client that reads nothing for this long is detached, because it blocks the container. It matches the API server's timeout, which
 /// allows for pagers.
-const PATIENCE: Duration = Duration::from_secs(5 * 60);
+const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// An attached client's own descriptors.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Attachment {
             Stream::Stderr => &mut self.stderr,
         };
         if to.waiting.is_empty() {
-            to.taken_at = Instant::now();
+            to.progress_at = Instant::now();
         }
         to.waiting.extend_from_slice(bytes);
         to.flush();
@@ -81,7 +81,7 @@ impl Attachment {
     pub(crate) fn is_stuck(&self) -> bool {
         [&self.stdout, &self.stderr]
             .iter()
-            .any(|outlet| !outlet.waiting.is_empty() && outlet.taken_at.elapsed() > PATIENCE)
+            .any(|outlet| !outlet.waiting.is_empty() && outlet.progress_at.elapsed() > READ_TIMEOUT)
     }
 
     /// Moves buffered output into the client's pipes after the container has exited, because the shim may exit before the client reads.
@@ -95,7 +95,7 @@ impl Attachment {
     }
 
     /// Removes the attachment from the poll set.
-    pub(crate) fn part(mut self, poll: &mut Poll) {
+    pub(crate) fn detach(mut self, poll: &mut Poll) {
         if let Some((at, stdin)) = self.stdin.take() {
             poll.remove(&stdin, at);
         }
@@ -111,12 +111,12 @@ struct OutputSink {
     /// The number in the poll set, while output is buffered.
     number: Option<u64>,
     /// The time of the last progress, or of the start of buffering.
-    taken_at: Instant,
+    progress_at: Instant,
 }
 
 impl OutputSink {
     fn new(fd: OwnedFd) -> Self {
-        Self { fd, waiting: Vec::new(), number: None, taken_at: Instant::now() }
+        Self { fd, waiting: Vec::new(), number: None, progress_at: Instant::now() }
     }
 
     fn flush(&mut self) {
@@ -125,7 +125,7 @@ impl OutputSink {
             match rustix::io::write(&self.fd, rest) {
                 Ok(count) => {
                     written += count;
-                    self.taken_at = Instant::now();
+                    self.progress_at = Instant::now();
                 }
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => break,

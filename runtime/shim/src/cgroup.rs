@@ -54,11 +54,11 @@ impl ManagedCgroup {
             if name.is_empty() || name == "." || name == ".." {
                 return Err(CgroupError::Path(cgroup.to_owned()));
             }
-            pass_controllers(&path);
+            enable_controllers(&path);
             path.push(name);
             make(&path)?;
         }
-        pass_controllers(&path);
+        enable_controllers(&path);
         Ok(Self { group: Cgroup::at(cgroup) })
     }
 
@@ -128,10 +128,10 @@ impl ManagedCgroup {
         }
         if let Some(max) = resources.memory_max_bytes {
             self.set("memory", "memory.max", max.to_string())?;
-            self.set_if_there("memory.swap.max", "0")?;
+            self.set_if_present("memory.swap.max", "0")?;
         }
         if whole_on_oom {
-            self.set_if_there("memory.oom.group", "1")?;
+            self.set_if_present("memory.oom.group", "1")?;
         }
         if let Some(max) = resources.pids_max {
             self.set("pids", "pids.max", max.to_string())?;
@@ -156,7 +156,7 @@ impl ManagedCgroup {
         fs::write(&path, &value).map_err(|source| CgroupError::Value { file, value, source })
     }
 
-    fn set_if_there(&self, file: &'static str, value: &str) -> Result<(), CgroupError> {
+    fn set_if_present(&self, file: &'static str, value: &str) -> Result<(), CgroupError> {
         let path = self.path().join(file);
         if !path.exists() {
             return Ok(());
@@ -179,7 +179,7 @@ fn make(path: &Path) -> Result<(), CgroupError> {
 }
 
 /// Enables controllers for the children of `path`. A missing one is reported when a limit needs it.
-fn pass_controllers(path: &Path) {
+fn enable_controllers(path: &Path) {
     for controller in CONTROLLERS {
         let _ = fs::write(path.join("cgroup.subtree_control"), format!("+{controller}"));
     }

@@ -80,7 +80,7 @@ impl ConfinedRoot {
     /// Creates an empty file and its parent directories, unless it exists.
     pub(crate) fn create_file(&self, path: &Path) -> io::Result<()> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-        self.make_folders(parent)?;
+        self.create_directories(parent)?;
         let parent = self.find(parent, OFlags::PATH | OFlags::DIRECTORY)?;
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         match openat(parent, name, flags, Mode::from_raw_mode(0o644)) {
@@ -90,12 +90,12 @@ impl ConfinedRoot {
     }
 
     /// Changes this process's working directory.
-    pub(crate) fn go_to(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn change_directory(&self, path: &Path) -> io::Result<()> {
         Ok(rustix::process::fchdir(self.find(path, OFlags::PATH | OFlags::DIRECTORY)?)?)
     }
 
     /// Creates a directory and its missing parents, following symlinks within the root.
-    pub(crate) fn make_folders(&self, path: &Path) -> io::Result<()> {
+    pub(crate) fn create_directories(&self, path: &Path) -> io::Result<()> {
         let mut so_far = PathBuf::from("/");
         for component in path.components() {
             let Component::Normal(name) = component else {
@@ -140,8 +140,8 @@ mod tests {
         symlink("/../../../../..", root.path().join("up")).unwrap();
         let inside = ConfinedRoot::open(root.path()).unwrap();
         assert_eq!(inside.read("/etc/passwd").unwrap(), None);
-        assert!(inside.make_folders(Path::new("/out/made")).is_err());
-        inside.make_folders(Path::new("/up/made/here")).unwrap();
+        assert!(inside.create_directories(Path::new("/out/made")).is_err());
+        inside.create_directories(Path::new("/up/made/here")).unwrap();
         assert!(root.path().join("made/here").is_dir());
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 1);
     }

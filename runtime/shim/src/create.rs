@@ -343,14 +343,14 @@ impl Pipes {
         let (stderr_read, stderr) = io::pipe()?;
         let (stdin, input) = if keep_stdin {
             let (read, write) = io::pipe()?;
-            give(read.as_fd(), uid)?;
+            chown_pipe(read.as_fd(), uid)?;
             rustix::io::ioctl_fionbio(&write, true)?;
             (OwnedFd::from(read), Some(OwnedFd::from(write)))
         } else {
             (OwnedFd::from(File::open("/dev/null")?), None)
         };
-        give(stdout.as_fd(), uid)?;
-        give(stderr.as_fd(), uid)?;
+        chown_pipe(stdout.as_fd(), uid)?;
+        chown_pipe(stderr.as_fd(), uid)?;
         let mut outputs = Vec::with_capacity(2);
         for (stream, read) in [(Stream::Stdout, stdout_read), (Stream::Stderr, stderr_read)] {
             rustix::io::ioctl_fionbio(&read, true)?;
@@ -361,7 +361,7 @@ impl Pipes {
 }
 
 /// Changes the owner of a pipe. Terminals, sockets and files keep their owner.
-pub(crate) fn give(end: BorrowedFd<'_>, uid: u32) -> io::Result<()> {
+pub(crate) fn chown_pipe(end: BorrowedFd<'_>, uid: u32) -> io::Result<()> {
     if FileType::from_raw_mode(fstat(end)?.st_mode) == FileType::Fifo {
         fchown(end, Some(Uid::from_raw(uid)), None)?;
     }

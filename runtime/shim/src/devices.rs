@@ -33,7 +33,7 @@ pub(crate) enum DeviceError {
 
 /// Character devices that every container may use, by major and minor number: null, zero, full, random, urandom, tty, console, ptmx,
 /// and all of its terminals.
-const USUAL: [(i64, Option<i64>); 9] = [
+const DEFAULT_DEVICES: [(i64, Option<i64>); 9] = [
     (1, Some(3)),
     (1, Some(5)),
     (1, Some(7)),
@@ -67,7 +67,7 @@ fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecErro
     // On a native machine, 5:1 is the host's console.
     let is_allowed =
         |device: &(i64, Option<i64>)| *device != (5, Some(1)) || !crate::native::is_native();
-    for (major, minor) in USUAL.into_iter().filter(is_allowed) {
+    for (major, minor) in DEFAULT_DEVICES.into_iter().filter(is_allowed) {
         rules.push(rule(LinuxDeviceType::C, Some(major), minor, "rwm")?);
     }
     for node in given {

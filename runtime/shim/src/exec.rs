@@ -39,7 +39,7 @@ use crate::workload::Workload;
 use crate::{failure, terminal};
 
 /// The timeout for reaching execve(2). The container can delay that through its CPU limit or a signal.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Errors pass between processes as text, so their types do not matter.
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
@@ -69,7 +69,7 @@ pub(crate) fn start(
             return guest.start_with_terminal();
         }
         for end in &stdio {
-            create::give(end.as_fd(), pod.host_id(guest.process.user().uid()))?;
+            create::chown_pipe(end.as_fd(), pod.host_id(guest.process.user().uid()))?;
         }
         Ok(StartedProcess { pid: guest.start([&stdio[0], &stdio[1], &stdio[2]])?, terminal: None })
     });
@@ -136,12 +136,12 @@ impl ExecProcess {
             std::process::exit(0)
         };
         drop((number, reason));
-        let number = hear(&numbers, Pid::from_raw(helper))?;
+        let number = read_from_child(&numbers, Pid::from_raw(helper))?;
         // The container could briefly have written to the socket, so accept only the PID of a child of the shim.
-        let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         let pid = number.parse().ok().filter(|pid| *pid > 0).map(Pid::from_raw);
-        let pid = pid.filter(|pid| waitid(Id::Pid(*pid), look) != Err(Errno::ECHILD));
-        let reason = hear(&reasons, pid.unwrap_or(Pid::from_raw(helper)))?;
+        let pid = pid.filter(|pid| waitid(Id::Pid(*pid), peek) != Err(Errno::ECHILD));
+        let reason = read_from_child(&reasons, pid.unwrap_or(Pid::from_raw(helper)))?;
         if !reason.is_empty() {
             return Err(reason.into());
         }
@@ -165,7 +165,7 @@ impl ExecProcess {
         kernel.set_id(user.uid().into(), user.gid().into())?;
         // The container controls this path, and magic links in `/proc` could escape it.
         crate::confined_root::ConfinedRoot::open("/".as_ref())?
-            .go_to(process.cwd())
+            .change_directory(process.cwd())
             .map_err(|error| format!("cannot change to workingDir {:?}: {error}", process.cwd()))?;
         let capabilities = process.capabilities().as_ref().ok_or("no capabilities are named")?;
         libcontainer::capabilities::drop_privileges(capabilities, &*kernel)?;
@@ -192,9 +192,9 @@ impl ExecProcess {
 }
 
 /// Reads from a child until it exits or execs. The child is killed on timeout.
-fn hear(stream: &UnixStream, child: Pid) -> io::Result<String> {
+fn read_from_child(stream: &UnixStream, child: Pid) -> io::Result<String> {
     const BYTES_MAX: u64 = 64 << 10;
-    stream.set_read_timeout(Some(START_LIMIT))?;
+    stream.set_read_timeout(Some(START_TIMEOUT))?;
     io::read_to_string(stream.take(BYTES_MAX)).inspect_err(|_| {
         let _ = kill(child, Signal::SIGKILL);
     })

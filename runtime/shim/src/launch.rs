@@ -48,11 +48,11 @@ pub fn launch(dir: &Path) -> Result<(), ShimError> {
         .stdout(Stdio::piped())
         .spawn()
         .map_err(failed("start the server"))?;
-    let mut said = String::new();
+    let mut output = String::new();
     if let Some(mut stdout) = server.stdout.take() {
-        stdout.read_to_string(&mut said).map_err(failed("read the server's readiness"))?;
+        stdout.read_to_string(&mut output).map_err(failed("read the server's readiness"))?;
     }
-    if said == READY {
+    if output == READY {
         return Ok(());
     }
     let _ = server.wait();

@@ -74,7 +74,7 @@ impl MountTree {
                     return Err(MountPointError::FileOnDirectory(path, Errno::ISDIR.into()));
                 }
                 (_, Ok(_)) => Ok(()),
-                (true, Err(_)) => parent.make_folders(rest),
+                (true, Err(_)) => parent.create_directories(rest),
                 (false, Err(_)) => parent.create_file(rest),
             }
             .map_err(|error| MountPointError::Create(path.clone(), error))?;
@@ -86,7 +86,7 @@ impl MountTree {
     /// Creates a directory and its parents in the filesystem that will hold it.
     pub(crate) fn create_directory(&self, path: &Path) -> io::Result<()> {
         let path = self.resolve(path)?;
-        self.locate(&path).map_or(Ok(()), |(mount, rest)| mount.make_folders(rest))
+        self.locate(&path).map_or(Ok(()), |(mount, rest)| mount.create_directories(rest))
     }
 
     /// The text of a regular file as the container will see it.

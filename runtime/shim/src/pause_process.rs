@@ -48,7 +48,7 @@ impl Namespace {
 #[derive(Debug)]
 pub(crate) struct PauseProcess {
     pub(crate) pid: i32,
-    line: UnixStream,
+    socket: UnixStream,
 }
 
 impl PauseProcess {
@@ -58,18 +58,18 @@ impl PauseProcess {
         filter: &Filter,
         work: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<Self> {
-        let (line, other_end) = UnixStream::pair()?;
+        let (socket, other_end) = UnixStream::pair()?;
         let Some(pid) = fork(namespaces)? else {
-            drop(line);
+            drop(socket);
             std::process::exit(live(other_end, filter, work).is_err().into())
         };
-        Ok(Self { pid, line })
+        Ok(Self { pid, socket })
     }
 
     /// Lets the process run its setup, and waits until it has dropped its privileges.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
-        self.line.write_all(&[0])?;
-        match io::read_to_string(&self.line)?.as_str() {
+        self.socket.write_all(&[0])?;
+        match io::read_to_string(&self.socket)?.as_str() {
             DONE => Ok(()),
             "" => Err(io::ErrorKind::UnexpectedEof.into()),
             reason => Err(io::Error::other(reason)),
@@ -90,16 +90,16 @@ pub(crate) fn fork(flags: CloneFlags) -> io::Result<Option<i32>> {
 }
 
 fn live(
-    mut line: UnixStream,
+    mut socket: UnixStream,
     filter: &Filter,
     work: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
-    line.read_exact(&mut [0])?;
-    let done = become_user(0).and_then(|()| work()).and_then(|()| give_up_all(filter));
-    let said = done.map_or_else(|error| crate::failure::chain(&error), |()| DONE.to_owned());
-    line.write_all(said.as_bytes())?;
-    line.shutdown(Shutdown::Write)?;
-    line.read_to_end(&mut Vec::new()).map(drop)
+    socket.read_exact(&mut [0])?;
+    let done = become_user(0).and_then(|()| work()).and_then(|()| drop_privileges(filter));
+    let message = done.map_or_else(|error| crate::failure::chain(&error), |()| DONE.to_owned());
+    socket.write_all(message.as_bytes())?;
+    socket.shutdown(Shutdown::Write)?;
+    socket.read_to_end(&mut Vec::new()).map(drop)
 }
 
 fn become_user(id: u32) -> io::Result<()> {
@@ -109,7 +109,7 @@ fn become_user(id: u32) -> io::Result<()> {
     Ok(setresuid(user, user, user)?)
 }
 
-fn give_up_all(filter: &Filter) -> io::Result<()> {
+fn drop_privileges(filter: &Filter) -> io::Result<()> {
     // SAFETY: ignoring runs no code of ours. The kernel then reaps the containers' orphans by itself.
     unsafe { signal(Signal::SIGCHLD, SigHandler::SigIgn) }?;
     // Use a detached file system: with a plain directory, `/proc/1/root/..` would escape.

@@ -70,7 +70,7 @@ pub(crate) struct Pod {
     pub(crate) shm: PathBuf,
     pub(crate) users: Option<UserNamespace>,
     /// PID 1 of a shared PID namespace.
-    pub(crate) founder: Option<PauseProcess>,
+    pub(crate) pause: Option<PauseProcess>,
     interfaces_configured: Cell<bool>,
 }
 
@@ -107,8 +107,8 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         set_oom_score(adjustment);
     }
     enter_namespaces(&config)?;
-    let mut founder = found(dir, &config).map_err(failed("start the pause process"))?;
-    let users = founder.as_ref().zip(config.first_host_id).map(|(it, id)| join(it, id));
+    let mut pause = found(dir, &config).map_err(failed("start the pause process"))?;
+    let users = pause.as_ref().zip(config.first_host_id).map(|(it, id)| join(it, id));
     let users = users.transpose().map_err(failed("create the pod's user namespace"))?;
     if !config.host_network {
         loopback::bring_up().map_err(failed("bring the loopback link up"))?;
@@ -121,11 +121,11 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
                 .map_err(|error| failed("set the host name")(error.into()))?;
         }
     }
-    match &mut founder {
-        Some(founder) => founder.finish().map_err(failed("prepare the pod's namespaces"))?,
+    match &mut pause {
+        Some(pause) => pause.finish().map_err(failed("prepare the pod's namespaces"))?,
         None => sysctl::apply(&config, Stage::Namespaces)?,
     }
-    let founder = founder.filter(|_| config.shared_pid);
+    let pause = pause.filter(|_| config.shared_pid);
     let shm = share_memory(dir, &config)?;
     Ok(Pod {
         dir: dir.to_owned(),
@@ -133,7 +133,7 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         group,
         shm,
         users,
-        founder,
+        pause,
         interfaces_configured: Cell::new(false),
     })
 }
@@ -168,11 +168,11 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
 }
 
 /// Joins the namespaces that the pod's user namespace owns, but not the user namespace itself.
-fn join(founder: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
+fn join(pause: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
     for kind in ["net", "uts", "ipc"] {
-        setns(Namespace::of(founder.pid, kind)?.0, CloneFlags::empty())?;
+        setns(Namespace::of(pause.pid, kind)?.0, CloneFlags::empty())?;
     }
-    UserNamespace::map(founder.pid, first_host_id)
+    UserNamespace::map(pause.pid, first_host_id)
 }
 
 fn failed(action: impl Into<String>) -> impl FnOnce(io::Error) -> SetUpError {

@@ -26,10 +26,10 @@ use crate::poll::{Poll, Source};
 use crate::{failure, time};
 
 /// The poll interval while a container is exiting or a cgroup is draining. SIGCHLD normally wakes the loop earlier.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The interval for checking slow attached clients, whose timeout is minutes.
-const LOOK_FOR_STUCK: Duration = Duration::from_secs(1);
+const ATTACH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One read from a container's stream. Output of empty lines grows forty-fold in the log, which bounds what is worth reading at once.
 const READ_BYTES: usize = 16 << 10;
@@ -86,7 +86,7 @@ impl Server {
                     Some(Source::Client) => self.serve(number, flags),
                     Some(Source::Output(container, stream)) => self.pump(container, stream),
                     Some(Source::Input(container)) => self.feed(container),
-                    Some(Source::Attached(client)) => self.take_typed(client),
+                    Some(Source::Attached(client)) => self.read_client_input(client),
                     Some(Source::Outlet(client)) => self.catch_up(client),
                     None => {}
                 }
@@ -100,8 +100,8 @@ impl Server {
         let ending =
             self.containers.iter().any(|container| matches!(container.state, State::Ending { .. }));
         let late = self.containers.iter().any(|container| container.waits);
-        let late = late.then_some(LOOK_FOR_STUCK);
-        if ending || !self.leftovers.is_empty() { Some(LOOK_AGAIN) } else { late }
+        let late = late.then_some(ATTACH_POLL_INTERVAL);
+        if ending || !self.leftovers.is_empty() { Some(EXIT_POLL_INTERVAL) } else { late }
     }
 
     fn accept(&mut self) {
@@ -136,7 +136,7 @@ impl Server {
         if alive {
             self.renew_interest(number);
         } else {
-            self.forget_client(number);
+            self.disconnect(number);
         }
     }
 
@@ -152,11 +152,11 @@ impl Server {
         if client.send(reply, None) {
             self.renew_interest(number);
         } else {
-            self.forget_client(number);
+            self.disconnect(number);
         }
     }
 
-    fn forget_client(&mut self, number: u64) {
+    fn disconnect(&mut self, number: u64) {
         let Some(client) = self.clients.remove(&number) else { return };
         self.poll.remove(&client.stream, number);
         match client.mode {
@@ -179,7 +179,7 @@ impl Server {
         }
     }
 
-    fn tell(&mut self, event: &Event) {
+    fn broadcast(&mut self, event: &Event) {
         let subscribed: Vec<u64> = self
             .clients
             .iter()
@@ -203,7 +203,7 @@ impl Server {
 
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
-        self.ending |= self.pod.founder.as_ref().is_some_and(|founder| founder.pid == pid);
+        self.ending |= self.pod.pause.as_ref().is_some_and(|founder| founder.pid == pid);
         let now = time::now();
         if let Some(container) =
             self.containers.iter_mut().find(|container| container.first_process() == Some(pid))
@@ -234,7 +234,7 @@ impl Server {
         let attachments = self.containers.iter().flat_map(|container| &container.attachments);
         let stuck: Vec<u64> =
             attachments.filter(|it| it.is_stuck()).map(|attachment| attachment.client).collect();
-        stuck.into_iter().for_each(|client| self.forget_client(client));
+        stuck.into_iter().for_each(|client| self.disconnect(client));
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get(index) else { return };
             let Some(exit) = container.record() else { continue };
@@ -256,7 +256,7 @@ impl Server {
             container.state = State::Exited(exit);
             let status = container.status();
             self.close_streams(number);
-            self.tell(&Event::Changed(status));
+            self.broadcast(&Event::Changed(status));
         }
     }
 }

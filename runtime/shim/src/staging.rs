@@ -147,14 +147,14 @@ fn find(mount: &Mount) -> Result<OwnedFd, StagingError> {
     if mount.sub_path.is_empty() {
         return Ok(volume);
     }
-    reach(&volume, Path::new(&mount.sub_path)).map_err(|error| match error {
+    open_sub_path(&volume, Path::new(&mount.sub_path)).map_err(|error| match error {
         Errno::XDEV => StagingError::Outside,
         error => StagingError::SubPath(error.into()),
     })
 }
 
 /// Opens a path in a volume. Missing directories are created with the volume's mode.
-fn reach(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
+fn open_sub_path(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
     if path.components().any(|part| !matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Err(Errno::XDEV);
     }
@@ -221,12 +221,12 @@ fn bind(
     let content =
         ConfinedRoot::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
     // The node's later mounts propagate into the shim's namespace, and a bind mount inherits that.
-    let heard_by = match mount.propagation {
+    let propagation = match mount.propagation {
         Propagation::Private => MountPropagationFlags::PRIVATE,
         Propagation::HostToContainer => MountPropagationFlags::DOWNSTREAM,
         Propagation::Bidirectional => return Ok(content),
     };
-    mount_change(point, heard_by | MountPropagationFlags::REC)
+    mount_change(point, propagation | MountPropagationFlags::REC)
         .map_err(failed("set the mount propagation of", point))?;
     Ok(content)
 }

@@ -67,7 +67,8 @@ impl Executor for Workload {
         if let Some(filter) = &self.filter {
             filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
-        give_back().map_err(|error| refused(format!("cannot drop a capability: {error}")))
+        drop_temporary_capability()
+            .map_err(|error| refused(format!("cannot drop a capability: {error}")))
     }
 
     /// The environment is passed to execve(2) instead: libcontainer's map loses its order.
@@ -129,7 +130,7 @@ impl Invocation {
 }
 
 /// Drops the temporary CAP_SYS_ADMIN. It is not in the bounding set, so it cannot be regained.
-fn give_back() -> std::io::Result<()> {
+fn drop_temporary_capability() -> std::io::Result<()> {
     if !capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN)? {
         let mut sets = capabilities(None)?;
         sets.effective.remove(CapabilitySet::SYS_ADMIN);

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
-use super::{ANSWER_DEADLINE, HttpResponse, HttpsClient};
+use super::{HttpResponse, HttpsClient, RESPONSE_TIMEOUT};
 
 /// A connection that is kept open between requests.
 pub struct Session {
@@ -32,7 +32,7 @@ pub struct Events {
 impl HttpsClient {
     /// Opens a keep-alive connection.
     pub fn session(&self) -> anyhow::Result<Session> {
-        let socket = TcpStream::connect_timeout(&self.address, ANSWER_DEADLINE)?;
+        let socket = TcpStream::connect_timeout(&self.address, RESPONSE_TIMEOUT)?;
         socket.set_nodelay(true)?;
         let connection = ClientConnection::new(Arc::clone(&self.config), self.name.clone())?;
         let stream = BufReader::new(StreamOwned::new(connection, socket));
@@ -88,7 +88,7 @@ impl Session {
     }
 
     /// Sends raw bytes: a request, part of one, or several.
-    pub fn say(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub fn send_raw(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let stream = self.stream.get_mut();
         stream.write_all(bytes)?;
         Ok(stream.flush()?)
@@ -109,13 +109,13 @@ impl Session {
     }
 
     fn body(&mut self, status: u16, framing: Option<usize>) -> anyhow::Result<HttpResponse> {
-        self.bear(framing.unwrap_or_default())?;
+        self.check_size(framing.unwrap_or_default())?;
         let mut bytes = vec![0; framing.unwrap_or_default()];
         self.stream.read_exact(&mut bytes)?;
         if framing.is_none() {
             while let length @ 1.. = self.chunk_length()? {
                 let start = bytes.len();
-                self.bear(start.saturating_add(length))?;
+                self.check_size(start.saturating_add(length))?;
                 bytes.resize(start + length, 0);
                 self.stream.read_exact(&mut bytes[start..])?;
                 self.line()?;
@@ -143,7 +143,7 @@ impl Session {
             self.host,
             body.len()
         );
-        self.say(request.as_bytes())
+        self.send_raw(request.as_bytes())
     }
 
     /// Reads the headers. Returns the status, and the body length unless the body is chunked (RFC 9112, 6.3).
@@ -169,7 +169,7 @@ impl Session {
         Ok(line.trim_end().to_owned())
     }
 
-    fn bear(&self, bytes: usize) -> anyhow::Result<()> {
+    fn check_size(&self, bytes: usize) -> anyhow::Result<()> {
         ensure!(bytes <= self.bytes_max, "the response has more than {} bytes", self.bytes_max);
         Ok(())
     }
@@ -210,7 +210,7 @@ impl Events {
                     return Ok(None);
                 }
             }
-            self.session.bear(line.len().saturating_add(self.chunk_bytes))?;
+            self.session.check_size(line.len().saturating_add(self.chunk_bytes))?;
             let limit = u64::try_from(self.chunk_bytes)?;
             let read = self.session.stream.by_ref().take(limit).read_until(b'\n', &mut line)?;
             ensure!(read > 0, "the server closed the connection");

@@ -11,7 +11,7 @@ impl ClusterOptions {
     /// More machines are expected than can take part in forming it.
     pub fn with_single_cluster(self) -> anyhow::Result<Self> {
         let mut founders: Vec<_> =
-            (0..self.machines).filter(|it| !self.wiring.hides(*it)).collect();
+            (0..self.machines).filter(|it| !self.wiring.is_behind_nat(*it)).collect();
         let (expected, available) = (self.expected() as usize, founders.len());
         ensure!(available > 0, "--nat: at least one machine must not be behind NAT");
         let has_disk = |index: &u16| self.layout.machine(*index).join("disk.raw").exists();

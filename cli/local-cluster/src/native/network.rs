@@ -130,8 +130,8 @@ impl Network {
         bridge.netlink.set_up(veth, true)?;
         inside.set_up(eth0, true)?;
         // Otherwise the kernel may take a second to notice the carrier.
-        inside.notice_carrier(eth0)?;
-        bridge.netlink.notice_carrier(veth)?;
+        inside.sync_carrier(eth0)?;
+        bridge.netlink.sync_carrier(veth)?;
         setns(&self.namespace, CloneFlags::CLONE_NEWNET)?;
         let socket = Arc::new(PacketSocket::open_for_sending(veth)?);
         setns(&own, CloneFlags::CLONE_NEWNET)?;

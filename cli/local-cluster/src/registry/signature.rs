@@ -43,7 +43,7 @@ impl Registry {
         copy.args(["--insecure-policy", "copy", "--quiet", "--preserve-digests"])
             .args(["--dest-tls-verify=false", &format!("dir:{}", folder.path().display())])
             .arg(format!("{place}:sha256-{image}.sig"));
-        let _alone = debian::alone(&self.folder)?;
+        let _alone = debian::lock_directory(&self.folder)?;
         debian::run(copy).map(drop)
     }
 }

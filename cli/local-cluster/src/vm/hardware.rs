@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::hardware_faults::{CARD, DATA, DATA_FILE, SLOT, STRANGE};
+use super::hardware_faults::{CARD, DATA, DATA_FILE, SLOT, UNSUPPORTED_NIC};
 use crate::process::Child;
 
 /// Debian's OVMF, the 4 MiB build.
@@ -156,7 +156,7 @@ impl Board {
         }
         if self.strange_card {
             let bus = if self.slot { SLOT } else { "pcie.0" };
-            all.push(("-device", format!("{STRANGE},id={CARD},bus={bus},romfile=")));
+            all.push(("-device", format!("{UNSUPPORTED_NIC},id={CARD},bus={bus},romfile=")));
         }
         all
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::Vm;
 
 /// Realtek's RTL8139 (10ec:8139), which no server has had for twenty years.
-pub(super) const STRANGE: &str = "rtl8139";
+pub(super) const UNSUPPORTED_NIC: &str = "rtl8139";
 /// QEMU device IDs of the unsupported NIC and its slot.
 pub(super) const CARD: &str = "strange-card";
 pub(super) const SLOT: &str = "spare-slot";
@@ -44,10 +44,11 @@ impl Vm {
     }
 
     /// Attaches or detaches the unsupported NIC: immediately if the machine is running and has a hotplug slot, otherwise at the next boot.
-    pub fn set_strange_card(&mut self, there: bool) -> anyhow::Result<()> {
+    pub fn set_unsupported_nic(&mut self, there: bool) -> anyhow::Result<()> {
         if self.board.strange_card != there && self.board.slot && self.is_on() {
             if there {
-                let card = json!({"driver": STRANGE, "id": CARD, "bus": SLOT, "romfile": ""});
+                let card =
+                    json!({"driver": UNSUPPORTED_NIC, "id": CARD, "bus": SLOT, "romfile": ""});
                 self.order("device_add", card)?;
             } else {
                 self.order("device_del", json!({"id": CARD}))?;

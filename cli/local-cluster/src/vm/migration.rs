@@ -45,7 +45,7 @@ impl Vm {
     }
 
     /// Starts QEMU waiting for an incoming migration from [`Self::load_memory`].
-    pub(crate) fn start_frozen(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn start_incoming(&mut self) -> anyhow::Result<()> {
         ensure!(!self.is_on(), "{} is on already", self.name());
         let mut command = self.qemu()?;
         command.args(["-incoming", "fd:0"]).stdin(Stdio::piped());

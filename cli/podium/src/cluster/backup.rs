@@ -28,11 +28,11 @@ use source::{KeyFile, Source, runtime};
 
 const PLAN: &str = "/apis/podium.dev/v1/backupplans/cluster";
 /// The first backup of large volumes takes hours.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Poll interval for the BackupPlan's status.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Connect and read timeout for a worker.
-const WORKER_PATIENCE: Duration = Duration::from_secs(60);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -95,7 +95,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         Command::List(source) => show(source),
         Command::Check(source) => {
             let (key, shelf) = source.open()?;
-            tell(&check(Reader { key: &key, shelf: &*shelf }, source.backup.as_deref())?)
+            tell(&check(Reader { key: &key, storage: &*shelf }, source.backup.as_deref())?)
         }
         Command::Fetch(options) => fetch(options),
         Command::TakeOver(at) => take_over::run(&at.api(dir)?),
@@ -129,7 +129,7 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
     let words = format!(
         "The backup key is {fingerprint}. Store {file} outside the cluster: backups cannot be read without it."
     );
-    output::tell(&json!({"fingerprint": fingerprint}), words)
+    output::print_result(&json!({"fingerprint": fingerprint}), words)
 }
 
 fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> {
@@ -149,12 +149,12 @@ fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> 
 fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     keep(file, &key, |to| {
-        let mut worker = TcpStream::connect_timeout(from, WORKER_PATIENCE).map_err(|error| {
+        let mut worker = TcpStream::connect_timeout(from, WORKER_TIMEOUT).map_err(|error| {
             ExitReason::Unreachable.because(format!(
                 "cannot fetch a backup from {from} ({error}): check that it is a worker"
             ))
         })?;
-        worker.set_read_timeout(Some(WORKER_PATIENCE))?;
+        worker.set_read_timeout(Some(WORKER_TIMEOUT))?;
         worker.write_all(&key.ticket())?;
         // The limit exceeds any real store, and stops an endless response.
         let bytes = progress::during("fetching the backup", || {
@@ -176,7 +176,7 @@ fn keep(
         tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;
     write(new.as_file_mut())?;
     new.as_file().sync_all()?;
-    let root = check(Reader { key, shelf: &Archive::open(new.reopen()?)? }, None)?;
+    let root = check(Reader { key, storage: &Archive::open(new.reopen()?)? }, None)?;
     new.persist(file).with_context(|| file.display().to_string())?;
     std::fs::File::open(folder)?.sync_all()?;
     tell(&root)
@@ -195,12 +195,12 @@ fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<BackupManifes
 /// Prints a backup's summary, and then fails if a volume is missing from it.
 fn tell(root: &BackupManifest) -> anyhow::Result<()> {
     let (object, words) = described(root);
-    output::tell(&object, format!("{words}; it can be restored"))?;
+    output::print_result(&object, format!("{words}; it can be restored"))?;
     if root.failed.is_empty() {
         return Ok(());
     }
     let lines: Vec<String> =
-        root.failed.iter().map(|(_, why)| format!("\n  {}", output::harmless(why))).collect();
+        root.failed.iter().map(|(_, why)| format!("\n  {}", output::sanitize(why))).collect();
     Err(ExitReason::Trouble
         .because(format!("the volumes of these claims could not be read:{}", lines.concat())))
 }
@@ -219,7 +219,7 @@ fn described(root: &BackupManifest) -> (Value, String) {
 
 fn show(source: &Source) -> anyhow::Result<()> {
     let (key, shelf) = source.open()?;
-    let (reader, runtime) = (Reader { key: &key, shelf: &*shelf }, runtime()?);
+    let (reader, runtime) = (Reader { key: &key, storage: &*shelf }, runtime()?);
     let mut names = runtime.block_on(reader.names())?;
     names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
     if names.is_empty() {
@@ -233,7 +233,7 @@ fn show(source: &Source) -> anyhow::Result<()> {
         }
     };
     let (backups, lines): (Vec<Value>, Vec<String>) = names.iter().map(one).unzip();
-    output::tell(&json!({"backups": backups}), lines.join("\n"))
+    output::print_result(&json!({"backups": backups}), lines.join("\n"))
 }
 
 fn now(api: &Api) -> anyhow::Result<()> {
@@ -255,17 +255,18 @@ fn now(api: &Api) -> anyhow::Result<()> {
             };
         Ok((said.len() >= wanted).then_some(said))
     };
-    let said =
-        progress::during("running the BackupPlan", || progress::until(PATIENCE, PAUSE, look))?
-            .ok_or_else(|| {
-                ExitReason::Late.because(
+    let said = progress::during("running the BackupPlan", || {
+        progress::until(BACKUP_TIMEOUT, PAUSE, look)
+    })?
+    .ok_or_else(|| {
+        ExitReason::Late.because(
             "timed out waiting for the backup; check its progress with `kubectl get backupplan`",
         )
-            })?;
+    })?;
     let line = |it: &Value| {
         format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
     };
-    output::tell(
+    output::print_result(
         &json!({"conditions": said}),
         said.iter().map(line).collect::<Vec<_>>().join("\n"),
     )?;

@@ -43,7 +43,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         config.cluster.name,
         addresses.join(",")
     );
-    output::tell(&json!({"machines": told}), words)
+    output::print_result(&json!({"machines": told}), words)
 }
 
 #[cfg(test)]

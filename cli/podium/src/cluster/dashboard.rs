@@ -35,9 +35,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         asked.with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
     let link = link(&api.url(), text(&given, "/pass"), api.namespace());
     let (user, ends) = (text(&given, "/user"), text(&given, "/ends"));
-    output::tell(&json!({"link": link, "user": user, "ends": ends}), &link)?;
+    output::print_result(&json!({"link": link, "user": user, "ends": ends}), &link)?;
     if !output::is_structured() {
-        let (user, minutes) = (output::harmless(user), options.minutes);
+        let (user, minutes) = (output::sanitize(user), options.minutes);
         progress::note(format!(
             "Anyone with this link has read-only dashboard access as {user} for {minutes} min."
         ));

@@ -34,7 +34,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = options.of.name();
     if !options.merge && !options.remove {
         let config = portable(&options.of.api(dir)?).document(name, "admin");
-        return output::tell(&config, format!("{config:#}"));
+        return output::print_result(&config, format!("{config:#}"));
     }
     let file = kubeconfig_merge::target(options.kubeconfig.as_deref(), dir)?;
     let shown = file.display().to_string();
@@ -42,11 +42,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         let removed = kubeconfig_merge::remove(&file, name)?;
         let words = if removed { "was removed from" } else { "was not in" };
         let value = json!({"kubeconfig": shown, "removed": removed});
-        return output::tell(&value, format!("cluster {name} {words} {shown}"));
+        return output::print_result(&value, format!("cluster {name} {words} {shown}"));
     }
     let context = portable(&options.of.api(dir)?);
     let context = kubeconfig_merge::add(&file, &context, options.of.rig(dir).as_ref())?;
-    output::tell(
+    output::print_result(
         &json!({"kubeconfig": shown, "context": context}),
         kubeconfig_merge::added(&file, &context),
     )

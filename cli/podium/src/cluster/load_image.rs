@@ -77,7 +77,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         false => archives.send(&api, &machines, options.called.as_deref())?,
     };
     let (images, words) = table(&answers);
-    output::tell(&json!({"images": images}), words)
+    output::print_result(&json!({"images": images}), words)
 }
 
 pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyhow::Result<()> {
@@ -91,7 +91,7 @@ pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyho
             .because(format!("{image} is not loaded; list the loaded images with `podium load`")));
     }
     let words = format!("{image} is unpinned on {} and can be garbage-collected", had.join(", "));
-    output::tell(&json!({"image": image, "machines": had}), words)
+    output::print_result(&json!({"image": image, "machines": had}), words)
 }
 
 impl Archives {
@@ -211,7 +211,7 @@ fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
     if answer.status == 100 {
         let (mut piece, mut at) = (vec![0; PIECE_BYTES], 0);
         while let length @ 1.. = file.read_at(&mut piece, at)? {
-            session.say(&piece[..length])?;
+            session.send_raw(&piece[..length])?;
             at += length as u64;
         }
         ensure!(at == bytes, "the file changed during the upload");

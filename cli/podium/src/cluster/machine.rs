@@ -140,7 +140,7 @@ fn power(dir: &Path, machine: &MachineArgs, action: &str, doing: &str) -> anyhow
         "{name} runs Podium 0.1.0, which does not support remote {action}: upgrade it first"
     );
     api.send("POST", &format!("{}/reset?what={action}", machine.path()), &Value::Null)?;
-    output::tell(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
+    output::print_result(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
 }
 
 fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
@@ -165,7 +165,10 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
         "{name} ({found}) is approved: {hardware}\nIt will install Podium if needed and join. If it does not, see \
          `kubectl describe machine {name}` or its console."
     );
-    output::tell(&json!({"machine": name, "fingerprint": found, "hardware": hardware}), words)
+    output::print_result(
+        &json!({"machine": name, "fingerprint": found, "hardware": hardware}),
+        words,
+    )
 }
 
 /// Runs `podium reset`.
@@ -191,5 +194,5 @@ pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyh
              revokes its tokens; use `podium token` to let it join again"
         )
     };
-    output::tell(&json!({"machine": name, "forgets": word}), words)
+    output::print_result(&json!({"machine": name, "forgets": word}), words)
 }

@@ -47,5 +47,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         "{voters}\n  Config for the first {expect} machines and for later voters.\n{workers}\n  Config for worker-only machines. Both configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
         secrets.unwrap_or_default()
     );
-    output::tell(&json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}), words)
+    output::print_result(
+        &json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}),
+        words,
+    )
 }

@@ -62,7 +62,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             .iter()
             .map(|(machine, why)| format!("cannot read dropped packets from {machine}: {why}")),
     );
-    output::tell(&json!({"drops": drops, "silent": silent}), lines.join("\n"))
+    output::print_result(&json!({"drops": drops, "silent": silent}), lines.join("\n"))
 }
 
 /// Maps IP addresses to pod, Service and machine names.

@@ -15,7 +15,7 @@ use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
 /// Timeout for the node's restart, which takes seconds, or longer under emulation.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -37,7 +37,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         bail!(obstacle);
     }
     if options.lost.is_empty() {
-        return output::tell(&json!(found), known(&found) + &advice(&found));
+        return output::print_result(&json!(found), known(&found) + &advice(&found));
     }
     progress::note(known(&found));
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
@@ -48,7 +48,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let leader = || api.read(PATH).and_then(survey).ok().and_then(|now| now.leader);
     let what = format!("recovering on {survivor} without {}", options.lost.join(", "));
     progress::during(&what, || {
-        progress::until(PATIENCE, PAUSE, || Ok(leader().filter(|leader| *leader == survivor)))
+        progress::until(RECOVERY_TIMEOUT, PAUSE, || {
+            Ok(leader().filter(|leader| *leader == survivor))
+        })
     })?
     .ok_or_else(|| {
         ExitReason::Late.because(format!(
@@ -57,7 +59,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     })?;
     let seconds = begun.elapsed().as_secs_f64();
     let words = format!("The cluster accepts writes again after {seconds:.0} s.");
-    output::tell(&json!({"leader": survivor, "lost": options.lost}), words)
+    output::print_result(&json!({"leader": survivor, "lost": options.lost}), words)
 }
 
 fn survey(said: Value) -> anyhow::Result<QuorumReport> {

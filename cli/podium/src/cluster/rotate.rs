@@ -71,7 +71,7 @@ pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
     match what {
         RotateCommand::Status(at) => {
             let keys = at.api(dir)?.read(PATH)?;
-            output::tell(&keys, draw(&keys))
+            output::print_result(&keys, draw(&keys))
         }
         RotateCommand::Authority(options) => authority(dir, options),
         RotateCommand::Tokens(TokenKeyArgs { now, at }) => {
@@ -84,13 +84,13 @@ pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
                 }
                 false => "Existing tokens stay valid until they expire.",
             };
-            output::tell(&keys, format!("{}\n{words}", draw(&keys)))
+            output::print_result(&keys, format!("{}\n{words}", draw(&keys)))
         }
         RotateCommand::Admin(options) => admin::run(dir, options),
         RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
         RotateCommand::Kubeconfig(at) => {
             let files = renew(&at.api(dir)?, &at.kubeconfigs(dir))?;
-            output::tell(&json!({"kubeconfigs": files}), renewed(&files))
+            output::print_result(&json!({"kubeconfigs": files}), renewed(&files))
         }
     }
 }
@@ -120,7 +120,7 @@ fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result
          pods that read ca.crt only once.\n";
     }
     keys["kubeconfigs"] = json!(files);
-    output::tell(&keys, words)
+    output::print_result(&keys, words)
 }
 
 fn order(api: &Api, what: &str) -> anyhow::Result<Value> {

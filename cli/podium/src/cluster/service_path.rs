@@ -53,7 +53,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     })?;
     let steps = walk(&read(&api, (namespace, pod), &target)?);
     let end = steps.iter().find(|step| step.is_wrong());
-    output::tell(&json!({"steps": steps, "endsAt": end.map(|step| step.stage)}), words(&steps))?;
+    output::print_result(
+        &json!({"steps": steps, "endsAt": end.map(|step| step.stage)}),
+        words(&steps),
+    )?;
     if end.is_some() { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
             let mut value =
                 known.unwrap_or(&Objects::default()).value(layout.name(), &BTreeMap::new());
             value["rig"] = json!(rig);
-            output::tell(&value, draw(layout.name(), &rig, known))?;
+            output::print_result(&value, draw(layout.name(), &rig, known))?;
             objects?
         }
     };
@@ -72,7 +72,7 @@ fn ask(api: &Api) -> anyhow::Result<Objects> {
     let said: BTreeMap<_, _> = progress::during("querying unhealthy machines", || said.collect());
     let name = &api.context().name;
     let picture = format!("cluster {name}: {}", draw_machines(&objects, &said));
-    output::tell(&objects.value(name, &said), picture)?;
+    output::print_result(&objects.value(name, &said), picture)?;
     Ok(objects)
 }
 
@@ -179,7 +179,7 @@ fn draw(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
         out.push(String::new());
         out.extend(draw_machine(machine, objects));
     }
-    let elsewhere = objects.map(|objects| strangers(rig, objects)).unwrap_or_default();
+    let elsewhere = objects.map(|objects| external_nodes(rig, objects)).unwrap_or_default();
     for node in elsewhere {
         out.push(String::new());
         out.push(node);
@@ -231,7 +231,7 @@ fn draw_machines(objects: &Objects, said: &BTreeMap<String, Vec<String>>) -> Str
 }
 
 /// Lists the nodes that are not machines of the local cluster.
-fn strangers(rig: &RigStatus, objects: &Objects) -> Vec<String> {
+fn external_nodes(rig: &RigStatus, objects: &Objects) -> Vec<String> {
     let names = objects.nodes.keys();
     let strange = names.filter(|name| rig.machines.iter().all(|machine| machine.name != **name));
     let draw = |name: &String| format!("{name}  {} {}", objects.role(name), objects.health(name));

@@ -50,7 +50,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let machines = done.ok_or_else(|| ExitReason::Late.because(late))?;
     let entry = |it: &Value| json!({"name": it["metadata"]["name"], "storeKey": key(it), "done": is_done(it)});
     let all: Vec<Value> = machines.iter().map(entry).collect();
-    output::tell(&json!({"machines": all}), machines.iter().map(line).collect::<String>())?;
+    output::print_result(&json!({"machines": all}), machines.iter().map(line).collect::<String>())?;
     if machines.iter().all(is_done) { Ok(()) } else { Err(ExitReason::Trouble.because("")) }
 }
 

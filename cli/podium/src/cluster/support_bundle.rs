@@ -63,7 +63,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let value = json!({"file": path.to_string(), "missing": missing.lines().collect::<Vec<_>>()});
     let words =
         format!("{missing}{path} has the machines' logs and states, and the cluster's events");
-    output::tell(&value, words)
+    output::print_result(&value, words)
 }
 
 /// Writes the bundle. Collection errors are both returned and included in it.
@@ -130,7 +130,7 @@ fn take_secrets_out(value: &mut Value) {
                 variable.remove("value");
             }
             if let Some(Value::String(url)) = fields.get_mut("url") {
-                *url = place(url);
+                *url = redact_url(url);
             }
             fields.values_mut().for_each(take_secrets_out);
         }
@@ -139,7 +139,7 @@ fn take_secrets_out(value: &mut Value) {
 }
 
 /// Removes the user information and the query from a URL.
-fn place(url: &str) -> String {
+fn redact_url(url: &str) -> String {
     let url = url.split_once('?').map_or(url, |(url, _)| url);
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let host = rest.split_once('@').map_or(rest, |(_, host)| host);

@@ -117,14 +117,14 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             let (tokens, machines) = (api.items(TOKENS)?, api.items(MACHINES)?);
             let rows: Vec<_> =
                 tokens.iter().map(|it| row(it, &machines, Timestamp::now())).collect();
-            output::tell(&json!({"tokens": rows}), draw(&rows))
+            output::print_result(&json!({"tokens": rows}), draw(&rows))
         }
         Command::Revoke(TokenArgs { token, at }) => {
             let word = json!({"spec": {"revoked": "revoked by an administrator"}});
             at.api(dir)?
                 .send("PATCH", &path(token), &word)
                 .map_err(|error| unknown(token, error))?;
-            output::tell(&json!({"name": token}), format!("the token {token} is revoked"))
+            output::print_result(&json!({"name": token}), format!("the token {token} is revoked"))
         }
         Command::Renew(RenewArgs { token, terms }) => {
             renew(&token.at.api(dir)?, &token.token, terms)
@@ -154,7 +154,7 @@ fn create(api: &Api, new: &CreateArgs) -> anyhow::Result<()> {
         let terms = &new.terms;
         format!("# Token {name}, valid for {terms}. It is shown only once.\ncluster:\n  expect: 0\n  joinToken: {token}")
     });
-    output::tell(&json!({"name": name, "token": token, "config": config}), words)
+    output::print_result(&json!({"name": name, "token": token, "config": config}), words)
 }
 
 fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
@@ -175,7 +175,7 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
         }
         Err(error) => return Err(unknown(name, error)),
     }
-    output::tell(&json!({"name": name}), format!("{name} admits {terms}"))
+    output::print_result(&json!({"name": name}), format!("{name} admits {terms}"))
 }
 
 fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {

@@ -49,5 +49,5 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         return live::show(sight, options.sort, Duration::from_secs(options.interval), look);
     }
     sight.sort(options.sort);
-    output::tell(&json!(sight), render::whole(&sight).join("\n"))
+    output::print_result(&json!(sight), render::whole(&sight).join("\n"))
 }

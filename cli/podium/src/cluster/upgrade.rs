@@ -93,7 +93,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             let os = |it: &Value| json!({"name": it["metadata"]["name"], "version": it["status"]["version"], "os": it["status"]["os"]});
             let value =
                 json!({"upgrade": present, "machines": machines.iter().map(os).collect::<Value>()});
-            return output::tell(&value, draw(present.as_ref(), &machines));
+            return output::print_result(&value, draw(present.as_ref(), &machines));
         }
     };
     let object = ask(present, wanted, options)?;
@@ -105,7 +105,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         progress::during("upgrading the machines", || follow(&api, generation))?
     };
     let value = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
-    output::tell(&value, words)
+    output::print_result(&value, words)
 }
 
 /// Fetches the ClusterUpgrade, if it exists.
@@ -240,7 +240,7 @@ fn upload(
     if answer.status == 100 {
         let mut piece = vec![0; PIECE_BYTES];
         while let length @ 1.. = image.read(&mut piece)? {
-            session.say(&piece[..length])?;
+            session.send_raw(&piece[..length])?;
         }
         answer = session.answer()?;
     }

@@ -67,11 +67,11 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
                 api.items(&format!("{RBAC}/rolebindings"))?,
             ];
             let people = people(&api.items(PEOPLE)?, &bindings.concat());
-            output::tell(&json!({"users": people}), draw(&people))
+            output::print_result(&json!({"users": people}), draw(&people))
         }
         Command::Remove(UserArgs { user, at }) => {
             remove(&at.api(dir)?, user)?;
-            output::tell(&json!({"user": user}), format!("removed the user {user}"))
+            output::print_result(&json!({"user": user}), format!("removed the user {user}"))
         }
     }
 }
@@ -92,10 +92,10 @@ fn add(api: &Api, new: &AddArgs) -> anyhow::Result<()> {
     let user = api.send("POST", PEOPLE, &wanted).with_context(|| format!("add {name}"))?;
     let handed = equip(api, new, text(&user, "/metadata/uid")).and_then(|config| {
         let text = format!("{config:#}");
-        let Some(file) = &new.out else { return output::tell(&config, text) };
+        let Some(file) = &new.out else { return output::print_result(&config, text) };
         secret_file(file, &text)?;
         let file = file.display().to_string();
-        output::tell(
+        output::print_result(
             &json!({"user": name, "kubeconfig": file}),
             format!("{file} is {name}'s kubeconfig"),
         )

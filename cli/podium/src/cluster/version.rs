@@ -41,7 +41,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         words += "\n";
         words += &output::table(["MACHINE", "VERSION", "IMAGE", "KERNEL"], rows);
     }
-    output::tell(&value, words)?;
+    output::print_result(&value, words)?;
     machines.map(drop).context("cannot read the machines' versions (--client skips them)")
 }
 

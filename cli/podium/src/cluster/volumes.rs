@@ -51,7 +51,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut value = json!(survey);
     value["persistentVolumes"] = all;
     let heading = if survey.volumes.is_empty() { "" } else { "\nReplicated volumes:\n" };
-    output::tell(&value, table + heading + &draw(&survey, Timestamp::now()))
+    output::print_result(&value, table + heading + &draw(&survey, Timestamp::now()))
 }
 
 /// Replicated volumes and node readiness from the API.

@@ -71,17 +71,21 @@ pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
     let seats = seats(&machines, &nodes, &leader(&api).unwrap_or_default());
-    output::tell(&json!(seats), draw(&seats))
+    output::print_result(&json!(seats), draw(&seats))
 }
 
 /// Sets a machine's `spec.voting`.
-pub(crate) fn say(dir: &Path, machine: &MachineArgs, word: VoterAction) -> anyhow::Result<()> {
+pub(crate) fn set_voting(
+    dir: &Path,
+    machine: &MachineArgs,
+    word: VoterAction,
+) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let (voting, outcome) = word.told();
     // Read first, for a helpful error if the machine does not exist.
     machine.read(&api)?;
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
-    output::tell(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
+    output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 
 fn seats<'a>(machines: &'a [Value], nodes: &'a [Value], leader: &str) -> VoterReport<'a> {

@@ -93,7 +93,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             "there is no {about} to diagnose in namespace {namespace}; run `podium why` without arguments to list all problems"
         )));
     };
-    output::tell(&trouble, words(&trouble, ""))?;
+    output::print_result(&trouble, words(&trouble, ""))?;
     match text(&trouble, "/severity") {
         "Fine" => Ok(()),
         "Waiting" => Err(ExitReason::Late.because("")),
@@ -183,7 +183,7 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let mut parts: Vec<String> = troubles.iter().map(told).collect();
     parts.extend((more > 0).then(|| format!("{more} more are left out.\n")));
     parts.extend((!is_wrong).then(|| format!("Nothing is wrong{place}.\n")));
-    output::tell(&json!({"troubles": troubles, "more": more}), parts.join("\n"))?;
+    output::print_result(&json!({"troubles": troubles, "more": more}), parts.join("\n"))?;
     if is_wrong { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 

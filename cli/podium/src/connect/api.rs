@@ -153,7 +153,7 @@ impl Api {
             "{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nUser-Agent: podium/{}\r\n{token}{headers}\r\n",
             env!("CARGO_PKG_VERSION")
         );
-        session.say(head.as_bytes()).map_err(|error| self.broken(method, &error))?;
+        session.send_raw(head.as_bytes()).map_err(|error| self.broken(method, &error))?;
         Ok(session)
     }
 
@@ -169,7 +169,7 @@ impl Api {
         let mut may_repeat = reads && self.servers.len() > 1;
         loop {
             let mut session = self.begin(method, path, headers, Some(limit))?;
-            match session.say(body).and_then(|()| session.answer()) {
+            match session.send_raw(body).and_then(|()| session.answer()) {
                 Ok(answer) => return Ok(answer),
                 Err(error) if !may_repeat => return Err(self.broken(method, &error)),
                 Err(_) => may_repeat = false,

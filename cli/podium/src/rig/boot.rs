@@ -17,7 +17,7 @@ pub(crate) struct BootProgress {
 impl BootProgress {
     /// Processes a console line and returns any progress message: an address, a failed phase, or a changed node report, which lists
     /// discovered and missing peers during bootstrap.
-    pub(crate) fn hear(&mut self, line: &str) -> Option<String> {
+    pub(crate) fn process_line(&mut self, line: &str) -> Option<String> {
         let (seconds, text) = timed(line)?;
         if let Some((name, milliseconds, what)) = phase(text) {
             self.phases.push((name.to_owned(), milliseconds));
@@ -50,7 +50,7 @@ impl BootProgress {
     }
 }
 
-/// Whether a line from [`BootProgress::hear`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
+/// Whether a line from [`BootProgress::process_line`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
 pub(crate) fn is_milestone(line: &str) -> bool {
     line.starts_with("ready") || line.starts_with("powering off") || line.contains(": !!")
 }
@@ -146,7 +146,7 @@ mod tests {
             "some pod's own words",
         ]
         .into_iter()
-        .filter_map(|line| boot.hear(line))
+        .filter_map(|line| boot.process_line(line))
         .collect();
         assert_eq!(
             news,
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn the_table_has_a_column_for_each_machine() {
         let (mut one, mut two) = (BootProgress::default(), BootProgress::default());
-        one.hear("[   3.827] root         2 ms  can be pivoted");
-        one.hear("[   7.000] node n1 is ready: ");
-        two.hear("[   3.827] late        30 ms  10 loaded");
+        one.process_line("[   3.827] root         2 ms  can be pivoted");
+        one.process_line("[   7.000] node n1 is ready: ");
+        two.process_line("[   3.827] late        30 ms  10 loaded");
         let table = table(&[("n1".to_owned(), &one), ("n2".to_owned(), &two)]);
         let lines: Vec<Vec<&str>> =
             table.lines().map(|line| line.split_whitespace().collect()).collect();

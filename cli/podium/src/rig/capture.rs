@@ -57,5 +57,5 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
         String::new()
     };
     let value = json!({"file": file, "frames": frames, "missed": missed});
-    output::tell(&value, format!("{frames} frames in {file}{more}"))
+    output::print_result(&value, format!("{frames} frames in {file}{more}"))
 }

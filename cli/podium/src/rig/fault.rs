@@ -189,10 +189,10 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     let Some(fault) = fault(options.kind) else {
         let links = control::status(&layout)?.links;
         let words = if links.is_empty() { "no link faults".to_owned() } else { links.join("\n") };
-        return output::tell(&json!({"links": links}), words);
+        return output::print_result(&json!({"links": links}), words);
     };
     match control::ask(&layout, &Request::Fault(fault))? {
-        Event::Done => output::tell(&json!({"cluster": layout.name()}), ""),
+        Event::Done => output::print_result(&json!({"cluster": layout.name()}), ""),
         other => Err(control::unexpected(&other)),
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn run(dir: &Path) -> anyhow::Result<()> {
             ["/name", "/state", "/api", "/kubeconfig"].map(|field| text(rig, field));
         words += &line([name, state, &rig["machines"].to_string(), api, kubeconfig]);
     }
-    output::tell(&json!({"clusters": rigs}), words)
+    output::print_result(&json!({"clusters": rigs}), words)
 }
 
 fn look(rig: &Layout) -> Value {

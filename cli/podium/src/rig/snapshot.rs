@@ -122,7 +122,7 @@ fn save_cluster(layout: &Layout, name: &str) -> anyhow::Result<()> {
         started.elapsed().as_secs_f64(),
         layout.name()
     );
-    output::tell(&json!({"name": name, "bytes": bytes}), words)
+    output::print_result(&json!({"name": name, "bytes": bytes}), words)
 }
 
 fn list(folder: &Path) -> anyhow::Result<()> {
@@ -144,7 +144,7 @@ fn list(folder: &Path) -> anyhow::Result<()> {
             }
         }
     }
-    output::tell(&json!({"snapshots": all}), words)
+    output::print_result(&json!({"snapshots": all}), words)
 }
 
 fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
@@ -157,5 +157,5 @@ fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
     }
     progress::during("deleting", || std::fs::remove_dir_all(&folder))
         .with_context(|| format!("remove {}", folder.display()))?;
-    output::tell(&json!({"name": name}), "")
+    output::print_result(&json!({"name": name}), "")
 }

@@ -289,7 +289,10 @@ pub(crate) fn start(
         )
     };
     let seconds = started.elapsed().as_secs_f64();
-    output::tell(&json!({"cluster": name, "kubeconfig": kubeconfig, "seconds": seconds}), words)
+    output::print_result(
+        &json!({"cluster": name, "kubeconfig": kubeconfig, "seconds": seconds}),
+        words,
+    )
 }
 
 /// Stops a cluster, and keeps its disks unless `--delete` is given.
@@ -322,7 +325,7 @@ pub(crate) fn down(dir: &Path, DownArgs { name, force, delete }: &DownArgs) -> a
     if *delete {
         words += &remove(&layout)?;
     }
-    output::tell(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), words)
+    output::print_result(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), words)
 }
 
 /// Removes the control socket of a supervisor that was killed, with its temporary directory.

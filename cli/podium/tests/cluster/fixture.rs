@@ -51,11 +51,11 @@ impl Fixture {
                 (Arc::new(EphemeralStore::default()), Arc::new(SystemClock::default()));
             let pipeline = Pipeline::new(store, clock, Arc::new(SystemIds), Config::default());
             bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("objects");
-            let keys = tokens::beginning(TransactionId(1)).expect("keys");
+            let keys = tokens::initial_keys(TransactionId(1)).expect("keys");
             pipeline.store().submit(keys).await.expect("answered");
             let server = Server::new(pipeline, Arc::new(NoPodStreams));
-            server.ask_machines_by(Arc::new(FakeMachines));
-            server.certify_by(Arc::new(FakeMachines));
+            server.set_machine_streams(Arc::new(FakeMachines));
+            server.set_certificate_signer(Arc::new(FakeMachines));
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = listener.local_addr().expect("bound");
             let acceptor = TlsAcceptor::from(Arc::new(pki.server_config()));

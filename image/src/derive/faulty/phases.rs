@@ -28,9 +28,9 @@ pub(super) struct Phase {
 
 /// Returns all boot phases in order.
 pub(super) fn of(init: &[u8]) -> anyhow::Result<Vec<Phase>> {
-    let text = elf::place(init, ".text")?;
+    let text = elf::section_range(init, ".text")?;
     let pointer = |relocation: &[u8]| {
-        let place = |at| elf::place_of_address(init, bytes::u64_le(relocation, at).ok()?);
+        let place = |at| elf::offset_of_address(init, bytes::u64_le(relocation, at).ok()?);
         place(0).zip(place(TARGET_AT))
     };
     let relocations = elf::section(init, ".rela.dyn")?.chunks_exact(RELOCATION_BYTES);

@@ -107,7 +107,7 @@ fn empty_disk_selector_is_refused_and_matches_nothing_when_stored() {
         let rest = format!("machine:\n  disks:\n  - name: data\n    disk: {disk}");
         assert_refused(&rest, "machine.disks[0].disk");
         let (stored, _) = decode_stored(&with(&rest)).expect("it boots");
-        assert!(!stored.machine.disks[0].disk.means(&drive), "{disk}");
+        assert!(!stored.machine.disks[0].disk.selects(&drive), "{disk}");
     }
 }
 

@@ -72,7 +72,7 @@ impl Validator<'_> {
     }
 
     /// Validates `netboot.machine`, which all network-booted machines share.
-    pub(super) fn newcomers(&mut self, machine: document::Machine) -> Machine {
+    pub(super) fn netboot_machine(&mut self, machine: document::Machine) -> Machine {
         let machine = self.machine("netboot.machine", machine);
         if machine.install.is_none() {
             self.problem(

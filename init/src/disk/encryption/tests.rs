@@ -42,7 +42,7 @@ fn aes(direction: &str, key: &str, block: u128) -> u128 {
 fn recovery_key_decrypts_state_of_earlier_release() {
     const EXT4_MAGIC_OFFSET: usize = 1080;
     let secret = recovered_secret();
-    assert!(header().fits(&secret));
+    assert!(header().verifies(&secret));
     let table = crypt_table(Path::new("/dev/vda2"), &secret);
     let key = table.split(' ').nth(1).expect("a key");
     assert_eq!(table, format!("aes-xts-plain64 {key} 0 /dev/vda2 2048 1 sector_size:4096"));

@@ -64,7 +64,7 @@ impl Disk {
     }
 
     /// Returns the states that a power loss during these steps can leave. Each sector written since the last sync may be lost.
-    pub(super) fn cuts(&self, steps: &[Step], image: &[u8]) -> Vec<Self> {
+    pub(super) fn crash_states(&self, steps: &[Step], image: &[u8]) -> Vec<Self> {
         let mut left = Vec::new();
         let mut disk = self.clone();
         let mut unsure = Vec::new();
@@ -78,7 +78,7 @@ impl Disk {
         left
     }
 
-    pub(super) fn carry_out(&mut self, steps: &[Step], image: &[u8]) {
+    pub(super) fn execute(&mut self, steps: &[Step], image: &[u8]) {
         for step in steps {
             self.write(&writes(step, image));
             if let Step::Compare { sector, from } = step {
@@ -123,7 +123,7 @@ impl Disk {
     }
 
     /// Asserts that the files have the given contents.
-    pub(super) fn judge(&self, files: &[(&str, &[u8])]) {
+    pub(super) fn assert_files(&self, files: &[(&str, &[u8])]) {
         for (path, contents) in files {
             assert_eq!(self.read(path), *contents, "{path}");
         }

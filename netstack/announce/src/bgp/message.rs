@@ -71,7 +71,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<(PeerMessage, usize)>, Malform
         return Err([1, 2]);
     }
     let Some(body) = bytes.get(HEADER_BYTES..length) else { return Ok(None) };
-    let heard = match (kind, body) {
+    let message = match (kind, body) {
         (OPEN, [VERSION, rest @ ..]) => PeerMessage::Open(read_open(rest).ok_or([2, 0])?),
         (OPEN, [_, ..]) => return Err([2, 1]),
         (KEEPALIVE, []) => PeerMessage::Keepalive,
@@ -80,7 +80,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Option<(PeerMessage, usize)>, Malform
         (OPEN | KEEPALIVE | NOTIFICATION, _) => return Err([1, 2]),
         _ => return Err([1, 3]),
     };
-    Ok(Some((heard, length)))
+    Ok(Some((message, length)))
 }
 
 fn read_open(body: &[u8]) -> Option<Open> {
@@ -128,12 +128,12 @@ pub(super) fn keepalive() -> Vec<u8> {
     framed(KEEPALIVE, &[])
 }
 
-pub(super) fn notification(why: [u8; 2]) -> Vec<u8> {
-    framed(NOTIFICATION, &[&why])
+pub(super) fn notification(code: [u8; 2]) -> Vec<u8> {
+    framed(NOTIFICATION, &[&code])
 }
 
 /// Builds an UPDATE that advertises `address` through `next_hop`, which must be of the same IP family.
-pub(super) fn reach(
+pub(super) fn advertise(
     peer: &Peer,
     next_hop: IpAddr,
     address: IpAddr,

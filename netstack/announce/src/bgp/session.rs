@@ -17,18 +17,18 @@ use super::{Peer, Routes};
 pub enum CloseReason {
     /// The router sent a NOTIFICATION with this code and subcode.
     #[error("the router closed the BGP session: {} (code {}, subcode {})", meaning(*.0), .0[0], .0[1])]
-    Told([u8; 2]),
+    Notification([u8; 2]),
     #[error("the router did not respond within the hold time")]
-    Silent,
+    HoldTimerExpired,
     /// A malformed or unexpected message, with the matching error code and subcode.
     #[error("the router violated the BGP protocol (code {}, subcode {})", .0[0], .0[1])]
     Malformed([u8; 2]),
     /// The router's ASN differs from the configured one.
     #[error("the router's ASN is {0}")]
-    OtherSystem(u32),
+    BadPeerAs(u32),
     /// The router lacks a required capability.
     #[error("the router does not support {0}")]
-    Lacks(&'static str),
+    MissingCapability(&'static str),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub struct Session {
     state: State,
     /// The hold time; `None` if the router disabled keepalives.
     hold: Option<Duration>,
-    heard: Duration,
-    spoke: Duration,
+    received: Duration,
+    last_sent: Duration,
     /// The bytes of an incomplete message.
     input: Vec<u8>,
     output: Vec<u8>,
@@ -59,7 +59,16 @@ impl Session {
     pub fn new(peer: Peer, next_hop: IpAddr, now: Duration) -> Self {
         let hold = Some(Duration::from_secs(peer.hold_seconds.into()));
         let (state, output) = (State::OpenSent, message::open(&peer));
-        Self { peer, next_hop, state, hold, heard: now, spoke: now, input: Vec::new(), output }
+        Self {
+            peer,
+            next_hop,
+            state,
+            hold,
+            received: now,
+            last_sent: now,
+            input: Vec::new(),
+            output,
+        }
     }
 
     #[must_use]
@@ -75,21 +84,21 @@ impl Session {
     /// The next time at which [`Session::advance`] must be called.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
-        let silent = self.heard.saturating_add(self.hold?);
+        let silent = self.received.saturating_add(self.hold?);
         Some(self.next_keepalive().map_or(silent, |due| due.min(silent)))
     }
 
     /// Processes bytes received from the router. An error closes the session.
-    pub fn hear(&mut self, bytes: &[u8], now: Duration) -> Result<(), CloseReason> {
+    pub fn receive(&mut self, bytes: &[u8], now: Duration) -> Result<(), CloseReason> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
         let mut rest = input.as_slice();
-        while let Some((heard, length)) =
-            message::read(rest).map_err(|why| self.end(CloseReason::Malformed(why)))?
+        while let Some((received, length)) =
+            message::read(rest).map_err(|code| self.end(CloseReason::Malformed(code)))?
         {
             rest = &rest[length..];
-            self.heard = now;
-            self.take(heard, now).map_err(|ending| self.end(ending))?;
+            self.received = now;
+            self.take(received, now).map_err(|reason| self.end(reason))?;
         }
         self.input = rest.to_vec();
         Ok(())
@@ -97,28 +106,29 @@ impl Session {
 
     /// Queues route changes and any keepalive that is due. Fails if the hold timer has expired.
     pub fn advance(&mut self, routes: &Routes, now: Duration) -> Result<(), CloseReason> {
-        if self.hold.is_some_and(|hold| now >= self.heard.saturating_add(hold)) {
-            return Err(self.end(CloseReason::Silent));
+        if self.hold.is_some_and(|hold| now >= self.received.saturating_add(hold)) {
+            return Err(self.end(CloseReason::HoldTimerExpired));
         }
         if self.next_keepalive().is_some_and(|due| now >= due) {
             self.keep_alive(now);
         }
-        let State::Established { told } = &mut self.state else { return Ok(()) };
-        for (address, _) in told.extract_if(.., |address, _| !routes.contains_key(address)) {
+        let State::Established { told: advertised } = &mut self.state else { return Ok(()) };
+        for (address, _) in advertised.extract_if(.., |address, _| !routes.contains_key(address)) {
             self.output.extend(message::withdraw(address));
         }
         for (address, path) in routes {
-            if address.is_ipv4() == self.next_hop.is_ipv4() && told.get(address) != Some(path) {
-                self.output.extend(message::reach(&self.peer, self.next_hop, *address, path));
-                told.insert(*address, path.clone());
+            if address.is_ipv4() == self.next_hop.is_ipv4() && advertised.get(address) != Some(path)
+            {
+                self.output.extend(message::advertise(&self.peer, self.next_hop, *address, path));
+                advertised.insert(*address, path.clone());
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, heard: PeerMessage, now: Duration) -> Result<(), CloseReason> {
-        match (&self.state, heard) {
-            (_, PeerMessage::Notification(why)) => return Err(CloseReason::Told(why)),
+    fn take(&mut self, received: PeerMessage, now: Duration) -> Result<(), CloseReason> {
+        match (&self.state, received) {
+            (_, PeerMessage::Notification(code)) => return Err(CloseReason::Notification(code)),
             (State::OpenSent, PeerMessage::Open(open)) => {
                 self.check(&open)?;
                 let seconds = open.hold_seconds.min(self.peer.hold_seconds);
@@ -141,9 +151,9 @@ impl Session {
     }
 
     fn check(&self, open: &Open) -> Result<(), CloseReason> {
-        let asn = open.asn.ok_or(CloseReason::Lacks("4-byte ASNs"))?;
+        let asn = open.asn.ok_or(CloseReason::MissingCapability("4-byte ASNs"))?;
         if asn != self.peer.asn {
-            return Err(CloseReason::OtherSystem(asn));
+            return Err(CloseReason::BadPeerAs(asn));
         }
         if matches!(open.hold_seconds, 1 | 2) {
             return Err(CloseReason::Malformed([2, 6]));
@@ -153,37 +163,37 @@ impl Session {
         let families = if open.families.is_empty() { &plain[..] } else { &open.families };
         match families.contains(&message::family(self.next_hop)) {
             true => Ok(()),
-            false => Err(CloseReason::Lacks("routes of the session's IP family")),
+            false => Err(CloseReason::MissingCapability("routes of the session's IP family")),
         }
     }
 
     fn next_keepalive(&self) -> Option<Duration> {
         self.hold
             .filter(|_| self.state != State::OpenSent)
-            .map(|hold| self.spoke.saturating_add(hold.checked_div(3).unwrap_or_default()))
+            .map(|hold| self.last_sent.saturating_add(hold.checked_div(3).unwrap_or_default()))
     }
 
     fn keep_alive(&mut self, now: Duration) {
         self.output.extend(message::keepalive());
-        self.spoke = now;
+        self.last_sent = now;
     }
 
     /// Queues a NOTIFICATION with the reason, unless the router closed the session.
-    fn end(&mut self, ending: CloseReason) -> CloseReason {
-        let why = match ending {
-            CloseReason::Told(_) => return ending,
-            CloseReason::Silent => [4, 0],
-            CloseReason::Malformed(why) => why,
-            CloseReason::OtherSystem(_) => [2, 2],
-            CloseReason::Lacks(_) => [2, 7],
+    fn end(&mut self, reason: CloseReason) -> CloseReason {
+        let code = match reason {
+            CloseReason::Notification(_) => return reason,
+            CloseReason::HoldTimerExpired => [4, 0],
+            CloseReason::Malformed(code) => code,
+            CloseReason::BadPeerAs(_) => [2, 2],
+            CloseReason::MissingCapability(_) => [2, 7],
         };
-        self.output.extend(message::notification(why));
-        ending
+        self.output.extend(message::notification(code));
+        reason
     }
 }
 
-fn meaning(why: [u8; 2]) -> &'static str {
-    match why {
+fn meaning(code: [u8; 2]) -> &'static str {
+    match code {
         [2, 2] => "it expects a different localASN",
         [2, 6] => "it requires a larger holdSeconds",
         [2, _] => "it rejected this node's OPEN message",

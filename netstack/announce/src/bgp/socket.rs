@@ -32,7 +32,7 @@ pub async fn speak(
     report: impl Fn(Option<String>),
 ) -> Infallible {
     loop {
-        let Err(failure) = converse(peer, &mut routes, || report(None)).await;
+        let Err(failure) = run_session(peer, &mut routes, || report(None)).await;
         report(Some(failure.to_string()));
         sleep(RETRY).await;
     }
@@ -42,24 +42,24 @@ pub async fn speak(
     clippy::arithmetic_side_effects,
     reason = "the wake time is at most one 16-bit hold time ahead"
 )]
-async fn converse(
+async fn run_session(
     peer: Peer,
     routes: &mut watch::Receiver<Routes>,
     established: impl FnOnce(),
 ) -> Result<Infallible, Failure> {
-    let patience = Duration::from_secs(peer.hold_seconds.into());
-    let connected = timeout(patience, TcpStream::connect(peer.address)).await;
-    let mut stream = connected.map_err(|_| CloseReason::Silent)??;
+    let io_timeout = Duration::from_secs(peer.hold_seconds.into());
+    let connected = timeout(io_timeout, TcpStream::connect(peer.address)).await;
+    let mut stream = connected.map_err(|_| CloseReason::HoldTimerExpired)??;
     stream.set_nodelay(true)?;
     let began = Instant::now();
     let mut session = Session::new(peer, stream.local_addr()?.ip(), Duration::ZERO);
-    let (mut established, mut heard, mut buffer) = (Some(established), Ok(()), [0; 1024]);
+    let (mut established, mut received, mut buffer) = (Some(established), Ok(()), [0; 1024]);
     loop {
-        let goes_on =
-            heard.and_then(|()| session.advance(&routes.borrow_and_update(), began.elapsed()));
-        let sent = timeout(patience, stream.write_all(&session.take_output())).await;
-        goes_on?;
-        sent.map_err(|_| CloseReason::Silent)??;
+        let advanced =
+            received.and_then(|()| session.advance(&routes.borrow_and_update(), began.elapsed()));
+        let sent = timeout(io_timeout, stream.write_all(&session.take_output())).await;
+        advanced?;
+        sent.map_err(|_| CloseReason::HoldTimerExpired)??;
         if let Some(established) = established.take_if(|_| session.is_established()) {
             established();
         }
@@ -69,7 +69,7 @@ async fn converse(
             biased;
             length = stream.read(&mut buffer) => match length? {
                 0 => return Err(Failure::Closed),
-                length => heard = session.hear(&buffer[..length], began.elapsed()),
+                length => received = session.receive(&buffer[..length], began.elapsed()),
             },
             Ok(()) = routes.changed() => {}
             () = sleep_until(began + wake.unwrap_or_default()), if wake.is_some() => {}

@@ -47,7 +47,7 @@ const BEFORE_CONNTRACK: i32 = -310;
 /// `NF_IP_PRI_MANGLE`: after conntrack and before DNAT.
 const BEFORE_SERVICES: i32 = -150;
 /// After the service proxy's filter chain, which rejects traffic to deleted pods.
-const BEHIND_REFUSALS: i32 = 10;
+const AFTER_REJECTS: i32 = 10;
 /// Before the service proxy's SNAT.
 const BEFORE_MASQUERADE: i32 = 90;
 
@@ -67,13 +67,13 @@ const METADATA_PORTS: [Ports; 2] = [
 ];
 
 /// The NVMe/TCP port on which a node exports volume replicas, at its own address in its pod CIDR.
-const COPIES_PORT: u16 = 4420;
+const REPLICA_PORT: u16 = 4420;
 
 /// A builder for the fixed part of one IP family's table.
 pub(super) struct BaseChains<'a> {
     pub(super) change: &'a mut Transaction,
     pub(super) family: Family,
-    pub(super) around: &'a NetworkRanges,
+    pub(super) networks: &'a NetworkRanges,
 }
 
 impl BaseChains<'_> {
@@ -83,33 +83,34 @@ impl BaseChains<'_> {
         drops::write(self.change, self.family);
         self.change.chain("judged");
         self.arriving();
-        self.copies();
+        self.block_replica_port();
         self.input();
         if let Some(own) = self.own() {
             self.entering();
             self.departing();
             self.lookups();
             self.gateway(own);
-            self.change.base_chain("forward", "filter", Hook::Forward, BEHIND_REFUSALS);
+            self.change.base_chain("forward", "filter", Hook::Forward, AFTER_REJECTS);
         }
-        self.judge(generation);
+        self.write_generation(generation);
     }
 
     /// Rewrites the chains that depend on the generation.
-    pub(super) fn judge(&mut self, generation: u32) {
-        self.judged(generation);
+    pub(super) fn write_generation(&mut self, generation: u32) {
+        self.mark_chain(generation);
         let Some(own) = self.own() else { return };
-        let is_vxlan = self.around.overlay == OverlayMode::Vxlan;
-        let mut chain = self.judging("forward", generation);
+        let is_vxlan = self.networks.overlay == OverlayMode::Vxlan;
+        let mut chain = self.policy_chain("forward", generation);
         if is_vxlan {
             // A forwarded packet could be masqueraded to this node's address and pass for tunnel traffic.
             chain.then(DropReason::Tunnel.verdict(), |it| {
-                it.goes_to(Protocol::Udp, VXLAN_PORT).among(AddressField::Destination, NODES);
+                it.destination_port(Protocol::Udp, VXLAN_PORT)
+                    .among(AddressField::Destination, NODES);
             });
         }
         // Hairpin traffic: a pod reaches itself through a Service.
         chain.then(Verdict::Accept, |it| {
-            it.came_by_link_of(AddressField::Destination, LINKS);
+            it.interface_owns(AddressField::Destination, LINKS);
         });
         for (end, next) in
             [(AddressField::Source, "sender"), (AddressField::Destination, "receiver")]
@@ -125,7 +126,7 @@ impl BaseChains<'_> {
         }
         chain.otherwise(Verdict::Goto("judged"));
 
-        let mut chain = self.judging("gateway", generation);
+        let mut chain = self.policy_chain("gateway", generation);
         chain.then(Verdict::Jump("server"), |it| {
             it.within(AddressField::Server, own).is(
                 AddressField::Server,
@@ -138,7 +139,7 @@ impl BaseChains<'_> {
 
     /// Drops packets whose evaluation overlapped a transaction. A packet keeps its initial rules but sees the current sets at each lookup,
     /// so it could combine an old egress verdict with a new ingress verdict.
-    fn judged(&mut self, generation: u32) {
+    fn mark_chain(&mut self, generation: u32) {
         let (table, key) = (table_of(self.family).name, generation.to_ne_bytes());
         self.change.batch.delete(Kind::DeleteElement, |it| {
             it.string(1, table).string(2, GENERATION);
@@ -153,7 +154,7 @@ impl BaseChains<'_> {
     }
 
     /// Flushes a chain and adds the rules that pods and the gateway share.
-    fn judging<'a>(&'a mut self, name: &'a str, generation: u32) -> Chain<'a> {
+    fn policy_chain<'a>(&'a mut self, name: &'a str, generation: u32) -> Chain<'a> {
         let family = self.family;
         self.change.empty_chain(name);
         let mut chain = self.chain(name);
@@ -161,7 +162,7 @@ impl BaseChains<'_> {
             it.marked(generation);
         });
         chain.then(Verdict::Jump("to-copies"), |it| {
-            it.goes_to(Protocol::Tcp, COPIES_PORT);
+            it.destination_port(Protocol::Tcp, REPLICA_PORT);
         });
         for service in METADATA_SERVICES.into_iter().filter(|it| Family::of(*it) == family) {
             chain.then(Verdict::Jump("to-metadata"), |it| {
@@ -189,17 +190,17 @@ impl BaseChains<'_> {
     }
 
     fn arriving(&mut self) {
-        let (family, port) = (self.family, self.around.overlay.port());
+        let (family, port) = (self.family, self.networks.overlay.port());
         let mut chain = self.new_chain("from-pod");
         chain.then(Verdict::Accept, |it| {
-            it.came_by_link_of(AddressField::Source, LINKS);
+            it.interface_owns(AddressField::Source, LINKS);
         });
         if family == Family::V6 {
             // These sources are never routed. Other ICMPv6 that a kernel sends on a new interface is dropped without a record.
             let link_local = Cidr::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
             for range in [link_local, Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 128)] {
                 chain.then(Verdict::Accept, |it| {
-                    it.within(AddressField::Source, range).finds_neighbours();
+                    it.within(AddressField::Source, range).neighbour_discovery();
                 });
                 chain.then(Verdict::Drop, |it| {
                     it.within(AddressField::Source, range).carries(true, ICMPV6);
@@ -209,7 +210,7 @@ impl BaseChains<'_> {
         chain.otherwise(DropReason::Source.verdict());
         self.change.base_chain("arriving", "filter", Hook::Prerouting, BEFORE_CONNTRACK);
         self.chain("arriving").then(Verdict::Goto("from-pod"), |it| {
-            it.came_by(true, LINK_PREFIX);
+            it.input_interface(true, LINK_PREFIX);
         });
         let Some(port) = port else { return };
         self.change.base_chain("leaving", "filter", Hook::Output, BEFORE_CONNTRACK);
@@ -222,20 +223,20 @@ impl BaseChains<'_> {
     }
 
     fn entering(&mut self) {
-        let (around, family) = (self.around, self.family);
+        let (networks, family) = (self.networks, self.family);
         let mut chain = self.new_chain("inward");
         chain.then(Verdict::Accept, |it| {
             it.in_state(ConntrackState::Known);
         });
-        let tunnel = around.overlay.link();
+        let tunnel = networks.overlay.link();
         for link in [LINK_PREFIX, "lo\0"].into_iter().chain(tunnel) {
             chain.then(Verdict::Accept, |it| {
-                it.came_by(true, link);
+                it.input_interface(true, link);
             });
         }
         if tunnel.is_none() {
             // Without a tunnel, only the source address distinguishes a node from an external host.
-            for range in of_family(&around.cluster_pods, family) {
+            for range in of_family(&networks.cluster_pods, family) {
                 chain.then(Verdict::Accept, |it| {
                     it.within(AddressField::Source, range);
                 });
@@ -247,7 +248,7 @@ impl BaseChains<'_> {
         chain.otherwise(DropReason::Stranger.verdict());
         self.change.base_chain("entering", "filter", Hook::Prerouting, BEFORE_SERVICES);
         for range in
-            of_family(&around.cluster_pods, family).chain(of_family(&around.services, family))
+            of_family(&networks.cluster_pods, family).chain(of_family(&networks.services, family))
         {
             self.chain("entering").then(Verdict::Goto("inward"), |it| {
                 it.within(AddressField::Destination, range);
@@ -257,17 +258,17 @@ impl BaseChains<'_> {
 
     /// Keeps pod traffic in the tunnel. A host on the LAN could inject a more specific route by router advertisement or DHCP.
     fn departing(&mut self) {
-        let (around, family) = (self.around, self.family);
-        let Some(tunnel) = around.overlay.link() else { return };
+        let (networks, family) = (self.networks, self.family);
+        let Some(tunnel) = networks.overlay.link() else { return };
         let mut chain = self.new_chain("to-pods");
         for link in [LINK_PREFIX, tunnel, "lo\0", NODE_LINK] {
             chain.then(Verdict::Accept, |it| {
-                it.leaves_by(link);
+                it.output_interface(link);
             });
         }
         chain.otherwise(Verdict::Drop);
-        self.change.base_chain("departing", "filter", Hook::Postrouting, BEHIND_REFUSALS);
-        for range in of_family(&around.cluster_pods, family) {
+        self.change.base_chain("departing", "filter", Hook::Postrouting, AFTER_REJECTS);
+        for range in of_family(&networks.cluster_pods, family) {
             self.chain("departing").then(Verdict::Goto("to-pods"), |it| {
                 it.within(AddressField::Destination, range);
             });
@@ -275,29 +276,29 @@ impl BaseChains<'_> {
     }
 
     fn input(&mut self) {
-        let (family, is_vxlan) = (self.family, self.around.overlay == OverlayMode::Vxlan);
+        let (family, is_vxlan) = (self.family, self.networks.overlay == OverlayMode::Vxlan);
         self.lookup("sender", AddressField::Source, EGRESS);
-        self.change.base_chain("input", "filter", Hook::Input, BEHIND_REFUSALS);
+        self.change.base_chain("input", "filter", Hook::Input, AFTER_REJECTS);
         let mut chain = self.chain("input");
         if is_vxlan {
             chain.then(Verdict::Accept, |it| between_nodes(it, VXLAN_PORT));
             chain.then(DropReason::Tunnel.verdict(), |it| {
-                it.goes_to(Protocol::Udp, VXLAN_PORT);
+                it.destination_port(Protocol::Udp, VXLAN_PORT);
             });
         }
         chain.then(Verdict::Accept, |it| {
-            it.came_by(false, LINK_PREFIX);
+            it.input_interface(false, LINK_PREFIX);
         });
         chain.then(Verdict::Accept, |it| {
-            it.answers();
+            it.reply_direction();
         });
         if family == Family::V6 {
             chain.then(Verdict::Accept, |it| {
-                it.finds_neighbours();
+                it.neighbour_discovery();
             });
         }
         chain.then(Verdict::Jump("to-copies"), |it| {
-            it.goes_to(Protocol::Tcp, COPIES_PORT);
+            it.destination_port(Protocol::Tcp, REPLICA_PORT);
         });
         chain.otherwise(Verdict::Jump("sender"));
         chain.otherwise(Verdict::Goto("judged"));
@@ -305,15 +306,15 @@ impl BaseChains<'_> {
 
     /// Blocks pod access to the volume replica port on the source node, after DNAT. The destination node could not tell a masqueraded
     /// packet from node traffic.
-    fn copies(&mut self) {
-        let (around, family, own) = (self.around, self.family, self.own());
+    fn block_replica_port(&mut self) {
+        let (networks, family, own) = (self.networks, self.family, self.own());
         let mut chain = self.new_chain("to-copies");
         for (range, own) in
-            of_family(&around.cluster_pods, family).filter_map(|it| Some((it, own?)))
+            of_family(&networks.cluster_pods, family).filter_map(|it| Some((it, own?)))
         {
             chain.then(DropReason::Copies.verdict(), |it| {
                 it.within(AddressField::Destination, range)
-                    .is_a_nodes(AddressField::Destination, own);
+                    .is_node_address(AddressField::Destination, own);
             });
         }
     }
@@ -341,29 +342,29 @@ impl BaseChains<'_> {
 
     /// Gives the gateway a dedicated source address, so that other nodes can identify its packets.
     fn gateway(&mut self, own: Cidr) {
-        let (around, family) = (self.around, self.family);
+        let (networks, family) = (self.networks, self.family);
         self.change.chain("gateway");
-        self.change.base_chain("output", "filter", Hook::Output, BEHIND_REFUSALS);
+        self.change.base_chain("output", "filter", Hook::Output, AFTER_REJECTS);
         let mut chain = self.chain("output");
-        if let Some(port) = around.overlay.port() {
+        if let Some(port) = networks.overlay.port() {
             // A peer that advertises a pod address as its endpoint would make the tunnel encapsulate its own packets in a loop.
-            for range in of_family(&around.cluster_pods, family) {
+            for range in of_family(&networks.cluster_pods, family) {
                 chain.then(Verdict::Drop, |it| {
-                    it.comes_from(Protocol::Udp, port).within(AddressField::Destination, range);
+                    it.source_port(Protocol::Udp, port).within(AddressField::Destination, range);
                 });
             }
         }
         // Replies to a pod are covered by the evaluation of the pod's own packets.
         chain.then(Verdict::Accept, |it| {
-            it.answers();
+            it.reply_direction();
         });
         chain.then(Verdict::Goto("gateway"), |it| {
-            it.sent_by(around.gateway_user);
+            it.sent_by(networks.gateway_user);
         });
         self.change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
-        for range in of_family(&around.cluster_pods, family) {
+        for range in of_family(&networks.cluster_pods, family) {
             self.chain("postrouting").rule(|it| {
-                it.sent_by(around.gateway_user).within(AddressField::Destination, range);
+                it.sent_by(networks.gateway_user).within(AddressField::Destination, range);
                 it.is(AddressField::Destination, false, &octets(node_address(own)));
                 it.rule.constant(Register(0), &octets(own.network().address));
                 it.rule.source(family.number(), Register(0));
@@ -373,7 +374,7 @@ impl BaseChains<'_> {
 
     /// The node's pod CIDR. In an IP family without one, all pod traffic is dropped and no policy is evaluated.
     fn own(&self) -> Option<Cidr> {
-        of_family(&self.around.node_pods, self.family).next()
+        of_family(&self.networks.node_pods, self.family).next()
     }
 
     fn new_chain<'a>(&'a mut self, name: &'a str) -> Chain<'a> {
@@ -391,7 +392,7 @@ fn of_family(ranges: &[Cidr], family: Family) -> impl Iterator<Item = Cidr> {
 }
 
 fn between_nodes(it: &mut Match<'_, '_>, port: u16) {
-    it.goes_to(Protocol::Udp, port)
+    it.destination_port(Protocol::Udp, port)
         .among(AddressField::Source, NODES)
         .among(AddressField::Destination, NODES);
 }

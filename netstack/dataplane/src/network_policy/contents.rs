@@ -99,7 +99,7 @@ impl Contents {
     }
 
     /// Returns the group members missing from `other`, by set, for the sets that exist in both `self` and `within`.
-    fn members_beyond(
+    fn members_missing_from(
         &self,
         other: &Self,
         within: &Self,
@@ -136,7 +136,7 @@ fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
             Some((names.of_ranges(ranges), Set::Ranges(Arc::clone(ranges))))
         }
         AllowRule::Listeners(group) => Some((group_name(*group), Set::Listeners)),
-        AllowRule::Peers(Peers::Anybody, _) | AllowRule::Names(_) => None,
+        AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) => None,
     }
 }
 
@@ -170,14 +170,14 @@ impl TableDiff<'_> {
             self.add_chain(name, *peer, allowed);
         }
         self.nodes(&old.nodes, &new.nodes);
-        let takes_away = self.elements(old, new);
+        let revokes = self.elements(old, new);
         for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
             self.change.delete_chain(name);
         }
         for name in old.sets.keys().filter(|name| !new.sets.contains_key(*name)) {
             delete_set(self.change, self.family, name);
         }
-        takes_away
+        revokes
     }
 
     fn nodes(&mut self, old: &Arc<BTreeSet<IpAddr>>, new: &Arc<BTreeSet<IpAddr>>) {
@@ -193,14 +193,14 @@ impl TableDiff<'_> {
 
     /// Updates set elements and returns whether any were removed. Removals come first, because an address may move between pods.
     fn elements(&mut self, old: &Contents, new: &Contents) -> bool {
-        let members = old.members_beyond(new, new, self.family);
-        let mut takes_away = !members.is_empty();
+        let members = old.members_missing_from(new, new, self.family);
+        let mut revokes = !members.is_empty();
         for (set, keys) in members {
             self.change.delete_elements(&set, keys);
         }
         for ((set, key), _) in old.pods.iter().filter(|(key, it)| new.pods.get(*key) != Some(*it)) {
             self.change.delete_elements(set, [key]);
-            takes_away = true;
+            revokes = true;
         }
         for ((set, key), target) in
             new.pods.iter().filter(|(key, it)| old.pods.get(*key) != Some(*it))
@@ -212,10 +212,10 @@ impl TableDiff<'_> {
             };
             self.change.add_elements(set, [(key, value)]);
         }
-        for (set, keys) in new.members_beyond(old, new, self.family) {
+        for (set, keys) in new.members_missing_from(old, new, self.family) {
             self.change.add_elements(&set, keys.into_iter().map(|key| (key, Value::None)));
         }
-        takes_away
+        revokes
     }
 
     fn add_set(&mut self, name: &str, set: &Set) {
@@ -279,13 +279,13 @@ impl TableDiff<'_> {
                     it.served_by(&group_name(*group));
                 }),
                 // Cluster DNS queries bypass conntrack.
-                AllowRule::Names(protocol) if Family::of(dns) == family => {
+                AllowRule::Dns(protocol) if Family::of(dns) == family => {
                     chain.then(Verdict::Return, |it| {
                         it.is(AddressField::Destination, true, &octets(dns))
-                            .goes_to(*protocol, DNS_PORT);
+                            .destination_port(*protocol, DNS_PORT);
                     });
                 }
-                AllowRule::Names(_) => {}
+                AllowRule::Dns(_) => {}
             }
         }
         let reason =

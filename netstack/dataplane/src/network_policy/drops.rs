@@ -19,7 +19,7 @@ pub(super) const TOTALS: &str = "totals";
 /// The capacity of the set of recent drops: a few hundred kilobytes of kernel memory. Overflow still counts in the totals.
 const RECENT_MAX: u32 = 1024;
 /// The retention of recent drops: long enough for a user to notice a hang and investigate.
-const KEPT: Duration = Duration::from_secs(600);
+const RETENTION: Duration = Duration::from_secs(600);
 /// The garbage collection interval of the set. The kernel's default is one second.
 const SWEEP_MILLISECONDS: u32 = 60_000;
 
@@ -159,7 +159,7 @@ impl CounterElement {
             port: u16::from_be_bytes([rest[4], rest[5]]),
             reason: DropReason::of(&rest[8..])?,
             packets: self.packets,
-            ago: KEPT.saturating_sub(self.left),
+            ago: RETENTION.saturating_sub(self.left),
         })
     }
 }
@@ -231,16 +231,16 @@ fn record(it: &mut Match<'_, '_>, reason: DropReason, has_port: bool) {
     } else {
         it.rule.constant(port, &[0; 4]);
     }
-    count(it, RECENT, Some(KEPT));
+    count(it, RECENT, Some(RETENTION));
 }
 
 /// Counts the packet under the key that is in the first registers.
-fn count(it: &mut Match<'_, '_>, set: &str, kept: Option<Duration>) {
+fn count(it: &mut Match<'_, '_>, set: &str, retention: Option<Duration>) {
     const UPDATE: u32 = 1;
     it.rule.push("dynset", |it| {
         it.string(1, set).number(3, UPDATE).number(4, Register(0).number());
-        if let Some(kept) = kept {
-            it.bytes(6, &(kept.as_secs() * 1000).to_be_bytes());
+        if let Some(retention) = retention {
+            it.bytes(6, &(retention.as_secs() * 1000).to_be_bytes());
         }
         it.nest(7, |it| {
             it.string(1, "counter").nest(2, |_| {});

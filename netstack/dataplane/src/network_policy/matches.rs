@@ -84,9 +84,13 @@ pub(super) struct Chain<'a> {
 
 impl Chain<'_> {
     /// Appends a rule that applies `verdict` if all its conditions match.
-    pub(super) fn then(&mut self, verdict: Verdict<'_>, ask: impl FnOnce(&mut Match<'_, '_>)) {
+    pub(super) fn then(
+        &mut self,
+        verdict: Verdict<'_>,
+        conditions: impl FnOnce(&mut Match<'_, '_>),
+    ) {
         self.rule(|it| {
-            ask(it);
+            conditions(it);
             it.rule.verdict(verdict);
         });
     }
@@ -114,11 +118,11 @@ impl Match<'_, '_> {
     }
 
     /// Loads an address into registers.
-    pub(super) fn load(&mut self, end: AddressField, to: Register) -> &mut Self {
+    pub(super) fn load(&mut self, field: AddressField, to: Register) -> &mut Self {
         let bytes = address_type(self.family).1;
         let (source, key) =
             if self.family == Family::V4 { (12, ct::SRC_IP) } else { (8, ct::SRC_IP6) };
-        let offset = match end {
+        let offset = match field {
             AddressField::Source => source,
             AddressField::Destination => source + bytes,
             AddressField::Client => return self.connection(to, key, Some(ORIGINAL)),
@@ -128,53 +132,53 @@ impl Match<'_, '_> {
         self
     }
 
-    pub(super) fn is(&mut self, end: AddressField, equal: bool, address: &[u8]) -> &mut Self {
-        self.load(end, FIRST).compare(equal, address)
+    pub(super) fn is(&mut self, field: AddressField, equal: bool, address: &[u8]) -> &mut Self {
+        self.load(field, FIRST).compare(equal, address)
     }
 
-    pub(super) fn within(&mut self, end: AddressField, range: Cidr) -> &mut Self {
+    pub(super) fn within(&mut self, field: AddressField, range: Cidr) -> &mut Self {
         let network = octets(range.network().address);
         let bits = u128::MAX.checked_shl(128 - u32::from(range.prefix_length)).unwrap_or(0);
-        self.load(end, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..network.len()]);
+        self.load(field, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..network.len()]);
         self.compare(true, &network)
     }
 
     /// Matches the first host address of any node's pod CIDR. Assumes that the address is in the cluster CIDR and that all pod CIDRs have
     /// the size of `own`.
-    pub(super) fn is_a_nodes(&mut self, end: AddressField, own: Cidr) -> &mut Self {
+    pub(super) fn is_node_address(&mut self, field: AddressField, own: Cidr) -> &mut Self {
         let mut first = vec![0; octets(own.address).len()];
         let bits = u128::MAX.checked_shr(own.prefix_length.into()).unwrap_or(0);
-        self.load(end, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..first.len()]);
+        self.load(field, FIRST).rule.mask(FIRST, &bits.to_be_bytes()[..first.len()]);
         first.last_mut().into_iter().for_each(|last| *last = 1);
         self.compare(true, &first)
     }
 
-    pub(super) fn among(&mut self, end: AddressField, set: &str) -> &mut Self {
-        self.load(end, FIRST).rule.in_set(set, FIRST);
+    pub(super) fn among(&mut self, field: AddressField, set: &str) -> &mut Self {
+        self.load(field, FIRST).rule.in_set(set, FIRST);
         self
     }
 
     /// Applies the verdict that `map` holds for the address.
-    pub(super) fn by_map(&mut self, end: AddressField, map: &str) {
-        self.load(end, FIRST).rule.verdict_by_map(map, FIRST);
+    pub(super) fn by_map(&mut self, field: AddressField, map: &str) {
+        self.load(field, FIRST).rule.verdict_by_map(map, FIRST);
     }
 
     /// Matches if the input interface's name starts with `prefix`; negated if `equal` is false.
-    pub(super) fn came_by(&mut self, equal: bool, prefix: &str) -> &mut Self {
+    pub(super) fn input_interface(&mut self, equal: bool, prefix: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::IIFNAME);
         self.compare(equal, prefix.as_bytes())
     }
 
     /// Matches if the output interface's name starts with `prefix`.
-    pub(super) fn leaves_by(&mut self, prefix: &str) -> &mut Self {
+    pub(super) fn output_interface(&mut self, prefix: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::OIFNAME);
         self.compare(true, prefix.as_bytes())
     }
 
     /// Matches if `set` contains the pair of input interface and address.
-    pub(super) fn came_by_link_of(&mut self, end: AddressField, set: &str) -> &mut Self {
+    pub(super) fn interface_owns(&mut self, field: AddressField, set: &str) -> &mut Self {
         self.rule.meta(FIRST, meta::IIFNAME);
-        self.load(end, Register(4)).rule.in_set(set, FIRST);
+        self.load(field, Register(4)).rule.in_set(set, FIRST);
         self
     }
 
@@ -190,19 +194,19 @@ impl Match<'_, '_> {
     }
 
     /// Matches the packet's protocol and destination port.
-    pub(super) fn goes_to(&mut self, protocol: Protocol, port: u16) -> &mut Self {
+    pub(super) fn destination_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
         self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 2, 2);
         self.compare(true, &port.to_be_bytes())
     }
 
     /// Matches the packet's protocol and source port.
-    pub(super) fn comes_from(&mut self, protocol: Protocol, port: u16) -> &mut Self {
+    pub(super) fn source_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
         self.carries(true, protocol.number()).rule.payload(FIRST, Header::Transport, 0, 2);
         self.compare(true, &port.to_be_bytes())
     }
 
     /// Matches neighbour solicitations and advertisements (RFC 4861).
-    pub(super) fn finds_neighbours(&mut self) -> &mut Self {
+    pub(super) fn neighbour_discovery(&mut self) -> &mut Self {
         self.carries(true, ICMPV6).rule.payload(FIRST, Header::Transport, 0, 1);
         self.between(&[135], &[136])
     }
@@ -228,7 +232,7 @@ impl Match<'_, '_> {
     }
 
     /// Matches packets in the reply direction.
-    pub(super) fn answers(&mut self) -> &mut Self {
+    pub(super) fn reply_direction(&mut self) -> &mut Self {
         self.connection(FIRST, ct::DIRECTION, None).compare(true, &[REPLY])
     }
 

@@ -61,13 +61,13 @@ pub enum AllowRule {
     /// Connections to the members of a group, each on its own port.
     Listeners(Group),
     /// Queries to the cluster DNS address.
-    Names(Protocol),
+    Dns(Protocol),
 }
 
 /// The remote addresses that a rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peers {
-    Anybody,
+    Any,
     /// A member of a group.
     Group(Group),
     /// Inclusive address ranges, sorted and neither overlapping nor adjacent.

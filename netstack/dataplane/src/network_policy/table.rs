@@ -31,27 +31,27 @@ impl Table {
     pub(super) fn apply(
         &mut self,
         socket: &NftSocket,
-        around: &NetworkRanges,
+        networks: &NetworkRanges,
         rules: &Rules,
     ) -> Result<(), NftError> {
         let family = self.family;
         let next = self.generation.wrapping_add(1).max(1);
         let mut change = Transaction::new(table_of(family));
-        let old = self.written.take().filter(|(before, _)| before == around).map(|(_, old)| old);
+        let old = self.written.take().filter(|(before, _)| before == networks).map(|(_, old)| old);
         if old.is_none() {
             self.clear(socket, &mut change)?;
-            BaseChains { change: &mut change, family, around }.write(next);
+            BaseChains { change: &mut change, family, networks }.write(next);
             self.generation = next;
         }
         let new = Contents::of(rules, family, &self.names);
         let mut difference =
-            TableDiff { change: &mut change, family, dns: around.dns, names: &self.names };
+            TableDiff { change: &mut change, family, dns: networks.dns, names: &self.names };
         if difference.write(&old.unwrap_or_default(), &new) {
-            BaseChains { change: &mut change, family, around }.judge(next);
+            BaseChains { change: &mut change, family, networks }.write_generation(next);
             self.generation = next;
         }
         change.commit(socket)?;
-        self.written = Some((around.clone(), new));
+        self.written = Some((networks.clone(), new));
         Ok(())
     }
 

@@ -165,7 +165,7 @@ impl Expressions<'_> {
     }
 
     /// Inserts a map entry with a timeout. An existing key keeps its value and has its timeout reset. Stops the rule if the map is full.
-    pub(crate) fn remember(
+    pub(crate) fn update_map(
         &mut self,
         map: &str,
         (key, value): (Register, Register),
@@ -179,8 +179,12 @@ impl Expressions<'_> {
         })
     }
 
-    /// Deletes an entry added by [`Self::remember`]. The kernel requires a value but ignores it.
-    pub(crate) fn forget(&mut self, map: &str, (key, value): (Register, Register)) -> &mut Self {
+    /// Deletes an entry added by [`Self::update_map`]. The kernel requires a value but ignores it.
+    pub(crate) fn delete_from_map(
+        &mut self,
+        map: &str,
+        (key, value): (Register, Register),
+    ) -> &mut Self {
         const DELETE: u32 = 2;
         self.push("dynset", |it| {
             it.string(1, map).number(3, DELETE).number(4, key.number()).number(5, value.number());
@@ -237,7 +241,7 @@ impl Expressions<'_> {
     }
 
     /// Rejects with ICMP "port unreachable", which a client sees as a refused connection.
-    pub(crate) fn refuse(&mut self, family: u8) -> &mut Self {
+    pub(crate) fn reject(&mut self, family: u8) -> &mut Self {
         const ICMP_UNREACHABLE: u32 = 0;
         let code = if family == FAMILY_IPV6 { 4 } else { 3 };
         self.push("reject", |it| {

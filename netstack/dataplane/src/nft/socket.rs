@@ -17,7 +17,7 @@ pub(crate) enum NftError {
     #[error("communicate with nf_tables")]
     Io(#[source] io::Error),
     #[error("nf_tables rejected message {message} of a transaction")]
-    Refused {
+    Rejected {
         message: u32,
         #[source]
         source: io::Error,
@@ -51,18 +51,18 @@ impl NftSocket {
         }
         let (bytes, last) = batch.finish();
         self.send(&bytes)?;
-        let mut first_refusal = None;
+        let mut first_error = None;
         loop {
             let datagram = self.receive()?;
             for message in received(&datagram).filter(|message| message.kind == NLMSG_ERROR) {
                 let code = message.payload.first_chunk().copied().map_or(0, i32::from_ne_bytes);
-                if code != 0 && first_refusal.is_none() {
+                if code != 0 && first_error.is_none() {
                     let source = io::Error::from_raw_os_error(-code);
-                    first_refusal = Some(NftError::Refused { message: message.sequence, source });
+                    first_error = Some(NftError::Rejected { message: message.sequence, source });
                 }
                 // Sequence 1 is the batch itself. No further reply need follow its error.
                 if message.sequence == last || (message.sequence == 1 && code != 0) {
-                    return first_refusal.map_or(Ok(()), Err);
+                    return first_error.map_or(Ok(()), Err);
                 }
             }
         }
@@ -94,7 +94,7 @@ impl NftSocket {
     }
 
     /// Sends one request outside a transaction. It must set [`ACK`](super::message::ACK).
-    pub(crate) fn ask(&self, request: &[u8]) -> Result<(), NftError> {
+    pub(crate) fn execute(&self, request: &[u8]) -> Result<(), NftError> {
         self.send(request)?;
         loop {
             let datagram = self.receive()?;
@@ -110,8 +110,8 @@ impl NftSocket {
     /// Sends a request after discarding leftover replies. A failed request may produce more errors than were read or fit in the buffer, and
     /// they would be mistaken for the next reply.
     fn send(&self, request: &[u8]) -> Result<(), NftError> {
-        let at_once = nix::sys::socket::MsgFlags::MSG_DONTWAIT.bits();
-        while self.0.recv(&mut Vec::<u8>::new(), at_once).is_ok() {}
+        let nonblocking = nix::sys::socket::MsgFlags::MSG_DONTWAIT.bits();
+        while self.0.recv(&mut Vec::<u8>::new(), nonblocking).is_ok() {}
         self.0.send_to(request, &SocketAddr::new(0, 0), 0).map(drop).map_err(NftError::Io)
     }
 

@@ -27,16 +27,16 @@ pub(super) struct LocalEndpoint<'a> {
 }
 
 impl LocalEndpoint<'_> {
-    /// Computes the desired tables. Unroutable pod CIDRs are reported in `refused`.
+    /// Computes the desired tables. Unroutable pod CIDRs are reported in `errors`.
     pub(super) fn want(
         &self,
         peers: &BTreeMap<String, OverlayPeer>,
-        refused: &mut Vec<OverlayError>,
+        errors: &mut Vec<OverlayError>,
     ) -> Tables {
         let mut want = Tables::default();
         for (name, peer) in peers {
             let own = peer.pods.iter().map(|it| it.network()).filter(|it| it.address.is_ipv4());
-            let twins = own.clone().filter_map(|part| self.ipv6?.twin(part));
+            let twins = own.clone().filter_map(|part| self.ipv6?.embed_ipv4(part));
             let parts: Vec<Cidr> = own.chain(twins).collect();
             let Some(node) = parts.first().and_then(|part| first(*part)) else { continue };
             if let OverlayMode::WireGuard(_) = self.mode {
@@ -46,7 +46,7 @@ impl LocalEndpoint<'_> {
             for pods in parts {
                 match self.route(peer, node, pods, &mut want) {
                     Some(route) => drop(want.routes.insert(pods, route)),
-                    None => refused.push(OverlayError::NoWay { node: name.clone(), pods }),
+                    None => errors.push(OverlayError::NoRoute { node: name.clone(), pods }),
                 }
             }
         }
@@ -103,7 +103,7 @@ pub(super) fn source(node: Ipv4Addr, ipv6: Option<Cidr>, destination: Cidr) -> O
     if destination.address.is_ipv4() {
         return Some(node.into());
     }
-    Some(ipv6?.twin(Cidr::v4(node, 32))?.address)
+    Some(ipv6?.embed_ipv4(Cidr::v4(node, 32))?.address)
 }
 
 /// A synthetic IPv6 next hop for a VXLAN peer. It is assigned to no interface and only maps to a MAC address.
@@ -139,30 +139,30 @@ mod tests {
             pods: vec![cidr("10.244.1.0/24")],
             roams: false,
         };
-        let mut refused = Vec::new();
-        let tables = place.want(&[("n2".to_owned(), peer)].into(), &mut refused);
-        (tables, refused.iter().map(ToString::to_string).collect())
+        let mut errors = Vec::new();
+        let tables = place.want(&[("n2".to_owned(), peer)].into(), &mut errors);
+        (tables, errors.iter().map(ToString::to_string).collect())
     }
 
     #[test]
     fn tunnel_is_dual_stack_and_sends_keepalives_behind_nat() {
         let mode = OverlayMode::WireGuard(PrivateKey::new([1; 32]));
         for (behind_nat, seconds) in [(false, 0), (true, KEEPALIVE_SECONDS)] {
-            let (mut tables, refused) = want(&mode, behind_nat);
+            let (mut tables, errors) = want(&mode, behind_nat);
             let (_, tunnel) = tables.tunnels.pop_first().expect("a tunnel");
             let parts = [cidr("10.244.1.0/24"), cidr("fd00::af4:100/120")];
             assert_eq!((tunnel.allowed, tunnel.keepalive_seconds), (parts.into(), seconds));
             assert_eq!(tables.routes[&parts[1]].preferred_source, "fd00::af4:1".parse().ok());
-            assert_eq!(refused, Vec::<String>::new());
+            assert_eq!(errors, Vec::<String>::new());
         }
     }
 
     #[test]
     fn direct_routes_need_a_peer_address_of_the_same_family() {
-        let (tables, refused) = want(&OverlayMode::Routes, false);
+        let (tables, errors) = want(&OverlayMode::Routes, false);
         assert_eq!(tables.routes.into_keys().collect::<Vec<_>>(), [cidr("10.244.1.0/24")]);
         assert_eq!(
-            refused,
+            errors,
             ["cannot route fd00::af4:100/120: node n2 has no address of the required IP family"]
         );
     }

@@ -39,7 +39,7 @@ pub enum WireGuardError {
         source: io::Error,
     },
     #[error("invalid netlink reply while {0}")]
-    Answer(&'static str),
+    InvalidReply(&'static str),
 }
 
 /// A connection to WireGuard of the network namespace in which it was opened.
@@ -63,13 +63,13 @@ impl WireGuard {
         let name = WireguardMessage::family_name().to_owned();
         let request =
             GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: vec![GenlCtrlAttrs::FamilyName(name)] };
-        let answers = opened.call(request, NLM_F_ACK, DOING)?;
+        let replies = opened.call(request, NLM_F_ACK, DOING)?;
         let number =
-            answers.iter().flat_map(|answer| &answer.nlas).find_map(|attribute| match attribute {
+            replies.iter().flat_map(|reply| &reply.nlas).find_map(|attribute| match attribute {
                 GenlCtrlAttrs::FamilyId(number) => Some(*number),
                 _ => None,
             });
-        opened.family = number.ok_or(WireGuardError::Answer(DOING))?;
+        opened.family = number.ok_or(WireGuardError::InvalidReply(DOING))?;
         Ok(opened)
     }
 
@@ -172,8 +172,8 @@ impl WireGuard {
             cmd: WireguardCmd::GetDevice,
             attributes: vec![WireguardAttribute::IfIndex(link)],
         };
-        let answers = self.call(request, NLM_F_DUMP, "reading a WireGuard link")?;
-        Ok(answers.into_iter().map(|answer| answer.attributes).collect())
+        let replies = self.call(request, NLM_F_DUMP, "reading a WireGuard link")?;
+        Ok(replies.into_iter().map(|reply| reply.attributes).collect())
     }
 
     fn set(
@@ -208,26 +208,26 @@ impl WireGuard {
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
         self.socket.send(&bytes, 0).map_err(failed)?;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         loop {
             let (datagram, _) = self.socket.recv_from_full().map_err(failed)?;
             let mut rest = datagram.as_slice();
             while !rest.is_empty() {
-                let answer = NetlinkMessage::<GenlMessage<F>>::deserialize(rest)
-                    .map_err(|_| WireGuardError::Answer(doing))?;
-                let length = usize::try_from(answer.header.length).unwrap_or(usize::MAX);
+                let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(rest)
+                    .map_err(|_| WireGuardError::InvalidReply(doing))?;
+                let length = usize::try_from(reply.header.length).unwrap_or(usize::MAX);
                 rest = rest.get(length.next_multiple_of(4).max(16)..).unwrap_or_default();
-                if answer.header.sequence_number != self.sequence {
+                if reply.header.sequence_number != self.sequence {
                     continue;
                 }
-                match answer.payload {
-                    NetlinkPayload::Done(_) => return Ok(answers),
+                match reply.payload {
+                    NetlinkPayload::Done(_) => return Ok(replies),
                     NetlinkPayload::Error(error) => {
-                        let Some(code) = error.code else { return Ok(answers) };
+                        let Some(code) = error.code else { return Ok(replies) };
                         let source = io::Error::from_raw_os_error(code.get().saturating_abs());
                         return Err(WireGuardError::Refused { doing, source });
                     }
-                    NetlinkPayload::InnerMessage(message) => answers.push(message.payload),
+                    NetlinkPayload::InnerMessage(message) => replies.push(message.payload),
                     _ => {}
                 }
             }

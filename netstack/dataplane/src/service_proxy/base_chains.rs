@@ -48,7 +48,7 @@ pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Tr
     refusals(&mut transaction, config, more_services);
     untracked(&mut transaction, config);
     if family == Family::V4 {
-        keep_loopback(&mut transaction);
+        protect_loopback(&mut transaction);
     }
     transaction
 }
@@ -153,7 +153,7 @@ fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services:
                 if let Some(dns) = config.dns {
                     packet.is(it, Destination, dns, false);
                 }
-                it.refuse(family.number());
+                it.reject(family.number());
             });
         }
         // Reject traffic to a deleted pod, or its clients would wait until TCP retransmission times out.
@@ -163,7 +163,7 @@ fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services:
         });
         transaction.rule(chain, |it| {
             to_gone_pod(it);
-            it.refuse(family.number());
+            it.reject(family.number());
         });
     }
 }
@@ -186,7 +186,7 @@ fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
 
 /// Protects loopback listeners from pods (CVE-2020-8558). Pod interfaces use `route_localnet` for host ports on 127.0.0.1, but loopback
 /// addresses may appear on them only through NAT.
-fn keep_loopback(transaction: &mut Transaction) {
+fn protect_loopback(transaction: &mut Transaction) {
     const CHAIN: &str = "raw-loopback";
     const META_IIF: u32 = 4;
     const LOOPBACK_LINK: u32 = 1;

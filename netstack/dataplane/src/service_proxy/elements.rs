@@ -141,10 +141,11 @@ impl Elements {
     }
 
     /// Writes the minimal changes that turn `self` into `other`.
-    pub(super) fn turn_into(&self, other: &Self, transaction: &mut Transaction) {
+    pub(super) fn write_diff(&self, other: &Self, transaction: &mut Transaction) {
         for set in Set::ALL {
-            transaction.delete_elements(set.name(), self.beyond(other, set).map(|(key, _)| key));
-            let new = other.beyond(self, set).map(|(key, value)| {
+            transaction
+                .delete_elements(set.name(), self.missing_from(other, set).map(|(key, _)| key));
+            let new = other.missing_from(self, set).map(|(key, value)| {
                 (key, if value.is_empty() { Value::None } else { Value::Bytes(value) })
             });
             transaction.add_elements(set.name(), new);
@@ -152,7 +153,7 @@ impl Elements {
     }
 
     /// The elements that are missing or different in `other`.
-    fn beyond<'a>(
+    fn missing_from<'a>(
         &'a self,
         other: &'a Self,
         set: Set,
@@ -238,7 +239,7 @@ mod tests {
     fn replacing_an_endpoint_leaves_others_unchanged() {
         let of = |endpoints| Elements::of(Family::V4, table("10.0.0.", endpoints).iter());
         let (before, after) = (of(&[2, 3, 4]), of(&[2, 3, 5]));
-        assert_eq!(Set::ALL.map(|set| after.beyond(&before, set).count()), [0, 1, 1, 0, 0]);
+        assert_eq!(Set::ALL.map(|set| after.missing_from(&before, set).count()), [0, 1, 1, 0, 0]);
         assert_eq!(Elements::of(Family::V6, table("10.0.0.", &[2]).iter()), Elements::default());
     }
 }

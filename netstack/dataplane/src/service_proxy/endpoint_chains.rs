@@ -75,7 +75,7 @@ impl EndpointChain {
             (0, ClientScope::Any) => {
                 transaction.rule(&chain, Packet::reset);
                 transaction.rule(&chain, |it| {
-                    it.refuse(family.number());
+                    it.reject(family.number());
                 });
             }
             (count, _) => {
@@ -124,17 +124,17 @@ impl EndpointChain {
         // The stored endpoint is still valid.
         rule(&|it| {
             it.value_by_map(CLIENTS, entry.0, entry.1).in_set(Set::Members.name(), packet.key());
-            rewrite(it.remember(CLIENTS, entry, time), packet);
+            rewrite(it.update_map(CLIENTS, entry, time), packet);
         });
         // The stored endpoint was removed.
         rule(&|it| {
-            it.value_by_map(CLIENTS, entry.0, entry.1).forget(CLIENTS, entry);
+            it.value_by_map(CLIENTS, entry.0, entry.1).delete_from_map(CLIENTS, entry);
         });
         // No endpoint is stored. Of two concurrent connections, the first insertion decides for both.
         rule(&|it| {
             choose(it, packet, self.count);
             rewrite(
-                it.remember(CLIENTS, entry, time).value_by_map(CLIENTS, entry.0, entry.1),
+                it.update_map(CLIENTS, entry, time).value_by_map(CLIENTS, entry.0, entry.1),
                 packet,
             );
         });

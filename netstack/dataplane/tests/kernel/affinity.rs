@@ -11,7 +11,7 @@ use crate::topology::{CLUSTER_IP, FAMILIES, NODE, Topology, pod, row, tcp};
 const HOUR: Option<Duration> = Some(Duration::from_secs(3600));
 
 /// The endpoints reached by a series of connections. Without affinity, the chance that all hit one of three is 1 in 10 billion.
-fn answering(client: &Namespace, to: ServiceAddress) -> BTreeSet<u8> {
+fn reached_endpoints(client: &Namespace, to: ServiceAddress) -> BTreeSet<u8> {
     let ask =
         |_| client.ask(to.address, to.port).expect("an answer").0.parse().expect("a pod's number");
     (0..22).map(ask).collect()
@@ -22,8 +22,8 @@ fn staying(family: Family, pods: &[u8], affinity: Option<Duration>) -> ServiceRo
 }
 
 /// Asserts that the client always reaches the same endpoint, and returns it.
-fn the_one(client: &Namespace, to: ServiceAddress) -> u8 {
-    let all = answering(client, to);
+fn sticky_endpoint(client: &Namespace, to: ServiceAddress) -> u8 {
+    let all = reached_endpoints(client, to);
     assert_eq!(all.len(), 1, "{to:?}: {all:?}");
     all.first().copied().expect("one")
 }
@@ -34,9 +34,9 @@ fn stays_until_it_is_switched_off(address: [u8; 4], client: fn(&Topology) -> &Na
         let service = tcp(family, address, 30_080);
         for _ in 0..2 {
             site.serve(service, staying(family, &[1, 2, 3], HOUR));
-            the_one(client(&site), service);
+            sticky_endpoint(client(&site), service);
             site.serve(service, staying(family, &[1, 2, 3], None));
-            assert!(answering(client(&site), service).len() > 1, "{service:?}");
+            assert!(reached_endpoints(client(&site), service).len() > 1, "{service:?}");
         }
     }
 }
@@ -57,12 +57,12 @@ fn affinity_holds_until_the_endpoint_is_removed() {
     for family in FAMILIES {
         let service = tcp(family, CLUSTER_IP, 80);
         site.serve(service, staying(family, &[3, 4, 5], HOUR));
-        let first = the_one(&site.pods[0], service);
+        let first = sticky_endpoint(&site.pods[0], service);
         site.serve(service, staying(family, &[1, 2, first], HOUR));
-        assert_eq!(the_one(&site.pods[0], service), first);
+        assert_eq!(sticky_endpoint(&site.pods[0], service), first);
         let others: Vec<u8> = (1..=5).filter(|pod| *pod != first).collect();
         site.serve(service, staying(family, &others, HOUR));
-        assert_ne!(the_one(&site.pods[0], service), first);
+        assert_ne!(sticky_endpoint(&site.pods[0], service), first);
     }
 }
 
@@ -71,7 +71,7 @@ fn affinity_expires_after_timeout() {
     let (mut site, family) = (Topology::new(4), Family::V4);
     let (service, time) = (tcp(family, CLUSTER_IP, 80), Duration::from_secs(1));
     site.serve(service, staying(family, &[1], Some(time)));
-    assert_eq!(the_one(&site.pods[0], service), 1);
+    assert_eq!(sticky_endpoint(&site.pods[0], service), 1);
     site.serve(service, staying(family, &[1, 2, 3], Some(time)));
     let began = Instant::now();
     // Each connection resets the timeout, so probe less often than that.

@@ -72,8 +72,8 @@ struct Lan(Namespace);
 
 impl Lan {
     fn new() -> Self {
-        let wire = Namespace::new();
-        wire.run(|| {
+        let lan = Namespace::new();
+        lan.run(|| {
             let made =
                 Command::new("ip").args("link add name wire type bridge".split(' ')).status();
             assert!(made.expect("ip of iproute2").success());
@@ -81,7 +81,7 @@ impl Lan {
             let bridge = netlink.link("wire").expect("links").expect("the bridge");
             netlink.set_up(bridge.index, true).expect("up");
         });
-        Self(wire)
+        Self(lan)
     }
 
     /// Plugs a machine in, with an address.
@@ -130,9 +130,9 @@ struct Node {
 }
 
 impl Node {
-    fn new(wire: &Lan, number: u8, mode: Mode) -> Self {
+    fn new(lan: &Lan, number: u8, mode: Mode) -> Self {
         let (namespace, pod) = (Namespace::new(), Namespace::new());
-        wire.plug(&namespace, number);
+        lan.plug(&namespace, number);
         let mut dataplane = namespace.run(|| {
             // Some test kernels lack dummy interfaces; any interface of the right name works.
             let own = File::open("/proc/thread-self/ns/net").expect("this namespace");
@@ -165,7 +165,7 @@ impl Node {
         let own = IpAddr::V4(underlay(self.number));
         let overlay = &mut self.overlay;
         let applied = self.namespace.run(|| overlay.apply(own, &all)).expect("apply");
-        assert!(applied.refused.is_empty(), "{:?}", applied.refused);
+        assert!(applied.errors.is_empty(), "{:?}", applied.errors);
         let dataplane = &mut self.dataplane;
         self.namespace.run(|| dataplane.apply_mtu(applied.mtu_bytes)).expect("the pods' links");
         let nodes = numbers.iter().map(|number| underlay(*number).into()).collect();
@@ -213,8 +213,8 @@ fn endpoint(mode: Mode, last: u8) -> SocketAddr {
 }
 
 /// Nodes 1 to `count`, each with the others as peers.
-fn cluster(wire: &Lan, count: u8, mode: Mode) -> Vec<Node> {
-    let mut nodes: Vec<Node> = (1..=count).map(|number| Node::new(wire, number, mode)).collect();
+fn cluster(lan: &Lan, count: u8, mode: Mode) -> Vec<Node> {
+    let mut nodes: Vec<Node> = (1..=count).map(|number| Node::new(lan, number, mode)).collect();
     let numbers: Vec<u8> = (1..=count).collect();
     for node in &mut nodes {
         assert!(node.apply(&numbers).changed > 0);
@@ -236,7 +236,7 @@ fn echo(namespace: &Namespace) {
 }
 
 /// A socket with fragmentation disabled, connected to an [`echo`] server.
-fn uncut(namespace: &Namespace, to: Ipv4Addr) -> UdpSocket {
+fn unfragmented_socket(namespace: &Namespace, to: Ipv4Addr) -> UdpSocket {
     use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
     let socket = namespace.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind"));
     set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DO).expect("do not cut");
@@ -246,7 +246,7 @@ fn uncut(namespace: &Namespace, to: Ipv4Addr) -> UdpSocket {
 }
 
 /// Returns whether a packet of this size, headers included, is echoed.
-fn comes_back(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> {
+fn is_echoed(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> {
     let sent = vec![7; packet_bytes - HEADERS];
     socket.send(&sent)?;
     let mut received = vec![0; 65536];
@@ -257,8 +257,8 @@ fn comes_back(socket: &UdpSocket, packet_bytes: usize) -> std::io::Result<bool> 
 #[test]
 fn cross_node_traffic_preserves_source_addresses() {
     for mode in modes() {
-        let wire = Lan::new();
-        let nodes = cluster(&wire, 3, mode);
+        let lan = Lan::new();
+        let nodes = cluster(&lan, 3, mode);
         nodes[1].pod.serve(8080, "pod");
         nodes[1].namespace.serve(9090, "node");
         let second = (pod_address(2), node_address(2));
@@ -278,10 +278,10 @@ fn cross_node_traffic_preserves_source_addresses() {
 
 #[test]
 fn external_traffic_is_masqueraded() {
-    let wire = Lan::new();
-    let nodes = cluster(&wire, 1, Mode::Vxlan);
+    let lan = Lan::new();
+    let nodes = cluster(&lan, 1, Mode::Vxlan);
     let outside = Namespace::new();
-    wire.plug(&outside, 99);
+    lan.plug(&outside, 99);
     outside.serve(80, "outside");
     let seen = nodes[0].pod.ask(underlay(99), 80).expect("an answer");
     assert_eq!(seen, ("outside".into(), IpAddr::V4(underlay(1))));
@@ -290,8 +290,8 @@ fn external_traffic_is_masqueraded() {
 #[test]
 fn a_service_reaches_an_endpoint_on_another_node() {
     for mode in modes() {
-        let wire = Lan::new();
-        let mut nodes = cluster(&wire, 2, mode);
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
         nodes[1].pod.serve(8080, "remote");
         let service = ServiceAddress { address: SERVICE.into(), protocol: Protocol::Tcp, port: 80 };
         let endpoint = Endpoint { address: pod_address(2).into(), port: 8080 };
@@ -309,10 +309,10 @@ fn a_service_reaches_an_endpoint_on_another_node() {
 fn node_port_reaches_any_pod_from_any_client() {
     const PORT: u16 = 30_080;
     for mode in modes() {
-        let wire = Lan::new();
-        let mut nodes = cluster(&wire, 3, mode);
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 3, mode);
         let outside = Namespace::new();
-        wire.plug(&outside, 99);
+        lan.plug(&outside, 99);
         nodes[0].pod.serve(8080, "near");
         nodes[1].pod.serve(8080, "far");
         let service =
@@ -342,24 +342,24 @@ fn node_port_reaches_any_pod_from_any_client() {
 #[test]
 fn mtu_sized_packet_passes_and_larger_one_is_rejected() {
     for mode in modes() {
-        let wire = Lan::new();
-        let nodes = cluster(&wire, 2, mode);
+        let lan = Lan::new();
+        let nodes = cluster(&lan, 2, mode);
         echo(&nodes[1].pod);
         let mtu = UPLINK_MTU - mode.overhead_bytes();
         let largest = usize::try_from(mtu).expect("a size");
-        let socket = uncut(&nodes[0].pod, pod_address(2));
-        assert!(comes_back(&socket, largest).expect("the largest packet"), "{mode:?}");
-        let error = comes_back(&socket, largest + 1).expect_err("one byte more");
+        let socket = unfragmented_socket(&nodes[0].pod, pod_address(2));
+        assert!(is_echoed(&socket, largest).expect("the largest packet"), "{mode:?}");
+        let error = is_echoed(&socket, largest + 1).expect_err("one byte more");
         // EMSGSIZE.
         assert_eq!(error.raw_os_error(), Some(90), "{mode:?}");
         for node in &nodes {
-            assert_eq!(pieces(&node.namespace), 0, "{mode:?}: the underlay cut a packet");
+            assert_eq!(fragments(&node.namespace), 0, "{mode:?}: the underlay cut a packet");
         }
     }
 }
 
 /// The number of IP fragments that the namespace has created.
-fn pieces(namespace: &Namespace) -> u64 {
+fn fragments(namespace: &Namespace) -> u64 {
     let text = namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp"));
     let text = text.expect("the counters");
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("Ip: "));
@@ -371,8 +371,8 @@ fn pieces(namespace: &Namespace) -> u64 {
 #[test]
 fn overlay_mtu_follows_the_uplink() {
     for mode in modes() {
-        let wire = Lan::new();
-        let mut nodes = cluster(&wire, 2, mode);
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
         echo(&nodes[1].pod);
         let overhead = mode.overhead_bytes();
         for uplink_mtu in [1300, 1450] {
@@ -385,9 +385,9 @@ fn overlay_mtu_follows_the_uplink() {
                 assert_eq!(node.apply(&[1, 2]).mtu_bytes, uplink_mtu - overhead, "{mode:?}");
             }
             let largest = usize::try_from(uplink_mtu - overhead).expect("a size");
-            let socket = uncut(&nodes[0].pod, pod_address(2));
-            assert!(comes_back(&socket, largest).expect("the largest packet"), "{mode:?}");
-            assert!(comes_back(&socket, largest + 1).is_err(), "{mode:?}");
+            let socket = unfragmented_socket(&nodes[0].pod, pod_address(2));
+            assert!(is_echoed(&socket, largest).expect("the largest packet"), "{mode:?}");
+            assert!(is_echoed(&socket, largest + 1).is_err(), "{mode:?}");
         }
     }
 }
@@ -395,17 +395,17 @@ fn overlay_mtu_follows_the_uplink() {
 #[test]
 fn restarts_lose_no_packet_and_change_nothing() {
     for mode in modes() {
-        let wire = Lan::new();
-        let mut nodes = cluster(&wire, 2, mode);
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
         echo(&nodes[1].pod);
-        let socket = uncut(&nodes[0].pod, pod_address(2));
+        let socket = unfragmented_socket(&nodes[0].pod, pod_address(2));
         let (running, over) = (AtomicBool::new(false), AtomicBool::new(false));
         let exchanged = std::thread::scope(|scope| {
             let asking = scope.spawn(|| {
                 let mut exchanged = 0;
                 while !over.load(Ordering::Relaxed) {
                     // A lost packet fails the test with a timeout.
-                    assert!(comes_back(&socket, 100).expect("no packet is lost"));
+                    assert!(is_echoed(&socket, 100).expect("no packet is lost"));
                     exchanged += 1;
                     running.store(true, Ordering::Relaxed);
                 }
@@ -430,8 +430,8 @@ fn restarts_lose_no_packet_and_change_nothing() {
 #[test]
 fn peer_changes_do_not_affect_other_peers() {
     for mode in modes() {
-        let wire = Lan::new();
-        let mut nodes = cluster(&wire, 2, mode);
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
         nodes[1].pod.serve(8080, "pod");
         let foreign = Route {
             destination: cidr("192.0.2.0/24"),
@@ -460,18 +460,18 @@ fn peer_changes_do_not_affect_other_peers() {
             netlink.delete_address(uplink, Cidr::v4(underlay(2), 24)).expect("the old one");
             netlink.add_address(uplink, Cidr::v4(underlay(12), 24)).expect("an address");
         });
-        let mut tell = |at| {
+        let mut set_peer_address = |at| {
             let moved = OverlayPeer { endpoint: endpoint(mode, at), ..peer(mode, 2) };
             let (own, peers) =
                 (IpAddr::V4(underlay(1)), BTreeMap::from([("n2".to_owned(), moved)]));
             let Node { overlay, namespace, .. } = &mut nodes[0];
             namespace.run(|| overlay.apply(own, &peers)).expect("apply")
         };
-        let nowhere = tell(13);
+        let nowhere = set_peer_address(13);
         assert_eq!(nowhere.changed, 1, "{mode:?}: {nowhere:?}");
         // WireGuard may already have learned the new endpoint by roaming.
         let least = usize::from(mode != Mode::WireGuard);
-        let moved = tell(12);
+        let moved = set_peer_address(12);
         assert!((least..=1).contains(&moved.changed), "{mode:?}: {moved:?}");
         let Node { overlay, namespace, .. } = &mut nodes[1];
         let (own, peers) =
@@ -483,8 +483,8 @@ fn peer_changes_do_not_affect_other_peers() {
 
 #[test]
 fn mode_change_replaces_the_overlay() {
-    let wire = Lan::new();
-    let mut nodes = cluster(&wire, 2, Mode::Vxlan);
+    let lan = Lan::new();
+    let mut nodes = cluster(&lan, 2, Mode::Vxlan);
     nodes[1].pod.serve(8080, "pod");
     for mode in [Mode::Routes, Mode::Vxlan] {
         for node in &mut nodes {
@@ -501,8 +501,8 @@ fn mode_change_replaces_the_overlay() {
 
 #[test]
 fn missing_uplink_error_names_the_address() {
-    let wire = Lan::new();
-    let mut node = Node::new(&wire, 1, Mode::Vxlan);
+    let lan = Lan::new();
+    let mut node = Node::new(&lan, 1, Mode::Vxlan);
     let (own, peers) = (IpAddr::V4(underlay(99)), BTreeMap::new());
     let overlay = &mut node.overlay;
     let error = node.namespace.run(|| overlay.apply(own, &peers)).expect_err("no such address");

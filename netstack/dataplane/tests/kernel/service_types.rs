@@ -10,8 +10,8 @@ use rustix::net::{AddressFamily, SocketType, ipproto};
 
 use crate::namespace::{LIMIT, Namespace, write_setting};
 use crate::topology::{
-    AMONG_PODS, BALANCER, CLUSTER_IP, FAMILIES, FAR_POD, NODE, OUTSIDE, PORT, Topology, at, config,
-    gets_no_answer, pod, range, row, tcp,
+    BALANCER, CLUSTER_IP, FAMILIES, FAR_POD, NODE, NODE_POD_ADDRESS, OUTSIDE, PORT, Topology, at,
+    config, is_dropped, pod, range, row, tcp,
 };
 
 /// Returns the name of the responding server and the client address it saw.
@@ -34,9 +34,9 @@ fn cluster_ip_preserves_source_except_for_hairpin() {
         for (endpoint, name) in [(FAR_POD, "far"), (pod(1), "1")] {
             site.serve(service, row(family, &[endpoint]));
             assert_eq!(ask(&site.pods[0], service), sees(name, pod(0)));
-            assert_eq!(ask(&site.near, service), sees(name, AMONG_PODS));
+            assert_eq!(ask(&site.near, service), sees(name, NODE_POD_ADDRESS));
         }
-        assert_eq!(ask(&site.pods[1], service), sees("1", AMONG_PODS));
+        assert_eq!(ask(&site.pods[1], service), sees("1", NODE_POD_ADDRESS));
     }
 }
 
@@ -48,7 +48,7 @@ fn external_source_is_preserved_for_local_endpoints() {
             site.serve(service, row(family, &[pod(0)]));
             assert_eq!(ask(&site.outside, service), ("0".into(), at(family, OUTSIDE)));
             site.serve(service, row(family, &[FAR_POD]));
-            assert_eq!(ask(&site.outside, service), ("far".into(), at(family, AMONG_PODS)));
+            assert_eq!(ask(&site.outside, service), ("far".into(), at(family, NODE_POD_ADDRESS)));
         }
     }
 }
@@ -65,13 +65,13 @@ fn local_traffic_policy_restricts_only_external_clients() {
             site.serve(service, local(&[pod(1)]));
             assert_eq!(ask(&site.outside, service), ("1".into(), at(family, OUTSIDE)));
             site.serve(service, local(&[]));
-            assert!(gets_no_answer(&site.outside, service), "{service:?}");
+            assert!(is_dropped(&site.outside, service), "{service:?}");
             assert_eq!(ask(&site.pods[0], service), ("far".into(), at(family, pod(0))));
-            assert_eq!(ask(&site.near, service), ("far".into(), at(family, AMONG_PODS)));
+            assert_eq!(ask(&site.near, service), ("far".into(), at(family, NODE_POD_ADDRESS)));
         }
         assert_eq!(
             ask(&site.far_pod, published(family)[0]),
-            ("far".into(), at(family, AMONG_PODS))
+            ("far".into(), at(family, NODE_POD_ADDRESS))
         );
     }
 }
@@ -115,10 +115,10 @@ fn source_ranges_drop_other_clients() {
             only(&[range(family, [192, 0, 2, 8], 31), range(family, [192, 0, 2, 8], 29)]),
         );
         assert_eq!(ask(&site.outside, service).0, "1");
-        assert!(gets_no_answer(&site.pods[0], service) && gets_no_answer(&site.near, service));
+        assert!(is_dropped(&site.pods[0], service) && is_dropped(&site.near, service));
         site.serve(service, only(&[range(family, pod(0), 32)]));
         assert_eq!(ask(&site.pods[0], service).0, "1");
-        assert!(gets_no_answer(&site.outside, service));
+        assert!(is_dropped(&site.outside, service));
         site.serve(service, only(&[Cidr::new(service.address, 0)]));
         assert_eq!(ask(&site.outside, service).0, "1");
     }
@@ -131,7 +131,7 @@ fn host_ports_are_distinguished_by_address_and_protocol() {
     site.serve(loopback, row(family, &[pod(0)]));
     site.serve(of_node, row(family, &[pod(1)]));
     site.serve(ServiceAddress { protocol: Protocol::Udp, ..of_node }, row(family, &[pod(2)]));
-    assert_eq!(ask(&site.near, loopback), ("0".into(), at(family, AMONG_PODS)));
+    assert_eq!(ask(&site.near, loopback), ("0".into(), at(family, NODE_POD_ADDRESS)));
     assert_eq!(ask(&site.near, of_node), ("1".into(), at(family, NODE)));
     assert_eq!(ask(&site.outside, of_node), ("1".into(), at(family, OUTSIDE)));
     let (server, client) = (datagrams(&site.pods[2], PORT), datagrams(&site.near, 0));
@@ -151,7 +151,7 @@ fn a_pod_does_not_reach_the_nodes_loopback() {
             .delete_address(lo, Cidr::v4(Ipv4Addr::LOCALHOST, 8))
             .expect("no loopback of its own");
     });
-    assert!(gets_no_answer(&site.pods[0], tcp(Family::V4, [127, 0, 0, 1], 9090)));
+    assert!(is_dropped(&site.pods[0], tcp(Family::V4, [127, 0, 0, 1], 9090)));
 }
 
 fn datagrams(namespace: &Namespace, port: u16) -> UdpSocket {

@@ -26,7 +26,7 @@ pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 pub(crate) const OUTSIDE: [u8; 4] = [192, 0, 2, 9];
 pub(crate) const NODE: [u8; 4] = [192, 0, 2, 1];
 /// The near node's own address in its pod CIDR.
-pub(crate) const AMONG_PODS: [u8; 4] = [10, 244, 0, 1];
+pub(crate) const NODE_POD_ADDRESS: [u8; 4] = [10, 244, 0, 1];
 pub(crate) const FAR_POD: [u8; 4] = [10, 244, 1, 2];
 pub(crate) const CLUSTER_IP: [u8; 4] = [10, 96, 0, 50];
 pub(crate) const BALANCER: [u8; 4] = [203, 0, 113, 1];
@@ -70,7 +70,7 @@ pub(crate) fn config(family: Family, part: u8) -> FamilyConfig {
 }
 
 /// Returns whether a connection attempt is silently dropped. The kernel accepts or rejects before `connect` returns.
-pub(crate) fn gets_no_answer(client: &Namespace, to: ServiceAddress) -> bool {
+pub(crate) fn is_dropped(client: &Namespace, to: ServiceAddress) -> bool {
     let connect = || {
         TcpStream::connect_timeout(
             &SocketAddr::new(to.address, to.port),
@@ -123,14 +123,14 @@ fn open(node: &Namespace, part: u8) -> Dataplane {
         let mut netlink = Netlink::open().expect("rtnetlink");
         netlink.add_veth(NODE_LINK, "other-end", own.as_fd(), 1500).expect("the node's link");
         route_packets();
-        never_end_checks();
+        stall_dad();
         let families = FAMILIES.map(|family| config(family, part)).into();
         Dataplane::open(DataplaneConfig { families, mtu_bytes: 1500 }).expect("a data path")
     })
 }
 
 /// Makes IPv6 duplicate address detection outlast the test, to expose code that depends on it.
-fn never_end_checks() {
+fn stall_dad() {
     write_setting("ipv6/conf/default/dad_transmits", "200");
 }
 
@@ -141,7 +141,7 @@ fn attach(
     name: &'static str,
 ) -> Namespace {
     let pod = Namespace::new();
-    pod.run(never_end_checks);
+    pod.run(stall_dad);
     let (link, addresses) = (format!("veth{name}"), FAMILIES.map(|family| at(family, address)));
     let link = PodLink { name: &link, namespace: pod.as_fd(), addresses: &addresses };
     node.run(|| dataplane.attach_pod(&link)).expect("attach");

@@ -75,7 +75,7 @@ impl Node {
         let (own, peers) = (self.cable[0](self.number), BTreeMap::from([("other".into(), peer)]));
         let overlay = &mut self.overlay;
         let applied = self.namespace.run(|| overlay.apply(own.address, &peers)).expect("apply");
-        assert!(applied.refused.is_empty(), "{:?}: {:?}", self.mode, applied.refused);
+        assert!(applied.errors.is_empty(), "{:?}: {:?}", self.mode, applied.errors);
         applied
     }
 

@@ -20,7 +20,7 @@ const ENTRY_BYTES: usize = 256;
 /// The largest cached response. A few very large ones would evict all others.
 const ANSWER_BYTES_MAX: usize = 8192;
 /// The TTL cap, which limits how long a wrong upstream response persists.
-const LIFE_MAX_SECONDS: u32 = 30;
+const TTL_MAX_SECONDS: u32 = 30;
 /// The caching time for failures, the minimum of RFC 9520. It shields a failing server from immediate retries.
 const FAILURE_SECONDS: u32 = 1;
 
@@ -29,12 +29,12 @@ const FAILURE_SECONDS: u32 = 1;
 pub(crate) struct CachedResponse {
     message: Option<Arc<[u8]>>,
     code: ResponseCode,
-    life_seconds: u32,
+    ttl_seconds: u32,
 }
 
 impl Default for CachedResponse {
     fn default() -> Self {
-        Self { message: None, code: ResponseCode::ServFail, life_seconds: FAILURE_SECONDS }
+        Self { message: None, code: ResponseCode::ServFail, ttl_seconds: FAILURE_SECONDS }
     }
 }
 
@@ -52,10 +52,10 @@ impl CachedResponse {
             _ => None,
         });
         let is_there = code == ResponseCode::NoError && !message.answers.is_empty();
-        let most = absence.unwrap_or(if is_there { LIFE_MAX_SECONDS } else { 0 });
+        let most = absence.unwrap_or(if is_there { TTL_MAX_SECONDS } else { 0 });
         let lives = message.all_sections().map(|record| record.ttl);
-        let life_seconds = lives.fold(most.min(LIFE_MAX_SECONDS), u32::min);
-        Self { message: Some(bytes.into()), code, life_seconds }
+        let ttl_seconds = lives.fold(most.min(TTL_MAX_SECONDS), u32::min);
+        Self { message: Some(bytes.into()), code, ttl_seconds }
     }
 
     /// Returns whether the response is conclusive, so that no other upstream need be queried.
@@ -96,28 +96,28 @@ impl Cache {
         key: &CacheKey,
         now: Instant,
     ) -> Option<(CachedResponse, Duration)> {
-        if let Some((key, (said, came))) = self.old.remove_entry(key) {
-            self.put(key, said, came);
+        if let Some((key, (response, came))) = self.old.remove_entry(key) {
+            self.put(key, response, came);
         }
-        let (said, came) = self.young.get(key)?;
+        let (response, came) = self.young.get(key)?;
         let age = now.saturating_duration_since(*came);
-        (age.as_secs() < u64::from(said.life_seconds)).then(|| (said.clone(), age))
+        (age.as_secs() < u64::from(response.ttl_seconds)).then(|| (response.clone(), age))
     }
 
-    pub(super) fn put(&mut self, key: CacheKey, said: CachedResponse, came: Instant) {
-        if said.life_seconds == 0 || said.bytes() > ANSWER_BYTES_MAX {
+    pub(super) fn put(&mut self, key: CacheKey, response: CachedResponse, came: Instant) {
+        if response.ttl_seconds == 0 || response.bytes() > ANSWER_BYTES_MAX {
             return;
         }
         let name_bytes = key.name.len();
-        let weight = |said: &CachedResponse| ENTRY_BYTES + name_bytes + said.bytes();
+        let weight = |response: &CachedResponse| ENTRY_BYTES + name_bytes + response.bytes();
         self.old.remove(&key);
         self.young_bytes -= self.young.remove(&key).map_or(0, |(before, _)| weight(&before));
-        if self.young_bytes + weight(&said) > GENERATION_BYTES {
+        if self.young_bytes + weight(&response) > GENERATION_BYTES {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }
-        self.young_bytes += weight(&said);
-        self.young.insert(key, (said, came));
+        self.young_bytes += weight(&response);
+        self.young.insert(key, (response, came));
     }
 }
 
@@ -135,7 +135,11 @@ mod tests {
         CacheKey { name, kind: RecordType::A, signatures: (false, false) }
     }
 
-    fn said(code: ResponseCode, address_ttl: Option<u32>, absence: Option<u32>) -> CachedResponse {
+    fn response(
+        code: ResponseCode,
+        address_ttl: Option<u32>,
+        absence: Option<u32>,
+    ) -> CachedResponse {
         let mut message = Message::error_msg(1, OpCode::Query, code);
         let record = |ttl, data| Record::from_rdata(Name::root(), ttl, data);
         let authority = |least| RData::SOA(SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, least));
@@ -147,13 +151,13 @@ mod tests {
     #[test]
     fn entries_expire_at_their_ttl_capped_at_30_seconds() {
         for (said, seconds) in [
-            (said(ResponseCode::NoError, Some(7), None), 7),
-            (said(ResponseCode::NoError, Some(86_400), None), 30),
-            (said(ResponseCode::NoError, Some(0), None), 0),
-            (said(ResponseCode::NoError, None, Some(9)), 9),
-            (said(ResponseCode::NXDomain, None, Some(9)), 9),
-            (said(ResponseCode::NXDomain, None, None), 0),
-            (said(ResponseCode::ServFail, Some(60), None), 1),
+            (response(ResponseCode::NoError, Some(7), None), 7),
+            (response(ResponseCode::NoError, Some(86_400), None), 30),
+            (response(ResponseCode::NoError, Some(0), None), 0),
+            (response(ResponseCode::NoError, None, Some(9)), 9),
+            (response(ResponseCode::NXDomain, None, Some(9)), 9),
+            (response(ResponseCode::NXDomain, None, None), 0),
+            (response(ResponseCode::ServFail, Some(60), None), 1),
         ] {
             let (mut cache, came) = (Cache::default(), Instant::now());
             cache.put(key(0), said.clone(), came);
@@ -164,14 +168,14 @@ mod tests {
 
     #[test]
     fn cached_reply_has_reduced_ttl() {
-        let reply = said(ResponseCode::NoError, Some(60), None).reply(Duration::from_secs(20));
+        let reply = response(ResponseCode::NoError, Some(60), None).reply(Duration::from_secs(20));
         assert_eq!(reply.answers[0].ttl, 40);
     }
 
     #[test]
     fn flood_is_bounded_and_keeps_recently_used_entries() {
         let (mut cache, now) = (Cache::default(), Instant::now());
-        let said = said(ResponseCode::NoError, Some(60), None);
+        let said = response(ResponseCode::NoError, Some(60), None);
         for number in 0..6000 {
             cache.put(key(number), said.clone(), now);
             assert!(cache.get(&key(0), now).is_some());

@@ -22,7 +22,7 @@ const DATAGRAM_BYTES_MAX: usize = 4096;
 static STREAMS: Semaphore = Semaphore::const_new(16);
 
 /// Sends one query. `recursive` sets the RD flag.
-pub(super) async fn ask(
+pub(super) async fn send_query(
     server: SocketAddr,
     key: &CacheKey,
     recursive: bool,
@@ -33,20 +33,20 @@ pub(super) async fn ask(
     question.metadata.authentic_data = true;
     question.metadata.checking_disabled = key.signatures.1;
     question.edns = Some(wire::edns(key.signatures.0));
-    let (mut header, mut answer) = by_datagram(server, &question).await?;
+    let (mut header, mut answer) = over_udp(server, &question).await?;
     if header.metadata.response_code == ResponseCode::FormErr {
         // The server does not support EDNS (RFC 6891, 7).
         question.edns = None;
-        (header, answer) = by_datagram(server, &question).await?;
+        (header, answer) = over_udp(server, &question).await?;
     }
     if header.metadata.truncation {
         // A server that refuses TCP still counts as responsive.
-        answer = by_stream(server, &question).await.unwrap_or_default();
+        answer = over_tcp(server, &question).await.unwrap_or_default();
     }
     Ok(Message::from_vec(&answer).map(|it| CachedResponse::new(&answer, &it)).unwrap_or_default())
 }
 
-async fn by_datagram(server: SocketAddr, question: &Message) -> io::Result<(Header, Vec<u8>)> {
+async fn over_udp(server: SocketAddr, question: &Message) -> io::Result<(Header, Vec<u8>)> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
@@ -56,25 +56,25 @@ async fn by_datagram(server: SocketAddr, question: &Message) -> io::Result<(Head
     loop {
         answer.clear();
         socket.recv_buf(&mut answer).await?;
-        if let Some(header) = answers(&answer, question) {
+        if let Some(header) = matching_header(&answer, question) {
             return Ok((header, answer));
         }
     }
 }
 
-async fn by_stream(server: SocketAddr, question: &Message) -> io::Result<Vec<u8>> {
+async fn over_tcp(server: SocketAddr, question: &Message) -> io::Result<Vec<u8>> {
     let _turn = STREAMS.acquire().await.map_err(io::Error::other)?;
     let bytes = question.to_vec().map_err(io::Error::other)?;
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&[&(bytes.len() as u16).to_be_bytes(), bytes.as_slice()].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
-    answers(&answer, question).ok_or(io::ErrorKind::InvalidData)?;
+    matching_header(&answer, question).ok_or(io::ErrorKind::InvalidData)?;
     Ok(answer)
 }
 
 /// Returns the header if the message is the response to this query.
-fn answers(message: &[u8], question: &Message) -> Option<Header> {
+fn matching_header(message: &[u8], question: &Message) -> Option<Header> {
     let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
     let is_repeated = match (header.counts.queries, header.metadata.response_code) {

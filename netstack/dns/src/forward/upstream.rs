@@ -22,7 +22,7 @@ use crate::stats::Upstream;
 use crate::wire;
 
 /// The probe timeout. A server can answer the first probe of a round without recursion.
-const PROBE_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between probe rounds. It bounds both the time to notice recovery and how often a slow server regains first place.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Failed rounds before a server is marked down. A single failure may be packet loss or a local stall.
@@ -41,20 +41,20 @@ pub(crate) struct UpstreamServer {
 
 #[derive(Debug, Default)]
 struct State {
-    asked: u64,
+    sent: u64,
     answered: u64,
     /// The number of queries in flight.
     open: u64,
     /// The time at which the server became suspect.
-    doubted_since: Option<Instant>,
+    suspect_since: Option<Instant>,
     /// Probe rounds completed since the last response.
-    rounds_unheard: u32,
+    failed_rounds: u32,
     silent_since: Option<Instant>,
     loops: bool,
     /// True if the loop marker returned in this round.
-    came_back: bool,
+    loop_detected: bool,
     /// A pod's recent query, reused as a probe because some servers answer only for their own names.
-    wanted: Option<CacheKey>,
+    sample_query: Option<CacheKey>,
 }
 
 /// Counts a query as in flight until dropped.
@@ -76,10 +76,10 @@ pub(super) fn in_order(
     for remote in remotes {
         let mut state = lock(&remote.state);
         if state.silent_since.is_some() {
-            state.wanted = Some(key.clone());
+            state.sample_query = Some(key.clone());
         } else if !state.loops {
             // Among suspect servers, prefer those that responded more recently.
-            let rank = (state.doubted_since.is_some(), state.rounds_unheard);
+            let rank = (state.suspect_since.is_some(), state.failed_rounds);
             ranked.push((rank, Arc::clone(remote)));
         }
     }
@@ -100,8 +100,8 @@ impl UpstreamServer {
         Upstream {
             address: self.address,
             domains: vec![domain.to_owned()],
-            asked: state.asked,
-            unanswered: state.asked.saturating_sub(state.answered.saturating_add(state.open)),
+            sent: state.sent,
+            unanswered: state.sent.saturating_sub(state.answered.saturating_add(state.open)),
             silent_since: state.silent_since,
             loops: state.loops,
         }
@@ -116,33 +116,33 @@ impl UpstreamServer {
     ) -> Option<CachedResponse> {
         let open = {
             let mut state = lock(&self.state);
-            state.asked = state.asked.saturating_add(1);
+            state.sent = state.sent.saturating_add(1);
             state.open = state.open.saturating_add(1);
             InFlightGuard(self)
         };
-        let asked = tokio::time::timeout(limit, exchange::ask(self.address, key, recursive));
-        let said = asked.await.ok()?.ok()?;
+        let sent = tokio::time::timeout(limit, exchange::send_query(self.address, key, recursive));
+        let response = sent.await.ok()?.ok()?;
         {
             let mut state = lock(&self.state);
             state.answered = state.answered.saturating_add(1);
-            state.rounds_unheard = 0;
+            state.failed_rounds = 0;
             if state.silent_since.take().is_some() {
                 tracing::info!(server = %self.address, "upstream DNS server recovered");
             }
         }
         drop(open);
-        Some(said)
+        Some(response)
     }
 
     /// Returns whether a query for `name` is our own loop probe, forwarded back by the server.
-    pub(super) fn comes_back(&self, name: &str) -> bool {
+    pub(super) fn is_loop_probe(&self, name: &str) -> bool {
         if name != self.marker {
             return false;
         }
         let mut state = lock(&self.state);
         // Only probing clears the loop state, so set it only while probing.
-        if state.doubted_since.is_some() {
-            state.came_back = true;
+        if state.suspect_since.is_some() {
+            state.loop_detected = true;
             if !std::mem::replace(&mut state.loops, true) {
                 tracing::warn!(server = %self.address, "upstream DNS server forwards queries back to the cluster; skipping it");
             }
@@ -151,39 +151,39 @@ impl UpstreamServer {
     }
 
     /// Marks a slow server as suspect, so that others are queried first until it passes a probe round.
-    pub(super) fn doubt(self: &Arc<Self>) {
+    pub(super) fn mark_suspect(self: &Arc<Self>) {
         let mut state = lock(&self.state);
-        if state.doubted_since.is_none() {
-            state.doubted_since = Some(Instant::now());
+        if state.suspect_since.is_none() {
+            state.suspect_since = Some(Instant::now());
             tokio::spawn(watch(Arc::downgrade(self)));
         }
     }
 
     /// Runs one probe round: a query that any server answers or refuses immediately, the loop marker, and a pod's recent query.
     async fn probe(&self) {
-        let wanted = {
+        let sample_query = {
             let mut state = lock(&self.state);
-            state.rounds_unheard = state.rounds_unheard.saturating_add(1);
-            state.came_back = false;
-            state.wanted.take()
+            state.failed_rounds = state.failed_rounds.saturating_add(1);
+            state.loop_detected = false;
+            state.sample_query.take()
         };
         let key = |name: &str, kind| {
             wire::name(name).map(|name| CacheKey { name, kind, signatures: (false, false) })
         };
-        let ask = async |key: Option<CacheKey>, recursive| {
+        let query = async |key: Option<CacheKey>, recursive| {
             if let Some(key) = key {
-                self.ask(&key, recursive, PROBE_LIMIT).await;
+                self.ask(&key, recursive, PROBE_TIMEOUT).await;
             }
         };
         tokio::join!(
-            ask(key(&self.domain, RecordType::SOA), false),
-            ask(key(&self.marker, RecordType::A), true),
-            ask(wanted, true),
+            query(key(&self.domain, RecordType::SOA), false),
+            query(key(&self.marker, RecordType::A), true),
+            query(sample_query, true),
         );
         let mut state = lock(&self.state);
-        state.loops = state.came_back;
-        if state.rounds_unheard >= ROUNDS_TO_SILENCE && state.silent_since.is_none() {
-            state.silent_since = state.doubted_since;
+        state.loops = state.loop_detected;
+        if state.failed_rounds >= ROUNDS_TO_SILENCE && state.silent_since.is_none() {
+            state.silent_since = state.suspect_since;
             tracing::warn!(server = %self.address, "upstream DNS server is not responding");
         }
     }
@@ -195,8 +195,8 @@ async fn watch(remote: Weak<UpstreamServer>) {
         remote.probe().await;
         tokio::time::sleep(PAUSE).await;
         let mut state = lock(&remote.state);
-        if state.rounds_unheard == 0 && !state.loops {
-            (state.doubted_since, state.wanted) = (None, None);
+        if state.failed_rounds == 0 && !state.loops {
+            (state.suspect_since, state.sample_query) = (None, None);
             return;
         }
     }

@@ -32,7 +32,7 @@ fn names() -> DnsResolver {
         zone.replace(Service { namespace, name, kind, ports, backends });
     }
     zone.set_ranges(vec![([10, 96, 0, 0].into(), 16)]);
-    zone.set_whole();
+    zone.set_synced();
     DnsResolver::new(zone, Arc::default())
 }
 
@@ -167,7 +167,7 @@ fn answers_are_counted() {
     for name in ["web", "web", "nobody", "example.org."] {
         say(&names, &question(name, RecordType::A).to_vec().expect("a message"), Transport::Udp);
     }
-    let counts = names.0.observed.answers().filter(|(_, _, count)| *count > 0);
+    let counts = names.0.stats.answers().filter(|(_, _, count)| *count > 0);
     let counts: Vec<_> = counts.map(|(_, outcome, count)| (outcome.as_str(), count)).collect();
     assert_eq!(counts, [("NOERROR", 2), ("NXDOMAIN", 1), ("REFUSED", 1)]);
 }

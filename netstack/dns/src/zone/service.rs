@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Answer, QueryType, RecordData, addresses, owned, plain, sorted};
+use super::{Answer, QueryType, RecordData, addresses, normalize, owned, sorted};
 
 /// The fields of a Service that determine its DNS records. Names are lower case, as in the API.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Entry {
         backends.sort_unstable();
         backends.dedup();
         let (is_headless, addresses) = match kind {
-            ServiceKind::External(target) => return Some(Self::Alias(plain(&target))),
+            ServiceKind::External(target) => return Some(Self::Alias(normalize(&target))),
             ServiceKind::Cluster(addresses) => (false, addresses),
             ServiceKind::Headless => {
                 let mut all: Vec<&Port> = ports_of(&backends).collect();
@@ -120,12 +120,12 @@ impl Hosts {
         if before.is_empty() {
             return match kind {
                 // Not in the specification, but clients use this query for peer discovery.
-                QueryType::Servers(most) => self.servers(|_| true, base, most),
+                QueryType::Servers(limit) => self.servers(|_| true, base, limit),
                 _ => addresses(&self.addresses, kind),
             };
         }
         let Some(port) = before.strip_prefix('_') else {
-            return match self.called(before) {
+            return match self.by_label(before) {
                 [] => Answer::NoSuchName,
                 found => owned(found.iter().map(|it| it.address), kind),
             };
@@ -138,13 +138,13 @@ impl Hosts {
             |port: &Port| port.protocol == protocol && name.is_none_or(|name| name == port.name);
         match kind {
             _ if !self.ports.iter().any(is_meant) => Answer::NoSuchName,
-            QueryType::Servers(most) if name.is_some() => self.servers(is_meant, base, most),
+            QueryType::Servers(limit) if name.is_some() => self.servers(is_meant, base, limit),
             _ => Answer::NoData,
         }
     }
 
     /// The endpoints whose DNS label is `label`.
-    fn called(&self, label: &str) -> &[Backend] {
+    fn by_label(&self, label: &str) -> &[Backend] {
         let named = self.equal(|it| it.hostname.as_deref().cmp(&Some(label)));
         match undashed(label) {
             Some(address) if named.is_empty() => {
@@ -159,7 +159,7 @@ impl Hosts {
         &self.backends[from..self.backends.partition_point(|it| order(it).is_le())]
     }
 
-    fn servers(&self, is_meant: impl Fn(&Port) -> bool, base: &str, most: usize) -> Answer<'_> {
+    fn servers(&self, is_meant: impl Fn(&Port) -> bool, base: &str, limit: usize) -> Answer<'_> {
         let mut records = Vec::new();
         if self.is_headless {
             let is_one = |one: &Backend, other: &Backend| {
@@ -167,17 +167,17 @@ impl Hosts {
                     && (one.hostname.is_some() || one.address == other.address)
             };
             for pod in self.backends.chunk_by(is_one) {
-                if records.len() >= most {
+                if records.len() >= limit {
                     break;
                 }
                 let ports = ports_of(pod).filter(|port| is_meant(port));
-                let addresses = sorted(pod.iter().take(most).map(|it| it.address).collect());
-                let left = most - records.len();
+                let addresses = sorted(pod.iter().take(limit).map(|it| it.address).collect());
+                let left = limit - records.len();
                 records.extend(servers(ports, &pod[0].name(base), &addresses, left));
             }
         } else {
             let ports = self.ports.iter().filter(|port| is_meant(port));
-            records.extend(servers(ports, base, &self.addresses, most));
+            records.extend(servers(ports, base, &self.addresses, limit));
         }
         if records.is_empty() { Answer::NoData } else { Answer::Records(records) }
     }
@@ -200,12 +200,12 @@ fn ports_of(backends: &[Backend]) -> impl Iterator<Item = &Port> {
     lists.into_iter().flat_map(|list| list.iter())
 }
 
-/// Builds one SRV record per distinct port number, up to `most`.
+/// Builds one SRV record per distinct port number, up to `limit`.
 fn servers<'a>(
     ports: impl Iterator<Item = &'a Port>,
     target: &str,
     addresses: &[IpAddr],
-    most: usize,
+    limit: usize,
 ) -> Vec<RecordData> {
     let mut numbers: Vec<u16> = ports.map(|it| it.port).collect();
     numbers.sort_unstable();
@@ -216,7 +216,7 @@ fn servers<'a>(
         target: target.into(),
         addresses: Arc::clone(&addresses),
     };
-    numbers.into_iter().take(most).map(server).collect()
+    numbers.into_iter().take(limit).map(server).collect()
 }
 
 /// An address as one label, which neither begins nor ends with a dash.

@@ -41,7 +41,7 @@ fn backend(address: IpAddr, hostname: Option<&str>) -> Backend {
 fn zone(services: &[Service]) -> Zone {
     let mut zone = Zone::new("cluster.local", &[v4(10)]);
     services.iter().for_each(|service| zone.replace(service.clone()));
-    zone.set_whole();
+    zone.set_synced();
     zone
 }
 

@@ -14,29 +14,29 @@ use tokio::time::{sleep, timeout};
 
 use super::{addresses, cluster, resolver, start, zone};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A scriptable upstream DNS server.
 struct FakeUpstream {
     address: SocketAddr,
     is_dead: Arc<AtomicBool>,
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
 }
 
 impl FakeUpstream {
-    /// Starts a server that replies with the messages `say` returns for each query.
-    async fn that(say: impl Fn(Message) -> Vec<Message> + Send + 'static) -> Self {
+    /// Starts a server that replies with the messages `respond` returns for each query.
+    async fn with_handler(respond: impl Fn(Message) -> Vec<Message> + Send + 'static) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         let address = socket.local_addr().expect("its address");
-        let other = Self { address, is_dead: Arc::default(), heard: Arc::default() };
-        let (is_dead, heard) = (Arc::clone(&other.is_dead), Arc::clone(&other.heard));
+        let other = Self { address, is_dead: Arc::default(), received: Arc::default() };
+        let (is_dead, received) = (Arc::clone(&other.is_dead), Arc::clone(&other.received));
         tokio::spawn(async move {
             let mut bytes = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut bytes).await {
                 let question = Message::from_vec(&bytes[..length]).expect("a question");
-                heard.lock().expect("the list").push(question.queries[0].name.to_ascii());
+                received.lock().expect("the list").push(question.queries[0].name.to_ascii());
                 if !is_dead.load(Ordering::Relaxed) {
-                    for answer in say(question) {
+                    for answer in respond(question) {
                         let _ = socket.send_to(&answer.to_vec().expect("an answer"), from).await;
                     }
                 }
@@ -46,8 +46,8 @@ impl FakeUpstream {
     }
 
     /// Starts a server that resolves every name to the address ending in `last`.
-    async fn saying(last: u8) -> Self {
-        Self::that(move |question| vec![answer(question, last)]).await
+    async fn resolving_to(last: u8) -> Self {
+        Self::with_handler(move |question| vec![answer(question, last)]).await
     }
 
     fn set_dead(&self, is_dead: bool) {
@@ -55,8 +55,8 @@ impl FakeUpstream {
     }
 
     /// The number of queries received for names with this prefix.
-    fn heard(&self, front: &str) -> usize {
-        self.heard.lock().expect("the list").iter().filter(|it| it.starts_with(front)).count()
+    fn received(&self, front: &str) -> usize {
+        self.received.lock().expect("the list").iter().filter(|it| it.starts_with(front)).count()
     }
 }
 
@@ -75,7 +75,7 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn asking(machine: &[SocketAddr]) -> Self {
+    async fn with_upstreams(machine: &[SocketAddr]) -> Self {
         let observed = Arc::new(DnsStats::default());
         let names = DnsResolver::new(Zone::new("cluster.local", &[]), Arc::clone(&observed));
         let ours = Self { address: start(names.clone()).await, names, observed };
@@ -89,13 +89,13 @@ impl TestServer {
     }
 
     /// Sends one query and returns the last octet of the address.
-    async fn ask(&self, name: &str) -> Result<u8, ResponseCode> {
+    async fn resolve(&self, name: &str) -> Result<u8, ResponseCode> {
         let mut question = Message::query();
         question.queries.push(Query::query(Name::from_ascii(name).expect("a name"), RecordType::A));
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
         socket.send_to(&question.to_vec().expect("a question"), self.address).await.expect("sent");
         let mut bytes = [0; 512];
-        let length = timeout(PATIENCE, socket.recv(&mut bytes)).await.expect("in time");
+        let length = timeout(TIMEOUT, socket.recv(&mut bytes)).await.expect("in time");
         let answer = Message::from_vec(&bytes[..length.expect("received")]).expect("an answer");
         match answer.answers.first().and_then(|it| it.data.ip_addr()) {
             Some(IpAddr::V4(address)) => Ok(address.octets()[3]),
@@ -112,7 +112,7 @@ impl TestServer {
         let mut number = 0;
         until("the answer", async || {
             number += 1;
-            self.ask(&format!("again{number}.org.")).await == Ok(last)
+            self.resolve(&format!("again{number}.org.")).await == Ok(last)
         })
         .await;
     }
@@ -124,19 +124,20 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(PATIENCE, look).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
+    timeout(TIMEOUT, look).await.unwrap_or_else(|_| panic!("waited in vain for {what}"));
 }
 
 #[tokio::test]
 async fn dead_upstream_is_skipped_until_it_recovers() {
-    let (first, second) = (FakeUpstream::saying(1).await, FakeUpstream::saying(2).await);
-    let ours = TestServer::asking(&[first.address, second.address]).await;
+    let (first, second) =
+        (FakeUpstream::resolving_to(1).await, FakeUpstream::resolving_to(2).await);
+    let ours = TestServer::with_upstreams(&[first.address, second.address]).await;
     first.set_dead(true);
     for number in 0..30 {
-        assert_eq!(ours.ask(&format!("n{number}.org.")).await, Ok(2));
+        assert_eq!(ours.resolve(&format!("n{number}.org.")).await, Ok(2));
     }
     // A background probe may repeat one of the queries.
-    assert!((1..=3).contains(&first.heard("n")), "{} tries", first.heard("n"));
+    assert!((1..=3).contains(&first.received("n")), "{} tries", first.received("n"));
     until("silence", async || ours.silent() == [first.address]).await;
     first.set_dead(false);
     until("its answer to a probe", async || ours.silent().is_empty()).await;
@@ -146,16 +147,16 @@ async fn dead_upstream_is_skipped_until_it_recovers() {
 #[tokio::test]
 async fn down_upstreams_fail_fast_and_recover_despite_ignored_probes() {
     let is_known = |question: &Message| question.queries[0].name.to_ascii().ends_with("org.");
-    let say = move |it: Message| if is_known(&it) { vec![answer(it, 1)] } else { Vec::new() };
-    let only = FakeUpstream::that(say).await;
-    let ours = TestServer::asking(&[only.address]).await;
+    let respond = move |it: Message| if is_known(&it) { vec![answer(it, 1)] } else { Vec::new() };
+    let only = FakeUpstream::with_handler(respond).await;
+    let ours = TestServer::with_upstreams(&[only.address]).await;
     only.set_dead(true);
-    assert_eq!(ours.ask("first.org.").await, Err(ResponseCode::ServFail));
+    assert_eq!(ours.resolve("first.org.").await, Err(ResponseCode::ServFail));
     until("silence", async || ours.silent() == [only.address]).await;
     for number in 0..30 {
-        assert_eq!(ours.ask(&format!("n{number}.org.")).await, Err(ResponseCode::ServFail));
+        assert_eq!(ours.resolve(&format!("n{number}.org.")).await, Err(ResponseCode::ServFail));
     }
-    assert!(only.heard("n") <= 3, "{} tries", only.heard("n"));
+    assert!(only.received("n") <= 3, "{} tries", only.received("n"));
     only.set_dead(false);
     ours.until_answered(1).await;
 }
@@ -164,13 +165,15 @@ async fn down_upstreams_fail_fast_and_recover_despite_ignored_probes() {
 async fn slow_name_is_coalesced_and_does_not_mark_upstream_down() {
     let is_slow = |question: &Message| question.queries[0].name.to_ascii().starts_with("slow");
     let only =
-        FakeUpstream::that(move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] });
+        FakeUpstream::with_handler(
+            move |it| if is_slow(&it) { Vec::new() } else { vec![answer(it, 1)] },
+        );
     let only = only.await;
-    let ours = TestServer::asking(&[only.address]).await;
-    let all = join_all((0..20).map(|_| ours.ask("slow.org."))).await;
+    let ours = TestServer::with_upstreams(&[only.address]).await;
+    let all = join_all((0..20).map(|_| ours.resolve("slow.org."))).await;
     assert_eq!(all, [Err(ResponseCode::ServFail); 20]);
-    assert_eq!(only.heard("slow"), 2, "once, and once more for a lost datagram");
-    assert_eq!((ours.ask("www.org.").await, ours.silent()), (Ok(1), Vec::new()));
+    assert_eq!(only.received("slow"), 2, "once, and once more for a lost datagram");
+    assert_eq!((ours.resolve("www.org.").await, ours.silent()), (Ok(1), Vec::new()));
 }
 
 #[tokio::test]
@@ -178,41 +181,45 @@ async fn refusing_upstreams_are_skipped_and_response_is_cached() {
     let refuse = |it: Message| {
         vec![Message::error_msg(it.metadata.id, it.metadata.op_code, ResponseCode::Refused)]
     };
-    let (refuses, knows) = (FakeUpstream::that(refuse).await, FakeUpstream::saying(3).await);
+    let (refuses, knows) =
+        (FakeUpstream::with_handler(refuse).await, FakeUpstream::resolving_to(3).await);
     let nobody = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-    let ours = TestServer::asking(&[nobody, refuses.address, knows.address]).await;
-    assert_eq!((ours.ask("www.org.").await, ours.ask("WWW.org.").await), (Ok(3), Ok(3)));
-    assert_eq!((knows.heard("www"), knows.heard("WWW")), (1, 0));
+    let ours = TestServer::with_upstreams(&[nobody, refuses.address, knows.address]).await;
+    assert_eq!((ours.resolve("www.org.").await, ours.resolve("WWW.org.").await), (Ok(3), Ok(3)));
+    assert_eq!((knows.received("www"), knows.received("WWW")), (1, 0));
     let remembered = ours.observed.answers().filter(|(source, ..)| *source == Source::Cache);
     assert_eq!(remembered.map(|(.., count)| count).sum::<u64>(), 1);
 }
 
 #[tokio::test]
 async fn mismatched_responses_are_ignored() {
-    let forger = FakeUpstream::that(|question| {
+    let forger = FakeUpstream::with_handler(|question| {
         let (mut other_id, mut other_name) = (question.clone(), question.clone());
         other_id.metadata.id ^= 1;
         other_name.queries[0].name = Name::from_ascii("bank.org.").expect("a name");
         vec![answer(other_id, 66), answer(other_name, 66), answer(question, 1)]
     });
-    assert_eq!(TestServer::asking(&[forger.await.address]).await.ask("www.org.").await, Ok(1));
+    assert_eq!(
+        TestServer::with_upstreams(&[forger.await.address]).await.resolve("www.org.").await,
+        Ok(1)
+    );
 }
 
 #[tokio::test]
 async fn longest_stub_domain_wins_and_updates_apply_immediately() {
     let (world, corp, lab) = (
-        FakeUpstream::saying(1).await,
-        FakeUpstream::saying(2).await,
-        FakeUpstream::saying(3).await,
+        FakeUpstream::resolving_to(1).await,
+        FakeUpstream::resolving_to(2).await,
+        FakeUpstream::resolving_to(3).await,
     );
-    let ours = TestServer::asking(&[world.address]).await;
-    assert_eq!(ours.ask("a.lab.corp.").await, Ok(1));
+    let ours = TestServer::with_upstreams(&[world.address]).await;
+    assert_eq!(ours.resolve("a.lab.corp.").await, Ok(1));
     ours.route(&[world.address], &[("corp", corp.address), ("lab.corp", lab.address)]);
     for (name, last) in [("a.Lab.corp.", 3), ("alab.corp.", 2), ("corp.", 2), ("acorp.", 1)] {
-        assert_eq!(ours.ask(name).await, Ok(last), "{name}");
+        assert_eq!(ours.resolve(name).await, Ok(last), "{name}");
     }
     ours.route(&[world.address], &[("corp", corp.address)]);
-    assert_eq!(ours.ask("a.lab.corp.").await, Ok(2));
+    assert_eq!(ours.resolve("a.lab.corp.").await, Ok(2));
     assert_eq!(ours.observed.upstreams().len(), 2);
 }
 
@@ -227,24 +234,24 @@ async fn truncated_response_is_retried_over_tcp() {
         ports: Vec::new(),
         backends: (0..200).map(pod).collect(),
     });
-    let ours = TestServer::asking(&[start(upstream).await]).await;
+    let ours = TestServer::with_upstreams(&[start(upstream).await]).await;
     let found = addresses(&resolver(ours.address, true), "many.a.svc.example.org.").await;
     assert_eq!(found.map(|all| all.len()), Ok(200));
 }
 
 #[tokio::test]
 async fn forwarding_loop_is_detected_and_contained() {
-    let world = FakeUpstream::saying(1).await;
-    let ours = TestServer::asking(&[]).await;
-    let back = TestServer::asking(&[ours.address]).await;
+    let world = FakeUpstream::resolving_to(1).await;
+    let ours = TestServer::with_upstreams(&[]).await;
+    let back = TestServer::with_upstreams(&[ours.address]).await;
     ours.route(&[world.address], &[("corp", back.address)]);
-    assert!(ours.ask("www.corp.").await.is_err());
+    assert!(ours.resolve("www.corp.").await.is_err());
     let loops =
         || ours.observed.upstreams().iter().any(|it| it.address == back.address && it.loops);
     until("the loop to be found", async || loops()).await;
-    assert_eq!(ours.ask("www.org.").await, Ok(1));
+    assert_eq!(ours.resolve("www.org.").await, Ok(1));
     assert!(ours.observed.queries() < 100, "{} questions", ours.observed.queries());
     back.route(&[world.address], &[]);
-    until("the loop to be over", async || ours.ask("www.corp.").await == Ok(1)).await;
+    until("the loop to be over", async || ours.resolve("www.corp.").await == Ok(1)).await;
     assert!(!loops());
 }

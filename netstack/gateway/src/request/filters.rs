@@ -12,7 +12,7 @@ use crate::table::{Filter, HeaderEdit, NewPath, Redirect};
 const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 
 /// Applies request filters. Returns the status and location if one redirects.
-pub(super) fn before(
+pub(super) fn apply_to_request(
     filters: [&[Filter]; 2],
     head: &mut Parts,
     client: &Client,
@@ -42,7 +42,7 @@ pub(super) fn before(
 }
 
 /// Applies response header filters.
-pub(super) fn behind(filters: [&[Filter]; 2], headers: &mut HeaderMap) {
+pub(super) fn apply_to_response(filters: [&[Filter]; 2], headers: &mut HeaderMap) {
     for filter in filters.into_iter().flatten() {
         if let Filter::Response(edits) = filter {
             edit(edits, headers);

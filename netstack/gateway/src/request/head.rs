@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 
 use crate::body::Body;
 use crate::connection::Client;
-use crate::table::names_a_hop;
+use crate::table::is_hop_by_hop;
 
 /// The maximum length of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
@@ -53,7 +53,7 @@ pub(super) fn name(authority: &str) -> Option<&str> {
 }
 
 /// Removes hop-by-hop headers and normalizes the path. Returns the client side of a requested WebSocket upgrade.
-pub(super) fn settle(head: &mut Parts) -> Result<Option<OnUpgrade>, StatusCode> {
+pub(super) fn normalize(head: &mut Parts) -> Result<Option<OnUpgrade>, StatusCode> {
     let mut codings = head.headers.get_all(TRANSFER_ENCODING).into_iter();
     if head.method == Method::CONNECT || codings.any(|it| !is(it, "chunked")) {
         return Err(StatusCode::NOT_IMPLEMENTED);
@@ -91,7 +91,7 @@ pub(super) fn with_path(uri: &Uri, path: &str) -> Result<Uri, StatusCode> {
 
 pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     let mut names: Vec<HeaderName> =
-        headers.keys().filter(|name| names_a_hop(name.as_str())).cloned().collect();
+        headers.keys().filter(|name| is_hop_by_hop(name.as_str())).cloned().collect();
     if names.is_empty() {
         return;
     }
@@ -109,7 +109,7 @@ pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Sets the forwarding headers that describe the client connection.
 pub(super) fn forward(head: &mut Parts, client: &Client) {
-    let ([address, port], headers) = (&client.told, &mut head.headers);
+    let ([address, port], headers) = (&client.forwarded_values, &mut head.headers);
     // CGI servers treat underscores as hyphens, and use `Proxy` as their outbound proxy (httpoxy).
     let is_claim = |name: &&HeaderName| {
         let name = name.as_str();
@@ -131,7 +131,7 @@ pub(super) fn forward(head: &mut Parts, client: &Client) {
 }
 
 /// Sets the WebSocket upgrade headers of a request or response.
-pub(super) fn ask_for_websocket(headers: &mut HeaderMap) {
+pub(super) fn set_websocket_headers(headers: &mut HeaderMap) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }

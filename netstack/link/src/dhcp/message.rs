@@ -48,7 +48,7 @@ pub struct Outgoing {
 
 impl Outgoing {
     /// The source and destination of a unicast message; `None` for a broadcast.
-    pub fn between(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
+    pub fn unicast_addresses(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
         match self.kind {
             Kind::Renew { server: Some(server), ours } => Some((ours, server)),
             Kind::Renew { server: None, .. } | Kind::Discover | Kind::Request { .. } => None,

@@ -134,8 +134,8 @@ fn unanswered_renewal_rebinds_then_expires() {
 fn renewal_is_unicast() {
     let renewal =
         |server| Outgoing { transaction: 7, seconds: 0, kind: Kind::Renew { server, ours: OURS } };
-    assert_eq!(renewal(Some(SERVER)).between(), Some((OURS, SERVER)));
-    assert_eq!(renewal(None).between(), None);
+    assert_eq!(renewal(Some(SERVER)).unicast_addresses(), Some((OURS, SERVER)));
+    assert_eq!(renewal(None).unicast_addresses(), None);
     let mac = [2, 0, 0, 0, 0, 1];
     let message = datagram(mac, None, &renewal(Some(SERVER)));
     assert!(broadcast(mac, None, &renewal(None)).ends_with(&message));
@@ -143,13 +143,13 @@ fn renewal_is_unicast() {
 
 #[test]
 fn other_servers_cannot_revoke_or_replace_the_lease() {
-    const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 66);
-    let theirs = Lease { server: STRANGER, ..lease() };
+    const OTHER_SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 66);
+    let theirs = Lease { server: OTHER_SERVER, ..lease() };
     let moved = Lease { address: Cidr::v4(Ipv4Addr::new(10, 0, 2, 99), 24), ..theirs.clone() };
     for (seconds, confirmed_by_others) in [(1800, false), (3200, true)] {
         let mut client = bound();
         let transaction = sent(&step(&mut client, seconds, Event::Tick)).transaction;
-        let nak = Incoming::Nak { transaction, server: STRANGER };
+        let nak = Incoming::Nak { transaction, server: OTHER_SERVER };
         assert_eq!(step(&mut client, seconds, Event::received(nak)), []);
         let forged = Incoming::Ack { transaction, lease: moved.clone() };
         assert_eq!(step(&mut client, seconds, Event::received(forged)), []);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{EEXIST, Netlink, NetlinkError};
 
 /// The bond's `miimon` interval in milliseconds, as the kernel documentation recommends. The default disables monitoring.
-const CARRIER_WATCH: u32 = 100;
+const MIIMON_MILLISECONDS: u32 = 100;
 
 /// A Linux bonding mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,8 @@ impl Netlink {
             BondMode::Lacp => link::BondMode::Ieee8023Ad,
             BondMode::BalanceXor => link::BondMode::BalanceXor,
         };
-        let data = InfoData::Bond(vec![InfoBond::Mode(mode), InfoBond::MiiMon(CARRIER_WATCH)]);
+        let data =
+            InfoData::Bond(vec![InfoBond::Mode(mode), InfoBond::MiiMon(MIIMON_MILLISECONDS)]);
         self.add_stacked(name, None, InfoKind::Bond, data)
     }
 

@@ -86,9 +86,9 @@ impl Netlink {
     /// Finds the interface that has this address.
     pub fn link_with(&mut self, address: IpAddr) -> Result<Option<Link>, NetlinkError> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let answers = self.call(request, NLM_F_DUMP, "listing the addresses")?;
+        let replies = self.call(request, NLM_F_DUMP, "listing the addresses")?;
         let has = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Local(found) | AddressAttribute::Address(found) if *found == address);
-        let index = answers.iter().find_map(|answer| match answer {
+        let index = replies.iter().find_map(|reply| match reply {
             RouteNetlinkMessage::NewAddress(message) if message.attributes.iter().any(has) => {
                 Some(message.header.index)
             }
@@ -110,8 +110,8 @@ impl Netlink {
             NeighbourTable::Forwarding => AddressFamily::Bridge,
         };
         let request = RouteNetlinkMessage::GetNeighbour(message);
-        let answers = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
-        Ok(answers.iter().filter_map(|answer| neighbour(answer, index)).collect())
+        let replies = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
+        Ok(replies.iter().filter_map(|reply| neighbour(reply, index)).collect())
     }
 
     /// Adds or replaces a permanent neighbour entry.

@@ -24,67 +24,67 @@ impl Netlink {
         let mut message = NeighbourMessage::default();
         message.header.flags = NeighbourFlags::Proxy;
         let request = RouteNetlinkMessage::GetNeighbour(message);
-        let answers = self.call(request, NLM_F_DUMP, "listing proxy ARP and NDP entries")?;
-        Ok(answers.iter().filter_map(entry).map(|(place, _)| place).collect())
+        let reachable = self.call(request, NLM_F_DUMP, "listing proxy ARP and NDP entries")?;
+        Ok(reachable.iter().filter_map(entry).map(|(target, _)| target).collect())
     }
 
     /// Adds a proxy entry, which lasts until the interface goes down. It needs forwarding enabled, plus a route through another interface
     /// for IPv4 or `proxy_ndp` for IPv6.
-    pub fn add_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
-        self.add_entry(place, NeighbourFlags::Proxy, "adding a proxy entry for")
+    pub fn add_proxy(&mut self, target: OnLink) -> Result<(), NetlinkError> {
+        self.add_entry(target, NeighbourFlags::Proxy, "adding a proxy entry for")
     }
 
-    pub fn delete_proxy(&mut self, place: OnLink) -> Result<(), NetlinkError> {
-        self.delete_entry(place, NeighbourFlags::Proxy)
+    pub fn delete_proxy(&mut self, target: OnLink) -> Result<(), NetlinkError> {
+        self.delete_entry(target, NeighbourFlags::Proxy)
     }
 
-    /// Clears an address's neighbour entry and probes for it. [`Netlink::answers`] has the result.
-    pub fn ask_for(&mut self, place: OnLink) -> Result<(), NetlinkError> {
-        self.delete_entry(place, NeighbourFlags::empty())?;
-        self.add_entry(place, NeighbourFlags::Use, "probing for")
+    /// Clears an address's neighbour entry and probes for it. [`Netlink::reachable`] has the result.
+    pub fn probe(&mut self, target: OnLink) -> Result<(), NetlinkError> {
+        self.delete_entry(target, NeighbourFlags::empty())?;
+        self.add_entry(target, NeighbourFlags::Use, "probing for")
     }
 
     /// Lists the reachable neighbours with their MAC addresses.
-    pub fn answers(&mut self) -> Result<Vec<(OnLink, [u8; 6])>, NetlinkError> {
+    pub fn reachable(&mut self) -> Result<Vec<(OnLink, [u8; 6])>, NetlinkError> {
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let answers = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
-        let entries = answers.iter().filter_map(entry);
+        let reachable = self.call(request, NLM_F_DUMP, "listing the neighbours")?;
+        let entries = reachable.iter().filter_map(entry);
         let reached = entries.filter(|(_, it)| it.header.state == NeighbourState::Reachable);
         let mac = |attribute: &NeighbourAttribute| match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => bytes.as_slice().try_into().ok(),
             _ => None,
         };
-        let answer = |(place, it): (OnLink, &NeighbourMessage)| {
-            Some((place, it.attributes.iter().find_map(mac)?))
+        let answer = |(target, it): (OnLink, &NeighbourMessage)| {
+            Some((target, it.attributes.iter().find_map(mac)?))
         };
         Ok(reached.filter_map(answer).collect())
     }
 
     fn add_entry(
         &mut self,
-        place: OnLink,
+        target: OnLink,
         kind: NeighbourFlags,
         doing: &str,
     ) -> Result<(), NetlinkError> {
-        let doing = format!("{doing} {} on link {}", place.address, place.link);
-        let message = RouteNetlinkMessage::NewNeighbour(message(place, kind));
+        let doing = format!("{doing} {} on link {}", target.address, target.link);
+        let message = RouteNetlinkMessage::NewNeighbour(message(target, kind));
         self.call(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &doing).map(drop)
     }
 
-    fn delete_entry(&mut self, place: OnLink, kind: NeighbourFlags) -> Result<(), NetlinkError> {
+    fn delete_entry(&mut self, target: OnLink, kind: NeighbourFlags) -> Result<(), NetlinkError> {
         let doing =
-            format!("removing the neighbour entry for {} on link {}", place.address, place.link);
-        let message = RouteNetlinkMessage::DelNeighbour(message(place, kind));
+            format!("removing the neighbour entry for {} on link {}", target.address, target.link);
+        let message = RouteNetlinkMessage::DelNeighbour(message(target, kind));
         self.call_unless(message, NLM_F_ACK, &doing, &[ESRCH, ENOENT])
     }
 }
 
-fn message(place: OnLink, kind: NeighbourFlags) -> NeighbourMessage {
+fn message(target: OnLink, kind: NeighbourFlags) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
-    message.header.family = family(place.address);
-    message.header.ifindex = place.link;
+    message.header.family = family(target.address);
+    message.header.ifindex = target.link;
     message.header.flags = kind;
-    message.attributes.push(NeighbourAttribute::Destination(place.address.into()));
+    message.attributes.push(NeighbourAttribute::Destination(target.address.into()));
     message
 }
 

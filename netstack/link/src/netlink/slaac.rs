@@ -10,7 +10,7 @@ use crate::Cidr;
 /// rtnetlink's multicast group for changes of IPv6 addresses (`RTNLGRP_IPV6_IFADDR`).
 const GROUP_IPV6_ADDRESSES: u32 = 9;
 /// The flags of excluded addresses: static, tentative, duplicate or deprecated.
-const LEFT_OUT: AddressHeaderFlags = AddressHeaderFlags::Permanent
+const EXCLUDED_FLAGS: AddressHeaderFlags = AddressHeaderFlags::Permanent
     .union(AddressHeaderFlags::Tentative)
     .union(AddressHeaderFlags::Dadfailed)
     .union(AddressHeaderFlags::Deprecated);
@@ -21,17 +21,17 @@ impl Netlink {
         let mut message = AddressMessage::default();
         message.header.family = AddressFamily::Inet6;
         let request = RouteNetlinkMessage::GetAddress(message);
-        let answers = self.call(request, NLM_F_DUMP, "listing the IPv6 addresses")?;
-        let advertised = |answer: &RouteNetlinkMessage| {
-            let RouteNetlinkMessage::NewAddress(AddressMessage { header, .. }) = answer else {
+        let replies = self.call(request, NLM_F_DUMP, "listing the IPv6 addresses")?;
+        let advertised = |reply: &RouteNetlinkMessage| {
+            let RouteNetlinkMessage::NewAddress(AddressMessage { header, .. }) = reply else {
                 return None;
             };
             let counts = header.family == AddressFamily::Inet6
                 && header.scope == AddressScope::Universe
-                && !header.flags.intersects(LEFT_OUT);
-            Some((header.index, address(answer, header.index).filter(|_| counts)?))
+                && !header.flags.intersects(EXCLUDED_FLAGS);
+            Some((header.index, address(reply, header.index).filter(|_| counts)?))
         };
-        let mut all: Vec<_> = answers.iter().filter_map(advertised).collect();
+        let mut all: Vec<_> = replies.iter().filter_map(advertised).collect();
         all.sort_unstable();
         Ok(all)
     }

@@ -25,7 +25,7 @@ pub struct LinkCondition {
 }
 
 /// The delay of a reordered frame: several round trips of an emulated machine (2 to 6 ms), but below TCP's 200 ms retransmission timeout.
-const HELD_BACK: Duration = Duration::from_millis(20);
+const REORDER_DELAY: Duration = Duration::from_millis(20);
 
 /// The Ethernet header, which the MTU excludes.
 const HEADER_BYTES: usize = 14;
@@ -34,13 +34,13 @@ const HEADER_BYTES: usize = 14;
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) condition: LinkCondition,
-    dice: u64,
+    rng_state: u64,
 }
 
 impl Link {
     pub(super) fn new(seed: u64, from: PortId, to: PortId) -> Self {
         let ends = ((from.0 as u64) << 32) | to.0 as u64;
-        Self { condition: LinkCondition::default(), dice: mix(seed ^ mix(ends)) }
+        Self { condition: LinkCondition::default(), rng_state: mix(seed ^ mix(ends)) }
     }
 
     /// The delay of each delivered copy of a frame. No copies means that it is dropped.
@@ -62,22 +62,22 @@ impl Link {
         let mut late = delay;
         if !jitter.is_zero() {
             let nanoseconds = u64::try_from(jitter.as_nanos()).unwrap_or(u64::MAX);
-            late += Duration::from_nanos(self.roll() % nanoseconds.saturating_add(1));
+            late += Duration::from_nanos(self.next_random() % nanoseconds.saturating_add(1));
         }
         if self.happens(reorder_per_mille) {
-            late += HELD_BACK;
+            late += REORDER_DELAY;
         }
         late
     }
 
     fn happens(&mut self, per_mille: u16) -> bool {
-        per_mille != 0 && self.roll() % 1000 < u64::from(per_mille)
+        per_mille != 0 && self.next_random() % 1000 < u64::from(per_mille)
     }
 
     /// SplitMix64 (Steele, Lea, Flood 2014), which works with any seed.
-    fn roll(&mut self) -> u64 {
-        self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.dice)
+    fn next_random(&mut self) -> u64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mix(self.rng_state)
     }
 }
 

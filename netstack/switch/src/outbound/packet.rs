@@ -11,7 +11,7 @@ use smoltcp::wire::{
     TCP_HEADER_LEN, TcpPacket, TcpSeqNumber, UDP_HEADER_LEN, UdpPacket, UdpRepr,
 };
 
-use crate::gateway::CARD;
+use crate::gateway::MAC;
 
 pub(super) const UDP_PAYLOAD_BYTES_MAX: usize = 65535 - IPV4_HEADER_LEN - UDP_HEADER_LEN;
 /// The payload that fits an MTU of 1500; a multiple of 8, as fragment offsets require.
@@ -40,7 +40,7 @@ impl Reassembly {
     /// Returns the packet that `frame` holds or completes.
     pub(super) fn receive(&mut self, frame: &[u8]) -> Option<Packet> {
         let ethernet = EthernetFrame::new_checked(frame).ok()?;
-        (ethernet.dst_addr() == CARD && ethernet.ethertype() == EthernetProtocol::Ipv4)
+        (ethernet.dst_addr() == MAC && ethernet.ethertype() == EthernetProtocol::Ipv4)
             .then_some(())?;
         let fragment = Ipv4Packet::new_checked(ethernet.payload()).ok()?;
         (usize::from(fragment.header_len()) >= IPV4_HEADER_LEN).then_some(())?;
@@ -167,7 +167,7 @@ impl Packet {
             header.set_frag_offset(offset as u16);
             header.fill_checksum();
             let ethertype = u16::from(EthernetProtocol::Ipv4).to_be_bytes();
-            [&self.previous_hop.0[..], &CARD.0, &ethertype, &header.into_inner(), part].concat()
+            [&self.previous_hop.0[..], &MAC.0, &ethertype, &header.into_inner(), part].concat()
         };
         payload.chunks(FRAGMENT_BYTES).enumerate().map(fragment).collect()
     }

@@ -20,7 +20,7 @@ use socket2::{Domain, Socket, TcpKeepalive, Type};
 use super::packet::Packet;
 use crate::flow::Flow;
 use crate::gateway::device::QueueDevice;
-use crate::gateway::{CARD, Interest, tcp_socket};
+use crate::gateway::{Interest, MAC, tcp_socket};
 
 /// Leaves time for five retransmissions of the SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ impl Connection {
     }
 
     /// Advances the connection. Returns `false` once it has ended.
-    pub(super) fn turn(&mut self, now: Instant, frames: &mut Vec<Vec<u8>>) -> bool {
+    pub(super) fn poll(&mut self, now: Instant, frames: &mut Vec<Vec<u8>>) -> bool {
         if let Err(error) = self.finish_connecting(now) {
             frames.extend(rejection(&self.syn, &error));
             return false;
@@ -117,7 +117,7 @@ impl Connection {
 impl Stack {
     fn accept(now: Instant, syn: &Packet, host: TcpStream) -> io::Result<Self> {
         let mut wire = QueueDevice::default();
-        let mut config = Config::new(CARD.into());
+        let mut config = Config::new(MAC.into());
         config.random_seed = now.total_micros().unsigned_abs();
         let mut interface = Interface::new(config, &mut wire, now);
         interface.update_ip_addrs(|addresses| {
@@ -163,11 +163,11 @@ fn arp_reply(syn: &Packet) -> Vec<u8> {
         operation: ArpOperation::Reply,
         source_hardware_addr: syn.previous_hop,
         source_protocol_addr: *syn.source.ip(),
-        target_hardware_addr: CARD,
+        target_hardware_addr: MAC,
         target_protocol_addr: *syn.destination.ip(),
     };
     let mut packet = vec![0; arp.buffer_len()];
     arp.emit(&mut ArpPacket::new_unchecked(&mut packet));
     let ethertype = u16::from(EthernetProtocol::Arp).to_be_bytes();
-    [&CARD.0[..], &syn.previous_hop.0, &ethertype, &packet].concat()
+    [&MAC.0[..], &syn.previous_hop.0, &ethertype, &packet].concat()
 }

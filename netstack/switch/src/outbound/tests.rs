@@ -3,7 +3,7 @@
 use std::net::{TcpListener, UdpSocket};
 
 use super::*;
-use crate::gateway::CARD;
+use crate::gateway::MAC;
 
 const DNS: &str = "10.77.0.1:53";
 const REMOTE: &str = "203.0.113.7:7";
@@ -41,7 +41,7 @@ fn towards(destination: &str, port: u16) -> Packet {
         protocol: IpProtocol::Udp,
         source: destination.parse().expect("an address"),
         destination: SocketAddrV4::new(Ipv4Addr::new(10, 77, 0, 10), port),
-        previous_hop: CARD,
+        previous_hop: MAC,
         frame: Vec::new(),
     }
 }

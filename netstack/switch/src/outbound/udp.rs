@@ -36,7 +36,7 @@ impl Association {
     }
 
     /// Passes replies to the VM. Returns `false` once the flow has expired.
-    pub(super) fn turn(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         buffer: &mut [u8],

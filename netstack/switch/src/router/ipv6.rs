@@ -28,8 +28,8 @@ mod message {
 
 /// NDP option headers: type, and length in units of eight bytes.
 mod option {
-    pub(super) const SOURCE_CARD: [u8; 2] = [1, 1];
-    pub(super) const TARGET_CARD: [u8; 2] = [2, 1];
+    pub(super) const SOURCE_MAC: [u8; 2] = [1, 1];
+    pub(super) const TARGET_MAC: [u8; 2] = [2, 1];
     pub(super) const PREFIX: [u8; 2] = [3, 4];
 }
 
@@ -56,7 +56,7 @@ impl<'a> Packet<'a> {
     }
 
     /// Builds the router's reply if this packet is a request to it.
-    pub(super) fn answer(&self, subnet: u8, card: MacAddress) -> Option<Vec<u8>> {
+    pub(super) fn answer(&self, subnet: u8, mac: MacAddress) -> Option<Vec<u8>> {
         let own = [LINK_LOCAL, Ipv6Addr::from_bits(prefix(subnet).to_bits() + 1)];
         match *self.icmp.first()? {
             message::ROUTER_SOLICITATION => Some(advertisement(subnet)),
@@ -64,20 +64,20 @@ impl<'a> Packet<'a> {
                 let target = address(self.icmp, 8).filter(|it| own.contains(it))?;
                 // The Router, Solicited and Override flags.
                 let flags = [0xe0, 0, 0, 0];
-                let body = [&flags[..], &target.octets(), &option::TARGET_CARD, &Router::CARD.0];
+                let body = [&flags[..], &target.octets(), &option::TARGET_MAC, &Router::MAC.0];
                 let ends = (target, self.source);
-                Some(icmp(card, ends, message::NEIGHBOUR_ADVERTISEMENT, &body.concat()))
+                Some(icmp(mac, ends, message::NEIGHBOUR_ADVERTISEMENT, &body.concat()))
             }
             message::ECHO if own.contains(&self.destination) => {
                 let ends = (self.destination, self.source);
-                Some(icmp(card, ends, message::ECHO_REPLY, self.icmp.get(4..)?))
+                Some(icmp(mac, ends, message::ECHO_REPLY, self.icmp.get(4..)?))
             }
             _ => None,
         }
     }
 
     /// The packet with its hop limit decremented, unless that is exhausted.
-    pub(super) fn passed_on(&self) -> Option<Vec<u8>> {
+    pub(super) fn forwarded(&self) -> Option<Vec<u8>> {
         let mut bytes = self.bytes.to_vec();
         bytes[HOP_LIMIT_AT] = bytes[HOP_LIMIT_AT].checked_sub(1).filter(|left| *left > 0)?;
         Some(bytes)
@@ -91,14 +91,14 @@ pub(super) fn prefix(subnet: u8) -> Ipv6Addr {
 
 /// Builds a router advertisement with a SLAAC prefix of infinite lifetime.
 pub(super) fn advertisement(subnet: u8) -> Vec<u8> {
-    let (hop_limit, no_dhcp, timers_as_you_like) = (64, 0, [0; 8]);
+    let (hop_limit, no_dhcp, unspecified_timers) = (64, 0, [0; 8]);
     let (length, on_link_and_autonomous, for_ever) = (64, 0xc0, [0xff; 8]);
     let body = [
         &[hop_limit, no_dhcp][..],
         &ROUTER_LIFETIME_SECONDS.to_be_bytes(),
-        &timers_as_you_like,
-        &option::SOURCE_CARD,
-        &Router::CARD.0,
+        &unspecified_timers,
+        &option::SOURCE_MAC,
+        &Router::MAC.0,
         &option::PREFIX,
         &[length, on_link_and_autonomous],
         &for_ever,
@@ -112,7 +112,7 @@ pub(super) fn advertisement(subnet: u8) -> Vec<u8> {
 pub(super) fn solicitation(target: Ipv6Addr) -> Vec<u8> {
     let [.., high, low] = target.segments();
     let asked = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low);
-    let body = [&[0; 4][..], &target.octets(), &option::SOURCE_CARD, &Router::CARD.0];
+    let body = [&[0; 4][..], &target.octets(), &option::SOURCE_MAC, &Router::MAC.0];
     icmp(group(asked), (LINK_LOCAL, asked), message::NEIGHBOUR_SOLICITATION, &body.concat())
 }
 

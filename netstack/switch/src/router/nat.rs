@@ -11,8 +11,8 @@ use smoltcp::wire::{IpProtocol, Ipv4Packet, TcpPacket, UdpPacket};
 const OUTSIDE: [u8; 3] = [192, 0, 2];
 const FIRST_PORT: u16 = 20_000;
 /// The UDP mapping timeout. Like that of many real routers, it is shorter than RFC 4787 requires.
-const DATAGRAMS_SILENCE: Duration = Duration::from_secs(60);
-const CONNECTIONS_SILENCE: Duration = Duration::from_secs(3600);
+const UDP_TIMEOUT: Duration = Duration::from_secs(60);
+const TCP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 type Packet = Ipv4Packet<Vec<u8>>;
 
@@ -39,20 +39,25 @@ pub(super) fn is_outside_address(address: Ipv4Addr) -> bool {
 
 impl Nat {
     /// Translates an outgoing packet's source. Returns `None` to drop it.
-    pub(super) fn leave(&mut self, now: Duration, subnet: u8, packet: &mut Packet) -> Option<()> {
+    pub(super) fn translate_outbound(
+        &mut self,
+        now: Duration,
+        subnet: u8,
+        packet: &mut Packet,
+    ) -> Option<()> {
         let (inside, remote) = ends(packet)?;
         let flow = Flow { protocol: packet.next_header(), inside, remote };
         let known = self.ports.get(&flow).copied().filter(|port| self.flow(now, *port).is_some());
         let port = known.unwrap_or_else(|| self.open(flow));
         let is_connection = flow.protocol == IpProtocol::Tcp;
-        let silence = if is_connection { CONNECTIONS_SILENCE } else { DATAGRAMS_SILENCE };
+        let silence = if is_connection { TCP_TIMEOUT } else { UDP_TIMEOUT };
         self.flows.insert(port, (flow, now + silence));
         let [a, b, c] = OUTSIDE;
         rewrite(packet, SocketAddrV4::new(Ipv4Addr::new(a, b, c, subnet), port), remote)
     }
 
     /// Translates a reply's destination. Returns `None` if it matches no mapping.
-    pub(super) fn enter(&self, now: Duration, packet: &mut Packet) -> Option<()> {
+    pub(super) fn translate_inbound(&self, now: Duration, packet: &mut Packet) -> Option<()> {
         let (remote, outside) = ends(packet)?;
         let flow = self.flow(now, outside.port())?;
         ((flow.protocol, flow.remote) == (packet.next_header(), remote)).then_some(())?;

@@ -18,7 +18,7 @@ fn end(text: &str) -> SocketAddrV4 {
 /// A switch whose router has learned all neighbours.
 fn fabric() -> Fabric {
     let port = |text| PortConfig {
-        mac: EVERYBODY,
+        mac: BROADCAST,
         address: *end(text).ip(),
         name: String::new(),
         switch_path: "".into(),
@@ -36,7 +36,7 @@ fn fabric() -> Fabric {
     let mut fabric = Fabric::new(4, 1).with(Router::of(&config));
     for (port, text) in MACHINES.into_iter().chain([GATEWAY]).enumerate() {
         let own = *end(text).ip();
-        let question = arp_frame(ArpOperation::Request, own, (EVERYBODY, beside(own)));
+        let question = arp_frame(ArpOperation::Request, own, (BROADCAST, router_address(own)));
         let heard = send(&mut fabric, 0, port, question);
         assert_eq!(heard.iter().filter(|it| it.to.0 == port).count(), 1, "the router answers");
     }
@@ -71,7 +71,7 @@ fn routed(
     port: usize,
     ends: [&str; 2],
 ) -> Option<(usize, String)> {
-    let delivery = send(fabric, seconds, port, datagram(Router::CARD, ends[0], ends[1])).pop()?;
+    let delivery = send(fabric, seconds, port, datagram(Router::MAC, ends[0], ends[1])).pop()?;
     let packet = Ipv4Packet::new_checked(&delivery.frame[14..]).expect("a packet");
     let udp = UdpPacket::new_checked(packet.payload()).expect("a datagram");
     assert!(packet.verify_checksum());
@@ -82,12 +82,12 @@ fn routed(
 #[test]
 fn only_dhcp_broadcasts_cross_subnets() {
     let mut fabric = fabric();
-    let mut hearers = |to| -> Vec<usize> {
-        let call = datagram(EVERYBODY, MACHINES[1], to);
+    let mut receivers = |to| -> Vec<usize> {
+        let call = datagram(BROADCAST, MACHINES[1], to);
         send(&mut fabric, 0, 1, call).iter().map(|it| it.to.0).collect()
     };
-    assert_eq!(hearers("255.255.255.255:7"), [0; 0]);
-    assert_eq!(hearers("255.255.255.255:67"), [GATEWAY_PORT]);
+    assert_eq!(receivers("255.255.255.255:7"), [0; 0]);
+    assert_eq!(receivers("255.255.255.255:67"), [GATEWAY_PORT]);
 }
 
 #[test]

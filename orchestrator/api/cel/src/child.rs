@@ -19,14 +19,14 @@ const STACK_BYTES: usize = 32 << 20;
 #[must_use]
 pub fn serve() -> ExitCode {
     let _ = nix::sys::prctl::set_name(c"cel");
-    let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(converse);
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(serve_requests);
     match thread.map(std::thread::JoinHandle::join) {
         Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::UnexpectedEof => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
 }
 
-fn converse() -> io::Result<()> {
+fn serve_requests() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut reader = BufReader::new(&socket);
     let limits: Limits = serde_json::from_slice(&read_frame(&mut reader)?)?;

@@ -72,7 +72,7 @@ impl Interpreter {
     }
 
     pub(crate) fn program(&self, expression: &str) -> Result<Rc<Program>, String> {
-        remembered(&self.programs, PROGRAMS_MAX, expression, || {
+        cached(&self.programs, PROGRAMS_MAX, expression, || {
             if expression.len() > EXPRESSION_BYTES_MAX {
                 return Err(format!(
                     "compilation failed: expression is longer than {EXPRESSION_BYTES_MAX} bytes"
@@ -80,16 +80,17 @@ impl Interpreter {
             }
             let tree =
                 Parser::new().enable_optional_syntax(true).parse(&preprocess::plain(expression));
-            let tree = tree.map_err(|errors| short(&format!("compilation failed: {errors}")))?;
+            let tree =
+                tree.map_err(|errors| truncate_error(&format!("compilation failed: {errors}")))?;
             let is_transition = check::undeclared(self, &tree, &[]).contains("oldSelf");
             Ok(Program { tree, is_transition })
         })
     }
 
     fn pattern(&self, pattern: &str) -> Result<Rc<Regex>, String> {
-        remembered(&self.patterns, PATTERNS_MAX, pattern, || {
+        cached(&self.patterns, PATTERNS_MAX, pattern, || {
             Regex::new(&podium_types::re2::translate(pattern)?)
-                .map_err(|error| short(&error.to_string()))
+                .map_err(|error| truncate_error(&error.to_string()))
         })
     }
 
@@ -101,7 +102,7 @@ impl Interpreter {
 
     /// Calls a function of the library.
     fn call(&self, function: &str, this: Option<&Value>, arguments: &[Value]) -> Outcome {
-        self.resolve(function, this, arguments).map_err(|error| said(&error))
+        self.resolve(function, this, arguments).map_err(|error| error_message(&error))
     }
 
     fn resolve(
@@ -122,9 +123,9 @@ impl Interpreter {
     }
 }
 
-fn remembered<Made>(
+fn cached<Made>(
     memory: &RefCell<HashMap<String, Rc<Made>>>,
-    most: usize,
+    capacity: usize,
     text: &str,
     make: impl FnOnce() -> Result<Made, String>,
 ) -> Result<Rc<Made>, String> {
@@ -133,7 +134,7 @@ fn remembered<Made>(
     }
     let made = Rc::new(make()?);
     let mut memory = memory.borrow_mut();
-    if memory.len() >= most {
+    if memory.len() >= capacity {
         memory.clear();
     }
     memory.insert(text.to_owned(), Rc::clone(&made));
@@ -141,7 +142,7 @@ fn remembered<Made>(
 }
 
 /// Formats a library error with the wording of Kubernetes' CEL.
-fn said(error: &ExecutionError) -> String {
+fn error_message(error: &ExecutionError) -> String {
     match error {
         ExecutionError::NoSuchOverload
         | ExecutionError::UnsupportedBinaryOperator(..)
@@ -149,11 +150,11 @@ fn said(error: &ExecutionError) -> String {
         ExecutionError::DivisionByZero(_) => "division by zero".to_owned(),
         ExecutionError::RemainderByZero(_) => "modulus by zero".to_owned(),
         ExecutionError::Overflow(..) => "integer overflow".to_owned(),
-        other => short(&other.to_string()),
+        other => truncate_error(&other.to_string()),
     }
 }
 
-fn short(error: &str) -> String {
+fn truncate_error(error: &str) -> String {
     error.chars().take(ERROR_CHARACTERS_MAX).collect()
 }
 

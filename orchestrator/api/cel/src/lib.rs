@@ -47,9 +47,9 @@ impl Limits {
     #[must_use]
     pub fn within(memory_bytes: u64) -> Self {
         /// Enough for the worker's stack and an object of one megabyte.
-        const LEAST_BYTES: u64 = 96 << 20;
-        let usual = Self::default();
-        Self { memory_bytes: memory_bytes.clamp(LEAST_BYTES, usual.memory_bytes), ..usual }
+        const MIN_BYTES: u64 = 96 << 20;
+        let defaults = Self::default();
+        Self { memory_bytes: memory_bytes.clamp(MIN_BYTES, defaults.memory_bytes), ..defaults }
     }
 }
 

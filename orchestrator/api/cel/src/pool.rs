@@ -23,9 +23,9 @@ use fair_queue::{FairQueue, FlowKey};
 use process::{Process, WorkerFailure};
 
 /// Expressions compiled per request. A CRD may have a thousand, and the CPU time limit applies per request.
-const CHECKED_AT_ONCE: usize = 16;
+const CHECK_BATCH_SIZE: usize = 16;
 /// Maximum authorization checks per evaluation. Kubernetes' cost budget allows 28.
-const QUESTIONS_MAX: usize = 32;
+const AUTHORIZER_CHECKS_MAX: usize = 32;
 
 /// Evaluates CEL expressions in child processes that run the current executable.
 pub struct Pool(Arc<Shared>);
@@ -71,7 +71,7 @@ impl Pool {
         schema: Option<&Arc<Value>>,
     ) -> Result<Answer, WorkerFailure> {
         let turn = timeout(self.0.limits.patience, self.0.turns.take(party)).await;
-        let turn = turn.map_err(|_| WorkerFailure::Crowded)?;
+        let turn = turn.map_err(|_| WorkerFailure::QueueTimeout)?;
         let (shared, request, schema) =
             (Arc::clone(&self.0), wire::frame(request), schema.cloned());
         // Continue even if the client disconnects. Otherwise a client could kill workers by disconnecting, and never be penalized.
@@ -88,7 +88,7 @@ impl Pool {
         serde_json::from_slice(&answer).map_err(|_| WorkerFailure::Crashed)
     }
 
-    async fn check_some(
+    async fn check_batch(
         &self,
         expressions: &[String],
         variables: &[&str],
@@ -103,13 +103,13 @@ impl Pool {
         expressions: &[String],
         variables: &[&str],
     ) -> Result<Vec<Option<String>>, WorkerFailure> {
-        let (mut faults, mut at_once) = (Vec::new(), CHECKED_AT_ONCE);
-        while let Some(some) = expressions[faults.len()..].chunks(at_once).next() {
-            match self.check_some(some, variables).await {
+        let (mut faults, mut batch_size) = (Vec::new(), CHECK_BATCH_SIZE);
+        while let Some(some) = expressions[faults.len()..].chunks(batch_size).next() {
+            match self.check_batch(some, variables).await {
                 Ok(found) if found.len() == some.len() => faults.extend(found),
                 Ok(_) => return Err(WorkerFailure::Crashed),
                 // An expression in this batch crashes the parser. Report the first one that does, and skip the rest.
-                Err(WorkerFailure::Crashed) if some.len() > 1 => at_once = 1,
+                Err(WorkerFailure::Crashed) if some.len() > 1 => batch_size = 1,
                 Err(WorkerFailure::Crashed) => {
                     faults.push(Some("compilation failed: Syntax error".to_owned()));
                     faults.resize(expressions.len(), None);
@@ -141,8 +141,8 @@ impl Pool {
                 return Err(WorkerFailure::Crashed.into());
             }
             let Some(access) = access.filter(|_| !questions.is_empty()) else { return Ok(values) };
-            if decisions.len() + questions.len() > QUESTIONS_MAX {
-                return Err(WorkerFailure::Inquisitive.into());
+            if decisions.len() + questions.len() > AUTHORIZER_CHECKS_MAX {
+                return Err(WorkerFailure::TooManyChecks.into());
             }
             for question in questions {
                 let decision = access.review(&question).await;
@@ -168,18 +168,18 @@ impl Shared {
             None => Process::start(&self.arguments, self.limits).await?,
         };
         let answer = timeout(self.limits.patience, child.ask(request, schema)).await;
-        let answer = answer.map_err(|_| WorkerFailure::Silent)??;
+        let answer = answer.map_err(|_| WorkerFailure::ResponseTimeout)??;
         if !child.has_grown() {
             let mut idle = self.idle();
             idle.children.push((child, Instant::now()));
             if !std::mem::replace(&mut idle.is_watched, true) {
-                self.end_idle_children();
+                self.spawn_idle_reaper();
             }
         }
         Ok(answer)
     }
 
-    fn end_idle_children(self: &Arc<Self>) {
+    fn spawn_idle_reaper(self: &Arc<Self>) {
         let shared = Arc::downgrade(self);
         tokio::spawn(async move {
             while let Some(next) = shared.upgrade().and_then(|shared| shared.sweep()) {

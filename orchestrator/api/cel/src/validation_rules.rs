@@ -21,7 +21,7 @@ pub(crate) use schema::Node;
 use schema::Rule;
 
 /// Limit on reported violations, since every item of an object can violate a rule.
-const OBJECTIONS_MAX: usize = 100;
+const VIOLATIONS_MAX: usize = 100;
 /// Kubernetes' size limit for the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
@@ -34,9 +34,9 @@ pub(crate) fn judge(
     let mut scope = Scope::new(language, &[], None);
     let new = schema.typed(object, &mut scope.unordered);
     let old = old.map(|old| schema.typed(old, &mut scope.unordered));
-    let mut judge = RuleValidator { language, scope, objections: Vec::new() };
-    judge.visit(schema, "", Change { new: &new, old: old.as_ref(), around: None });
-    judge.objections
+    let mut judge = RuleValidator { language, scope, violations: Vec::new() };
+    judge.visit(schema, "", Change { new: &new, old: old.as_ref(), enclosing: None });
+    judge.violations
 }
 
 /// A value and its correlated old value.
@@ -45,24 +45,24 @@ struct Change<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
     /// The new and old value of the nearest enclosing list whose items cannot be correlated.
-    around: Option<(&'a Value, &'a Value)>,
+    enclosing: Option<(&'a Value, &'a Value)>,
 }
 
 struct RuleValidator<'a> {
     language: &'a Interpreter,
     scope: Scope<'a>,
-    objections: Vec<RuleViolation>,
+    violations: Vec<RuleViolation>,
 }
 
 impl RuleValidator<'_> {
     fn visit(&mut self, node: &Node, path: &str, change: Change<'_>) {
-        if !node.has_rules || *change.new == Value::Null || self.objections.len() >= OBJECTIONS_MAX
+        if !node.has_rules || *change.new == Value::Null || self.violations.len() >= VIOLATIONS_MAX
         {
             return;
         }
         for rule in &node.rules {
-            let objection = self.hold(node, rule, path, change);
-            self.objections.extend(objection);
+            let violation = self.check_rule(node, rule, path, change);
+            self.violations.extend(violation);
         }
         match (change.new, &node.items) {
             (Value::Map(fields), _) => self.fields(node, path, fields, change),
@@ -73,10 +73,10 @@ impl RuleValidator<'_> {
                     }
                     _ => HashMap::new(),
                 };
-                let around = change.old.map(|old| (change.new, old)).or(change.around);
+                let enclosing = change.old.map(|old| (change.new, old)).or(change.enclosing);
                 for (at, new) in items.iter().enumerate() {
                     let old = node.identity(new).and_then(|it| olds.get(&it).copied());
-                    self.visit(each, &format!("{path}[{at}]"), Change { new, old, around });
+                    self.visit(each, &format!("{path}[{at}]"), Change { new, old, enclosing });
                 }
             }
             _ => {}
@@ -96,11 +96,11 @@ impl RuleValidator<'_> {
                 _ => None,
             };
             let old = old.filter(|old| **old != Value::Null);
-            self.visit(below, &path, Change { new, old, around: change.around });
+            self.visit(below, &path, Change { new, old, enclosing: change.enclosing });
         }
     }
 
-    fn hold(
+    fn check_rule(
         &mut self,
         node: &Node,
         rule: &Rule,
@@ -126,17 +126,17 @@ impl RuleValidator<'_> {
         match self.scope.run(&rule.rule) {
             Ok(Value::Bool(true)) => None,
             Ok(Value::Bool(false)) => {
-                let compared = change.old.map(|old| (change.new, old)).or(change.around);
-                let is_as_before = compared.is_some_and(|(new, old)| self.scope.equal(new, old));
-                (is_transition || !is_as_before)
-                    .then(|| self.objection(node, rule, path, change.new))
+                let compared = change.old.map(|old| (change.new, old)).or(change.enclosing);
+                let is_unchanged = compared.is_some_and(|(new, old)| self.scope.equal(new, old));
+                (is_transition || !is_unchanged)
+                    .then(|| self.violation(node, rule, path, change.new))
             }
             Ok(_) => failure(format!("cel expression must evaluate to a bool: {name}")),
             Err(error) => failure(format!("{error} evaluating rule: {name}")),
         }
     }
 
-    fn objection(&mut self, node: &Node, rule: &Rule, path: &str, value: &Value) -> RuleViolation {
+    fn violation(&mut self, node: &Node, rule: &Rule, path: &str, value: &Value) -> RuleViolation {
         let computed = Some(&rule.message_expression).filter(|it| !it.is_empty());
         let detail = match computed.map(|it| self.scope.run(it)) {
             Some(Ok(Value::String(text))) if is_message(text.trim()) => text.trim().to_owned(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// Maximum response size: twice the largest object.
-pub(crate) const ANSWER_BYTES_MAX: usize = 6 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 6 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request<'a> {

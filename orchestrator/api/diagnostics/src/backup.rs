@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::summary::{changed, condition, text};
-use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
+use crate::summary::{condition, text, transition_time};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 /// For each of [`CONDITIONS`]: the reason, summary and remedy to report when it is false.
 const FAILURES: [(Reason, &str, &str); 3] = [
@@ -34,7 +34,8 @@ pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("BackupPlan", "", CLUSTER);
     let mark = inquiry.look.state.get(RESTORE_KEY).and_then(|it| serde_json::from_slice(it).ok());
     if let Some(mark) = mark.filter(|it: &Value| it["phase"] != "Done") {
-        let because = format!("the restore of {} has not finished", word(text(&mark, &["backup"])));
+        let because =
+            format!("the restore of {} has not finished", shell_safe(text(&mark, &["backup"])));
         let finding =
             Finding::new(Reason::Restoring, because, "Wait for `podium restore`, or run it again");
         return finding.with(Severity::Critical).told(&about, "No controllers are running");
@@ -56,10 +57,10 @@ pub(crate) fn plan(inquiry: &ObjectCache<'_>) -> Trouble {
             .told(&about, "No backups are taken");
     }
     let failure = |(kind, (reason, what, next)): (&str, (Reason, &str, &str))| {
-        let said = Some(condition(&plan, kind)).filter(|it| it["status"] == "False")?;
+        let failed = Some(condition(&plan, kind)).filter(|it| it["status"] == "False")?;
         Some(
-            Finding::new(reason, quote(text(said, &["message"])), next)
-                .since(changed(said))
+            Finding::new(reason, quote(text(failed, &["message"])), next)
+                .since(transition_time(failed))
                 .told(&about, what),
         )
     };

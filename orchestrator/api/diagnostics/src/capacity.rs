@@ -15,7 +15,7 @@ pub(crate) const CONTROLLERS: &str = "controllers";
 pub(crate) const POD_NETWORK: &str = "pod-network";
 
 /// The pod network is nearly full when at most one in this many pod CIDRs is free.
-const NEARLY: usize = 10;
+const NEARLY_FULL_DIVISOR: usize = 10;
 
 /// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog, but its size would
 /// leak information about other tenants' pods.
@@ -39,12 +39,13 @@ pub(crate) fn pod_network(inquiry: &ObjectCache<'_>) -> Trouble {
     let Some(network) = inquiry.look.pod_network else {
         return fine("Nodes set their own pod CIDRs.".to_owned());
     };
-    let room = pod_network::room(network);
-    let nodes = inquiry.look.state.under(&ObjectKey::prefix(&resources::NODES, None), room).len();
-    let taken = format!("nodes use {nodes} of the {room} pod CIDRs in {network}");
-    let what = match room - nodes {
+    let capacity = pod_network::node_capacity(network);
+    let nodes =
+        inquiry.look.state.under(&ObjectKey::prefix(&resources::NODES, None), capacity).len();
+    let taken = format!("nodes use {nodes} of the {capacity} pod CIDRs in {network}");
+    let what = match capacity - nodes {
         0 => "No more machines can join",
-        free if free <= room / NEARLY => "Only a few more machines can join",
+        free if free <= capacity / NEARLY_FULL_DIVISOR => "Only a few more machines can join",
         _ => return fine(format!("The pod network has free capacity: {taken}.")),
     };
     let next = format!(

@@ -6,8 +6,8 @@ use podium_types::object::list_at;
 use serde_json::Value;
 
 use crate::namespace::ObjectCache;
-use crate::summary::{changed, condition, text};
-use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
+use crate::summary::{condition, text, transition_time};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, capacity, node};
 
 const VOTERS: &str = "voters";
@@ -15,8 +15,8 @@ const STORE: &str = "store";
 
 /// Returns the problems that affect every namespace and that the API already reveals to any client that writes. They are listed in
 /// namespace `home`.
-pub(crate) fn of_all(inquiry: &ObjectCache<'_>, home: &str) -> Vec<Trouble> {
-    let all = no_quorum(inquiry).into_iter().chain(no_room(inquiry));
+pub(crate) fn cluster_wide(inquiry: &ObjectCache<'_>, home: &str) -> Vec<Trouble> {
+    let all = no_quorum(inquiry).into_iter().chain(store_full(inquiry));
     let all = all.chain(Some(capacity::controllers(inquiry)).filter(Trouble::is_wrong));
     all.map(|it| Trouble { namespace: home.to_owned(), ..it }).collect()
 }
@@ -39,7 +39,7 @@ pub(crate) fn full_store() -> Finding {
     Finding::new(Reason::StoreFull, "the store is full", next)
 }
 
-fn no_room(inquiry: &ObjectCache<'_>) -> Option<Trouble> {
+fn store_full(inquiry: &ObjectCache<'_>) -> Option<Trouble> {
     let finding = inquiry.look.store_is_full.then(full_store)?.with(Severity::Critical);
     Some(finding.told(&ObjectRef::new("Cluster", "", STORE), "The cluster rejects new objects"))
 }
@@ -51,9 +51,9 @@ pub(crate) fn part(inquiry: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
     match name {
         capacity::CONTROLLERS => Some(capacity::controllers(inquiry)),
         capacity::POD_NETWORK => Some(capacity::pod_network(inquiry)),
-        STORE => {
-            Some(no_room(inquiry).unwrap_or_else(|| fine("The store has free space.".to_owned())))
-        }
+        STORE => Some(
+            store_full(inquiry).unwrap_or_else(|| fine("The store has free space.".to_owned())),
+        ),
         VOTERS => Some(no_quorum(inquiry).unwrap_or_else(|| {
             let voters = node::voters(inquiry);
             let silent = voters.iter().filter(|it| !it.1).flat_map(|it| node::one(inquiry, it.0));
@@ -82,10 +82,10 @@ pub(crate) fn upgrade(inquiry: &ObjectCache<'_>) -> Trouble {
         return fine("No upgrade is requested.".to_owned());
     }
     let count = |field: &str| status[field].as_u64().unwrap_or_default();
-    let far = format!("{} of {} machines", count("updated"), count("machines"));
+    let updated_count = format!("{} of {} machines", count("updated"), count("machines"));
     let progress = condition(&upgrade, "Progressing");
     let (what, finding) = if let Some(failed) = status.get("failed") {
-        let machine = word(text(failed, &["machine"]));
+        let machine = shell_safe(text(failed, &["machine"]));
         let next = format!(
             "Check the machine's log (`podium logs {machine} --boot -1`), then upgrade to a fixed version or cancel \
              the upgrade: `kubectl delete clusterupgrade {CLUSTER}`"
@@ -98,44 +98,48 @@ pub(crate) fn upgrade(inquiry: &ObjectCache<'_>) -> Trouble {
         } else {
             ""
         };
-        return fine(format!("The upgrade has no pending steps: {far} run {version}{staged}."));
+        return fine(format!(
+            "The upgrade has no pending steps: {updated_count} run {version}{staged}."
+        ));
     } else {
         let waits = list_at(status, &["waitsFor"]).iter().filter_map(Value::as_str).map(awaited);
         let waits = waits.min_by_key(Finding::rank);
         (
-            format!("has reached {far}"),
+            format!("has reached {updated_count}"),
             waits.unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress")),
         )
     };
-    finding.since(changed(progress)).told(&about, &format!("The upgrade to {version} {what}"))
+    finding
+        .since(transition_time(progress))
+        .told(&about, &format!("The upgrade to {version} {what}"))
 }
 
 /// Classifies one entry of `status.waitsFor`.
 fn awaited(line: &str) -> Finding {
-    let (said, has) = (quote(line), |words: &str| line.contains(words));
+    let (message, has) = (quote(line), |words: &str| line.contains(words));
     if has(" refuses it: ") {
         Finding::new(
             Reason::UpgradeRefused,
-            said,
+            message,
             "Follow the machine's advice, or use another image",
         )
     } else if has(" fell back from ") {
         Finding::new(
             Reason::UpgradeFailed,
-            said,
+            message,
             "Check the machine's log from that boot: `podium logs MACHINE --boot -1`",
         )
     } else if has("disruption budget") {
         Finding::new(
             Reason::DrainBlocked,
-            said,
+            message,
             "Get more of the covered pods ready on other nodes, or relax the PodDisruptionBudget: `kubectl get pdb -A`",
         )
     } else if has("not serve now") {
         // The voter may have just rebooted. A dead voter gets its own diagnosis.
         let next = "Wait if the voter is booting; otherwise run `podium why voters`";
-        Finding::new(Reason::VoterDown, said, next).with(Severity::Waiting)
+        Finding::new(Reason::VoterDown, message, next).with(Severity::Waiting)
     } else {
-        Finding::waiting(Reason::Upgrading, said)
+        Finding::waiting(Reason::Upgrading, message)
     }
 }

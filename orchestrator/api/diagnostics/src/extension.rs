@@ -9,7 +9,7 @@ use podium_types::object::{self, list_at};
 use serde_json::Value;
 
 use crate::namespace::{NamespaceView, ObjectCache};
-use crate::summary::{changed, condition, text};
+use crate::summary::{condition, text, transition_time};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, service};
 
@@ -63,17 +63,17 @@ fn examine(inquiry: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
                 "Check the logs of the aggregated API server.",
             )
         };
-        let behind = behind(inquiry, &object["spec"]["service"]).unwrap_or_else(own);
+        let behind = backend_problem(inquiry, &object["spec"]["service"]).unwrap_or_else(own);
         let next = format!("{} If the APIService is no longer needed: {delete}", behind.next);
         let finding = Finding { reason: Reason::APIServiceDown, next, ..behind };
         let severity = finding.severity.max(Severity::Warning);
         return finding
             .with(severity)
-            .since(changed(available))
+            .since(transition_time(available))
             .told(&about, &format!("{about} is not available"));
     }
     let down = list_at(object, &["webhooks"]).iter().filter_map(|hook| {
-        let behind = behind(inquiry, &hook["clientConfig"]["service"])?;
+        let behind = backend_problem(inquiry, &hook["clientConfig"]["service"])?;
         let (severity, outcome) = match hook["failurePolicy"] == "Ignore" {
             true => (Severity::Warning, "is being skipped"),
             false => (Severity::Critical, "all matching requests are rejected"),
@@ -90,7 +90,7 @@ fn examine(inquiry: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
 }
 
 /// Reports why the referenced Service has no ready endpoints, if it has none. The remedy is a complete sentence.
-fn behind(inquiry: &ObjectCache<'_>, reference: &Value) -> Option<Finding> {
+fn backend_problem(inquiry: &ObjectCache<'_>, reference: &Value) -> Option<Finding> {
     let (namespace, name) = (reference["namespace"].as_str()?, reference["name"].as_str()?);
     let place = NamespaceView::new(inquiry, namespace);
     if service::has_endpoint(&place, name) {

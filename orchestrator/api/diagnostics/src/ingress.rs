@@ -48,7 +48,8 @@ fn diagnose(place: &NamespaceView<'_>, (kind, _, check): &Kind, object: &Value) 
     let Some(finding) = check(place, object) else {
         return about.fine("has no known problem; `kubectl describe` shows its Events");
     };
-    let at_most = place.inquiry.patient(GRACE_SECONDS, object::creation_timestamp(object));
+    let at_most =
+        place.inquiry.severity_after_grace(GRACE_SECONDS, object::creation_timestamp(object));
     let finding = Finding { severity: finding.severity.max(at_most), ..finding };
     // Listed after the workload or Service that may be the cause.
     Trouble {
@@ -60,7 +61,7 @@ fn diagnose(place: &NamespaceView<'_>, (kind, _, check): &Kind, object: &Value) 
 fn check_ingress(place: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
     let class_name = ingress::class_of(object);
     let class = match class_name {
-        Some(name) => place.of_cluster(INGRESS_CLASSES, name),
+        Some(name) => place.get_cluster_scoped(INGRESS_CLASSES, name),
         None => {
             let classes: Vec<Value> = place.inquiry.objects(&INGRESS_CLASSES, None).collect();
             ingress_class::default_among(&classes).cloned()
@@ -137,7 +138,7 @@ fn check_backend(place: &NamespaceView<'_>, name: &str, port: &Value) -> Option<
 
 fn check_gateway(place: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
     let class = text(object, &["spec", "gatewayClassName"]);
-    if place.of_cluster(gateway::GATEWAY_CLASSES, class).is_none() {
+    if place.get_cluster_scoped(gateway::GATEWAY_CLASSES, class).is_none() {
         let because = format!("GatewayClass {} does not exist", quote(class));
         let next = "Set spec.gatewayClassName to one of `kubectl get gatewayclasses`";
         return Some(Finding::new(Reason::ClassMissing, because, next));

@@ -99,7 +99,7 @@ impl DiagnosisContext<'_> {
     pub fn survey(self, namespace: &str) -> TroubleReport {
         let (inquiry, mut survey) = (ObjectCache::new(self), TroubleReport::default());
         let home = if namespace.is_empty() { SYSTEM } else { namespace };
-        survey.add(cluster::of_all(&inquiry, home));
+        survey.add(cluster::cluster_wide(&inquiry, home));
         if self.sees_all && home == SYSTEM {
             survey.add(node::all(&inquiry));
             survey.add(quarantine::all(&inquiry, ""));
@@ -117,7 +117,7 @@ impl DiagnosisContext<'_> {
             survey.add(NamespaceView::new(&inquiry, namespace).all());
             survey.add(quarantine::all(&inquiry, namespace));
         }
-        survey.settle();
+        survey.sort_and_truncate();
         survey
     }
 
@@ -132,10 +132,10 @@ impl DiagnosisContext<'_> {
         let found = self.find(&inquiry, namespace, kind, object)?;
         let mut found = quarantine::one(&inquiry, namespace, kind, object).into_iter().chain(found);
         let found = if further { found.find(|it| it.name == name) } else { found.next() };
-        if inquiry.is_spent(namespace) {
-            let told = NamespaceView::new(&inquiry, namespace).incomplete();
-            let about = found.map_or_else(|| told.about.clone(), |it| it.about);
-            return Ok(Trouble { name: name.to_owned(), about, ..told });
+        if inquiry.is_over_budget(namespace) {
+            let diagnosis = NamespaceView::new(&inquiry, namespace).incomplete();
+            let about = found.map_or_else(|| diagnosis.about.clone(), |it| it.about);
+            return Ok(Trouble { name: name.to_owned(), about, ..diagnosis });
         }
         let found = found.ok_or(LookupError::NotFound)?;
         // Without a leader, an object that looks healthy may have failed since, and a waiting one cannot progress.
@@ -155,13 +155,13 @@ impl DiagnosisContext<'_> {
         kind: &str,
         name: &str,
     ) -> Result<Vec<Trouble>, LookupError> {
-        let is_of_cluster =
+        let is_cluster_scoped =
             matches!(kind, "backupplan" | "cluster" | "clusterupgrade" | "machine" | "node")
                 || extension::is_kind(kind);
         let place = NamespaceView::new(inquiry, namespace);
         Ok(match kind {
-            _ if is_of_cluster && !self.sees_all => return Err(LookupError::Hidden),
-            _ if is_of_cluster && namespace != SYSTEM => Vec::new(),
+            _ if is_cluster_scoped && !self.sees_all => return Err(LookupError::Hidden),
+            _ if is_cluster_scoped && namespace != SYSTEM => Vec::new(),
             "backupplan" => {
                 Some(backup::plan(inquiry)).into_iter().filter(|it| it.about.name == name).collect()
             }
@@ -171,8 +171,10 @@ impl DiagnosisContext<'_> {
                 .filter(|it| it.about.name == name)
                 .collect(),
             "machine" | "node" => node::one(inquiry, name),
-            _ if is_of_cluster => extension::one(inquiry, kind, name).into_iter().collect(),
-            "namespace" => place.itself().into_iter().filter(|_| name == namespace).collect(),
+            _ if is_cluster_scoped => extension::one(inquiry, kind, name).into_iter().collect(),
+            "namespace" => {
+                place.diagnose_namespace().into_iter().filter(|_| name == namespace).collect()
+            }
             "persistentvolumeclaim" => pvc::one(&place, name).into_iter().collect(),
             "pod" => pod::one(&place, name).into_iter().collect(),
             "service" => service::troubles(&place, name),
@@ -188,11 +190,11 @@ impl TroubleReport {
     fn add(&mut self, troubles: impl IntoIterator<Item = Trouble>) {
         self.troubles.extend(troubles);
         if self.troubles.len() > 2 * LISTED_MAX {
-            self.settle();
+            self.sort_and_truncate();
         }
     }
 
-    fn settle(&mut self) {
+    fn sort_and_truncate(&mut self) {
         self.troubles.sort_by_key(Trouble::rank);
         self.more += self.troubles.len().saturating_sub(LISTED_MAX);
         self.troubles.truncate(LISTED_MAX);

@@ -1,7 +1,7 @@
 //! Diagnosis of LoadBalancer Services that are unreachable from outside the cluster, because they have no address or no node announces it.
 
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::{CLASS, GIVEN};
+use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, CLASS};
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
@@ -11,7 +11,7 @@ use crate::summary::text;
 use crate::trouble::{Finding, Trouble, quote};
 
 /// Grace period for address assignment. An AddressPool assigns almost immediately; a cloud provider takes minutes.
-const ADDRESS_COMES_WITHIN_SECONDS: i64 = 5;
+const ADDRESS_GRACE_SECONDS: i64 = 5;
 
 /// Returns the problem that blocks external traffic to a LoadBalancer Service, if any.
 pub(crate) fn of(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
@@ -36,7 +36,7 @@ fn ingress(service: &Value) -> &[Value] {
 
 fn no_address(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
     let conditions = list_at(service, &["status", "conditions"]);
-    if let Some(lack) = conditions.iter().find(|it| it["type"] == GIVEN) {
+    if let Some(lack) = conditions.iter().find(|it| it["type"] == ADDRESS_ASSIGNED) {
         let next =
             "Request another address, or enlarge a pool: `kubectl get addresspools,announcements`";
         return Some(Finding::new(Reason::NoAddress, quote(text(lack, &["message"])), next));
@@ -54,9 +54,9 @@ fn no_address(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
             "Create an AddressPool that selects the Service; until then, use its node ports",
         ),
     };
-    let made = object::creation_timestamp(service);
-    let severity = place.inquiry.patient(ADDRESS_COMES_WITHIN_SECONDS, made);
-    Some(Finding::new(Reason::NoAddress, because, next).with(severity).since(made))
+    let created = object::creation_timestamp(service);
+    let severity = place.inquiry.severity_after_grace(ADDRESS_GRACE_SECONDS, created);
+    Some(Finding::new(Reason::NoAddress, because, next).with(severity).since(created))
 }
 
 fn unannounced(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
@@ -79,7 +79,7 @@ fn unannounced(place: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
     let and = if is_local { " and one of the Service's pods" } else { "" };
     let address = object::name(&given);
     let because = format!("no node that may announce {address} has {lacks}{and}");
-    let made = object::creation_timestamp(&given);
-    let severity = place.inquiry.patient(ADDRESS_COMES_WITHIN_SECONDS, made);
+    let created = object::creation_timestamp(&given);
+    let severity = place.inquiry.severity_after_grace(ADDRESS_GRACE_SECONDS, created);
     Some(Finding::new(Reason::NotAnnounced, because, next).with(severity))
 }

@@ -10,7 +10,7 @@ use podium_types::time::time_of;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
-use crate::summary::{ObjectSummary, holds, mentions, text};
+use crate::summary::{ObjectSummary, mentions, text, true_condition};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{DiagnosisContext, Reason, ingress, pod, pvc, service, workload};
 
@@ -25,7 +25,7 @@ const EVENTS_MAX: usize = 4096;
 /// Length of the prefix of an object's name that is guaranteed to appear in its Events' names.
 const EVENT_NAME_BYTES: usize = 200;
 /// Time within which a deletion normally completes unless it is blocked.
-pub(crate) const ENDS_WITHIN_SECONDS: i64 = 30;
+pub(crate) const DELETION_GRACE_SECONDS: i64 = 30;
 /// Controllers and nodes retry at least once a minute, so a failure that has not recurred for this long is resolved.
 pub(crate) const REPEATED_WITHIN_SECONDS: i64 = 150;
 
@@ -105,7 +105,7 @@ impl<'a> ObjectCache<'a> {
     }
 
     /// Whether the namespace's parse budget is exhausted. Later findings there may be wrong and are not reported.
-    pub(crate) fn is_spent(&self, namespace: &str) -> bool {
+    pub(crate) fn is_over_budget(&self, namespace: &str) -> bool {
         self.parsed.borrow().get(namespace).is_some_and(|it| *it > PARSED_BYTES_MAX)
     }
 
@@ -122,7 +122,7 @@ impl<'a> ObjectCache<'a> {
     }
 
     /// Returns `Waiting` for a grace period of `seconds` after `since`, and `Warning` afterwards.
-    pub(crate) fn patient(&self, seconds: i64, since: Option<Timestamp>) -> Severity {
+    pub(crate) fn severity_after_grace(&self, seconds: i64, since: Option<Timestamp>) -> Severity {
         if self.is_within(seconds, since) { Severity::Waiting } else { Severity::Warning }
     }
 }
@@ -139,35 +139,35 @@ impl<'a> NamespaceView<'a> {
 
     /// Reads a pod's node, charged to the budget of the pod's namespace.
     pub(crate) fn node(&self, name: &str) -> Option<Value> {
-        self.of_cluster(resources::NODES, name)
+        self.get_cluster_scoped(resources::NODES, name)
     }
 
     /// Reads a cluster-scoped object, such as a volume or a class, charged to this namespace's budget.
-    pub(crate) fn of_cluster(&self, resource: GroupResource, name: &str) -> Option<Value> {
+    pub(crate) fn get_cluster_scoped(&self, resource: GroupResource, name: &str) -> Option<Value> {
         self.read(&ObjectKey::new(resource, "", name).storage_key())
     }
 
     /// Parses the full object, unless the budget is exhausted.
     pub(crate) fn whole(&self, glance: &ObjectSummary<'_>) -> Option<Value> {
-        self.affords(glance.size()).then(|| glance.whole())
+        self.try_charge(glance.size()).then(|| glance.parse_full())
     }
 
     fn read(&self, key: &str) -> Option<Value> {
-        let bytes = self.inquiry.look.state.get(key).filter(|it| self.affords(it.len()))?;
+        let bytes = self.inquiry.look.state.get(key).filter(|it| self.try_charge(it.len()))?;
         serde_json::from_slice(bytes).ok()
     }
 
     /// Charges `bytes` to the budget. Once this returns false, it always does.
-    fn affords(&self, bytes: usize) -> bool {
+    fn try_charge(&self, bytes: usize) -> bool {
         let mut all = self.inquiry.parsed.borrow_mut();
         let parsed = all.entry(self.name.to_owned()).or_default();
         *parsed = parsed.saturating_add(bytes);
         *parsed <= PARSED_BYTES_MAX
     }
 
-    /// See [`ObjectCache::is_spent`].
+    /// See [`ObjectCache::is_over_budget`].
     pub(crate) fn is_spent(&self) -> bool {
-        self.inquiry.is_spent(self.name)
+        self.inquiry.is_over_budget(self.name)
     }
 
     /// The diagnosis that reports an exhausted parse budget.
@@ -178,8 +178,8 @@ impl<'a> NamespaceView<'a> {
             "it exceeds the read limit of one request, so this result is incomplete",
             "Query a single pod or workload; shrink or delete very large objects",
         );
-        let told = finding.told(&about, &format!("Not all of {about} was examined"));
-        Trouble { namespace: self.name.to_owned(), ..told }
+        let diagnosis = finding.told(&about, &format!("Not all of {about} was examined"));
+        Trouble { namespace: self.name.to_owned(), ..diagnosis }
     }
 
     pub(crate) fn about(&self, kind: &str, name: &str) -> ObjectRef {
@@ -210,7 +210,7 @@ impl<'a> NamespaceView<'a> {
 
     /// Returns the object's newest Event that has this reason and satisfies `fits`. Event names start with the object's name, so a prefix
     /// lookup suffices.
-    pub(crate) fn said(
+    pub(crate) fn latest_event(
         &self,
         of: &Value,
         reason: &str,
@@ -224,18 +224,18 @@ impl<'a> NamespaceView<'a> {
         let prefix = ObjectKey::prefix(&resources::EVENTS, Some(self.name)) + &begins;
         let stored = self.inquiry.look.state.under(&prefix, EVENTS_MAX);
         let events =
-            stored.into_iter().take_while(|it| self.affords(it.len() / SEARCHED_PER_PARSED));
-        let events = events.filter(|it| mentions(it, reason) && self.affords(it.len()));
+            stored.into_iter().take_while(|it| self.try_charge(it.len() / SEARCHED_PER_PARSED));
+        let events = events.filter(|it| mentions(it, reason) && self.try_charge(it.len()));
         let events = events.filter_map(|it| serde_json::from_slice::<Value>(it).ok());
         let is_meant = |it: &Value| {
             it["reason"] == reason && it["involvedObject"]["uid"] == object::uid(of) && fits(it)
         };
-        let said = events.filter(is_meant).map(|it| EventSummary {
+        let latest_event = events.filter(is_meant).map(|it| EventSummary {
             message: text(&it, &["message"]).to_owned(),
             first: time_of(&it["firstTimestamp"]),
             last: time_of(&it["lastTimestamp"]),
         });
-        said.max_by_key(|it| (it.last, it.first))
+        latest_event.max_by_key(|it| (it.last, it.first))
     }
 
     /// Lists the problems in this namespace. For a terminating namespace, reports only the termination.
@@ -254,50 +254,52 @@ impl<'a> NamespaceView<'a> {
     }
 
     /// Diagnoses the Namespace by its most severe problem.
-    pub(crate) fn itself(&self) -> Option<Trouble> {
+    pub(crate) fn diagnose_namespace(&self) -> Option<Trouble> {
         let namespace = self.inquiry.get(resources::NAMESPACES, "", self.name)?;
         let about = ObjectRef::new("Namespace", "", self.name);
-        let told = self.ending(&namespace).unwrap_or_else(|| {
+        let diagnosis = self.ending(&namespace).unwrap_or_else(|| {
             match self.all().into_iter().min_by_key(Trouble::rank) {
                 Some(worst) => worst.into_finding().told(&about, &format!("In {about}")),
                 None => about.fine("has no problems"),
             }
         });
-        Some(Trouble { namespace: self.name.to_owned(), ..told })
+        Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
     }
 
     fn ending(&self, namespace: &Value) -> Option<Trouble> {
         let since = Some(object::deletion_timestamp(namespace)?);
-        let says = |kind| holds(namespace, kind).map(|it| quote(text(it, &["message"])));
+        let message_of =
+            |kind| true_condition(namespace, kind).map(|it| quote(text(it, &["message"])));
         let own = list_at(namespace, &["spec", "finalizers"]).iter().filter_map(Value::as_str);
         let own: Vec<&str> =
             own.chain(object::finalizers(namespace)).filter(|it| *it != "kubernetes").collect();
-        let finding =
-            match (says("NamespaceFinalizersRemaining"), says("NamespaceContentRemaining")) {
-                (Some(held), left) => {
-                    let list = |it: &str| it.split_once(": ").map_or(it, |it| it.1).to_owned();
-                    let left = left.map(|it| format!(" ({})", list(&it))).unwrap_or_default();
-                    finalizers(&format!("{}{left}", list(&held)))
-                }
-                (None, None) if !own.is_empty() => finalizers(&own.join(", ")),
-                (None, left) => {
-                    let next =
-                        format!("Wait; `kubectl get all -n {}` shows what is left", self.name);
-                    Finding::new(
-                        Reason::Ending,
-                        left.unwrap_or_else(|| "its contents are being deleted".to_owned()),
-                        next,
-                    )
-                }
-            };
+        let finding = match (
+            message_of("NamespaceFinalizersRemaining"),
+            message_of("NamespaceContentRemaining"),
+        ) {
+            (Some(held), left) => {
+                let list = |it: &str| it.split_once(": ").map_or(it, |it| it.1).to_owned();
+                let left = left.map(|it| format!(" ({})", list(&it))).unwrap_or_default();
+                finalizers(&format!("{}{left}", list(&held)))
+            }
+            (None, None) if !own.is_empty() => finalizers(&own.join(", ")),
+            (None, left) => {
+                let next = format!("Wait; `kubectl get all -n {}` shows what is left", self.name);
+                Finding::new(
+                    Reason::Ending,
+                    left.unwrap_or_else(|| "its contents are being deleted".to_owned()),
+                    next,
+                )
+            }
+        };
         // Allow extra time for the pods to terminate.
-        let severity = self.inquiry.patient(2 * ENDS_WITHIN_SECONDS, since);
+        let severity = self.inquiry.severity_after_grace(2 * DELETION_GRACE_SECONDS, since);
         let about = ObjectRef::new("Namespace", "", self.name);
-        let told = finding
+        let diagnosis = finding
             .with(severity)
             .since(since)
             .told(&about, &format!("{about} is still terminating"));
-        Some(Trouble { namespace: self.name.to_owned(), ..told })
+        Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
     }
 }
 

@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::summary::{ObjectSummary, changed, condition, holds, text};
+use crate::summary::{ObjectSummary, condition, text, transition_time, true_condition};
 use crate::trouble::Severity::{Critical, Waiting, Warning};
-use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, word};
+use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 /// Minimum number of nodes with the same cause that are merged into one diagnosis.
-const TOGETHER_FROM: usize = 3;
+const MERGE_THRESHOLD: usize = 3;
 /// Number of nodes that a merged diagnosis names in addition to the first.
 const NAMED_MAX: usize = 4;
 /// Time within which a machine returns after rebooting for an upgrade.
@@ -25,7 +25,7 @@ const BUDGETS_MAX: usize = 64;
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
 
 /// Node problem conditions and their remedies. NODE is replaced with the node's name.
-const SYMPTOMS: [(&str, Reason, Severity, &str); 10] = [
+const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 10] = [
     (
         "DiskPressure",
         Reason::DiskFull,
@@ -100,22 +100,22 @@ type DrainBlockers = BTreeMap<String, Finding>;
 
 /// Diagnoses all nodes, and machines that are waiting to join.
 pub(crate) fn all(inquiry: &ObjectCache<'_>) -> Vec<Trouble> {
-    let unwell: Vec<_> =
-        inquiry.glances(&resources::NODES, None).filter(|it| !is_calm(it)).collect();
+    let unhealthy: Vec<_> =
+        inquiry.glances(&resources::NODES, None).filter(|it| !is_healthy(it)).collect();
     let cordoned: Vec<&str> =
-        unwell.iter().filter(|it| it.spec.unschedulable).map(ObjectSummary::name).collect();
+        unhealthy.iter().filter(|it| it.spec.unschedulable).map(ObjectSummary::name).collect();
     let blocked = blocked(inquiry, &cordoned);
     let mut alike = BTreeMap::<(Reason, String), Vec<Trouble>>::new();
-    for node in &unwell {
-        for trouble in examine(inquiry, &node.whole(), &blocked) {
+    for node in &unhealthy {
+        for trouble in examine(inquiry, &node.parse_full(), &blocked) {
             let because = trouble.cause.split_once(": ").map(|it| it.1.to_owned());
             alike.entry((trouble.reason, because.unwrap_or_default())).or_default().push(trouble);
         }
     }
-    let mut all: Vec<Trouble> = alike.into_values().flat_map(together).collect();
+    let mut all: Vec<Trouble> = alike.into_values().flat_map(merge_identical).collect();
     let newcomers =
         inquiry.glances(&resources::MACHINES, None).filter(|it| it.spec.newcomer.is_some());
-    all.extend(newcomers.filter_map(|it| newcomer(&it.whole())));
+    all.extend(newcomers.filter_map(|it| newcomer(&it.parse_full())));
     all
 }
 
@@ -135,36 +135,43 @@ pub(crate) fn one(inquiry: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
 
 /// Returns each voter's name and whether it is reachable.
 pub(crate) fn voters<'a>(inquiry: &ObjectCache<'a>) -> Vec<(&'a str, bool)> {
-    let is_heard = |name| {
+    let is_reachable = |name| {
         let node = inquiry.get(resources::NODES, "", name);
         node.is_some_and(|it| condition(&it, "Ready")["status"] != "Unknown")
     };
     let voters = inquiry.glances(&resources::MACHINES, None).filter(|it| it.status.voter);
-    voters.map(|it| (it.name(), is_heard(it.name()))).collect()
+    voters.map(|it| (it.name(), is_reachable(it.name()))).collect()
 }
 
-fn is_calm(node: &ObjectSummary<'_>) -> bool {
-    node.is("Ready") && !node.spec.unschedulable && !SYMPTOMS.iter().any(|it| node.is(it.0))
+fn is_healthy(node: &ObjectSummary<'_>) -> bool {
+    node.is("Ready")
+        && !node.spec.unschedulable
+        && !PROBLEM_CONDITIONS.iter().any(|it| node.is(it.0))
 }
 
 fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> Vec<Trouble> {
     let name = object::name(node);
     let (about, ready) = (ObjectRef::new("Node", "", name), condition(node, "Ready"));
     let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
-    let is_silent = ready["status"] == "Unknown";
+    let is_unreachable = ready["status"] == "Unknown";
     let mut found = Vec::new();
     // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
-    let is_told = |it: &(_, Reason, _, _)| !is_silent || it.1 == Reason::DiskFailing;
-    for (kind, reason, severity, next) in SYMPTOMS.into_iter().filter(is_told) {
-        let Some(said) = holds(node, kind) else { continue };
-        let severity = if said["reason"] == "AllSilent" { Critical } else { severity };
+    let is_reported = |it: &(_, Reason, _, _)| !is_unreachable || it.1 == Reason::DiskFailing;
+    for (kind, reason, severity, next) in PROBLEM_CONDITIONS.into_iter().filter(is_reported) {
+        let Some(reported) = true_condition(node, kind) else { continue };
+        let severity = if reported["reason"] == "AllSilent" { Critical } else { severity };
         let finding =
-            Finding::new(reason, quote(text(said, &["message"])), next.replace("NODE", name));
-        found.push(finding.with(severity).since(changed(said)).told(&about, &about.to_string()));
+            Finding::new(reason, quote(text(reported, &["message"])), next.replace("NODE", name));
+        found.push(
+            finding
+                .with(severity)
+                .since(transition_time(reported))
+                .told(&about, &about.to_string()),
+        );
     }
-    if is_silent {
-        found.push(silent(inquiry, &about, is_upgraded, ready));
-        return trouble::of_one(found);
+    if is_unreachable {
+        found.push(diagnose_unreachable(inquiry, &about, is_upgraded, ready));
+        return trouble::rank_and_name(found);
     }
     if ready["status"] != "True" {
         let next = format!("Check the machine's log: `podium logs {name}`");
@@ -172,7 +179,7 @@ fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> 
         found.push(
             finding
                 .with(Critical)
-                .since(changed(ready))
+                .since(transition_time(ready))
                 .told(&about, &format!("{about} is not ready")),
         );
     }
@@ -189,39 +196,39 @@ fn examine(inquiry: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> 
         };
         found.push(finding.with(Waiting).told(&about, &format!("{about} accepts no new pods")));
     }
-    trouble::of_one(found)
+    trouble::rank_and_name(found)
 }
 
-fn silent(
+fn diagnose_unreachable(
     inquiry: &ObjectCache<'_>,
     about: &ObjectRef,
     is_upgraded: bool,
     ready: &Value,
 ) -> Trouble {
-    let (name, since) = (&about.name, changed(ready));
+    let (name, since) = (&about.name, transition_time(ready));
     let machine = inquiry.get(resources::MACHINES, "", name).unwrap_or_default();
-    let look =
+    let advice =
         format!("Check its power and network; `podium logs {name}` shows its last log messages");
     let finding = if is_upgraded && inquiry.is_within(BOOTS_WITHIN_SECONDS, since) {
         Finding::waiting(Reason::Upgrading, "it is rebooting for an upgrade")
     } else if machine["status"]["voter"] == true && inquiry.may_search() {
         let voters = voters(inquiry);
-        let (all, heard) = (voters.len(), voters.iter().filter(|it| it.1).count());
-        let spare = match heard.saturating_sub(all / 2 + 1) {
+        let (all, reachable) = (voters.len(), voters.iter().filter(|it| it.1).count());
+        let spare = match reachable.saturating_sub(all / 2 + 1) {
             0 => "if one more fails the cluster cannot accept writes".to_owned(),
             spare => format!("quorum survives the loss of {spare} more"),
         };
         let next = format!(
-            "{look}. If it is permanently lost, replace it with another voter: `podium replace {name}`"
+            "{advice}. If it is permanently lost, replace it with another voter: `podium replace {name}`"
         );
         Finding::new(
             Reason::VoterDown,
-            format!("it is a voter, {heard} of {all} are left, and {spare}"),
+            format!("it is a voter, {reachable} of {all} are left, and {spare}"),
             next,
         )
         .with(Critical)
     } else {
-        let next = format!("{look}. If it is permanently lost: `kubectl delete node {name}`");
+        let next = format!("{advice}. If it is permanently lost: `kubectl delete node {name}`");
         Finding::new(Reason::NodeDown, "the cluster receives no heartbeats from it", next)
             .with(Critical)
     };
@@ -229,9 +236,9 @@ fn silent(
 }
 
 /// Merges identical diagnoses of several nodes into one.
-fn together(mut alike: Vec<Trouble>) -> Vec<Trouble> {
+fn merge_identical(mut alike: Vec<Trouble>) -> Vec<Trouble> {
     let count = alike.len();
-    if count >= TOGETHER_FROM {
+    if count >= MERGE_THRESHOLD {
         let names: Vec<&str> =
             alike.iter().skip(1).take(NAMED_MAX).map(|it| &*it.about.name).collect();
         let more = count - 1 - names.len();
@@ -286,7 +293,7 @@ fn blocked(inquiry: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
                     format!(
                         "Get more of the budget's pods ready on other nodes (`podium why -n {namespace}`), or relax \
                          it: `kubectl edit pdb {} -n {namespace}`",
-                        word(budget)
+                        shell_safe(budget)
                     ),
                 )
             });

@@ -10,9 +10,9 @@ use podium_types::object::{self, list_at};
 use podium_types::time::time_of;
 use serde_json::Value;
 
-use crate::namespace::{self, ENDS_WITHIN_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::summary::{changed, condition, text};
-use crate::trouble::{Finding, Severity, Trouble, between, quote, word};
+use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
+use crate::summary::{condition, text, transition_time};
+use crate::trouble::{Finding, Severity, Trouble, between, quote, shell_safe};
 use crate::{Reason, pvc};
 
 pub(crate) use scheduling::NodeLabelsAndTaints;
@@ -27,13 +27,13 @@ pub(crate) const RELEASE: &str = "Stop the pods that use the volume on that node
 /// A verb phrase for a pod's state, in singular and plural.
 pub(crate) type PodActivity = [&'static str; 2];
 
-const UNPLACED: PodActivity = ["is not scheduled", "are not scheduled"];
+const UNSCHEDULED: PodActivity = ["is not scheduled", "are not scheduled"];
 const UNSTARTED: PodActivity = ["does not start", "do not start"];
 pub(crate) const STARTING: PodActivity = ["is not ready yet", "are not ready yet"];
 const UNREADY: PodActivity = ["is not ready", "are not ready"];
 const CRASHING: PodActivity = ["crashes", "crash"];
 pub(crate) const FAILED: PodActivity = ["has failed", "have failed"];
-const ENDING: PodActivity = ["is still terminating", "are still terminating"];
+const TERMINATING: PodActivity = ["is still terminating", "are still terminating"];
 
 /// A pod's problem: its state and the cause.
 pub(crate) type PodProblem = (PodActivity, Finding);
@@ -47,11 +47,11 @@ struct Pod<'p, 'a> {
 
 /// Diagnoses the named pod.
 pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
-    place.get(resources::PODS, name).map(|pod| told(place, &pod))
+    place.get(resources::PODS, name).map(|pod| diagnose(place, &pod))
 }
 
 /// Diagnoses a pod.
-pub(crate) fn told(place: &NamespaceView<'_>, pod: &Value) -> Trouble {
+pub(crate) fn diagnose(place: &NamespaceView<'_>, pod: &Value) -> Trouble {
     let about = place.about("Pod", object::name(pod));
     match examine(place, pod) {
         Some(([does, _], finding)) => finding.told(&about, &format!("{about} {does}")),
@@ -64,19 +64,20 @@ pub(crate) fn told(place: &NamespaceView<'_>, pod: &Value) -> Trouble {
 pub(crate) fn examine(place: &NamespaceView<'_>, object: &Value) -> Option<PodProblem> {
     let pod = Pod { place, object };
     if let Some(deadline) = object::deletion_timestamp(object) {
-        return Some((ENDING, pod.ending(deadline)));
+        return Some((TERMINATING, pod.terminating(deadline)));
     }
     let ready = condition(object, "Ready");
     let (doing, mut finding) = match text(object, &["status", "phase"]) {
         "Succeeded" => return None,
         "Failed" => (FAILED, pod.failure()),
-        _ if pod.node_name().is_empty() => {
-            (UNPLACED, pvc::awaited(place, object).unwrap_or_else(|| scheduling::examine(pod)))
-        }
+        _ if pod.node_name().is_empty() => (
+            UNSCHEDULED,
+            pvc::blocking_claim(place, object).unwrap_or_else(|| scheduling::examine(pod)),
+        ),
         _ if ready["status"] == "True" => container::examine(pod)?,
         _ => pod.unready(),
     };
-    finding.since = finding.since.or(changed(ready)).or(object::creation_timestamp(object));
+    finding.since = finding.since.or(transition_time(ready)).or(object::creation_timestamp(object));
     Some((doing, finding))
 }
 
@@ -110,9 +111,9 @@ impl<'p> Pod<'p, '_> {
     }
 
     /// The remedy for a node problem, depending on the user's permissions.
-    fn see_node(self) -> String {
+    fn node_remedy(self) -> String {
         match self.place.inquiry.look.sees_all {
-            true => format!("Run `podium why node/{}` for details", word(self.node_name())),
+            true => format!("Run `podium why node/{}` for details", shell_safe(self.node_name())),
             false => "Contact a cluster administrator".to_owned(),
         }
     }
@@ -130,57 +131,59 @@ impl<'p> Pod<'p, '_> {
             "Unknown" => (Reason::NodeDown, format!("node {name} is unreachable")),
             _ => (Reason::NodeNotReady, format!("node {name} cannot run pods")),
         };
-        Some(Finding::new(reason, because, self.see_node()).since(changed(ready)))
+        Some(Finding::new(reason, because, self.node_remedy()).since(transition_time(ready)))
     }
 
     fn unready(self) -> PodProblem {
         let (lost, ready) = (self.lost(), condition(self.object, "Ready"));
         let found = lost.map(|it| (UNREADY, it));
-        let found = found.or_else(|| self.unprepared().map(|it| (UNSTARTED, it)));
+        let found = found.or_else(|| self.setup_failure().map(|it| (UNSTARTED, it)));
         found.or_else(|| container::examine(self)).unwrap_or_else(|| {
-            let since = changed(ready).or(object::creation_timestamp(self.object));
+            let since = transition_time(ready).or(object::creation_timestamp(self.object));
             let because = match ready["reason"] == "ReadinessGatesNotReady" {
                 true => quote(text(ready, &["message"])),
-                false => container::awaited(self),
+                false => container::startup_progress(self),
             };
             let next =
                 format!("Wait; `kubectl describe pod {}` shows the progress", self.argument());
-            let severity = self.place.inquiry.patient(STARTS_WITHIN_SECONDS, since);
+            let severity = self.place.inquiry.severity_after_grace(STARTS_WITHIN_SECONDS, since);
             (STARTING, Finding::new(Reason::Starting, because, next).with(severity))
         })
     }
 
     /// Diagnoses volume and sandbox setup failures, which are reported only through Events.
-    fn unprepared(self) -> Option<Finding> {
+    fn setup_failure(self) -> Option<Finding> {
         if condition(self.object, "PodReadyToStartContainers")["status"] == "True" {
             return None;
         }
-        let withheld = || pvc::withheld(self.place, self.object);
-        if let Some(finding) = pvc::awaited(self.place, self.object).or_else(withheld) {
+        let withheld = || pvc::attach_failure(self.place, self.object);
+        if let Some(finding) = pvc::blocking_claim(self.place, self.object).or_else(withheld) {
             return Some(finding);
         }
-        let said = |reason| Some((reason, self.place.said(self.object, reason, |_| true)?));
-        let all = ["FailedMount", "FailedCreatePodSandBox"].into_iter().filter_map(said);
-        let all = all
-            .filter(|(_, said)| self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, said.last));
-        let (reason, said) = all.max_by_key(|(_, said)| said.last)?;
-        let message = &said.message;
-        let finding = self.lacking(message).unwrap_or_else(|| match reason {
+        let report =
+            |reason| Some((reason, self.place.latest_event(self.object, reason, |_| true)?));
+        let all = ["FailedMount", "FailedCreatePodSandBox"].into_iter().filter_map(report);
+        let all = all.filter(|(_, report)| {
+            self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, report.last)
+        });
+        let (reason, report) = all.max_by_key(|(_, report)| report.last)?;
+        let message = &report.message;
+        let finding = self.missing_dependency(message).unwrap_or_else(|| match reason {
             "FailedMount" => Finding::new(
                 Reason::VolumeFailed,
                 quote(message),
                 "Correct the volume in the pod's spec",
             ),
-            _ => Finding::new(Reason::StartFailed, quote(message), self.see_node()),
+            _ => Finding::new(Reason::StartFailed, quote(message), self.node_remedy()),
         });
-        Some(finding.since(said.first))
+        Some(finding.since(report.first))
     }
 
     /// Recognizes a message about a missing ConfigMap, Secret or key, or about a full disk.
-    fn lacking(self, message: &str) -> Option<Finding> {
+    fn missing_dependency(self, message: &str) -> Option<Finding> {
         if message.contains("o space left on device") {
             let because = format!("the disk of node {} is full", self.node_name());
-            return Some(Finding::new(Reason::DiskFull, because, self.see_node()));
+            return Some(Finding::new(Reason::DiskFull, because, self.node_remedy()));
         }
         let namespace = self.place.name;
         let kinds =
@@ -189,7 +192,7 @@ impl<'p> Pod<'p, '_> {
             if let Some(name) = between(message, &format!("{lower} \""), "\" not found") {
                 // If the object exists by now, the node's next retry will use it.
                 let resource = if kind == "Secret" { resources::SECRETS } else { resources::CONFIG_MAPS };
-                let name = word(name);
+                let name = shell_safe(name);
                 if self.place.get(resource, &name).is_some() {
                     return Some(Finding::waiting(Reason::Starting, format!("{kind} {name} has just been created")));
                 }
@@ -209,16 +212,16 @@ impl<'p> Pod<'p, '_> {
     fn failure(self) -> Finding {
         let (reason, message) =
             (text(self.object, &["status", "reason"]), text(self.object, &["status", "message"]));
-        let (node, said) = (self.node_name(), quote(message));
+        let (node, report) = (self.node_name(), quote(message));
         let finding = match reason {
             "Evicted" if message.contains("The node was low on resource") => Finding::new(
                 Reason::DiskFull,
-                format!("the disk of node {node} was full ({said})"),
+                format!("the disk of node {node} was full ({report})"),
                 "Reduce the pod's disk usage, or set its ephemeral-storage request and limit; delete the failed pod",
             ),
             "Evicted" => Finding::new(
                 Reason::Evicted,
-                said,
+                report,
                 "Reduce the pod's disk usage, or raise that limit",
             ),
             "NodePorts" => Finding::new(
@@ -228,11 +231,11 @@ impl<'p> Pod<'p, '_> {
             ),
             _ if reason.starts_with("OutOf") => Finding::new(
                 Reason::NoRoom,
-                said,
+                report,
                 "Lower the pod's requests, or remove nodeName so that the scheduler picks a node",
             ),
             _ => container::failure(self).filter(|_| reason.is_empty()).unwrap_or_else(|| {
-                Finding::new(Reason::PodFailed, said, "Delete and recreate the pod")
+                Finding::new(Reason::PodFailed, report, "Delete and recreate the pod")
             }),
         };
         let ends = self.statuses().map(|it| time_of(&it["state"]["terminated"]["finishedAt"]));
@@ -240,8 +243,8 @@ impl<'p> Pod<'p, '_> {
     }
 
     /// Diagnoses a terminating pod. `deadline` is the end of its grace period.
-    fn ending(self, deadline: Timestamp) -> Finding {
-        if self.place.inquiry.is_within(ENDS_WITHIN_SECONDS, Some(deadline)) {
+    fn terminating(self, deadline: Timestamp) -> Finding {
+        if self.place.inquiry.is_within(DELETION_GRACE_SECONDS, Some(deadline)) {
             return Finding::waiting(Reason::Ending, "the containers are shutting down gracefully");
         }
         let held: Vec<&str> = object::finalizers(self.object).collect();
@@ -251,7 +254,7 @@ impl<'p> Pod<'p, '_> {
             true => {
                 let because =
                     format!("node {} has not confirmed the termination", self.node_name());
-                Finding::new(Reason::Ending, because, self.see_node())
+                Finding::new(Reason::Ending, because, self.node_remedy())
             }
         });
         finding.with(Severity::Warning).since(Some(deadline))
@@ -267,9 +270,9 @@ pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 fn missing_key(message: &str, kind: &str) -> Option<(String, String)> {
     if let Some((_, rest)) = message.split_once(&format!("non-existent {kind} key: ")) {
         let (name, key) = rest.split_once('/')?;
-        return Some((word(name), word(key)));
+        return Some((shell_safe(name), shell_safe(key)));
     }
     let (_, rest) = message.split_once("couldn't find key ")?;
     let (key, object) = rest.split_once(&format!(" in {kind} "))?;
-    Some((word(object.rsplit('/').next()?), word(key)))
+    Some((shell_safe(object.rsplit('/').next()?), shell_safe(key)))
 }

@@ -9,14 +9,14 @@ use podium_types::quantity;
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use serde_json::Value;
 
-use crate::namespace::{self, ENDS_WITHIN_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::summary::{ObjectSummary, holds, mentions, text};
-use crate::trouble::{Finding, Severity, Trouble, quote, word};
+use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
+use crate::summary::{ObjectSummary, mentions, text, true_condition};
+use crate::trouble::{Finding, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, pod};
 
 const KIND: &str = "PersistentVolumeClaim";
 /// Time within which a running provisioner creates a volume or reports an error.
-const MADE_WITHIN_SECONDS: i64 = 60;
+const PROVISIONING_GRACE_SECONDS: i64 = 60;
 
 #[derive(Clone, Copy)]
 struct Claim<'c, 'a> {
@@ -34,21 +34,21 @@ pub(crate) fn one(place: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
 /// Diagnoses all PVCs in a namespace.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let glances = place.inquiry.glances(&resources::PERSISTENT_VOLUME_CLAIMS, Some(place.name));
-    let told = glances
+    let diagnose = glances
         .map_while(|it| place.whole(&it))
         .map(|object| Claim { place, object: &object }.told());
-    told.take_while(|_| !place.is_spent()).collect()
+    diagnose.take_while(|_| !place.is_spent()).collect()
 }
 
 /// Finds a PVC that prevents a pod from being scheduled or started. A PVC that is waiting for the scheduler does not count.
-pub(crate) fn awaited(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
+pub(crate) fn blocking_claim(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
     let found = list_at(pod, &["spec", "volumes"]).iter().filter_map(|volume| {
         let name = storage::claim_name(object::name(pod), volume)?;
-        let (is_made, shown) = (volume["ephemeral"].is_object(), word(&name));
+        let (is_ephemeral, shown) = (volume["ephemeral"].is_object(), shell_safe(&name));
         let Some(object) = place.get(resources::PERSISTENT_VOLUME_CLAIMS, &name) else {
-            return Some(missing(place, pod, &shown, is_made));
+            return Some(missing(place, pod, &shown, is_ephemeral));
         };
-        if is_made && !storage::is_owned_by(&object, object::uid(pod)) {
+        if is_ephemeral && !storage::is_owned_by(&object, object::uid(pod)) {
             let because = format!("PVC {shown} was not created for this pod");
             return Some(Finding::new(
                 Reason::ClaimMissing,
@@ -84,44 +84,45 @@ pub(crate) fn awaited(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding>
 }
 
 /// Reports why one of a pod's volumes cannot be attached to its node, if an Event gives the cause.
-pub(crate) fn withheld(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
+pub(crate) fn attach_failure(place: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
     storage::claims_of(pod).into_iter().find_map(|name| {
         let claim = place.get(resources::PERSISTENT_VOLUME_CLAIMS, &name)?;
         let volume = text(&claim, &["spec", "volumeName"]);
-        let called =
-            storage::unique_name(&place.of_cluster(resources::PERSISTENT_VOLUMES, volume)?)?;
+        let called = storage::unique_name(
+            &place.get_cluster_scoped(resources::PERSISTENT_VOLUMES, volume)?,
+        )?;
         let node = place.node(text(pod, &["spec", "nodeName"]))?;
         if list_at(&node, &["status", "volumesAttached"]).iter().any(|it| it["name"] == called) {
             return None;
         }
         let is_of_it = |event: &Value| text(event, &["message"]).contains(&format!("{volume:?}"));
-        let said = place.said(pod, "FailedAttachVolume", is_of_it)?;
-        let finding = if said.message.starts_with("Multi-Attach") {
+        let report = place.latest_event(pod, "FailedAttachVolume", is_of_it)?;
+        let finding = if report.message.starts_with("Multi-Attach") {
             Finding::new(
                 Reason::VolumeBusy,
-                format!("another node still has the volume of PVC {} attached", word(&name)),
+                format!("another node still has the volume of PVC {} attached", shell_safe(&name)),
                 pod::RELEASE,
             )
         } else {
             Finding::new(
                 Reason::VolumeFailed,
-                quote(&said.message),
+                quote(&report.message),
                 "Check the logs of the volume's driver",
             )
         };
-        Some(finding.since(said.first))
+        Some(finding.since(report.first))
     })
 }
 
-fn missing(place: &NamespaceView<'_>, pod: &Value, name: &str, is_made: bool) -> Finding {
-    if !is_made {
+fn missing(place: &NamespaceView<'_>, pod: &Value, name: &str, is_ephemeral: bool) -> Finding {
+    if !is_ephemeral {
         let next = "Create the PVC, or correct claimName in the pod's spec";
         return Finding::new(Reason::ClaimMissing, format!("there is no PVC {name}"), next);
     }
-    match place.said(pod, "FailedBinding", |_| true) {
-        Some(said) => Finding::new(
+    match place.latest_event(pod, "FailedBinding", |_| true) {
+        Some(report) => Finding::new(
             Reason::ClaimMissing,
-            quote(&said.message),
+            quote(&report.message),
             "Correct the volumeClaimTemplate, or raise the limit",
         ),
         None => Finding::waiting(Reason::Starting, format!("PVC {name} is about to be created")),
@@ -132,7 +133,7 @@ impl Claim<'_, '_> {
     fn told(self) -> Trouble {
         let about = self.place.about(KIND, object::name(self.object));
         let (does, finding) = if object::deletion_timestamp(self.object).is_some() {
-            ("is still terminating", self.ending())
+            ("is still terminating", self.terminating())
         } else if text(self.object, &["status", "phase"]) != "Bound" {
             let finding = self.without_volume().unwrap_or_else(|| self.without_node());
             (
@@ -142,24 +143,24 @@ impl Claim<'_, '_> {
                     ..finding
                 },
             )
-        } else if let Some(lost) = holds(self.object, "VolumeLost") {
+        } else if let Some(lost) = true_condition(self.object, "VolumeLost") {
             let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and restore the \
              data into a new PVC";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
             ("has lost its data", finding.with(Severity::Critical))
         } else if let Some(finding) = self.closed() {
             ("is unavailable", finding)
-        } else if let Some(finding) = self.growing() {
+        } else if let Some(finding) = self.expansion() {
             ("has not been expanded yet", finding)
-        } else if let Some(said) = holds(self.object, "VolumeDegraded") {
+        } else if let Some(report) = true_condition(self.object, "VolumeDegraded") {
             let next = "Bring that machine back online, or make sure that another has free space; `podium volumes` shows the \
              replicas' sync progress";
-            let because = quote(text(said, &["message"]));
+            let because = quote(text(report, &["message"]));
             ("is missing a replica", Finding::new(Reason::VolumeDegraded, because, next))
         } else {
             return about.fine(&format!(
                 "is bound to volume {}",
-                word(text(self.object, &["spec", "volumeName"]))
+                shell_safe(text(self.object, &["spec", "volumeName"]))
             ));
         };
         finding.told(&about, &format!("{about} {does}"))
@@ -167,22 +168,22 @@ impl Claim<'_, '_> {
 
     /// Diagnoses a replicated volume that has no in-sync replica on an available machine.
     fn closed(self) -> Option<Finding> {
-        let said = holds(self.object, "VolumeClosed")?;
+        let report = true_condition(self.object, "VolumeClosed")?;
         let next = format!(
             "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volumes \
              accept-loss {} -n {}` shows what data is lost",
-            word(object::name(self.object)),
+            shell_safe(object::name(self.object)),
             self.place.name
         );
-        let finding = Finding::new(Reason::VolumeClosed, quote(text(said, &["message"])), next);
+        let finding = Finding::new(Reason::VolumeClosed, quote(text(report, &["message"])), next);
         Some(finding.with(Severity::Critical))
     }
 
     /// Diagnoses an unbound PVC. Returns `None` if it is bound or is waiting for the scheduler to select a node.
     fn without_volume(self) -> Option<Finding> {
         let (name, volume) = (
-            word(storage::class_of(self.object)),
-            word(text(self.object, &["spec", "volumeName"])),
+            shell_safe(storage::class_of(self.object)),
+            shell_safe(text(self.object, &["spec", "volumeName"])),
         );
         let by_hand = "Create a PersistentVolume with the PVC's storage class, size, accessModes and volumeMode";
         let class = match text(self.object, &["status", "phase"]) {
@@ -196,8 +197,8 @@ impl Claim<'_, '_> {
                 );
             }
             _ if !volume.is_empty() => {
-                let said = self.place.said(self.object, "FailedBinding", |_| true);
-                let because = said.map_or_else(
+                let report = self.place.latest_event(self.object, "FailedBinding", |_| true);
+                let because = report.map_or_else(
                     || format!("it cannot bind to PersistentVolume {volume}"),
                     |it| quote(&it.message),
                 );
@@ -215,7 +216,7 @@ impl Claim<'_, '_> {
                     &next,
                 ));
             }
-            _ => self.place.of_cluster(resources::STORAGE_CLASSES, &name),
+            _ => self.place.get_cluster_scoped(resources::STORAGE_CLASSES, &name),
         };
         let Some(class) = class else {
             let next = "Create the StorageClass, or recreate the PVC with a class from `kubectl get storageclass`";
@@ -225,19 +226,19 @@ impl Claim<'_, '_> {
                 next,
             ));
         };
-        let failure = self.place.said(self.object, "ProvisioningFailed", |it| {
+        let failure = self.place.latest_event(self.object, "ProvisioningFailed", |it| {
             it["source"]["component"] != "persistentvolume-controller"
         });
-        let provisioner = word(text(&class, &["provisioner"]));
-        if let Some(said) =
+        let provisioner = shell_safe(text(&class, &["provisioner"]));
+        if let Some(report) =
             failure.filter(|it| self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last))
         {
             let next = format!(
                 "Correct the PVC or its StorageClass, or fix the error that {provisioner} reports"
             );
             return Some(
-                Finding::new(Reason::ProvisioningFailed, quote(&said.message), next)
-                    .since(said.first),
+                Finding::new(Reason::ProvisioningFailed, quote(&report.message), next)
+                    .since(report.first),
             );
         }
         if class["volumeBindingMode"] == "WaitForFirstConsumer"
@@ -265,9 +266,9 @@ impl Claim<'_, '_> {
     fn without_node(self) -> Finding {
         let pods = self.pods().unwrap_or_default();
         let unplaced = pods.iter().filter(|it| text(it, &["spec", "nodeName"]).is_empty());
-        let mut ailing =
+        let mut unhealthy =
             unplaced.filter_map(|it| Some((object::name(it), pod::examine(self.place, it)?.1)));
-        match ailing.next() {
+        match unhealthy.next() {
             Some((name, finding)) => Finding {
                 because: format!("its pod {name} is not scheduled: {}", finding.because),
                 ..finding
@@ -282,7 +283,7 @@ impl Claim<'_, '_> {
         }
     }
 
-    fn growing(self) -> Option<Finding> {
+    fn expansion(self) -> Option<Finding> {
         let (wanted, has) = (
             storage::requested(self.object),
             quantity::of(at(self.object, &["status", "capacity", "storage"]))?,
@@ -292,11 +293,13 @@ impl Claim<'_, '_> {
         }
         let failed = ["ControllerResizeError", "NodeResizeError"]
             .into_iter()
-            .find_map(|it| holds(self.object, it));
-        let said = self.place.said(self.object, "VolumeResizeFailed", |_| true);
-        let said = said.filter(|it| self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last));
+            .find_map(|it| true_condition(self.object, it));
+        let report = self.place.latest_event(self.object, "VolumeResizeFailed", |_| true);
+        let report =
+            report.filter(|it| self.place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last));
         Some(
-            match failed.map(|it| text(it, &["message"])).or(said.as_ref().map(|it| &*it.message)) {
+            match failed.map(|it| text(it, &["message"])).or(report.as_ref().map(|it| &*it.message))
+            {
                 Some(why) => Finding::new(
                     Reason::GrowthFailed,
                     quote(why),
@@ -312,7 +315,7 @@ impl Claim<'_, '_> {
         )
     }
 
-    fn ending(self) -> Finding {
+    fn terminating(self) -> Finding {
         let since = object::deletion_timestamp(self.object);
         let others: Vec<&str> =
             object::finalizers(self.object).filter(|it| *it != CLAIM_PROTECTION).collect();
@@ -334,15 +337,17 @@ impl Claim<'_, '_> {
             ),
             None => namespace::finalizers(&others.join(", ")),
         };
-        finding.with(self.place.inquiry.patient(ENDS_WITHIN_SECONDS, since)).since(since)
+        finding
+            .with(self.place.inquiry.severity_after_grace(DELETION_GRACE_SECONDS, since))
+            .since(since)
     }
 
     /// Builds a finding that becomes a warning only after the PVC's provisioning grace period.
     fn patient(self, reason: Reason, because: String, next: &str) -> Finding {
-        let severity = self
-            .place
-            .inquiry
-            .patient(MADE_WITHIN_SECONDS, object::creation_timestamp(self.object));
+        let severity = self.place.inquiry.severity_after_grace(
+            PROVISIONING_GRACE_SECONDS,
+            object::creation_timestamp(self.object),
+        );
         Finding::new(reason, because, next).with(severity)
     }
 

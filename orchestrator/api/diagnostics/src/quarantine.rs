@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::Reason;
 use crate::namespace::{NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
 use crate::summary::text;
-use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, word};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 /// With [`EVENT_BYTES_MAX`], this bounds what Events written by a tenant can cost.
 const EVENTS_MAX: usize = 2 * crate::LISTED_MAX;
@@ -79,7 +79,7 @@ fn trouble(event: &Value) -> Trouble {
     let [kind, namespace, name, part] =
         ["kind", "namespace", "name", "fieldPath"].map(|it| involved(event, it));
     let (about, component) =
-        (ObjectRef::new(kind, namespace, name), word(text(event, &["reportingComponent"])));
+        (ObjectRef::new(kind, namespace, name), shell_safe(text(event, &["reportingComponent"])));
     let what = match part {
         "" => format!("{about} is quarantined by {component}"),
         part => format!("On {about}, {} is quarantined by {component}", quote(part)),
@@ -87,10 +87,10 @@ fn trouble(event: &Value) -> Trouble {
     let next =
         "This is a bug in Podium; please report it. Change the object to retry it, or delete it";
     let finding = Finding::new(Reason::Quarantined, quote(text(event, &["message"])), next);
-    let told = finding
+    let diagnosis = finding
         .with(Severity::Critical)
         .since(time_of(&event["firstTimestamp"]))
         .told(&about, &what);
     // The object may have another diagnosis under its plain name.
-    Trouble { name: format!("{}:quarantined", told.name), ..told }
+    Trouble { name: format!("{}:quarantined", diagnosis.name), ..diagnosis }
 }

@@ -11,15 +11,15 @@ use serde_json::Value;
 
 use crate::namespace::NamespaceView;
 use crate::summary::{ObjectSummary, text};
-use crate::trouble::{Finding, Severity, Trouble, of_one, quote};
+use crate::trouble::{Finding, Severity, Trouble, quote, rank_and_name};
 use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 
 /// Maximum number of pods diagnosed for a Service without endpoints.
-const ASKED_MAX: usize = 16;
+const EXAMINED_PODS_MAX: usize = 16;
 /// Maximum number of label suggestions for a selector that matches no pod.
-const OFFERED_MAX: usize = 4;
+const SUGGESTIONS_MAX: usize = 4;
 /// Grace period, because a Service and its pods are created together, in any order.
-const PODS_COME_WITHIN_SECONDS: i64 = 5;
+const PODS_GRACE_SECONDS: i64 = 5;
 /// These Services are served by the nodes themselves.
 const BUILT_IN: [(&str, &str); 2] = [(DEFAULT, "kubernetes"), (SYSTEM, "kube-dns")];
 
@@ -34,7 +34,7 @@ pub(crate) struct Template {
 #[derive(Default)]
 pub(crate) struct Slices<'a> {
     glances: Vec<ObjectSummary<'a>>,
-    leads: OnceCell<EndpointSummary>,
+    summary: OnceCell<EndpointSummary>,
 }
 
 /// Summary of a Service's EndpointSlices.
@@ -50,13 +50,13 @@ struct EndpointSummary {
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut walks = 0;
     let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
-    let told = services.filter_map(|service| {
+    let diagnosed = services.filter_map(|service| {
         serving(place, &service).map(|it| vec![it]).or_else(|| {
             walks += 1;
             (walks <= LISTED_MAX).then(|| without_endpoints(place, &service))
         })
     });
-    told.take_while(|_| !place.is_spent()).flatten().filter(Trouble::is_wrong).collect()
+    diagnosed.take_while(|_| !place.is_spent()).flatten().filter(Trouble::is_wrong).collect()
 }
 
 /// Diagnoses the named Service.
@@ -74,12 +74,12 @@ pub(crate) fn troubles(place: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
 /// A pending LoadBalancer address is a separate problem: endpoints will not fix it.
 fn without_endpoints(place: &NamespaceView<'_>, service: &Value) -> Vec<Trouble> {
     let pending = load_balancer::of(place, service).filter(|it| it.reason == Reason::NoAddress);
-    of_one(pending.into_iter().chain([empty(place, service)]).collect())
+    rank_and_name(pending.into_iter().chain([empty(place, service)]).collect())
 }
 
 /// Whether a Service has a ready endpoint.
 pub(crate) fn has_endpoint(place: &NamespaceView<'_>, name: &str) -> bool {
-    leads(place, name, |it| it.ready.is_some())
+    summary(place, name, |it| it.ready.is_some())
 }
 
 /// Diagnoses a Service that has ready endpoints or needs none. Returns `None` for any other.
@@ -94,7 +94,7 @@ fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     if BUILT_IN.contains(&(place.name, name)) && selector(service).is_none() {
         return Some(about.fine("is served by the nodes"));
     }
-    let pod = leads(place, name, |it| it.ready.clone())?;
+    let pod = summary(place, name, |it| it.ready.clone())?;
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());
     Some(match pod.and_then(|pod| wrong_port(place, service, &pod)) {
         Some(finding) => finding.told(&about, &format!("{about} does not reach its pods")),
@@ -108,7 +108,7 @@ fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
 fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
     let about = place.about("Service", object::name(service));
     let nowhere = format!("{about} has no ready endpoints");
-    let made = object::creation_timestamp(service);
+    let created = object::creation_timestamp(service);
     let Some(selector) = selector(service) else {
         let because = "it has no selector, and no EndpointSlice with a ready address";
         let finding = Finding::new(
@@ -117,8 +117,8 @@ fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
             "Add a selector, or create an EndpointSlice for the Service",
         );
         return finding
-            .with(place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made))
-            .since(made)
+            .with(place.inquiry.severity_after_grace(PODS_GRACE_SECONDS, created))
+            .since(created)
             .told(&about, &nowhere);
     };
     let pods = place.pods().values().flatten().filter(|it| it.is_active() && it.is_in(&selector));
@@ -144,18 +144,19 @@ fn empty(place: &NamespaceView<'_>, service: &Value) -> Trouble {
             .unwrap_or_else(waits)
             .told(&about, &nowhere);
     }
-    let worst = workload::groups(place, pods.iter().copied().take(ASKED_MAX)).into_iter().next();
+    let worst =
+        workload::groups(place, pods.iter().copied().take(EXAMINED_PODS_MAX)).into_iter().next();
     if let Some((([_, doing], finding), _)) = worst {
         return follows(finding, &format!("{nowhere}, because its pods {doing}"));
     }
-    match maker(place, &selector) {
+    match matching_workload(place, &selector) {
         Some(maker) if maker.is_wrong() => follows(maker.into_finding(), &nowhere),
         Some(maker) => {
             about.fine(&format!("has no pods, and {} currently needs none", maker.about))
         }
         None => {
-            let severity = place.inquiry.patient(PODS_COME_WITHIN_SECONDS, made);
-            unmatched(place, &selector).with(severity).since(made).told(&about, &nowhere)
+            let severity = place.inquiry.severity_after_grace(PODS_GRACE_SECONDS, created);
+            unmatched(place, &selector).with(severity).since(created).told(&about, &nowhere)
         }
     }
 }
@@ -166,7 +167,7 @@ fn selector(service: &Value) -> Option<LabelSelector> {
 }
 
 /// Calls a closure with the summary of a Service's EndpointSlices.
-fn leads<T>(
+fn summary<T>(
     place: &NamespaceView<'_>,
     service: &str,
     ask: impl FnOnce(&EndpointSummary) -> T,
@@ -180,9 +181,9 @@ fn leads<T>(
         all
     });
     let Some(own) = all.get(service) else { return ask(&EndpointSummary::default()) };
-    ask(own.leads.get_or_init(|| {
+    ask(own.summary.get_or_init(|| {
         let (mut ready, mut ports) = (None, BTreeSet::new());
-        for slice in own.glances.iter().map(ObjectSummary::whole) {
+        for slice in own.glances.iter().map(ObjectSummary::parse_full) {
             let pod = ready_endpoint(&slice).map(|it| text(it, &["targetRef", "name"]).to_owned());
             ready = ready.or(pod);
             ports.extend(
@@ -209,14 +210,14 @@ fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option
     let ports = list_at(service, &["spec", "ports"]);
     // Other pods may declare a port name that this pod lacks.
     let is_led = |port: &Value| {
-        leads(place, object::name(service), |it| it.ports.contains(text(port, &["name"])))
+        summary(place, object::name(service), |it| it.ports.contains(text(port, &["name"])))
     };
     let unnamed = ports
         .iter()
         .find(|it| it["targetPort"].is_string() && !is_declared(&it["targetPort"]) && !is_led(it));
-    let all_say =
+    let all_declare =
         list_at(pod, &["spec", "containers"]).iter().all(|it| !list_at(it, &["ports"]).is_empty());
-    let none_fits = all_say
+    let none_fits = all_declare
         && service["spec"]["clusterIP"] != "None"
         && ports.iter().all(|it| it["targetPort"].is_number() && !is_declared(&it["targetPort"]));
     let wrong = unnamed.or(ports.first().filter(|_| none_fits))?;
@@ -240,7 +241,7 @@ fn wrong_port(place: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option
 }
 
 /// Diagnoses the workload whose pod template matches the selector.
-fn maker(place: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble> {
+fn matching_workload(place: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble> {
     let templates = place.templates.get_or_init(|| {
         let kinds = workload::KINDS
             .into_iter()
@@ -267,7 +268,7 @@ fn unmatched(place: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
             pod.metadata.labels.get(it.key.as_str()).map(|value| format!("{}={value}", it.key))
         });
         offered.extend(Some(own.collect::<Vec<_>>().join(",")).filter(|it| !it.is_empty()));
-        if offered.len() == OFFERED_MAX {
+        if offered.len() == SUGGESTIONS_MAX {
             break;
         }
     }

@@ -118,15 +118,15 @@ struct PathTrace<'a> {
 
 impl<'a> PathTrace<'a> {
     fn passes(&mut self, stage: Stage, said: String) {
-        self.say(stage, Outcome::Passes, said, String::new());
+        self.record(stage, Outcome::Passes, said, String::new());
     }
 
-    fn say(&mut self, stage: Stage, outcome: Outcome, said: String, next: String) {
+    fn record(&mut self, stage: Stage, outcome: Outcome, said: String, next: String) {
         self.steps.push(Step { stage, outcome, said, next });
     }
 
     /// The name of the client's node.
-    fn home(&self) -> &'a str {
+    fn client_node(&self) -> &'a str {
         text(&self.facts.pod, &["spec", "nodeName"])
     }
 
@@ -135,8 +135,8 @@ impl<'a> PathTrace<'a> {
     }
 
     /// The address of the client's node within its pod CIDR.
-    fn home_address(&self, ipv6: bool) -> Option<IpAddr> {
-        let parts = list_at(self.node(self.home())?, &["spec", "podCIDRs"]).iter();
+    fn client_node_address(&self, ipv6: bool) -> Option<IpAddr> {
+        let parts = list_at(self.node(self.client_node())?, &["spec", "podCIDRs"]).iter();
         let mut parts = parts.filter_map(|part| part.as_str()?.parse::<Cidr>().ok());
         parts.find(|part| part.is_ipv6() == ipv6).map(Cidr::first)
     }
@@ -154,7 +154,7 @@ fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
     list_at(pod, &["status", "podIPs"]).iter().filter_map(|it| it["ip"].as_str()?.parse().ok())
 }
 
-fn has_ended(pod: &Value) -> bool {
+fn has_terminated(pod: &Value) -> bool {
     matches!(text(pod, &["status", "phase"]), "Succeeded" | "Failed")
 }
 

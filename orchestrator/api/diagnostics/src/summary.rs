@@ -101,7 +101,7 @@ impl<'a> ObjectSummary<'a> {
     }
 
     /// Parses the full object.
-    pub(crate) fn whole(&self) -> Value {
+    pub(crate) fn parse_full(&self) -> Value {
         serde_json::from_slice(self.bytes).unwrap_or_default()
     }
 
@@ -144,7 +144,7 @@ impl<'a> ObjectSummary<'a> {
     }
 
     /// Whether the pod is certainly healthy.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         let Status { phase, container_statuses, init_container_statuses, .. } = &self.status;
         let mut containers = container_statuses.iter().chain(init_container_statuses);
         let is_done = phase == "Succeeded" && self.metadata.deletion_timestamp.is_none();
@@ -169,11 +169,11 @@ pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
 }
 
 /// A condition of an object, if it is true.
-pub(crate) fn holds<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
+pub(crate) fn true_condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
     Some(condition(object, kind)).filter(|it| it["status"] == "True")
 }
 
 /// A condition's `lastTransitionTime`.
-pub(crate) fn changed(condition: &Value) -> Option<Timestamp> {
+pub(crate) fn transition_time(condition: &Value) -> Option<Timestamp> {
     time_of(&condition["lastTransitionTime"])
 }

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use crate::Reason;
 
 /// Maximum characters quoted from another component's message.
-const QUOTED_LETTERS_MAX: usize = 400;
+const QUOTED_CHARS_MAX: usize = 400;
 /// Maximum characters in a sentence, including any names in it.
-const LETTERS_MAX: usize = 900;
+const SENTENCE_CHARS_MAX: usize = 900;
 
 /// The severity of a diagnosis, most severe first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +72,7 @@ pub(crate) struct Finding {
 
 impl ObjectRef {
     pub(crate) fn new(kind: &str, namespace: &str, name: &str) -> Self {
-        Self { kind: word(kind), namespace: namespace.to_owned(), name: word(name) }
+        Self { kind: shell_safe(kind), namespace: namespace.to_owned(), name: shell_safe(name) }
     }
 
     /// Builds the diagnosis of a healthy object. `how` follows the object's name in the message.
@@ -165,7 +165,7 @@ impl Trouble {
 }
 
 /// Sorts one object's diagnoses by severity and gives each a unique name.
-pub(crate) fn of_one(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
+pub(crate) fn rank_and_name(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     troubles.sort_by_key(Trouble::rank);
     for further in troubles.iter_mut().skip(1) {
         further.name = format!("{}:{}", further.name, further.reason.as_str().to_lowercase());
@@ -174,14 +174,14 @@ pub(crate) fn of_one(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 }
 
 /// Shortens another component's message to one line for use in a sentence.
-pub(crate) fn quote(said: &str) -> String {
-    line(said, QUOTED_LETTERS_MAX)
+pub(crate) fn quote(input: &str) -> String {
+    line(input, QUOTED_CHARS_MAX)
 }
 
 /// Strips shell metacharacters from an untrusted name, because users copy the suggested commands.
-pub(crate) fn word(said: &str) -> String {
+pub(crate) fn shell_safe(input: &str) -> String {
     let is_plain = |it: &char| it.is_ascii_alphanumeric() || "._/-".contains(*it);
-    said.chars().filter(is_plain).take(253).collect()
+    input.chars().filter(is_plain).take(253).collect()
 }
 
 /// Returns the substring between two delimiters.
@@ -190,7 +190,7 @@ pub(crate) fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'
 }
 
 fn sentence(text: &str) -> String {
-    let text = line(text, LETTERS_MAX);
+    let text = line(text, SENTENCE_CHARS_MAX);
     if text.is_empty() { text } else { text + "." }
 }
 

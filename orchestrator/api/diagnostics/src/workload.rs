@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::namespace::{NamespaceView, of};
 use crate::pod::{self, PodProblem};
-use crate::summary::{ObjectSummary, changed, condition, holds, text};
+use crate::summary::{ObjectSummary, condition, text, transition_time, true_condition};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, rejected_pods};
 
 /// Time for which a failed and replaced pod is reported. The Pod object may remain for days.
-const FAILED_TOLD_SECONDS: i64 = 600;
+const FAILED_REPORTED_SECONDS: i64 = 600;
 
 pub(crate) const KINDS: [(&str, GroupResource); 7] = [
     ("CronJob", resources::CRON_JOBS),
@@ -47,11 +47,12 @@ pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     }
     for ((kind, name), pods) in place.pods() {
         if kind.is_empty() {
-            let unwell = pods.iter().filter(|it| !it.is_calm());
-            let told = unwell.map_while(|it| place.whole(it)).map(|it| pod::told(place, &it));
-            all.extend(told.filter(|_| !place.is_spent()));
+            let unhealthy = pods.iter().filter(|it| !it.is_healthy());
+            let diagnose =
+                unhealthy.map_while(|it| place.whole(it)).map(|it| pod::diagnose(place, &it));
+            all.extend(diagnose.filter(|_| !place.is_spent()));
         } else if !KINDS.iter().any(|(known, _)| known == kind) {
-            all.extend(foreign(place, kind, name).into_iter().filter(|_| !place.is_spent()));
+            all.extend(unknown_owner(place, kind, name).into_iter().filter(|_| !place.is_spent()));
         }
     }
     all
@@ -66,7 +67,7 @@ pub(crate) fn one(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trou
         !kind.is_empty() && it.0.eq_ignore_ascii_case(kind) && it.1 == name
     };
     let owner = place.pods().keys().find(is_meant);
-    owner.map(|(kind, name)| foreign(place, kind, name)).unwrap_or_default()
+    owner.map(|(kind, name)| unknown_owner(place, kind, name)).unwrap_or_default()
 }
 
 /// Groups pod problems by cause, most severe first. Pods that are merely starting are omitted if others have worse problems.
@@ -75,12 +76,12 @@ pub(crate) fn groups<'g>(
     pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
 ) -> Vec<Group> {
     let mut groups = BTreeMap::<Reason, Group>::new();
-    for glance in pods.filter(|it| !it.is_calm()) {
+    for glance in pods.filter(|it| !it.is_healthy()) {
         let Some(object) = place.whole(glance) else { break };
         let Some((doing, finding)) = pod::examine(place, &object) else { continue };
         let is_over = doing == pod::FAILED
             && (object["status"]["reason"] == "Terminated"
-                || !place.inquiry.is_within(FAILED_TOLD_SECONDS, finding.since));
+                || !place.inquiry.is_within(FAILED_REPORTED_SECONDS, finding.since));
         if is_over || finding.rank() == (Severity::Waiting, Reason::Ending) {
             continue;
         }
@@ -102,7 +103,7 @@ pub(crate) fn examine(place: &NamespaceView<'_>, kind: &str, object: &Value) -> 
     let found = match kind {
         "CronJob" => cron_job(place, &about, object),
         "Job" => job(place, &about, object),
-        _ => lasting(place, &about, object),
+        _ => long_running(place, &about, object),
     };
     settled(found)
 }
@@ -111,11 +112,11 @@ fn settled(mut found: Vec<Trouble>) -> Vec<Trouble> {
     if found.iter().any(|it| it.severity < Severity::Waiting) {
         found.retain(|it| it.severity < Severity::Waiting);
     }
-    trouble::of_one(found)
+    trouble::rank_and_name(found)
 }
 
 /// Diagnoses an owner of an unknown kind from its pods alone.
-fn foreign(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+fn unknown_owner(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     let (about, pods) = (place.about(kind, name), of(place.pods(), kind, name));
     let found = of_pods(place, &about, &pods.iter().collect::<Vec<_>>());
     if found.is_empty() {
@@ -130,25 +131,25 @@ fn of_pods<'g>(
     about: &ObjectRef,
     pods: &[&'g ObjectSummary<'g>],
 ) -> Vec<Trouble> {
-    let told = |(([one, several], finding), affected): Group| {
+    let diagnose = |(([one, several], finding), affected): Group| {
         let what = match affected {
             1 => format!("1 pod of {about} {one}"),
             _ => format!("{affected} pods of {about} {several}"),
         };
         Trouble { affected, ..finding.told(about, &what) }
     };
-    groups(place, pods.iter().copied()).into_iter().map(told).collect()
+    groups(place, pods.iter().copied()).into_iter().map(diagnose).collect()
 }
 
-fn refused(
+fn create_failure(
     place: &NamespaceView<'_>,
     about: &ObjectRef,
     owner: &Value,
-    lacks: usize,
+    missing: usize,
 ) -> Option<Trouble> {
     let finding = rejected_pods::of(place, owner)?;
     Some(Trouble {
-        affected: lacks,
+        affected: missing,
         ..finding.told(about, &format!("{about} cannot create its pods"))
     })
 }
@@ -162,7 +163,7 @@ fn number(value: &Value) -> usize {
 }
 
 /// Diagnoses a workload whose pods run indefinitely.
-fn lasting(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
+fn long_running(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
     let wanted = match &*about.kind {
         "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]),
         _ => number(&object["spec"]["replicas"]),
@@ -171,16 +172,17 @@ fn lasting(place: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<
     if about.kind == "Deployment" {
         for set in of(place.sets(), "Deployment", &about.name) {
             let own = of(place.pods(), "ReplicaSet", set.name());
-            let lacks = set.spec.replicas.saturating_sub(active(own));
-            if lacks > 0 && refusal.is_none() {
-                refusal = place.whole(set).and_then(|set| refused(place, about, &set, lacks));
+            let missing = set.spec.replicas.saturating_sub(active(own));
+            if missing > 0 && refusal.is_none() {
+                refusal =
+                    place.whole(set).and_then(|set| create_failure(place, about, &set, missing));
             }
             pods.extend(own);
         }
     } else {
         let own = of(place.pods(), &about.kind, &about.name);
         if wanted > active(own) {
-            refusal = refused(place, about, object, wanted.saturating_sub(active(own)));
+            refusal = create_failure(place, about, object, wanted.saturating_sub(active(own)));
         }
         pods.extend(own);
     }
@@ -232,7 +234,7 @@ fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> 
     };
     Some(
         finding
-            .since(changed(progress))
+            .since(transition_time(progress))
             .told(about, &format!("The rollout of {about} is not progressing")),
     )
 }
@@ -240,12 +242,12 @@ fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> 
 /// Diagnoses a Job. The result is reported on the Job or on its CronJob.
 fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble> {
     let pods = of(place.pods(), "Job", object::name(job));
-    if holds(job, "Complete").or(holds(job, "SuccessCriteriaMet")).is_some() {
+    if true_condition(job, "Complete").or(true_condition(job, "SuccessCriteriaMet")).is_some() {
         return vec![about.fine("has completed")];
     }
-    if let Some(failed) = holds(job, "Failed").or(holds(job, "FailureTarget")) {
+    if let Some(failed) = true_condition(job, "Failed").or(true_condition(job, "FailureTarget")) {
         let verdict = quote(text(failed, &["message"]));
-        let newest = pods.iter().filter(|it| !it.is_calm()).max_by_key(|it| it.created());
+        let newest = pods.iter().filter(|it| !it.is_healthy()).max_by_key(|it| it.created());
         let last = newest
             .and_then(|it| pod::examine(place, &place.whole(it)?))
             .filter(|it| it.0 == pod::FAILED);
@@ -265,7 +267,9 @@ fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble
                 "Fix the cause or raise the limit, then delete and recreate the Job",
             ),
         };
-        return vec![finding.since(changed(failed)).told(about, &format!("{about} has failed"))];
+        return vec![
+            finding.since(transition_time(failed)).told(about, &format!("{about} has failed")),
+        ];
     }
     if job["spec"]["suspend"] == true {
         return vec![suspended(about)];
@@ -276,9 +280,9 @@ fn job(place: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble
     let left = job["spec"]
         .get("completions")
         .map(|it| number(it).saturating_sub(number(&job["status"]["succeeded"])));
-    let lacks = wanted.min(left.unwrap_or(wanted)).saturating_sub(running);
-    if lacks > 0 {
-        found.extend(refused(place, about, job, lacks));
+    let missing = wanted.min(left.unwrap_or(wanted)).saturating_sub(running);
+    if missing > 0 {
+        found.extend(create_failure(place, about, job, missing));
     }
     if found.is_empty() { vec![about.fine("is running")] } else { found }
 }

@@ -143,7 +143,7 @@ async fn main() {
 
     let store = open_store(folder.join("store")).await;
     let https = HttpsClient::new(Arc::clone(&store));
-    https.reach_pods_by(Arc::new(LocalStreams));
+    https.set_pod_dialer(Arc::new(LocalStreams));
     let pipeline = Pipeline::new(
         store,
         Arc::new(SystemClock::default()),
@@ -157,7 +157,7 @@ async fn main() {
     )));
     bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], port).await.expect("first objects");
     // The store rejects this transaction if the token keys already exist.
-    let keys = tokens::beginning(TransactionId(SystemIds.random())).expect("keys");
+    let keys = tokens::initial_keys(TransactionId(SystemIds.random())).expect("keys");
     pipeline.store().submit(keys).await.expect("answered");
 
     let pki = pki::Pki::new();

@@ -47,19 +47,19 @@ use queue::{Queue, Sink};
 pub(crate) use context::{AuditContext, Origin};
 
 /// One unauthenticated request is audited per interval. At this rate the default log files hold several days.
-const STRANGER_INTERVAL: Duration = Duration::from_secs(1);
+const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
 /// Burst of audited unauthenticated requests. A client with an expired token still requests every discovery document.
-const STRANGER_BURST: u32 = 200;
+const UNAUTHENTICATED_BURST: u32 = 200;
 
 /// The audit backend of one API server.
 pub(crate) struct Auditor {
     environment: Environment,
     /// Runtime for sink tasks, separate from the thread that serves unauthenticated clients.
-    home: Handle,
+    runtime: Handle,
     key: String,
     setup: DecodeCache<Option<Arc<AuditConfig>>>,
     folder: OnceLock<PathBuf>,
-    /// Indexed by [`Sink::place`].
+    /// Indexed by [`Sink::queue_index`].
     queues: [Mutex<Queue>; 3],
     /// Number of queues being drained.
     busy: watch::Sender<usize>,
@@ -78,14 +78,14 @@ struct AuditConfig {
 struct UnauthenticatedBudget {
     /// Monotonic time until which the allowance is spent.
     spent_until: Duration,
-    left_out: u64,
+    omitted: u64,
 }
 
 impl Auditor {
-    pub(crate) fn new(environment: Environment, home: Handle) -> Arc<Self> {
+    pub(crate) fn new(environment: Environment, runtime: Handle) -> Arc<Self> {
         Arc::new(Self {
             environment,
-            home,
+            runtime,
             key: ObjectKey::new(resources::AUDIT_LOGS, "", CLUSTER).storage_key(),
             setup: DecodeCache::default(),
             folder: OnceLock::new(),
@@ -97,7 +97,7 @@ impl Auditor {
     }
 
     /// Sets the directory for audit log files.
-    pub(crate) fn write_into(&self, folder: PathBuf) {
+    pub(crate) fn set_directory(&self, folder: PathBuf) {
         // Repeated calls pass the same directory.
         let _ = self.folder.set(folder);
     }
@@ -110,15 +110,15 @@ impl Auditor {
     ) -> Option<Box<AuditContext>> {
         let setup = self.setup()?;
         let verdict = setup.policy.verdict(origin.user, asked)?;
-        let left_out = match origin.is_stranger() {
+        let omitted = match origin.is_unauthenticated() {
             true => {
                 let now = self.environment.clock.now().monotonic;
-                self.strangers.lock().unwrap_or_else(PoisonError::into_inner).let_in(now)?
+                self.strangers.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)?
             }
             false => 0,
         };
         let witness =
-            AuditContext::begin((Arc::clone(self), setup), origin, asked, verdict, left_out);
+            AuditContext::begin((Arc::clone(self), setup), origin, asked, verdict, omitted);
         Some(Box::new(witness))
     }
 
@@ -126,7 +126,7 @@ impl Auditor {
         let state = self.environment.store.local();
         let record = state.get(&self.key)?;
         let read = || AuditConfig::read(&record.value).map(Arc::new);
-        Option::clone(&self.setup.recall(&self.key, || std::iter::once(record), |_| read()))
+        Option::clone(&self.setup.get_or_parse(&self.key, || std::iter::once(record), |_| read()))
     }
 }
 
@@ -134,8 +134,9 @@ impl AuditConfig {
     fn read(record: &[u8]) -> Option<Self> {
         let object: Value = serde_json::from_slice(record).ok()?;
         let spec = &object["spec"];
-        let complain = |error: &ViewError| tracing::error!(%error, "cannot parse the audit policy");
-        let policy = from_value(&spec["policy"]).inspect_err(complain).ok()?;
+        let log_error =
+            |error: &ViewError| tracing::error!(%error, "cannot parse the audit policy");
+        let policy = from_value(&spec["policy"]).inspect_err(log_error).ok()?;
         let file = spec.get("file").map(|file| {
             let number = |field| i64_at(file, &[field]).unwrap_or(1).unsigned_abs();
             let file_bytes = number("maxSize").saturating_mul(1024 * 1024);
@@ -151,14 +152,16 @@ impl AuditConfig {
 
 impl UnauthenticatedBudget {
     /// If the rate limit allows another event, returns how many were omitted before it.
-    fn let_in(&mut self, now: Duration) -> Option<u64> {
-        let spent_until = self.spent_until.max(now).saturating_add(STRANGER_INTERVAL);
-        if spent_until > now.saturating_add(STRANGER_INTERVAL.saturating_mul(STRANGER_BURST)) {
-            self.left_out = self.left_out.saturating_add(1);
+    fn try_admit(&mut self, now: Duration) -> Option<u64> {
+        let spent_until = self.spent_until.max(now).saturating_add(UNAUTHENTICATED_INTERVAL);
+        if spent_until
+            > now.saturating_add(UNAUTHENTICATED_INTERVAL.saturating_mul(UNAUTHENTICATED_BURST))
+        {
+            self.omitted = self.omitted.saturating_add(1);
             return None;
         }
         self.spent_until = spent_until;
-        Some(std::mem::take(&mut self.left_out))
+        Some(std::mem::take(&mut self.omitted))
     }
 }
 
@@ -169,9 +172,9 @@ mod tests {
     #[test]
     fn unauthenticated_events_are_rate_limited_and_omissions_counted() {
         let (mut strangers, begin) = (UnauthenticatedBudget::default(), Duration::from_secs(5000));
-        let written = (0..1000).filter_map(|_| strangers.let_in(begin)).count();
+        let written = (0..1000).filter_map(|_| strangers.try_admit(begin)).count();
         assert_eq!(written, 200);
-        let later = begin + STRANGER_INTERVAL;
-        assert_eq!((strangers.let_in(later), strangers.let_in(later)), (Some(800), None));
+        let later = begin + UNAUTHENTICATED_INTERVAL;
+        assert_eq!((strangers.try_admit(later), strangers.try_admit(later)), (Some(800), None));
     }
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::authentication::User;
 
 pub use rules::ClusterAuthorizer;
-pub(crate) use rules::may_everything;
+pub(crate) use rules::is_superuser;
 
 /// Authorization attributes of a request.
 #[derive(Debug, Clone, Copy)]

@@ -30,7 +30,7 @@ const ROLE_ROUNDS: usize = 3;
 /// # Errors
 /// Returns store errors. The caller should retry.
 pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Result<(), Status> {
-    let pipeline = &pipeline.unhindered();
+    let pipeline = &pipeline.without_dynamic_admission();
     for name in namespace::ALL {
         let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         create(pipeline, &ObjectKey::of_namespace(name), object).await?;

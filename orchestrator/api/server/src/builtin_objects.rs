@@ -41,7 +41,7 @@ pub fn is_needed_by(object: &Value) -> bool {
 /// # Errors
 /// Returns the first write error, after attempting all writes.
 pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
-    let pipeline = &pipeline.unhindered();
+    let pipeline = &pipeline.without_dynamic_admission();
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
     let mut outcome = Ok(());
     for file in DEFINITIONS {

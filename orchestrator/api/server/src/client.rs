@@ -62,7 +62,7 @@ impl ApiError {
 
     /// Returns true if the error is transient.
     #[must_use]
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         self.code >= 500 || self.code == 429
     }
 }

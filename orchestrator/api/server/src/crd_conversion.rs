@@ -19,11 +19,11 @@ use crate::status::Status;
 use crate::webhook_client::{CallLimits, WebhookClient, WebhookTarget};
 
 /// Conversion webhook timeout, as in Kubernetes.
-const TIME: Duration = Duration::from_secs(30);
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Batch size for one ConversionReview. The object that crosses the limit is included.
 const BATCH_BYTES: usize = 1 << 20;
 /// A response may be four times the request's size plus this allowance.
-const ANSWER_SLACK_BYTES: usize = 1 << 20;
+const RESPONSE_SLACK_BYTES: usize = 1 << 20;
 
 /// Converts a CRD's objects to one version. Cheap to clone.
 #[derive(Clone)]
@@ -75,7 +75,7 @@ impl Converter {
     fn read(&self, record: &Record) -> Value {
         let mut object: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if let Some(version) = self.kind.version(api_version(&object)) {
-            fit(version, &mut object);
+            prune_and_default(version, &mut object);
         }
         object::set_resource_version(&mut object, Some(record.mod_revision.0));
         object
@@ -93,7 +93,7 @@ impl Converter {
         if let Some(webhook) =
             self.into.definition.custom.as_ref().and_then(|it| it.webhook.as_ref())
         {
-            let asked = self.ask(webhook, &mut others).await;
+            let asked = self.call_webhook(webhook, &mut others).await;
             asked.map_err(|why| {
                 Status::internal(format!("conversion webhook for {from} failed: {why}"))
             })?;
@@ -106,7 +106,11 @@ impl Converter {
         Ok(())
     }
 
-    async fn ask(&self, webhook: &Value, objects: &mut [&mut Value]) -> Result<(), String> {
+    async fn call_webhook(
+        &self,
+        webhook: &Value,
+        objects: &mut [&mut Value],
+    ) -> Result<(), String> {
         let wanted = self.into.kind.api_version();
         let known = object::list_at(webhook, &["conversionReviewVersions"]).iter();
         let version = known.filter_map(Value::as_str).find(|it| matches!(*it, "v1" | "v1beta1"));
@@ -119,8 +123,10 @@ impl Converter {
         let review = format!(
             r#"{{"apiVersion":"apiextensions.k8s.io/{version}","kind":"ConversionReview","request":{{"uid":"{uid}","desiredAPIVersion":"{wanted}","objects":{text}}}}}"#
         );
-        let patience =
-            CallLimits { time: TIME, answer_bytes: 4 * review.len() + ANSWER_SLACK_BYTES };
+        let patience = CallLimits {
+            time: WEBHOOK_TIMEOUT,
+            response_bytes_max: 4 * review.len() + RESPONSE_SLACK_BYTES,
+        };
         let callee = WebhookTarget::of(&webhook["clientConfig"]);
         let answer = self.callbacks.post(&callee, review.into(), patience).await;
         let converted = converted(&answer.map_err(|error| error.to_string())?, &uid)?;
@@ -140,7 +146,7 @@ impl Converter {
 }
 
 /// Prunes unknown fields and applies the version's defaults.
-pub(crate) fn fit(version: &Resource, object: &mut Value) {
+pub(crate) fn prune_and_default(version: &Resource, object: &mut Value) {
     crd::prune(&version.definition, object);
     version.rules().set_defaults(object);
 }
@@ -186,7 +192,7 @@ fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), St
             return Err(format!("must have the same {}: {before} != {after}", path.join(".")));
         }
     }
-    if let Some(cause) = validation::marks(&converted).first() {
+    if let Some(cause) = validation::labels_and_annotations(&converted).first() {
         return Err(format!("{}: {}", cause.field, cause.message));
     }
     for field in ["labels", "annotations"] {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_store::Record;
 
 /// Maximum cache keys, more than any cluster that fits in the store uses. Exceeding it clears the cache.
-const PLACES_MAX: usize = 4096;
+const ENTRIES_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(crate) struct DecodeCache<Text>(Mutex<BTreeMap<String, CacheEntry<Text>>>);
@@ -33,14 +33,14 @@ impl<Text> Default for DecodeCache<Text> {
 
 impl<Text> DecodeCache<Text> {
     /// Returns the parsed value for a cache key, parsing again only if its records changed.
-    pub(crate) fn recall<'a, Records: Iterator<Item = &'a Arc<Record>>>(
+    pub(crate) fn get_or_parse<'a, Records: Iterator<Item = &'a Arc<Record>>>(
         &self,
-        place: &str,
+        cache_key: &str,
         records: impl Fn() -> Records,
         read: impl FnOnce(&[Arc<Record>]) -> Text,
     ) -> Arc<Text> {
         let places = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = places().get(place).cloned();
+        let known = places().get(cache_key).cloned();
         // Records are immutable, so pointer equality is enough.
         let is_same = |known: &CacheEntry<Text>| {
             records().map(Arc::as_ptr).eq(known.records.iter().map(Arc::as_ptr))
@@ -53,13 +53,13 @@ impl<Text> DecodeCache<Text> {
         let remembered = CacheEntry { records, text: Arc::clone(&text) };
         let mut places = places();
         if remembered.records.is_empty() {
-            places.remove(place);
+            places.remove(cache_key);
             return text;
         }
-        if places.len() >= PLACES_MAX {
+        if places.len() >= ENTRIES_MAX {
             places.clear();
         }
-        places.insert(place.to_owned(), remembered);
+        places.insert(cache_key.to_owned(), remembered);
         text
     }
 }
@@ -87,7 +87,7 @@ mod tests {
     fn record_is_reparsed_only_after_replacement() {
         let (memory, read) = (DecodeCache::default(), Cell::new(0));
         let look = |records: &[Arc<Record>]| {
-            let text = memory.recall(
+            let text = memory.get_or_parse(
                 "here",
                 || records.iter(),
                 |records| {

@@ -26,7 +26,7 @@ pub trait HeartbeatSource: Send + Sync {
 /// Leader loss detection. Peer heartbeats reveal it long before a request would time out.
 pub trait LeaderMonitor: Send + Sync {
     /// Completes when a request should stop waiting because there is no leader.
-    fn silent(&self) -> BoxFuture<'_, Leaderless>;
+    fn leader_lost(&self) -> BoxFuture<'_, Leaderless>;
 }
 
 /// A period without a leader.
@@ -95,7 +95,7 @@ pub(crate) fn suffix(random: u128) -> String {
 }
 
 /// Yields once, on any executor.
-pub async fn let_others_run() {
+pub async fn yield_now() {
     let mut has_left = false;
     let leave = |context: &mut std::task::Context<'_>| {
         if std::mem::replace(&mut has_left, true) {
@@ -108,10 +108,10 @@ pub async fn let_others_run() {
 }
 
 /// Yields every few milliseconds in a long loop. `done` is the number of objects processed.
-pub(crate) async fn take_turns(done: usize) {
-    const TURN: usize = 64;
-    if done > 0 && done.is_multiple_of(TURN) {
-        let_others_run().await;
+pub(crate) async fn yield_periodically(done: usize) {
+    const YIELD_INTERVAL: usize = 64;
+    if done > 0 && done.is_multiple_of(YIELD_INTERVAL) {
+        yield_now().await;
     }
 }
 

@@ -72,7 +72,7 @@ use streams::websocket;
 
 pub use aggregation::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
 pub use connection::limits::{ClientLimits, Limits, SeatLimits};
-pub use connection::listen::{ServeError, TlsParts, serve, tls_config, tls_config_on_record};
+pub use connection::listen::{ServeError, TlsParts, serve, tls_config, tls_config_from_store};
 pub use non_resource::backups::{BackupRequest, BackupResponse, Backups};
 pub use non_resource::health::{GIT_VERSION, version};
 pub use non_resource::prometheus::ExtraMetrics;
@@ -180,48 +180,48 @@ impl Server {
     }
 
     /// Enables the admin endpoints for recovery without a leader. Call once.
-    pub fn recover_by(&self, recovery: Arc<dyn Recovery>) {
+    pub fn set_recovery(&self, recovery: Arc<dyn Recovery>) {
         // Repeated calls are ignored.
         let _ = self.recovery.set(recovery);
     }
 
     /// Enables key rotation. Call once.
-    pub fn rotate_by(&self, rotation: Arc<dyn Rotation>) {
+    pub fn set_rotation(&self, rotation: Arc<dyn Rotation>) {
         // Repeated calls are ignored.
         let _ = self.rotation.set(rotation);
     }
 
     /// Enables backup and restore for administrators. Call once.
-    pub fn back_up_by(&self, backups: Arc<dyn Backups>) {
+    pub fn set_backups(&self, backups: Arc<dyn Backups>) {
         // Repeated calls are ignored.
         let _ = self.backups.set(backups);
     }
 
     /// Enables the machine endpoints. Call once.
-    pub fn ask_machines_by(&self, machines: Arc<dyn MachineStreams>) {
+    pub fn set_machine_streams(&self, machines: Arc<dyn MachineStreams>) {
         // Repeated calls are ignored.
         let _ = self.machines.set(machines);
     }
 
     /// Sets the audit log directory. Call once.
-    pub fn audit_into(&self, folder: PathBuf) {
-        self.auditor.write_into(folder);
+    pub fn set_audit_directory(&self, folder: PathBuf) {
+        self.auditor.set_directory(folder);
     }
 
     /// Enables issuing user certificates. Call once.
-    pub fn certify_by(&self, certifier: Arc<dyn ClientCertSigner>) {
+    pub fn set_certificate_signer(&self, certifier: Arc<dyn ClientCertSigner>) {
         // Repeated calls are ignored.
         let _ = self.certifier.set(certifier);
     }
 
     /// Enables proxying to aggregated API servers. Call once.
-    pub fn aggregate_by(&self, aggregator: Arc<Aggregator>) {
+    pub fn set_aggregator(&self, aggregator: Arc<Aggregator>) {
         // Repeated calls are ignored.
         let _ = self.aggregator.set(aggregator);
     }
 
     /// Adds metrics to `/metrics`, and records request spans in `spans` while tracing is on. Call once.
-    pub fn observe_by(&self, more: Arc<dyn ExtraMetrics>, spans: Arc<Spans>) {
+    pub fn set_telemetry(&self, more: Arc<dyn ExtraMetrics>, spans: Arc<Spans>) {
         // Repeated calls are ignored.
         let _ = (self.more_metrics.set(more), self.meter.spans.set(spans));
     }
@@ -229,7 +229,7 @@ impl Server {
     /// Returns the total memory held by unauthenticated requests.
     #[must_use]
     pub fn strangers_memory_bytes(&self) -> usize {
-        self.clients.strangers_memory_bytes()
+        self.clients.unauthenticated_memory_bytes()
     }
 
     /// Returns the number of requests queued in flow control.
@@ -246,7 +246,7 @@ impl Server {
     /// Parses the request's attributes.
     fn asked<Content>(&self, request: &Request<Content>) -> RequestInfo {
         let server = self.aggregator.get().and_then(|it| it.server_of(request.uri().path()));
-        let reader = if server.is_some() { ServedBy::Another } else { ServedBy::This };
+        let reader = if server.is_some() { ServedBy::Aggregated } else { ServedBy::This };
         RequestInfo::of(request.method(), request.uri(), reader)
     }
 
@@ -299,7 +299,7 @@ impl Server {
     ) -> Reply {
         let memory = context.memory;
         let answer = match route {
-            _ if context.asked.reader == ServedBy::Another
+            _ if context.asked.reader == ServedBy::Aggregated
                 && let Some(aggregator) = self.aggregator.get()
                 && let Some(server) = aggregator.server_of(context.path) =>
             {
@@ -310,7 +310,7 @@ impl Server {
                 let request = Request::from_parts(parts.clone(), incoming);
                 self.handle_stream(context, path, request).await
             }
-            Route::Resource(path) if path.asks_machine() => {
+            Route::Resource(path) if path.is_machine_request() => {
                 let request = Request::from_parts(parts.clone(), incoming);
                 self.handle_machine(context, path, request).await
             }
@@ -325,22 +325,23 @@ impl Server {
             }
             Route::Resource(path) => {
                 let answer = self.handle_resource(context, path, incoming).await;
-                let answer = answer.map(|reply| compress::fit(reply, &parts.headers, memory));
+                let answer =
+                    answer.map(|reply| compress::maybe_compress(reply, &parts.headers, memory));
                 let watches = parts.method == Method::GET && context.query.flag("watch");
-                match watches && websocket::is_asked(&parts.headers) {
+                match watches && websocket::is_requested(&parts.headers) {
                     true => answer.and_then(|reply| watch_stream::by_socket(reply, parts.clone())),
                     false => answer,
                 }
             }
-            Route::Nowhere if context.path.starts_with(rotation::PATH) => {
+            Route::NotFound if context.path.starts_with(rotation::PATH) => {
                 self.rotate(context, parts).await
             }
-            Route::Nowhere if let Some(found) = self.backups_at(context.path) => {
+            Route::NotFound if let Some(found) = self.backups_at(context.path) => {
                 self.handle_backups(context, found, incoming).await
             }
             other => {
                 let answer = self.handle_path(context, other).await;
-                answer.map(|reply| compress::fit(reply, &parts.headers, memory))
+                answer.map(|reply| compress::maybe_compress(reply, &parts.headers, memory))
             }
         };
         let refusal = |status| response::refusal(&status, negotiate::encoding(&parts.headers));
@@ -358,7 +359,7 @@ impl Server {
         };
         let is_of_another = || self.aggregator.get().is_some_and(|it| it.server_of(path).is_some());
         match by_now() {
-            (_, Route::Nowhere | Route::NoResource)
+            (_, Route::NotFound | Route::NoResource)
                 if path.starts_with("/apis/") && !user.is_anonymous() && !is_of_another() =>
             {
                 // If the read fails, fall back to the local state.
@@ -375,9 +376,9 @@ impl Server {
         context: &RequestContext<'_>,
         route: &Route,
     ) -> Result<Reply, Status> {
-        let verb = request_info::on_path(context.method);
+        let verb = request_info::non_resource_verb(context.method);
         self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
-        if verb != "get" && !matches!(route, Route::Nowhere | Route::NoResource) {
+        if verb != "get" && !matches!(route, Route::NotFound | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());
         }
         let remote = || self.aggregator.get().map(|it| it.remote()).unwrap_or_default();
@@ -387,7 +388,7 @@ impl Server {
                 discovery::answer(route, context, &remote())
             }
             Route::OpenApi => Ok(openapi::index(context.resources, &remote())),
-            Route::OlderOpenApi => openapi::v2::document(context),
+            Route::OpenApiV2 => openapi::v2::document(context),
             Route::OpenApiDocument { group, version } => openapi::document(group, version, context),
             Route::Issuer => Ok(openid::configuration(&self.pipeline)),
             Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
@@ -395,11 +396,11 @@ impl Server {
             Route::Health(name) => Ok(health::answer(self, name, &context.query)),
             Route::Metrics => prometheus::answer(self).await,
             Route::NoResource => Err(Status::no_such_resource()),
-            Route::Nowhere | Route::Resource(_) => match self.recovery.get() {
+            Route::NotFound | Route::Resource(_) => match self.recovery.get() {
                 Some(recovery) if recovery.path() == context.path => {
                     recovery::answer(&**recovery, context).await
                 }
-                Some(_) | None => Ok(response::nowhere()),
+                Some(_) | None => Ok(response::not_found()),
             },
         }
     }

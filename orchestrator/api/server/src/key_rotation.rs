@@ -72,7 +72,7 @@ pub struct RotationInputs {
     /// Wall-clock time, which may be wrong.
     pub now: i64,
     /// Whether the current ring has had time to propagate, by the monotonic clock.
-    pub has_spread: bool,
+    pub has_propagated: bool,
     /// Automatic rotation period in seconds. `None` disables it.
     pub period: Option<i64>,
 }
@@ -109,21 +109,21 @@ impl<Key> RotationRing<Key> {
     }
 
     /// Returns true if a key awaits promotion.
-    pub fn is_turning(&self) -> bool {
+    pub fn is_rotating(&self) -> bool {
         self.announced().is_some()
     }
 
     /// Returns the step that is due, if any.
     pub fn plan(
         &self,
-        RotationInputs { now, has_spread, period }: RotationInputs,
+        RotationInputs { now, has_propagated, period }: RotationInputs,
     ) -> Option<RotationStep> {
         // A future timestamp comes from a wrong clock; do not wait for it.
         let has_passed = |since: i64, span: i64| now.abs_diff(since) >= span.unsigned_abs();
         if let Some((_, since, notice, _)) = self.announced() {
-            return (has_spread && has_passed(since, notice)).then_some(RotationStep::Promote);
+            return (has_propagated && has_passed(since, notice)).then_some(RotationStep::Promote);
         }
-        if has_spread && self.others.iter().any(|it| it.is_over(now)) {
+        if has_propagated && self.others.iter().any(|it| it.is_expired(now)) {
             return Some(RotationStep::Drop);
         }
         match (self.signer.stage, period?) {
@@ -154,7 +154,7 @@ impl<Key> RotationRing<Key> {
                 self.others.insert(0, Entry { key: make(&self.signer.key)?, stage });
             }
             RotationStep::Promote => self.promote(now),
-            RotationStep::Drop => self.others.retain(|it| !it.is_over(now)),
+            RotationStep::Drop => self.others.retain(|it| !it.is_expired(now)),
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl<Key> RotationRing<Key> {
     pub fn announce(&mut self, key: Key, now: i64, overlap: i64) -> Result<(), RingFull> {
         let stage = KeyPhase::Announced { since: now, notice: 0, overlap };
         match self.announced() {
-            Some((place, ..)) => self.others[place].stage = stage,
+            Some((index, ..)) => self.others[index].stage = stage,
             None if self.is_full() => return Err(RingFull),
             None => self.others.insert(0, Entry { key, stage }),
         }
@@ -174,18 +174,18 @@ impl<Key> RotationRing<Key> {
     }
 
     fn promote(&mut self, now: i64) {
-        let Some((place, since, _, overlap)) = self.announced() else { return };
-        std::mem::swap(&mut self.signer, &mut self.others[place]);
+        let Some((index, since, _, overlap)) = self.announced() else { return };
+        std::mem::swap(&mut self.signer, &mut self.others[index]);
         self.signer.stage = KeyPhase::Signs { since: Some(now) };
         // A leader with a slow clock must not shorten the overlap.
-        self.others[place].stage =
+        self.others[index].stage =
             KeyPhase::Retired { until: now.max(since).saturating_add(overlap) };
     }
 
     /// Returns the announced key's index and stage fields.
     fn announced(&self) -> Option<(usize, i64, i64, i64)> {
-        self.others.iter().enumerate().find_map(|(place, it)| match it.stage {
-            KeyPhase::Announced { since, notice, overlap } => Some((place, since, notice, overlap)),
+        self.others.iter().enumerate().find_map(|(index, it)| match it.stage {
+            KeyPhase::Announced { since, notice, overlap } => Some((index, since, notice, overlap)),
             KeyPhase::Signs { .. } | KeyPhase::Retired { .. } => None,
         })
     }
@@ -196,7 +196,7 @@ impl<Key> RotationRing<Key> {
 }
 
 impl<Key> Entry<Key> {
-    fn is_over(&self, now: i64) -> bool {
+    fn is_expired(&self, now: i64) -> bool {
         matches!(self.stage, KeyPhase::Retired { until } if until <= now)
     }
 }
@@ -214,7 +214,7 @@ mod tests {
     fn settle(ring: &mut RotationRing<u32>, mut sight: RotationInputs) {
         while let Some(turn) = ring.plan(sight) {
             let Ok(()) = ring.take(turn, (sight.now, YEAR), |it| Ok::<_, Infallible>(it + 1));
-            sight.has_spread = false;
+            sight.has_propagated = false;
         }
     }
 
@@ -225,9 +225,9 @@ mod tests {
     #[test]
     fn key_propagates_before_signing_and_is_trusted_for_its_overlap() {
         let mut ring = RotationRing::alone(0, None);
-        let mut at = |now, has_spread, asked: Option<u32>| {
+        let mut at = |now, has_propagated, asked: Option<u32>| {
             asked.into_iter().for_each(|key| ring.announce(key, now, DAY).expect("room"));
-            settle(&mut ring, RotationInputs { now, has_spread, period: None });
+            settle(&mut ring, RotationInputs { now, has_propagated, period: None });
             keys(&ring)
         };
         assert_eq!(at(9 * YEAR, true, None), [0], "nobody has asked");
@@ -246,7 +246,10 @@ mod tests {
             let (mut ring, mut signed) = (RotationRing::alone(0, None), Vec::new());
             for now in (0..20 * YEAR).step_by(step as usize) {
                 let known = keys(&ring);
-                settle(&mut ring, RotationInputs { now, has_spread: true, period: Some(90 * DAY) });
+                settle(
+                    &mut ring,
+                    RotationInputs { now, has_propagated: true, period: Some(90 * DAY) },
+                );
                 assert!(known.contains(&ring.signer.key), "it signs unannounced");
                 signed.retain(|(key, _)| *key != ring.signer.key);
                 signed.push((ring.signer.key, now + YEAR));
@@ -262,7 +265,7 @@ mod tests {
     fn manual_rotations_and_clock_jumps_keep_the_ring_bounded() {
         let mut ring = RotationRing::alone(0, None);
         for now in [0, YEAR / 2].into_iter().cycle().take(200) {
-            settle(&mut ring, RotationInputs { now, has_spread: true, period: Some(DAY) });
+            settle(&mut ring, RotationInputs { now, has_propagated: true, period: Some(DAY) });
         }
         assert_eq!(keys(&ring).len(), KEYS_MAX);
         assert_eq!(ring.announce(99, 0, 0), Err(RingFull));

@@ -7,7 +7,7 @@ use futures::future::select_all;
 use podium_store::{Revision, StoreHandle, WatchError};
 
 /// Delay after a failed watch. The store does not recover any faster.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Completes when a key under one of the prefixes has or may have changed after `since`. Callers must not hold a view while waiting,
 /// because it pins deleted data.
@@ -24,6 +24,6 @@ async fn under(store: &dyn StoreHandle, prefix: &str, since: Revision) {
         Err(_) => Err(WatchError::Closed),
     };
     if matches!(event, Err(WatchError::Closed)) {
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -45,7 +45,7 @@ pub trait MachineStreams: Send + Sync {
         machine: &'a str,
         _page: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
-        Box::pin(async move { Err(Status::nothing_there(format!("{machine} has no metrics"))) })
+        Box::pin(async move { Err(Status::path_not_found(format!("{machine} has no metrics"))) })
     }
 
     /// POST `machines/<name>/image`: verifies an OS image and writes it to the inactive slot. Fails with 422 and one cause per problem
@@ -70,7 +70,7 @@ pub trait MachineStreams: Send + Sync {
 
     /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the API.
     fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
-        Box::pin(async move { Err(Status::nothing_there(format!("{machine} keeps no backups"))) })
+        Box::pin(async move { Err(Status::path_not_found(format!("{machine} keeps no backups"))) })
     }
 
     /// `machines/<name>/config` and `reset`. Fails with 400 and the machine's reason if it rejects the command.

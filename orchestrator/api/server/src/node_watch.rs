@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 pub use batch::{BatchPart, SharedChanges, WatchBatch};
 pub use image_peers::lenders;
-pub use stream::{FeedError, NodeWatch, NodeWatches, PATIENCE, REMINDER, RETRY};
+pub use stream::{FeedError, HEARTBEAT_INTERVAL, NodeWatch, NodeWatches, RETRY, STREAM_TIMEOUT};
 
 /// Storage keys.
 type Keys = BTreeSet<Arc<str>>;

@@ -81,14 +81,14 @@ impl Patch {
 
     /// Returns true if the patch may read or write `metadata.managedFields`.
     #[must_use]
-    pub fn names_managers(&self) -> bool {
-        const PLACE: &str = "/metadata/managedFields";
+    pub fn touches_managed_fields(&self) -> bool {
+        const POINTER: &str = "/metadata/managedFields";
         match self {
             Self::Json(patch) => patch.0.iter().any(|operation| {
                 let path = operation.path().as_str();
-                path.starts_with(PLACE) || PLACE.starts_with(path)
+                path.starts_with(POINTER) || POINTER.starts_with(path)
             }),
-            Self::Merge(patch) | Self::Strategic(patch) => patch.pointer(PLACE).is_some(),
+            Self::Merge(patch) | Self::Strategic(patch) => patch.pointer(POINTER).is_some(),
         }
     }
 

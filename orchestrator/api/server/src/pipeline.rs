@@ -87,7 +87,7 @@ pub use served_object::ServedObject;
 pub use watch::{WatchEvent, WatchKind, Watcher};
 
 /// Maximum attempts of a conflicting write, well above normal contention.
-const MOST_ATTEMPTS: usize = 64;
+const ATTEMPTS_MAX: usize = 64;
 
 /// Static cluster configuration.
 #[derive(Debug, Clone)]
@@ -181,7 +181,7 @@ impl<'a> Target<'a> {
         ObjectKey::new(self.resource.stored_as().clone(), self.namespace, name).storage_key()
     }
 
-    fn part_name(&self) -> &'static str {
+    fn subresource_name(&self) -> &'static str {
         self.subresource.as_ref().map_or("", |part| part.name)
     }
 }
@@ -225,7 +225,7 @@ pub struct Pipeline {
     ids: Arc<dyn IdSource>,
     authorizer: Arc<dyn Authorizer>,
     admission: AdmissionChain,
-    beats: Option<Arc<dyn HeartbeatSource>>,
+    heartbeats: Option<Arc<dyn HeartbeatSource>>,
     leaders: Option<Arc<dyn LeaderMonitor>>,
     outside: ExternalServices,
     registry: Registry,
@@ -254,7 +254,7 @@ impl Pipeline {
             ids,
             authorizer,
             admission,
-            beats: None,
+            heartbeats: None,
             leaders: None,
             outside: ExternalServices::default(),
             registry,
@@ -283,8 +283,8 @@ impl Pipeline {
 
     /// Sets the source of node heartbeats, which node Leases report.
     #[must_use]
-    pub fn with_beats(mut self, beats: Arc<dyn HeartbeatSource>) -> Self {
-        self.beats = Some(beats);
+    pub fn with_heartbeats(mut self, heartbeats: Arc<dyn HeartbeatSource>) -> Self {
+        self.heartbeats = Some(heartbeats);
         self
     }
 
@@ -382,7 +382,7 @@ impl Pipeline {
 
     /// Returns false if this server has seen the storage quota exceeded.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn is_within_quota(&self) -> bool {
         !self.alarm.is_full()
     }
 
@@ -460,7 +460,7 @@ impl Pipeline {
         let is_namespace = *target.resource.stored_as() == resources::NAMESPACES;
         let subject = Subject::Object {
             resource: &target.resource,
-            subresource: target.part_name(),
+            subresource: target.subresource_name(),
             namespace: if is_namespace { target.name } else { target.namespace },
             name: target.name,
         };
@@ -472,7 +472,7 @@ impl Pipeline {
         let read = self.store.read();
         let view = match &self.leaders {
             None => read.await,
-            Some(leaders) => match select(read, leaders.silent()).await {
+            Some(leaders) => match select(read, leaders.leader_lost()).await {
                 Either::Left((view, _)) => view,
                 Either::Right((silence, _)) => return Err(Status::leaderless(&silence)),
             },
@@ -495,7 +495,7 @@ impl Pipeline {
             // Keep writes that are certain to be rejected out of the Raft log.
             let view = self.store.local();
             if !view.has_room_for(&operations, limit) {
-                return Err(self.alarm.refuse(&view, quota, limit));
+                return Err(self.alarm.reject(&view, quota, limit));
             }
             guards.push(Guard::Bytes(limit));
         }
@@ -505,10 +505,10 @@ impl Pipeline {
         let view = self.store.local();
         match (outcome.map_err(|error| Status::from_store(&error))?, limit) {
             (Outcome::Refused { guard, .. }, Some(limit)) if guard == others => {
-                Err(self.alarm.refuse(&view, quota, limit))
+                Err(self.alarm.reject(&view, quota, limit))
             }
             (outcome, _) => {
-                self.alarm.look(&view, quota);
+                self.alarm.observe(&view, quota);
                 Ok(outcome)
             }
         }

@@ -40,7 +40,7 @@ pub(crate) struct Object {
 pub(crate) enum ServedBy {
     This,
     /// An aggregated API server. Ambiguous requests are interpreted as the broader one.
-    Another,
+    Aggregated,
 }
 
 impl RequestInfo {
@@ -49,26 +49,26 @@ impl RequestInfo {
         let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
         let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         // Legacy verb-in-path form, which aggregated servers still accept.
-        let said =
+        let path_verb =
             matches!(parts[..], ["apis", _, _, "watch" | "proxy", _, ..]).then(|| parts.remove(3));
         let Some(mut object) = object(&parts, reader) else {
             return Self {
-                verb: on_path(method),
+                verb: non_resource_verb(method),
                 path: uri.path().to_owned(),
                 object: None,
                 reader,
             };
         };
-        if said == Some("proxy") {
+        if path_verb == Some("proxy") {
             object.subresource.clear();
         }
-        let verb = said.or_else(|| verb(method, uri, &mut object, reader));
-        let verb = verb.map_or_else(|| on_path(method), str::to_owned);
+        let verb = path_verb.or_else(|| verb(method, uri, &mut object, reader));
+        let verb = verb.map_or_else(|| non_resource_verb(method), str::to_owned);
         Self { verb, path: String::new(), object: Some(object), reader }
     }
 
     /// Returns true for long-running requests.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(crate) fn is_long_running(&self) -> bool {
         const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
         let part = self.object.as_ref().map_or("", |it| &it.subresource);
         self.verb == "watch" || STREAMS.contains(&part)
@@ -76,7 +76,7 @@ impl RequestInfo {
 }
 
 /// Returns the verb of a non-resource request.
-pub(crate) fn on_path(method: &Method) -> String {
+pub(crate) fn non_resource_verb(method: &Method) -> String {
     if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() }
 }
 
@@ -87,7 +87,7 @@ fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
         _ => return None,
     };
     // Locally, a custom resource may be named `status`. Kubernetes' library treats `namespaces` specially in every group.
-    let has_namespaces = group.is_empty() || reader == ServedBy::Another;
+    let has_namespaces = group.is_empty() || reader == ServedBy::Aggregated;
     let (namespace, rest) = match rest {
         // A Namespace's namespace attribute is its own name.
         ["namespaces", name] | ["namespaces", name, "status" | "finalize", ..]
@@ -135,7 +135,7 @@ fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
         // An escaped comma is not a separator. Misparsing it would let a rule for one name hide a full list.
         ServedBy::This if selector.contains('\\') => None,
         ServedBy::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
-        ServedBy::Another => selector.strip_prefix("metadata.name="),
+        ServedBy::Aggregated => selector.strip_prefix("metadata.name="),
     }?;
     let name = term.strip_prefix('=').unwrap_or(term);
     // With more terms than this one, another server might drop the selector as malformed, and list all.
@@ -196,7 +196,7 @@ mod tests {
             ("DELETE /fish?fieldSelector=metadata.name%3Df", "deletecollection g|fish|||"),
         ] {
             let request = request.replacen(' ', " /apis/g/v", 1);
-            assert_eq!(asked(&request, ServedBy::Another), expected, "{request}");
+            assert_eq!(asked(&request, ServedBy::Aggregated), expected, "{request}");
         }
     }
 }

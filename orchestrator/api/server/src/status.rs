@@ -176,7 +176,7 @@ impl Status {
 
     /// 404 with a custom message.
     #[must_use]
-    pub fn nothing_there(message: impl Into<String>) -> Self {
+    pub fn path_not_found(message: impl Into<String>) -> Self {
         Self::new(404, "NotFound", message)
     }
 
@@ -190,7 +190,7 @@ impl Status {
 
     /// 405: the CRD is terminating.
     #[must_use]
-    pub fn kind_ends(resource: &GroupResource) -> Self {
+    pub fn crd_terminating(resource: &GroupResource) -> Self {
         let message = "create not allowed while custom resource definition is terminating";
         Self::new(405, "MethodNotAllowed", message).about(resource, "")
     }
@@ -198,7 +198,7 @@ impl Status {
     /// 429: the CRD changed during the request.
     #[must_use]
     pub fn redefined() -> Self {
-        Self::too_often(REDEFINED, Duration::ZERO)
+        Self::retry_after(REDEFINED, Duration::ZERO)
     }
 
     /// Whether this is [`Status::redefined`].
@@ -292,7 +292,7 @@ impl Status {
 
     /// 409: the UID precondition failed.
     #[must_use]
-    pub fn other_uid(resource: &GroupResource, name: &str, wanted: &str, found: &str) -> Self {
+    pub fn uid_mismatch(resource: &GroupResource, name: &str, wanted: &str, found: &str) -> Self {
         let why = format!(
             "Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
         );
@@ -307,8 +307,8 @@ impl Status {
 
     /// 410: a watch starts before the oldest retained event.
     #[must_use]
-    pub fn too_old(asked: u64, oldest: u64) -> Self {
-        Self::expired(format!("too old resource version: {asked} ({oldest})"))
+    pub fn too_old(requested: u64, oldest: u64) -> Self {
+        Self::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
     /// The body is larger than any object may be.
@@ -363,7 +363,7 @@ impl Status {
 
     /// 429 with a `Retry-After` delay, which clients honour automatically.
     #[must_use]
-    pub fn too_often(message: impl Into<String>, wait: Duration) -> Self {
+    pub fn retry_after(message: impl Into<String>, wait: Duration) -> Self {
         let mut status = Self::too_many_requests(message);
         status.details.retry_after_seconds = Some(wait.as_secs().saturating_add(1));
         status
@@ -430,8 +430,8 @@ impl Status {
 
     /// The client has seen a revision that this server has not.
     #[must_use]
-    pub fn from_the_future(asked: u64, current: u64) -> Self {
-        let message = format!("Too large resource version: {asked}, current: {current}");
+    pub fn resource_version_too_large(requested: u64, current: u64) -> Self {
+        let message = format!("Too large resource version: {requested}, current: {current}");
         let mut status = Self::timeout(message);
         status.details.retry_after_seconds = Some(1);
         status.cause("ResourceVersionTooLarge", "Too large resource version", "")
@@ -455,7 +455,9 @@ impl Status {
             StoreError::TooOld { .. } => {
                 Self::expired("The resourceVersion for the provided list is too old.")
             }
-            StoreError::Future { asked, current } => Self::from_the_future(asked.0, current.0),
+            StoreError::Future { asked: requested, current } => {
+                Self::resource_version_too_large(requested.0, current.0)
+            }
             StoreError::TooLarge { limit, .. } => Self::too_large(*limit),
             StoreError::Timeout | StoreError::Expired => Self::timeout(error.to_string()),
             StoreError::NotLeader { .. } | StoreError::Stopped { .. } | StoreError::Superseded => {

@@ -16,7 +16,7 @@ use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
 /// Maximum concurrent calls: one store commit batch, and a small fraction of the store's queue.
-const TOGETHER: usize = 64;
+const CONCURRENCY: usize = 64;
 
 /// Executes independent steps and returns their results in order. Creations in the same namespace share transactions.
 pub async fn make_all(
@@ -46,7 +46,7 @@ pub async fn make_all_contained(
             Step::Create { resource, object } => {
                 let namespace = object::namespace(&object).to_owned();
                 let created = created.entry((resource, namespace)).or_default();
-                created.places.push(place);
+                created.indices.push(place);
                 created.objects.push(object);
             }
             step => {
@@ -56,23 +56,23 @@ pub async fn make_all_contained(
             }
         }
     }
-    for ((resource, namespace), CreateBatch { places, objects }) in created {
+    for ((resource, namespace), CreateBatch { indices, objects }) in created {
         let create = async move {
             let answers = match pipeline.collection(&resource, &namespace) {
                 Ok(target) => {
                     let create = pin!(pipeline.create_all(user, &target, &objects));
                     match contain_future(COMPONENT, create).await {
                         Ok(answers) => answers.into_iter().map(Ok).collect(),
-                        Err(panic) => vec![Err(panic); places.len()],
+                        Err(panic) => vec![Err(panic); indices.len()],
                     }
                 }
-                Err(status) => vec![Ok(Err(status)); places.len()],
+                Err(status) => vec![Ok(Err(status)); indices.len()],
             };
-            places.into_iter().zip(answers).collect()
+            indices.into_iter().zip(answers).collect()
         };
         calls.push(create.boxed());
     }
-    let made: Vec<Vec<_>> = stream::iter(calls).buffered(TOGETHER).collect().await;
+    let made: Vec<Vec<_>> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
     let mut made: Vec<_> = made.into_iter().flatten().collect();
     made.sort_by_key(|(place, _)| *place);
     made.into_iter().map(|(_, answer)| answer).collect()
@@ -82,7 +82,7 @@ pub async fn make_all_contained(
 #[derive(Default)]
 struct CreateBatch {
     /// Indices of the corresponding steps.
-    places: Vec<usize>,
+    indices: Vec<usize>,
     objects: Vec<Value>,
 }
 

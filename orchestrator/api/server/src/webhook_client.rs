@@ -34,7 +34,7 @@ pub trait WebhookClient: Send + Sync {
         &'a self,
         callee: &'a WebhookTarget,
         body: Bytes,
-        patience: CallLimits,
+        limits: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
 
     /// Sends an arbitrary request. Like a POST, it may be delivered twice if the connection closes during the call.
@@ -44,7 +44,7 @@ pub trait WebhookClient: Send + Sync {
         _call: WebhookRequest,
         _patience: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(async { Err(unreachable(NOBODY)) })
+        Box::pin(async { Err(unreachable(CALLS_DISABLED)) })
     }
 
     /// Opens a dedicated TLS connection within the timeout. No data has been sent on it, and HTTP/2 is not offered.
@@ -54,7 +54,7 @@ pub trait WebhookClient: Send + Sync {
         _manners: &'a TlsOptions,
         _time: Duration,
     ) -> BoxFuture<'a, Result<Connection, CallError>> {
-        Box::pin(async { Err(unreachable(NOBODY)) })
+        Box::pin(async { Err(unreachable(CALLS_DISABLED)) })
     }
 }
 
@@ -67,7 +67,7 @@ pub struct WebhookRequest {
     /// May be empty.
     pub body: Bytes,
     /// TLS options for the connection.
-    pub manners: TlsOptions,
+    pub tls_options: TlsOptions,
     /// Follow redirects to `https` URLs, repeating the same request. Only for requests without credentials.
     pub follow_redirects: bool,
 }
@@ -86,7 +86,7 @@ pub struct TlsOptions {
     /// Client certificate, sent if the server requests one.
     pub certificate: Option<Arc<CertifiedKey>>,
     /// Skips server certificate verification (`insecureSkipTLSVerify`).
-    pub trusts_anybody: bool,
+    pub insecure_skip_verify: bool,
 }
 
 /// The target of a call.
@@ -119,7 +119,7 @@ pub struct CallLimits {
     /// Total timeout, from resolving the server to the last response byte.
     pub time: Duration,
     /// Maximum response size.
-    pub answer_bytes: usize,
+    pub response_bytes_max: usize,
 }
 
 /// A failed call.
@@ -131,7 +131,7 @@ pub enum CallError {
     /// Timeout. Clients recognize it by Go's wording.
     #[error("failed to call webhook: context deadline exceeded (no answer within {0:?})")]
     TooSlow(Duration),
-    /// The response exceeds [`CallLimits::answer_bytes`].
+    /// The response exceeds [`CallLimits::response_bytes_max`].
     #[error("the response has more than {0} bytes")]
     TooLarge(usize),
     /// The response has a non-success status.
@@ -159,7 +159,7 @@ impl WebhookTarget {
     }
 }
 
-const NOBODY: &str = "outbound calls are disabled on this server";
+const CALLS_DISABLED: &str = "outbound calls are disabled on this server";
 
 fn unreachable(why: impl std::fmt::Display) -> CallError {
     CallError::Unreachable(why.to_string())
@@ -176,6 +176,6 @@ impl WebhookClient for NoWebhookClient {
         _: Bytes,
         _: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(async { Err(unreachable(NOBODY)) })
+        Box::pin(async { Err(unreachable(CALLS_DISABLED)) })
     }
 }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 #[path = "support/fixture.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
 mod fixture;
-use fixture::{Fixture, told};
+use fixture::{Fixture, describe};
 
 #[path = "pipeline/addresses.rs"]
 mod addresses;
@@ -85,7 +85,7 @@ fn deployment(name: &str) -> Value {
 }
 
 /// Code, reason and message, for comparing.
-fn told_of<T: std::fmt::Debug>(answer: Result<T, Status>) -> (u16, &'static str, String) {
+fn error_of<T: std::fmt::Debug>(answer: Result<T, Status>) -> (u16, &'static str, String) {
     let status = answer.expect_err("refused");
     (status.code, status.reason, status.message)
 }
@@ -133,44 +133,44 @@ fn error_messages_match_kubernetes() {
         let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let conflict = (409, "AlreadyExists", "configmaps \"c\" already exists".to_owned());
-        assert_eq!(told_of(world.create(resources::CONFIG_MAPS, config_map("c")).await), conflict);
+        assert_eq!(error_of(world.create(resources::CONFIG_MAPS, config_map("c")).await), conflict);
         let nowhere = json!({"metadata": {"name": "c", "namespace": "nope"}});
         let missing = (404, "NotFound", "namespaces \"nope\" not found".to_owned());
-        assert_eq!(told_of(world.create(resources::CONFIG_MAPS, nowhere).await), missing);
+        assert_eq!(error_of(world.create(resources::CONFIG_MAPS, nowhere).await), missing);
         let missing = (404, "NotFound", "deployments.apps \"x\" not found".to_owned());
         let key = ObjectKey::new(resources::DEPLOYMENTS, "default", "x");
-        assert_eq!(told_of(world.get(&key).await), missing);
-        assert_eq!(told_of(world.update(&key, deployment("x")).await), missing);
+        assert_eq!(error_of(world.get(&key).await), missing);
+        assert_eq!(error_of(world.update(&key, deployment("x")).await), missing);
 
         let mut stale = config_map("c");
         stale["metadata"]["resourceVersion"] = json!("1");
         let message = "Operation cannot be fulfilled on configmaps \"c\": the object has been modified; please apply your \
                        changes to the latest version and try again";
         let modified = (409, "Conflict", message.to_owned());
-        assert_eq!(told_of(world.update(&config_key("c"), stale).await), modified);
+        assert_eq!(error_of(world.update(&config_key("c"), stale).await), modified);
         let other = "the name of the object (zz) does not match the name on the URL (c)";
         let renamed = (400, "BadRequest", other.to_owned());
-        assert_eq!(told_of(world.update(&config_key("c"), config_map("zz")).await), renamed);
+        assert_eq!(error_of(world.update(&config_key("c"), config_map("zz")).await), renamed);
         let elsewhere = json!({"metadata": {"name": "c", "namespace": "kube-system"}});
         let message =
             "the namespace of the provided object does not match the namespace sent on the request";
         assert_eq!(
-            told_of(world.update(&config_key("c"), elsewhere).await),
+            error_of(world.update(&config_key("c"), elsewhere).await),
             (400, "BadRequest", message.to_owned())
         );
         let namespace = ObjectKey::new(resources::NAMESPACES, "", "default");
         let message = "namespaces \"default\" is forbidden: this namespace may not be deleted";
         assert_eq!(
-            told_of(world.delete(&namespace, &DeleteOptions::default()).await),
+            error_of(world.delete(&namespace, &DeleteOptions::default()).await),
             (403, "Forbidden", message.to_owned())
         );
         let bob = User::authenticated("bob", []);
         let all = world.pipeline.collection(&resources::CONFIG_MAPS, "default").expect("served");
         let message = "configmaps is forbidden: User \"bob\" cannot list resource \"configmaps\" in API group \"\" in the namespace \"default\"";
         let listed = world.pipeline.list(&bob, &all, &ListOptions::default()).await;
-        assert_eq!(told_of(listed), (403, "Forbidden", message.to_owned()));
+        assert_eq!(error_of(listed), (403, "Forbidden", message.to_owned()));
         let listed = world.pipeline.list(&User::anonymous(), &all, &ListOptions::default()).await;
-        assert_eq!(told_of(listed), (401, "Unauthorized", "Unauthorized".to_owned()));
+        assert_eq!(error_of(listed), (401, "Unauthorized", "Unauthorized".to_owned()));
     });
 }
 
@@ -223,7 +223,7 @@ fn unknown_fields_follow_field_validation_mode() {
         let message = "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: strict decoding error: \
                        unknown field \"metadata.foo\", unknown field \"dta\", duplicate field \"data.a\"";
         let strict = create("a", FieldValidation::Strict).await;
-        assert_eq!(told_of(strict), (400, "BadRequest", message.to_owned()));
+        assert_eq!(error_of(strict), (400, "BadRequest", message.to_owned()));
         let warned = create("b", FieldValidation::Warn).await.expect("created");
         assert_eq!(
             warned.warnings,
@@ -246,11 +246,11 @@ fn body_of_another_kind_is_rejected() {
         let other = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "x", "namespace": "default"}});
         let message = "Secret in version \"v1\" cannot be handled as a ConfigMap: the kind in the data does not match the path";
         let refused = (400, "BadRequest", message.to_owned());
-        assert_eq!(told_of(world.create(resources::CONFIG_MAPS, other).await), refused);
+        assert_eq!(error_of(world.create(resources::CONFIG_MAPS, other).await), refused);
         let old = json!({"apiVersion": "apps/v1beta1", "metadata": {"name": "x", "namespace": "default"}});
         let message = "the API version in the data (apps/v1beta1) does not match the expected API version (apps/v1)";
         let refused = (400, "BadRequest", message.to_owned());
-        assert_eq!(told_of(world.create(resources::DEPLOYMENTS, old).await), refused);
+        assert_eq!(error_of(world.create(resources::DEPLOYMENTS, old).await), refused);
     });
 }
 
@@ -289,7 +289,7 @@ fn unconditional_update_depends_on_the_kind() {
         world.create(resources::LEASES, lease.clone()).await.expect("created");
         let key = ObjectKey::new(resources::LEASES, "default", "l");
         let message = "Lease.coordination.k8s.io \"l\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update";
-        assert_eq!(told_of(world.update(&key, lease).await), (422, "Invalid", message.to_owned()));
+        assert_eq!(error_of(world.update(&key, lease).await), (422, "Invalid", message.to_owned()));
     });
 }
 
@@ -334,20 +334,20 @@ fn patches_meet_their_preconditions_or_change_nothing() {
         let version = object::resource_version(&made).map(str::to_owned);
         let patch = json!({"metadata": {"uid": object::uid(&made), "resourceVersion": version}, "data": {"x": "1"}});
         world.merge(&key, "", patch.clone()).await.expect("patched");
-        assert_eq!(told_of(world.merge(&key, "", patch).await).1, "Conflict");
+        assert_eq!(error_of(world.merge(&key, "", patch).await).1, "Conflict");
         let other = json!({"metadata": {"uid": "another"}, "data": {"x": "2"}});
         let message = format!(
             "Operation cannot be fulfilled on configmaps \"c\": Precondition failed: UID in precondition: another, UID in object meta: {}",
             object::uid(&made)
         );
-        assert_eq!(told_of(world.merge(&key, "", other).await), (409, "Conflict", message));
+        assert_eq!(error_of(world.merge(&key, "", other).await), (409, "Conflict", message));
         let test = json!([{"op": "test", "path": "/data/x", "value": "9"}]);
         let target = world.pipeline.target(&key).expect("served");
         let patch = Patch::json(test).expect("a patch");
         let options = WriteOptions::default();
         let refused = world.pipeline.patch(&world.admin, &target, &patch, &options).await;
         let message = "the server rejected our request due to an error in our request";
-        assert_eq!(told_of(refused), (422, "Invalid", message.to_owned()));
+        assert_eq!(error_of(refused), (422, "Invalid", message.to_owned()));
     });
 }
 
@@ -370,9 +370,9 @@ fn scale_is_a_view_of_the_replicas() {
         assert_eq!(update.expect("updated").object["spec"]["replicas"], 7);
         assert_eq!(world.get(&key).await.expect("found")["spec"]["replicas"], 7);
         let stale = world.pipeline.update(&world.admin, &target, scale.into(), &options).await;
-        assert_eq!(told_of(stale).1, "Conflict");
+        assert_eq!(error_of(stale).1, "Conflict");
         let negative = world.merge(&key, "scale", json!({"spec": {"replicas": -1}})).await;
-        assert_eq!(told_of(negative).0, 422);
+        assert_eq!(error_of(negative).0, 422);
     });
 }
 
@@ -409,7 +409,7 @@ fn pagination_is_consistent_until_compaction() {
         assert_eq!(names, ["bb", "d"]);
         assert!(rest.revision > first.revision);
         let bad = page(Some("nonsense".to_owned()));
-        assert_eq!(told_of(world.list(resources::CONFIG_MAPS, "", &bad).await).0, 400);
+        assert_eq!(error_of(world.list(resources::CONFIG_MAPS, "", &bad).await).0, 400);
     });
 }
 
@@ -471,7 +471,7 @@ fn selectors_choose_by_labels_and_fields() {
         }
         let unknown = world.list(resources::PODS, "", &by("", "spec.foo=x")).await;
         assert_eq!(
-            told_of(unknown),
+            error_of(unknown),
             (400, "BadRequest", "field label not supported: spec.foo".to_owned())
         );
     });
@@ -499,7 +499,7 @@ fn watch_reports_objects_entering_and_leaving_the_selector() {
         for _ in 0..5 {
             events.push(watcher.next().await.expect("an event"));
         }
-        let seen: Vec<String> = events.iter().map(told).collect();
+        let seen: Vec<String> = events.iter().map(describe).collect();
         assert_eq!(seen, ["ADDED a", "MODIFIED a", "DELETED a", "ADDED a", "DELETED a"]);
         let leaving = events[2].object.value();
         assert_eq!(object::label(&leaving, "l"), Some("1"));
@@ -526,7 +526,7 @@ fn watch_list_ends_initial_events_with_a_bookmark() {
             world.watch(resources::NAMESPACES, options.clone()).await.expect("a watch");
         assert!(watcher.bookmark().is_none(), "nothing may overtake the initial events");
         for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
-            assert_eq!(told(&watcher.next().await.expect("an event")), format!("ADDED {name}"));
+            assert_eq!(describe(&watcher.next().await.expect("an event")), format!("ADDED {name}"));
         }
         let end = watcher.next().await.expect("an event");
         let object = end.object.value();
@@ -534,7 +534,7 @@ fn watch_list_ends_initial_events_with_a_bookmark() {
         assert_eq!(object::annotation(&object, "k8s.io/initial-events-end"), Some("true"));
         assert_eq!(object["kind"], "Namespace");
         let wrong = WatchOptions { resource_version_match: None, ..options };
-        assert_eq!(told_of(world.watch(resources::NAMESPACES, wrong).await).0, 422);
+        assert_eq!(error_of(world.watch(resources::NAMESPACES, wrong).await).0, 422);
     });
 }
 
@@ -580,7 +580,7 @@ fn create_fails_in_a_terminating_namespace() {
             .update(&world.admin, &target, finalize.into(), &options)
             .await
             .expect("finalized");
-        assert_eq!(told_of(world.get(&namespace).await).1, "NotFound");
+        assert_eq!(error_of(world.get(&namespace).await).1, "NotFound");
     });
 }
 
@@ -603,9 +603,9 @@ fn object_is_removed_with_its_last_finalizer() {
             .expect("patched");
         assert!(world.get(&key).await.is_ok());
         let more = json!({"metadata": {"finalizers": ["a.b/two", "a.b/new"]}});
-        assert_eq!(told_of(world.merge(&key, "", more).await).0, 422);
+        assert_eq!(error_of(world.merge(&key, "", more).await).0, 422);
         world.merge(&key, "", json!({"metadata": {"finalizers": null}})).await.expect("patched");
-        assert_eq!(told_of(world.get(&key).await).1, "NotFound");
+        assert_eq!(error_of(world.get(&key).await).1, "NotFound");
     });
 }
 
@@ -616,10 +616,10 @@ fn delete_honours_preconditions() {
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
         let key = config_key("c");
         let other = DeleteOptions { uid: Some("another".to_owned()), ..DeleteOptions::default() };
-        assert_eq!(told_of(world.delete(&key, &other).await).1, "Conflict");
+        assert_eq!(error_of(world.delete(&key, &other).await).1, "Conflict");
         let stale =
             DeleteOptions { resource_version: Some("1".to_owned()), ..DeleteOptions::default() };
-        assert_eq!(told_of(world.delete(&key, &stale).await).1, "Conflict");
+        assert_eq!(error_of(world.delete(&key, &stale).await).1, "Conflict");
         let foreground = DeleteOptions {
             propagation: Some(Propagation::Foreground),
             ..DeleteOptions::default()
@@ -655,10 +655,10 @@ fn eviction_uses_the_grace_period() {
             let options = WriteOptions::default();
             world.pipeline.create(&world.admin, &target, eviction.into(), &options).await
         };
-        let (code, _, message) = told_of(evict("q", json!({})).await);
+        let (code, _, message) = error_of(evict("q", json!({})).await);
         assert_eq!((code, &*message), (400, "name in URL does not match name in Eviction object"));
         let another = json!({"preconditions": {"uid": "another"}});
-        assert_eq!(told_of(evict("p", another).await).1, "Conflict");
+        assert_eq!(error_of(evict("p", another).await).1, "Conflict");
         let written = evict("p", json!({})).await.expect("evicted").object;
         let said = (&written["kind"], &written["status"], &written["code"]);
         assert_eq!(said, (&json!("Status"), &json!("Success"), &json!(201)));
@@ -666,7 +666,7 @@ fn eviction_uses_the_grace_period() {
         assert_eq!(going["metadata"]["deletionGracePeriodSeconds"], 7);
         let now = json!({"gracePeriodSeconds": 0});
         evict("p", now).await.expect("evicted again, for good");
-        assert_eq!(told_of(evict("p", json!({})).await).1, "NotFound");
+        assert_eq!(error_of(evict("p", json!({})).await).1, "NotFound");
     });
 }
 

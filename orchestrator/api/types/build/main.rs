@@ -36,11 +36,11 @@ fn main() {
     write(Path::new(&out), "definitions.zz", &serde_json::to_vec(&definitions).expect("JSON"));
 }
 
-fn write(folder: &Path, name: &str, bytes: &[u8]) {
+fn write(directory: &Path, name: &str, bytes: &[u8]) {
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(bytes).expect("compressing to memory");
     let compressed = encoder.finish().expect("compressing to memory");
-    fs::write(folder.join(name), compressed).expect("OUT_DIR is writable");
+    fs::write(directory.join(name), compressed).expect("OUT_DIR is writable");
 }
 
 /// Extracts the schema types from the list of kinds.
@@ -72,12 +72,12 @@ fn definitions() -> BTreeMap<String, Value> {
     kinds::add(&mut generator);
     let mut definitions: BTreeMap<_, _> = generator.take_definitions(true).into_iter().collect();
     definitions.extend(podium_kinds::definitions());
-    settle_schemas(&mut definitions);
+    adjust_crd_schemas(&mut definitions);
     definitions
 }
 
 /// Publishes the union types in a CRD schema as untyped values, and the status subresource marker as an object without fields.
-fn settle_schemas(definitions: &mut BTreeMap<String, Value>) {
+fn adjust_crd_schemas(definitions: &mut BTreeMap<String, Value>) {
     for (name, schema) in definitions {
         let Some(name) = name.strip_prefix(EXTENSIONS) else { continue };
         if name == ".JSON" || name.starts_with(".JSONSchemaPropsOr") {

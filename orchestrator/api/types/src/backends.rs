@@ -44,7 +44,7 @@ impl Backend<'_> {
         self.endpoint.node_name.as_deref() == Some(node)
     }
 
-    fn serves_while_it_ends(&self) -> bool {
+    fn is_serving_terminating(&self) -> bool {
         let conditions = self.endpoint.conditions.as_ref();
         conditions.is_some_and(|it| it.serving != Some(false) && it.terminating == Some(true))
     }
@@ -70,11 +70,11 @@ pub enum SelectionReason {
     /// Ready endpoints with a hint for this node's zone.
     SameZone,
     /// Terminating endpoints that are still serving, because none is ready.
-    Ending,
+    Terminating,
 }
 
 /// Returns all endpoints of one IP family for a Service port, ready or not.
-pub fn behind<'a>(
+pub fn for_port<'a>(
     slices: impl Iterator<Item = &'a EndpointSlice>,
     port: &ServicePort,
     ipv6: bool,
@@ -98,7 +98,7 @@ pub fn behind<'a>(
 
 /// Selects the endpoints that receive connections under a traffic policy (`Local` or any other). The result may be empty.
 #[must_use]
-pub fn chosen<'a>(
+pub fn select<'a>(
     all: &[Backend<'a>],
     policy: Option<&str>,
     place: NodeTopology<'_>,
@@ -107,7 +107,10 @@ pub fn chosen<'a>(
     let allowed = all.iter().filter(|it| !is_local || it.is_on(place.node)).copied();
     let ready: Vec<_> = allowed.clone().filter(Backend::is_ready).collect();
     if ready.is_empty() {
-        return (allowed.filter(Backend::serves_while_it_ends).collect(), SelectionReason::Ending);
+        return (
+            allowed.filter(Backend::is_serving_terminating).collect(),
+            SelectionReason::Terminating,
+        );
     }
     if !is_local {
         if let Some(near) = hinted(&ready, place.node, Backend::nodes) {
@@ -151,9 +154,9 @@ mod tests {
     fn choose(endpoints: &[Value], policy: &str) -> (String, SelectionReason) {
         let slice = json!({"metadata": {}, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 80}]});
         let slice: EndpointSlice = serde_json::from_value(slice).expect("a slice");
-        assert!(behind([&slice].into_iter(), &ServicePort::default(), true).is_empty());
-        let all = behind([&slice].into_iter(), &ServicePort::default(), false);
-        let (chosen, why) = chosen(&all, Some(policy), HERE);
+        assert!(for_port([&slice].into_iter(), &ServicePort::default(), true).is_empty());
+        let all = for_port([&slice].into_iter(), &ServicePort::default(), false);
+        let (chosen, why) = select(&all, Some(policy), HERE);
         (chosen.iter().map(|it| it.address.to_string().replace("10.244.0.", "")).collect(), why)
     }
 
@@ -164,8 +167,8 @@ mod tests {
         let all =
             [endpoint(2, "n1", ending), endpoint(3, "n1", unready), endpoint(4, "n2", json!({}))];
         assert_eq!(choose(&all, "Cluster"), ("4".into(), SelectionReason::Ready));
-        assert_eq!(choose(&all[..2], "Cluster"), ("2".into(), SelectionReason::Ending));
-        assert_eq!(choose(&all, "Local"), ("2".into(), SelectionReason::Ending));
+        assert_eq!(choose(&all[..2], "Cluster"), ("2".into(), SelectionReason::Terminating));
+        assert_eq!(choose(&all, "Local"), ("2".into(), SelectionReason::Terminating));
         assert_eq!(choose(&all[1..], "Local").0, "");
     }
 

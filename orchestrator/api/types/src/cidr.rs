@@ -7,7 +7,7 @@ use std::str::FromStr;
 /// Minimum host bits that leave an allocatable address. The first and last addresses are never allocated.
 const FEWEST_HOST_BITS: u8 = 2;
 /// The longest IPv6 prefix that leaves 32 bits for an embedded IPv4 address.
-pub const LONGEST_TWIN_PREFIX: u8 = 96;
+pub const LONGEST_EMBEDDING_PREFIX: u8 = 96;
 
 /// An IP address range in CIDR form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ impl Cidr {
         let address = address.into();
         let prefix = prefix.min(width(address) - FEWEST_HOST_BITS);
         let hosts = Self { base: address, prefix }.hosts();
-        Self { base: like(address, bits(address) & !hosts), prefix }
+        Self { base: in_family_of(address, bits(address) & !hosts), prefix }
     }
 
     #[must_use]
@@ -42,7 +42,7 @@ impl Cidr {
 
     /// Whether an address is allocatable: in the range, and neither its first nor its last.
     #[must_use]
-    pub fn gives(self, address: impl Into<IpAddr>) -> bool {
+    pub fn is_allocatable(self, address: impl Into<IpAddr>) -> bool {
         let address = address.into();
         let offset = bits(address).wrapping_sub(bits(self.base));
         address.is_ipv6() == self.is_ipv6() && (1..self.hosts()).contains(&offset)
@@ -56,13 +56,13 @@ impl Cidr {
 
     /// Whether the other range is within this one.
     #[must_use]
-    pub fn holds(self, other: Self) -> bool {
+    pub fn contains(self, other: Self) -> bool {
         other.prefix >= self.prefix && Self::new(other.base, self.prefix) == self
     }
 
     #[must_use]
     pub fn overlaps(self, other: Self) -> bool {
-        self.holds(other) || other.holds(self)
+        self.contains(other) || other.contains(self)
     }
 
     /// The network address, which is not allocatable.
@@ -80,7 +80,7 @@ impl Cidr {
     /// The address at `offset` from the network address.
     #[must_use]
     pub fn at(self, offset: u32) -> IpAddr {
-        like(self.base, bits(self.base).wrapping_add(offset.into()))
+        in_family_of(self.base, bits(self.base).wrapping_add(offset.into()))
     }
 
     /// The offset of the last automatically allocated address. Very large ranges are capped at about four billion.
@@ -100,10 +100,10 @@ impl Cidr {
         clippy::arithmetic_side_effects,
         reason = "a prefix leaves at least `FEWEST_HOST_BITS`"
     )]
-    pub fn twin(self, of: Self) -> Option<Self> {
-        let fits = self.is_ipv6() && !of.is_ipv6() && self.prefix <= LONGEST_TWIN_PREFIX;
-        let base = like(self.base, bits(self.base) | bits(of.base));
-        fits.then(|| Self { base, prefix: LONGEST_TWIN_PREFIX + of.prefix })
+    pub fn embed_ipv4(self, of: Self) -> Option<Self> {
+        let fits = self.is_ipv6() && !of.is_ipv6() && self.prefix <= LONGEST_EMBEDDING_PREFIX;
+        let base = in_family_of(self.base, bits(self.base) | bits(of.base));
+        fits.then(|| Self { base, prefix: LONGEST_EMBEDDING_PREFIX + of.prefix })
     }
 
     /// The host mask.
@@ -128,7 +128,7 @@ fn bits(address: IpAddr) -> u128 {
 }
 
 /// Converts `bits` to an address of the same family as `other`.
-fn like(other: IpAddr, bits: u128) -> IpAddr {
+fn in_family_of(other: IpAddr, bits: u128) -> IpAddr {
     match other {
         IpAddr::V4(_) => Ipv4Addr::from_bits(bits as u32).into(),
         IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),
@@ -167,11 +167,15 @@ mod tests {
         let cidr: Cidr = "10.96.0.0/24".parse().expect("a range");
         assert_eq!(cidr.to_string(), "10.96.0.0/24");
         assert_eq!(cidr.first(), Ipv4Addr::new(10, 96, 0, 1));
-        for (last, gives) in [(0, false), (1, true), (254, true), (255, false)] {
-            assert_eq!(cidr.gives(Ipv4Addr::new(10, 96, 0, last)), gives, "{last}");
+        for (last, is_allocatable) in [(0, false), (1, true), (254, true), (255, false)] {
+            assert_eq!(
+                cidr.is_allocatable(Ipv4Addr::new(10, 96, 0, last)),
+                is_allocatable,
+                "{last}"
+            );
         }
-        assert!(!cidr.gives(Ipv4Addr::new(10, 95, 255, 255)));
-        assert!(!cidr.gives(Ipv4Addr::new(10, 96, 1, 1)));
+        assert!(!cidr.is_allocatable(Ipv4Addr::new(10, 95, 255, 255)));
+        assert!(!cidr.is_allocatable(Ipv4Addr::new(10, 96, 1, 1)));
         for bad in ["", "10.96.0.0", "10.96.0.0/31", "10.96.0/16", "a/8"] {
             assert!(bad.parse::<Cidr>().is_err(), "{bad}");
         }
@@ -183,20 +187,24 @@ mod tests {
         let (small, vast) = (range("fd00:96::/112"), range("fd00:96::7/48"));
         assert_eq!((small.last_offset(), vast.last_offset()), (0xfffe, u32::MAX - 1));
         assert_eq!(vast.to_string(), "fd00:96::/48");
-        assert!(vast.overlaps(small) && small.gives(small.first()) && !small.gives(small.base()));
+        assert!(
+            vast.overlaps(small)
+                && small.is_allocatable(small.first())
+                && !small.is_allocatable(small.base())
+        );
         assert!(!range("::/0").overlaps(range("0.0.0.0/0")));
-        assert!(!range("::/0").gives(Ipv4Addr::new(10, 96, 0, 1)));
+        assert!(!range("::/0").is_allocatable(Ipv4Addr::new(10, 96, 0, 1)));
         let part = range("10.244.1.0/24");
-        assert_eq!(vast.twin(part), Some(range("fd00:96::af4:100/120")));
-        assert_eq!((small.twin(part), part.twin(part)), (None, None));
+        assert_eq!(vast.embed_ipv4(part), Some(range("fd00:96::af4:100/120")));
+        assert_eq!((small.embed_ipv4(part), part.embed_ipv4(part)), (None, None));
     }
 
     #[test]
     fn cidr_contains_its_subnets() {
         let range = |text: &str| text.parse::<Cidr>().expect("a range");
-        assert!(range("10.244.0.0/16").holds(range("10.244.7.0/24")));
-        assert!(range("10.244.0.0/16").holds(range("10.244.0.0/16")));
-        assert!(!range("10.244.7.0/24").holds(range("10.244.0.0/16")));
-        assert!(!range("10.244.0.0/16").holds(range("10.245.7.0/24")));
+        assert!(range("10.244.0.0/16").contains(range("10.244.7.0/24")));
+        assert!(range("10.244.0.0/16").contains(range("10.244.0.0/16")));
+        assert!(!range("10.244.7.0/24").contains(range("10.244.0.0/16")));
+        assert!(!range("10.244.0.0/16").contains(range("10.245.7.0/24")));
     }
 }

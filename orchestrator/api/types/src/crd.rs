@@ -109,7 +109,7 @@ fn definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition
     if let Some(name) = names["listKind"].as_str() {
         kind = kind.listed_as(own(name));
     }
-    let custom = said_of(crd, version, revision);
+    let custom = version_settings(crd, version, revision);
     let status = version["subresources"]["status"].is_object().then(Subresource::status);
     let scale = custom.scale.as_ref().map(|_| Subresource::scale());
     let resource = GroupResource { group: own(group), resource: own(text(names, "plural")) };
@@ -129,7 +129,7 @@ fn definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition
     definition.selectable(items(version, "selectableFields").iter().map(selectable).collect())
 }
 
-fn said_of(crd: &Value, version: &Value, revision: u64) -> Version {
+fn version_settings(crd: &Value, version: &Value, revision: u64) -> Version {
     let conversion = &crd["spec"]["conversion"];
     Version {
         served: version["served"] == true,

@@ -15,13 +15,15 @@ pub const REBALANCE: &str = "podium.dev/rebalance";
 pub(crate) fn validate(report: &mut Report, object: &Value, own: &[&str]) {
     let path = Path::Root.child("metadata");
     let path = path.child("annotations");
-    for switch in [ROLL_ON_CHANGE, ROLL_BACK, REBALANCE] {
-        match object["metadata"]["annotations"].get(switch) {
-            Some(value) if own.contains(&switch) => {
-                report.one_of(&path.key(switch), value, &["false", "true"]);
+    for annotation in [ROLL_ON_CHANGE, ROLL_BACK, REBALANCE] {
+        match object["metadata"]["annotations"].get(annotation) {
+            Some(value) if own.contains(&annotation) => {
+                report.one_of(&path.key(annotation), value, &["false", "true"]);
             }
-            Some(_) => report
-                .forbidden(&path.key(switch), "this annotation is only supported on Deployments"),
+            Some(_) => report.forbidden(
+                &path.key(annotation),
+                "this annotation is only supported on Deployments",
+            ),
             None => {}
         }
     }

@@ -50,15 +50,18 @@ pub fn each_definition<'a>(
 
 fn each_schema<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
-    is_older: bool,
+    is_v2: bool,
     mut take: impl FnMut(&str, &Value),
 ) {
-    let mut document = Document { is_older, ..Document::default() };
+    let mut document = Document { is_v2, ..Document::default() };
     let mut groups = BTreeSet::<(Name, Name)>::new();
     for resource in resources {
         groups.insert((resource.kind.group.clone(), resource.kind.version.clone()));
         if resource.has(Verb::List) {
-            take(&list_schema_name(&resource.kind), &document.worded(list_schema(&resource.kind)));
+            take(
+                &list_schema_name(&resource.kind),
+                &document.converted(list_schema(&resource.kind)),
+            );
         }
         document.kind(&resource.kind);
         let parts = resource.definition.subresources.iter();
@@ -106,13 +109,13 @@ struct Document {
     /// Custom resource schemas, which are decompressed one at a time.
     given: BTreeMap<String, Schema>,
     /// Whether the document is OpenAPI v2.
-    is_older: bool,
+    is_v2: bool,
 }
 
 impl Document {
     /// Converts a v3 schema to this document's OpenAPI version.
-    fn worded(&self, mut schema: Value) -> Value {
-        if self.is_older {
+    fn converted(&self, mut schema: Value) -> Value {
+        if self.is_v2 {
             older(&mut schema);
         }
         schema
@@ -146,10 +149,10 @@ impl Document {
                 let mut schema =
                     serde_json::from_str(definition).expect("packed by the build script");
                 finish(&name, &mut schema, &mut referred);
-                self.worded(schema)
+                self.converted(schema)
             } else if let Some(given) = self.given.get(&name).and_then(Schema::given) {
                 referred.insert(METADATA.to_owned());
-                if self.is_older { crd::older(given) } else { crd::newer(given) }
+                if self.is_v2 { crd::v2(given) } else { crd::v3(given) }
             } else {
                 continue;
             };

@@ -6,11 +6,11 @@ use crate::kinds::resources;
 use crate::object::{at, i64_at, list_at, str_at};
 use crate::qos::{self, QosClass};
 use crate::quantity::{self, Quantity};
-use crate::requirements::{RequirementKind, ResourceAmounts, held};
+use crate::requirements::{RequirementKind, ResourceAmounts, effective_spec};
 use crate::{GroupResource, ObjectKey, storage};
 
 /// Resources that every container must specify if a quota limits them.
-const SAID_BY_EACH: [(&str, RequirementKind, &str); 6] = [
+const REQUIRED_PER_CONTAINER: [(&str, RequirementKind, &str); 6] = [
     ("cpu", RequirementKind::Requests, "cpu"),
     ("limits.cpu", RequirementKind::Limits, "cpu"),
     ("limits.memory", RequirementKind::Limits, "memory"),
@@ -34,15 +34,15 @@ const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
 
 /// An object's usage under a quota with this spec.
 #[must_use]
-pub fn taken(spec: &Value, resource: &GroupResource, object: &Value) -> ResourceAmounts {
+pub fn charged(spec: &Value, resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let pod = (*resource == resources::PODS).then(|| PodScopes::of(at(object, &["spec"])));
     if !counts(spec, pod.as_ref()) {
         return ResourceAmounts::new();
     }
     let hard = at(spec, &["hard"]);
-    let mut taken = usage(resource, object);
-    taken.retain(|name, _| hard.get(name).is_some());
-    taken
+    let mut charged = usage(resource, object);
+    charged.retain(|name, _| hard.get(name).is_some());
+    charged
 }
 
 /// Whether a quota with these limits tracks objects of a resource.
@@ -68,7 +68,7 @@ pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
         return of_claim(old) != of_claim(new);
     }
     let may = *resource == resources::PODS || *resource == resources::SERVICES;
-    may && (held(old) != held(new) || is_finished(old) != is_finished(new))
+    may && (effective_spec(old) != effective_spec(new) || is_finished(old) != is_finished(new))
 }
 
 /// An object's usage, under every name by which a quota can limit it.
@@ -77,7 +77,7 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let mut usage = ResourceAmounts::from([(format!("count/{resource}"), one)]);
     if *resource == resources::PODS {
         if !is_finished(object) {
-            usage.extend(of_pod_spec(&held(object)));
+            usage.extend(of_pod_spec(&effective_spec(object)));
         }
         return usage;
     }
@@ -144,7 +144,7 @@ struct PodScopes {
     /// Empty for none.
     priority_class: String,
     /// The pod has cross-namespace affinity or anti-affinity.
-    looks_abroad: bool,
+    has_cross_namespace_affinity: bool,
 }
 
 impl PodScopes {
@@ -153,7 +153,7 @@ impl PodScopes {
             terminating: i64_at(spec, &["activeDeadlineSeconds"]).is_some_and(|it| it >= 0),
             qos: qos::class_of(spec),
             priority_class: str_at(spec, &["priorityClassName"]).unwrap_or_default().to_owned(),
-            looks_abroad: looks_abroad(at(spec, &["affinity"])),
+            has_cross_namespace_affinity: has_cross_namespace_affinity(at(spec, &["affinity"])),
         }
     }
 
@@ -164,7 +164,7 @@ impl PodScopes {
             "BestEffort" => self.qos == QosClass::BestEffort,
             "NotBestEffort" => self.qos != QosClass::BestEffort,
             "PriorityClass" => !self.priority_class.is_empty(),
-            "CrossNamespacePodAffinity" => self.looks_abroad,
+            "CrossNamespacePodAffinity" => self.has_cross_namespace_affinity,
             _ => false,
         }
     }
@@ -183,7 +183,7 @@ impl PodScopes {
     }
 }
 
-fn looks_abroad(affinity: &Value) -> bool {
+fn has_cross_namespace_affinity(affinity: &Value) -> bool {
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let preferred = "preferredDuringSchedulingIgnoredDuringExecution";
     let kinds = ["podAffinity", "podAntiAffinity"].map(|kind| at(affinity, &[kind]));
@@ -213,7 +213,7 @@ fn counts(quota: &Value, pod: Option<&PodScopes>) -> bool {
 
 /// Lists the requests and limits that a quota requires but containers omit: `cpu for: a,b; memory for: b`.
 #[must_use]
-pub fn unsaid(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
+pub fn unspecified(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     let containers =
         || list_at(spec, &["initContainers"]).iter().chain(list_at(spec, &["containers"]));
     let lacks = |bound: RequirementKind, name: &str| {
@@ -222,7 +222,7 @@ pub fn unsaid(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
         names.sort_unstable();
         names.join(",")
     };
-    let missing = SAID_BY_EACH.iter().filter(|(limit, ..)| limited.contains_key(*limit));
+    let missing = REQUIRED_PER_CONTAINER.iter().filter(|(limit, ..)| limited.contains_key(*limit));
     let missing = missing.map(|(limit, bound, name)| (limit, lacks(*bound, name)));
     let missing: Vec<String> = missing
         .filter(|(_, containers)| !containers.is_empty())
@@ -248,7 +248,7 @@ pub fn prefix(namespace: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{PodScopes, counts, list, unsaid, usage};
+    use super::{PodScopes, counts, list, unspecified, usage};
     use crate::kinds::resources;
     use crate::requirements::amounts;
 
@@ -297,11 +297,12 @@ mod tests {
     #[test]
     fn quota_requires_every_container_to_set_limited_resources() {
         let hard = amounts(&json!({"limits.cpu": "1", "requests.cpu": "1", "pods": "2"}));
-        let said =
+        let specified =
             json!({"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1"}}, "name": "a"});
-        assert_eq!(unsaid(&hard, &json!({"containers": [said]})), None);
+        assert_eq!(unspecified(&hard, &json!({"containers": [specified]})), None);
         assert_eq!(
-            unsaid(&hard, &json!({"containers": [said, {"name": "c"}, {"name": "b"}]})).as_deref(),
+            unspecified(&hard, &json!({"containers": [specified, {"name": "c"}, {"name": "b"}]}))
+                .as_deref(),
             Some("limits.cpu for: b,c; requests.cpu for: b,c")
         );
     }

@@ -21,7 +21,7 @@ pub fn translate(mut rest: &str) -> Result<String, &'static str> {
             }
             '\\' => out.push_str(&written(escape(&mut rest)?)),
             '[' => class(&mut rest, &mut out)?,
-            '{' if !counts(rest)? => out.push_str("\\{"),
+            '{' if !is_repetition(rest)? => out.push_str("\\{"),
             letter => out.push(letter),
         }
     }
@@ -35,7 +35,7 @@ enum Item {
 }
 
 /// Whether the text after a brace is a repetition: `2}`, `2,}` or `2,5}`.
-fn counts(rest: &str) -> Result<bool, &'static str> {
+fn is_repetition(rest: &str) -> Result<bool, &'static str> {
     let (inner, behind) =
         rest.split_at(rest.find(|it| !matches!(it, '0'..='9' | ',')).unwrap_or(0));
     let (least, most) = inner.split_once(',').unwrap_or((inner, ""));

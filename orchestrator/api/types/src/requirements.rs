@@ -66,7 +66,7 @@ impl RequirementKind {
 
 /// The pod's spec, with the containers' actual resources wherever a downward resize is still pending.
 #[must_use]
-pub fn held(pod: &Value) -> Cow<'_, Value> {
+pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
     let mut spec = Cow::Borrowed(at(pod, &["spec"]));
     for (list, statuses) in
         [("containers", "containerStatuses"), ("initContainers", "initContainerStatuses")]

@@ -358,7 +358,7 @@ pub trait Rules: Send + Sync {
     }
 
     /// Preserves the fields that a subresource update must not change. For `status`, everything outside the status is already preserved.
-    fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
+    fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
         let _ = (part, new, old);
     }
 
@@ -368,12 +368,12 @@ pub trait Rules: Send + Sync {
     }
 
     /// Whether an update changes the desired state.
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         new.get("spec") != old.get("spec")
     }
 
     /// Validates an object name and returns the errors.
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_subdomain(name)
     }
 
@@ -388,7 +388,7 @@ pub trait Rules: Send + Sync {
     }
 
     /// Validates a subresource update against the stored object `old`.
-    fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
+    fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
         let _ = (report, part, object, old);
     }
 

@@ -99,7 +99,7 @@ impl Schema {
 
     /// The original CRD schema, parsed again on each call.
     pub(crate) fn given(&self) -> Option<Value> {
-        self.as_custom().map(CrdSchema::given)
+        self.as_custom().map(CrdSchema::original)
     }
 
     /// The root of a custom resource's structural schema.

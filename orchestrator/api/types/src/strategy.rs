@@ -31,7 +31,7 @@ pub fn prepare_update(
             if part == "status" {
                 update_status(new, old, definition.rules.metadata_of_status());
             }
-            definition.rules.prepare_part(part, new, old);
+            definition.rules.prepare_subresource(part, new, old);
         }
     }
 }
@@ -42,13 +42,13 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     }
     definition.rules.prepare_update(new, old);
     let generation = if definition.counts_generations {
-        let said = |object| without_zeros(&definition.forms[0].kind.schema, object);
-        let (wanted, before) = (said(new), said(old));
+        let normalized = |object| without_zeros(&definition.forms[0].kind.schema, object);
+        let (wanted, before) = (normalized(new), normalized(old));
         if wanted["spec"] == before["spec"] {
             // Writing back a semantically equal spec is not a change.
             keep(map_of(new), old, "spec");
         }
-        let more = i64::from(definition.rules.needs_action(&wanted, &before));
+        let more = i64::from(definition.rules.changes_generation(&wanted, &before));
         Some(object::generation(old).max(1).saturating_add(more).into())
     } else {
         Some(at(old, &["metadata", "generation"]).clone()).filter(|value| !value.is_null())

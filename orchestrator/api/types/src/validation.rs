@@ -91,7 +91,7 @@ pub fn update(definition: &ResourceDefinition, new: &Value, old: &Value) -> Vec<
 
 /// Validates an update through a subresource, such as `status` or `approval`.
 #[must_use]
-pub fn update_part(
+pub fn update_subresource(
     definition: &ResourceDefinition,
     part: &str,
     new: &Value,
@@ -102,24 +102,24 @@ pub fn update_part(
     if part == "status" {
         definition.rules.validate_status(&mut report, new);
     }
-    definition.rules.validate_part(&mut report, part, new, old);
+    definition.rules.validate_subresource(&mut report, part, new, old);
     ratchet::on_update(report, definition, old)
 }
 
 /// Validates the labels and annotations of an object that was not decoded.
 #[must_use]
-pub fn marks(object: &Value) -> Vec<Cause> {
+pub fn labels_and_annotations(object: &Value) -> Vec<Cause> {
     let (mut report, path) = (Report::default(), Path::Root.child("metadata"));
-    let said = &object["metadata"];
+    let meta = &object["metadata"];
     for field in ["labels", "annotations"] {
         let is_texts =
-            said[field].as_object().is_some_and(|map| map.values().all(Value::is_string));
-        if !is_texts && !said[field].is_null() {
+            meta[field].as_object().is_some_and(|map| map.values().all(Value::is_string));
+        if !is_texts && !meta[field].is_null() {
             report.forbidden(&path.child(field), "must be a map of strings");
         }
     }
-    metadata::labels(&mut report, &path.child("labels"), &said["labels"]);
-    metadata::annotations(&mut report, &path.child("annotations"), said);
+    metadata::labels(&mut report, &path.child("labels"), &meta["labels"]);
+    metadata::annotations(&mut report, &path.child("annotations"), meta);
     report.into_causes()
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn validate(report: &mut Report, what: &str, spec: &Value) {
     report.not_negative(&path.child("replicas"), &spec["replicas"]);
     report.not_negative(&path.child("minReadySeconds"), &spec["minReadySeconds"]);
     let selected = selector(report, &path.child("selector"), what, &spec["selector"]);
-    lasting_template(report, &path.child("template"), selected.as_ref(), &spec["template"]);
+    long_running_template(report, &path.child("template"), selected.as_ref(), &spec["template"]);
 }
 
 /// Validates a workload's selector and returns it if it is valid.
@@ -41,7 +41,7 @@ pub(crate) fn selector(
 }
 
 /// Validates a template for pods that run until they are deleted.
-pub(crate) fn lasting_template(
+pub(crate) fn long_running_template(
     report: &mut Report,
     path: &Path<'_>,
     selector: Option<&LabelSelector>,
@@ -97,7 +97,7 @@ pub(crate) fn amount(report: &mut Report, path: &Path<'_>, value: &Value) {
 }
 
 /// Validates a count, or a percentage of at most 100.
-pub(crate) fn share(report: &mut Report, path: &Path<'_>, value: &Value) {
+pub(crate) fn bounded_amount(report: &mut Report, path: &Path<'_>, value: &Value) {
     amount(report, path, value);
     if int_or_string::percentage(value).is_some_and(|percent| percent > 100) {
         report.invalid(path, value.clone(), "must not be greater than 100%");
@@ -120,9 +120,9 @@ pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
 
 /// Rejects selectors on labels that the controller sets, since it would then fail to find its own pods and revisions.
 pub(crate) fn reserved_labels(report: &mut Report, spec: &Value, labels: &[&str]) {
-    let asked = list_at(spec, &["selector", "matchExpressions"]).iter().map(|it| text(it, "key"));
-    let asked = asked.chain(entries(&spec["selector"], "matchLabels").map(|(label, _)| label));
-    for label in asked.filter(|label| labels.contains(label)) {
+    let keys = list_at(spec, &["selector", "matchExpressions"]).iter().map(|it| text(it, "key"));
+    let keys = keys.chain(entries(&spec["selector"], "matchLabels").map(|(label, _)| label));
+    for label in keys.filter(|label| labels.contains(label)) {
         let detail = format!("the label {label} is set by the controller");
         report.forbidden(&Path::Root.child("spec").child("selector"), &detail);
     }

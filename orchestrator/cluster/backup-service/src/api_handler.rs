@@ -54,7 +54,7 @@ impl BackupHandler {
                 return Ok(json!(restore::mark(&backups.store.read().await?).map(|it| it.0)));
             }
             ("POST", wire::RESTORE) => return Ok(json!(backups.begin(read(body).await?).await?)),
-            ("PUT", wire::KEY) => self.set_key(Key::parse(&whole(body).await?)?).await?,
+            ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?).await?,
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
             ("POST", wire::RECORDS) => backups.fill(about, read(body).await?).await?,
             ("POST", wire::END) => backups.end(about, read(body).await?).await?,
@@ -88,22 +88,22 @@ impl BackupHandler {
             let _ = sink.send(archive::end(&failure.unwrap_or_default())).await;
         });
         let entries = stream::poll_fn(move |context| entries.poll_recv(context)).map(Bytes::from);
-        Ok(stream::iter([Bytes::from_static(archive::BEGINNING)]).chain(entries).map(Ok).boxed())
+        Ok(stream::iter([Bytes::from_static(archive::MAGIC)]).chain(entries).map(Ok).boxed())
     }
 }
 
 async fn read<T: DeserializeOwned>(body: ImageBody) -> anyhow::Result<T> {
-    Ok(postcard::from_bytes(&whole(body).await?)?)
+    Ok(postcard::from_bytes(&read_body(body).await?)?)
 }
 
-async fn whole(mut body: ImageBody) -> anyhow::Result<Vec<u8>> {
-    let mut whole = Vec::new();
+async fn read_body(mut body: ImageBody) -> anyhow::Result<Vec<u8>> {
+    let mut read_body = Vec::new();
     while let Some(part) = body.next().await {
-        whole.extend_from_slice(&part?);
+        read_body.extend_from_slice(&part?);
         ensure!(
-            whole.len() <= TRANSACTION_LIMIT_BYTES,
+            read_body.len() <= TRANSACTION_LIMIT_BYTES,
             "the request body exceeds the transaction size limit"
         );
     }
-    Ok(whole)
+    Ok(read_body)
 }

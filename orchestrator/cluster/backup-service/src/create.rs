@@ -13,10 +13,10 @@ use podium_store::View;
 use tokio::time::Instant;
 
 use super::snapshots::{self, Source};
-use super::{Backups, PATIENCE};
+use super::{Backups, FRAME_TIMEOUT};
 
-/// Time allowed per MiB, on top of [`PATIENCE`] for the whole volume, so that a slow machine cannot delay other volumes.
-const PART_PATIENCE: Duration = Duration::from_secs(1);
+/// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other volumes.
+const TIMEOUT_PER_CHUNK: Duration = Duration::from_secs(1);
 
 impl Backups {
     /// Writes all objects of a backup except its root.
@@ -32,7 +32,7 @@ impl Backups {
             self.drop_snapshots().await?;
             match self.take_volume(writer, &source).await {
                 Ok(volume) => root.volumes.push(volume),
-                Err(error) if is_of_receiver(&error) => {
+                Err(error) if is_destination_error(&error) => {
                     self.drop_snapshots().await?;
                     return Err(error);
                 }
@@ -76,7 +76,7 @@ impl Backups {
         let (node, name) = self.snapshot(source).await?;
         let taken = self.pipeline.now().wall.as_second();
         let (mut session, MachineResponse::Size(bytes)) =
-            self.ask(&node, &MachineRequest::Give(name)).await?
+            self.send_request(&node, &MachineRequest::Give(name)).await?
         else {
             bail!("unexpected response from {node} to the snapshot read request");
         };
@@ -84,14 +84,14 @@ impl Backups {
             bytes <= source.bytes_max,
             "{node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
         );
-        let (mut index, mut patience) = (Index::default(), PATIENCE);
+        let (mut index, mut patience) = (Index::default(), FRAME_TIMEOUT);
         loop {
             let asked = Instant::now();
-            let piece = frame::hear(&mut session, FRAME_BYTES, patience).await;
+            let piece = frame::receive(&mut session, FRAME_BYTES, patience).await;
             patience = patience
-                .saturating_add(PART_PATIENCE)
+                .saturating_add(TIMEOUT_PER_CHUNK)
                 .saturating_sub(asked.elapsed())
-                .min(PATIENCE);
+                .min(FRAME_TIMEOUT);
             match piece.with_context(|| node.clone())? {
                 VolumeChunk::Bytes(at, data) => {
                     let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
@@ -107,6 +107,6 @@ impl Backups {
 }
 
 /// Whether the backup destination caused the error. Misplaced chunks are the source machine's fault.
-fn is_of_receiver(error: &anyhow::Error) -> bool {
+fn is_destination_error(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|it| !matches!(it, &BackupError::Inconsistent(_)))
 }

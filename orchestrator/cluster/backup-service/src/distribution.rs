@@ -14,12 +14,12 @@ use podium_types::kind::resources;
 use podium_types::{Machine, ObjectKey};
 use tokio::sync::mpsc;
 
-use super::{Backups, PATIENCE, hear, key};
+use super::{Backups, FRAME_TIMEOUT, key, read_response};
 
 /// Number of workers served concurrently. 10,000 workers take a few minutes, at the same load on the leader as 20.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Timeout per worker. A slow worker blocks only its own slot.
-const LIMIT: Duration = Duration::from_secs(600);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Backups {
     pub(super) async fn supply_workers(&self) -> anyhow::Result<JobOutcome> {
@@ -53,16 +53,17 @@ impl Backups {
         });
         let (ask, entries) = (&ask, &entries[..]);
         let supply = |worker: String| async move {
-            let supplied = tokio::time::timeout(LIMIT, self.supply(&worker, ask, entries)).await;
+            let supplied =
+                tokio::time::timeout(WORKER_TIMEOUT, self.supply(&worker, ask, entries)).await;
             let error = supplied.context("the transfer timed out").and_then(|it| it).err()?;
             Some(format!("{worker}: {error:#}"))
         };
-        let ended = stream::iter(workers).map(supply).buffer_unordered(AT_ONCE);
+        let ended = stream::iter(workers).map(supply).buffer_unordered(CONCURRENCY);
         let failed: Vec<String> = ended.filter_map(std::future::ready).collect().await;
-        let words = format!("{} of {count} workers have {name}", count - failed.len());
+        let message = format!("{} of {count} workers have {name}", count - failed.len());
         Ok(match failed.first() {
-            None => JobOutcome::Done(words),
-            Some(first) => JobOutcome::Partly(format!("{words}; {first}")),
+            None => JobOutcome::Done(message),
+            Some(first) => JobOutcome::Partly(format!("{message}; {first}")),
         })
     }
 
@@ -72,7 +73,8 @@ impl Backups {
         ask: &MachineRequest,
         entries: &[Bytes],
     ) -> anyhow::Result<()> {
-        let (mut session, MachineResponse::Wanted(wanted)) = self.ask(worker, ask).await? else {
+        let (mut session, MachineResponse::Wanted(wanted)) = self.send_request(worker, ask).await?
+        else {
             bail!("the worker did not list its missing backup entries");
         };
         ensure!(
@@ -83,10 +85,10 @@ impl Backups {
             let entry = entries
                 .get(place as usize)
                 .context("the worker requested a nonexistent backup entry")?;
-            frame::say(&mut session, entry, PATIENCE).await?;
+            frame::send(&mut session, entry, FRAME_TIMEOUT).await?;
         }
         ensure!(
-            hear(&mut session, PATIENCE).await? == MachineResponse::Done,
+            read_response(&mut session, FRAME_TIMEOUT).await? == MachineResponse::Done,
             "the worker did not confirm storing the backup"
         );
         Ok(())
@@ -101,6 +103,6 @@ fn workers(view: &View) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::MACHINES, None);
     let machines =
         view.range(&prefix).filter_map(|it| serde_json::from_slice::<Machine>(&it.value).ok());
-    let workers = machines.filter(|it| !it.votes());
+    let workers = machines.filter(|it| !it.is_voter());
     workers.filter_map(|it| it.metadata.name).filter(is_node).collect()
 }

@@ -51,7 +51,7 @@ pub use worker_copy::WorkerCopyStore;
 /// Store key of the backup key. It is outside `/registry/`, so that permission to read Secrets does not expose the CA key in a backup.
 const KEY: &str = "/podium/backup-key";
 /// Timeout for one frame, long enough to read 1 MiB from a slow disk.
-const PATIENCE: Duration = Duration::from_secs(60);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A voter's backup service.
 pub struct Backups {
@@ -81,28 +81,32 @@ impl Backups {
     }
 
     /// Sends a request to a machine and returns the session and the first response.
-    async fn ask(
+    async fn send_request(
         &self,
         machine: &str,
-        ask: &MachineRequest,
+        send_request: &MachineRequest,
     ) -> anyhow::Result<(Session, MachineResponse)> {
-        let mut session = self.reach(machine).await?;
-        frame::say(&mut session, ask, PATIENCE).await?;
-        let answer = hear(&mut session, PATIENCE).await?;
+        let mut session = self.connect(machine).await?;
+        frame::send(&mut session, send_request, FRAME_TIMEOUT).await?;
+        let answer = read_response(&mut session, FRAME_TIMEOUT).await?;
         Ok((session, answer))
     }
 
-    async fn reach(&self, machine: &str) -> anyhow::Result<Session> {
-        let opened = tokio::time::timeout(PATIENCE, self.machines.backups(machine)).await;
-        let connection =
-            opened.with_context(|| format!("timed out connecting to {machine}"))?.map_err(told)?;
+    async fn connect(&self, machine: &str) -> anyhow::Result<Session> {
+        let opened = tokio::time::timeout(FRAME_TIMEOUT, self.machines.backups(machine)).await;
+        let connection = opened
+            .with_context(|| format!("timed out connecting to {machine}"))?
+            .map_err(status_error)?;
         Ok(tokio::io::join(connection.reader, connection.writer))
     }
 }
 
 /// Reads a response and converts a rejection into an error.
-async fn hear(session: &mut Session, patience: Duration) -> anyhow::Result<MachineResponse> {
-    match frame::hear(session, FRAME_BYTES, patience).await? {
+async fn read_response(
+    session: &mut Session,
+    patience: Duration,
+) -> anyhow::Result<MachineResponse> {
+    match frame::receive(session, FRAME_BYTES, patience).await? {
         MachineResponse::Refused(why) => bail!("{why:.300}"),
         answer => Ok(answer),
     }
@@ -131,6 +135,6 @@ fn all<T: DeserializeOwned>(view: &View, resource: &GroupResource) -> Vec<T> {
     view.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
 }
 
-fn told(status: Status) -> anyhow::Error {
+fn status_error(status: Status) -> anyhow::Error {
     anyhow::anyhow!(status.message)
 }

@@ -14,12 +14,12 @@ use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
-use super::{PATIENCE, WorkerCopyStore};
+use super::{FRAME_TIMEOUT, WorkerCopyStore};
 
 /// Size of the pipe buffer between the handler and the session.
 const BUFFER_BYTES: usize = 128 * 1024;
 /// Timeout for the voter, which may be retrying bucket requests or serving a slow client.
-const VOTER_PATIENCE: std::time::Duration = std::time::Duration::from_secs(600);
+const VOTER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
 
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
@@ -34,9 +34,12 @@ impl BackupAgent {
             if let Err(error) = holder.serve(&mut own).await {
                 tracing::warn!("backup request failed: {error:#}");
                 // The voter may have disconnected.
-                let _ =
-                    frame::say(&mut own, &MachineResponse::Refused(format!("{error:#}")), PATIENCE)
-                        .await;
+                let _ = frame::send(
+                    &mut own,
+                    &MachineResponse::Refused(format!("{error:#}")),
+                    FRAME_TIMEOUT,
+                )
+                .await;
             }
         });
         let (reader, writer) = tokio::io::split(other);
@@ -45,20 +48,22 @@ impl BackupAgent {
 
     async fn serve(&self, session: &mut DuplexStream) -> anyhow::Result<()> {
         // A voter that only probes reachability sends no request.
-        let Ok(ask) = frame::hear(session, FRAME_BYTES, PATIENCE).await else { return Ok(()) };
+        let Ok(ask) = frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await else {
+            return Ok(());
+        };
         match ask {
-            MachineRequest::Give(name) => return self.give(session, name).await,
+            MachineRequest::Give(name) => return self.send_snapshot(session, name).await,
             MachineRequest::Take(file) => self.take(session, file).await?,
             MachineRequest::Keep(copy) => self.spare.keep(session, copy).await?,
         }
-        Ok(frame::say(session, &MachineResponse::Done, PATIENCE).await?)
+        Ok(frame::send(session, &MachineResponse::Done, FRAME_TIMEOUT).await?)
     }
 
-    async fn give(&self, session: &mut DuplexStream, name: String) -> anyhow::Result<()> {
+    async fn send_snapshot(&self, session: &mut DuplexStream, name: String) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let opened = spawn_blocking(move || disks.read_snapshot(&name, CHUNK_BYTES as u64));
         let (bytes, mut parts) = opened.await??;
-        frame::say(session, &MachineResponse::Size(bytes), PATIENCE).await?;
+        frame::send(session, &MachineResponse::Size(bytes), FRAME_TIMEOUT).await?;
         loop {
             let read = spawn_blocking(move || (parts.next().map(|it| it.map(piece)), parts));
             let next;
@@ -66,7 +71,7 @@ impl BackupAgent {
             let next = next
                 .unwrap_or_else(|| Ok(VolumeChunk::End))
                 .unwrap_or_else(|it| VolumeChunk::Failed(it.to_string()));
-            frame::say(session, &next, VOTER_PATIENCE).await?;
+            frame::send(session, &next, VOTER_TIMEOUT).await?;
             if !matches!(next, VolumeChunk::Bytes(..)) {
                 return Ok(());
             }
@@ -98,9 +103,10 @@ impl BackupAgent {
             )
         });
         if wanted.await.is_ok() {
-            frame::say(session, &MachineResponse::Go, PATIENCE).await?;
+            frame::send(session, &MachineResponse::Go, FRAME_TIMEOUT).await?;
             loop {
-                let piece: VolumeChunk = frame::hear(session, FRAME_BYTES, VOTER_PATIENCE).await?;
+                let piece: VolumeChunk =
+                    frame::receive(session, FRAME_BYTES, VOTER_TIMEOUT).await?;
                 let is_last = !matches!(piece, VolumeChunk::Bytes(..));
                 if pieces.send(piece).await.is_err() || is_last {
                     break;

@@ -15,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use podium_backup::format::BackupManifest;
 use podium_backup::schedule::{self, Job, JobOutcome, NextAction};
-use podium_backup::{Bucket, Key, Reader, Writer, surplus};
+use podium_backup::{Bucket, Key, Reader, Writer, prunable};
 use podium_node_common::http_client;
 use podium_store::{LeaderState, StoreHandle, View};
 use podium_types::kind::resources;
@@ -25,20 +25,20 @@ use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{Backups, key, object, plan_key, plan_of, told};
+use super::{Backups, key, object, plan_key, plan_of, status_error};
 
 /// Maximum sleep between schedule checks, because the clock may be stepped during a wait.
-const LOOK: Duration = Duration::from_secs(300);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry delay after a store error.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Number of objects deleted concurrently per leadership check.
-const REMOVED_AT_ONCE: usize = 16;
+const DELETE_BATCH: usize = 16;
 
 impl Backups {
     /// Reconciles the BackupPlan whenever this member is the leader.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.tidy().await;
+            self.clean_up().await;
             loop {
                 let standing = self.store.standing();
                 tokio::select! {
@@ -46,7 +46,7 @@ impl Backups {
                     _ = self.store.standing_other_than(standing) => {}
                 }
                 if standing.leads {
-                    self.tidy().await;
+                    self.clean_up().await;
                 }
             }
         })
@@ -55,11 +55,11 @@ impl Backups {
     async fn lead(&self, standing: LeaderState) {
         let mut follower = Informer::new(self.store.clone(), plan_key().storage_key());
         follower.next().await;
-        self.tidy().await;
+        self.clean_up().await;
         loop {
             let pause = self.step(standing).await.unwrap_or_else(|error| {
                 tracing::warn!("cannot reconcile the BackupPlan, retrying: {error:#}");
-                Some(AGAIN)
+                Some(RETRY_DELAY)
             });
             tokio::select! {
                 _ = follower.next() => {}
@@ -78,16 +78,17 @@ impl Backups {
         let job = match schedule::next(&plan, now) {
             NextAction::Do(job) => job,
             NextAction::Wait(until) => {
-                return Ok(until.map(|until| until.duration_since(now).unsigned_abs().min(LOOK)));
+                return Ok(until
+                    .map(|until| until.duration_since(now).unsigned_abs().min(RESYNC_INTERVAL)));
             }
         };
         let mut latest = None;
         let ended = match job {
             Job::Backup => {
                 if plan.status.writing {
-                    sleep(Bucket::REQUEST_LIMIT.saturating_mul(2)).await;
+                    sleep(Bucket::REQUEST_TIMEOUT.saturating_mul(2)).await;
                 }
-                self.say(&plan, json!({"writing": true}), standing).await?;
+                self.patch_status(&plan, json!({"writing": true}), standing).await?;
                 self.back_up(&plan, standing, &mut latest).await
             }
             Job::Rehearsal => self.rehearse(&plan).await,
@@ -98,7 +99,7 @@ impl Backups {
         let mut status = schedule::after(&plan, job, &ending, self.pipeline.now().wall);
         status.latest = latest.unwrap_or(status.latest);
         status.writing &= job != Job::Backup;
-        self.say(&plan, json!(status), standing).await?;
+        self.patch_status(&plan, json!(status), standing).await?;
         Ok(Some(Duration::ZERO))
     }
 
@@ -109,7 +110,7 @@ impl Backups {
         Ok(view)
     }
 
-    async fn say(
+    async fn patch_status(
         &self,
         plan: &BackupPlan,
         status: Value,
@@ -118,7 +119,7 @@ impl Backups {
         self.confirm(standing).await?;
         let patch = json!({"metadata": {"uid": plan.metadata.uid}, "status": status});
         let step = Step::Patch { key: plan_key(), subresource: Some("status"), patch };
-        self.call(step).await.map(drop).map_err(told)
+        self.call(step).await.map(drop).map_err(status_error)
     }
 
     async fn back_up(
@@ -129,16 +130,16 @@ impl Backups {
     ) -> anyhow::Result<JobOutcome> {
         let (key, bucket) = self.bucket(plan)?;
         let (reader, mut writer) =
-            (Reader { key: &key, shelf: &bucket }, Writer::new(&key, &bucket));
+            (Reader { key: &key, storage: &bucket }, Writer::new(&key, &bucket));
         // After a failed rehearsal, do not reuse chunks: an unreadable chunk would corrupt all future backups.
         let rehearsal = &plan.status.rehearsal;
-        let is_doubted = rehearsal.has_failed() && rehearsal.tried >= plan.status.backup.succeeded;
-        if !is_doubted {
-            writer.build_on(&bucket).await?;
+        let is_suspect = rehearsal.has_failed() && rehearsal.tried >= plan.status.backup.succeeded;
+        if !is_suspect {
+            writer.reuse_chunks(&bucket).await?;
         }
         let mut root = self.take(&mut writer, self.confirm(standing).await?).await?;
         if !root.failed.is_empty() {
-            writer.build_on(&bucket).await?;
+            writer.reuse_chunks(&bucket).await?;
             writer.carry_over(reader, &mut root).await?;
         }
         self.confirm(standing).await?;
@@ -166,8 +167,8 @@ impl Backups {
         (own, keep): (&str, usize),
         standing: LeaderState,
     ) -> anyhow::Result<()> {
-        for names in surplus(reader, own, keep).await? {
-            for some in names.chunks(REMOVED_AT_ONCE) {
+        for names in prunable(reader, own, keep).await? {
+            for some in names.chunks(DELETE_BATCH) {
                 self.confirm(standing).await?;
                 let removals: Vec<_> = some.iter().map(|name| bucket.delete(name)).collect();
                 futures::future::join_all(removals).await.into_iter().collect::<Result<(), _>>()?;
@@ -178,7 +179,7 @@ impl Backups {
 
     async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<JobOutcome> {
         let (key, bucket) = self.bucket(plan)?;
-        let reader = Reader { key: &key, shelf: &bucket };
+        let reader = Reader { key: &key, storage: &bucket };
         // Read the latest backup by name, so that the rehearsal fails if the bucket has lost it.
         let name = Some(plan.status.latest.as_str()).filter(|name| !name.is_empty());
         let root = reader.root(name).await?;

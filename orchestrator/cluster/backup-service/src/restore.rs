@@ -30,10 +30,10 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Backups, all, hear};
+use super::{Backups, all, read_response};
 
 /// Timeout for a machine to sync a volume to disk after receiving its last chunk.
-const SYNCING: Duration = Duration::from_secs(1800);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Runs `work` while no restore is in progress, and restarts it after a restore.
 pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: impl Fn() -> Work) {
@@ -132,7 +132,8 @@ impl Backups {
     ) -> anyhow::Result<()> {
         let VolumeDelivery { backup, machine, file } = delivery;
         filling(&self.store.read().await?, &backup)?;
-        let (mut session, answer) = self.ask(&machine, &MachineRequest::Take(file)).await?;
+        let (mut session, answer) =
+            self.send_request(&machine, &MachineRequest::Take(file)).await?;
         if answer == MachineResponse::Go {
             while let Some(part) = body.next().await {
                 // If the machine stops reading, its response gives the reason.
@@ -142,7 +143,7 @@ impl Backups {
             }
             let _ = session.flush().await;
             ensure!(
-                hear(&mut session, SYNCING).await? == MachineResponse::Done,
+                read_response(&mut session, SYNC_TIMEOUT).await? == MachineResponse::Done,
                 "{machine} did not confirm storing the volume"
             );
         }

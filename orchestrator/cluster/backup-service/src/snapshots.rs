@@ -18,14 +18,14 @@ use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{Backups, all, object, told};
+use super::{Backups, all, object, status_error};
 
 /// Name prefix of backup snapshots.
 const PREFIX: &str = "backup-";
 /// Snapshot timeout, extended by the same amount per GiB of the volume.
-const TAKING: Duration = Duration::from_secs(120);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for a snapshot's deletion, because the next snapshot may need the space.
-const ERASING: Duration = Duration::from_secs(20);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size tolerance: a volume is rounded up to whole MiB and may have grown since the state was read.
 const SLACK_BYTES: u64 = 1 << 30;
 
@@ -46,7 +46,7 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         |it: &Allotment| it.metadata.labels.iter().any(|labels| labels.contains_key(LABEL));
     let singles = all::<Allotment>(view, &resources::ALLOTMENTS).into_iter();
     let singles = singles.filter(|it| {
-        it.status.was_made() && it.spec.nfs.is_none() && !it.spec.erase && !is_own(it)
+        it.status.was_created() && it.spec.nfs.is_none() && !it.spec.erase && !is_own(it)
     });
     let singles = singles.map(|Allotment { metadata, spec, status }| {
         let sort = if spec.snapshot { VolumeKind::Snapshot } else { VolumeKind::Local };
@@ -103,9 +103,9 @@ impl Backups {
         let Volume { handle, node, disk, block, sort, bytes, .. } = source.volume.clone();
         let (node_name, origin) = match sort {
             VolumeKind::Snapshot => return Ok((node, handle)),
-            VolumeKind::Local => (self.reach(&node).await.map(|_| node)?, handle),
+            VolumeKind::Local => (self.connect(&node).await.map(|_| node)?, handle),
             VolumeKind::Replicated => {
-                (self.copy_to_read(&handle).await?, format!("{SOURCE_PREFIX}{handle}"))
+                (self.replica_to_read(&handle).await?, format!("{SOURCE_PREFIX}{handle}"))
             }
         };
         let (name, claim) = (format!("{PREFIX}{:032x}", SystemIds.random()), source.claim.clone());
@@ -124,9 +124,9 @@ impl Backups {
         });
         self.call(Step::Create { resource: resources::ALLOTMENTS, object: order })
             .await
-            .map_err(told)?;
+            .map_err(status_error)?;
         self.store.read().await?;
-        let limit = TAKING
+        let limit = SNAPSHOT_TIMEOUT
             .saturating_mul(u32::try_from((bytes >> 30).saturating_add(1)).unwrap_or(u32::MAX));
         let is_decided = |it: Option<&Allotment>| {
             it.is_none_or(|it| {
@@ -149,7 +149,7 @@ impl Backups {
 
     /// Returns a reachable machine with an in-sync replica. A secondary is preferred if the volume can spare one: pods wait while the
     /// primary's replica is read.
-    async fn copy_to_read(&self, handle: &str) -> anyhow::Result<String> {
+    async fn replica_to_read(&self, handle: &str) -> anyhow::Result<String> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
         let volume: ReplicatedVolume =
             object(&self.store.local(), &key).context("the ReplicatedVolume no longer exists")?;
@@ -158,7 +158,7 @@ impl Backups {
             (!volume.can_snapshot(copy.id), Some(copy.id) == volume.status.writer)
         });
         for copy in copies {
-            if self.reach(&copy.node_name).await.is_ok() {
+            if self.connect(&copy.node_name).await.is_ok() {
                 return Ok(copy.node_name.clone());
             }
         }
@@ -178,7 +178,7 @@ impl Backups {
             };
             let machine =
                 object::<Machine>(&view, &ObjectKey::new(resources::MACHINES, "", voter.clone()));
-            let is_of_another = *voter != self.name && machine.is_some_and(|it| it.votes());
+            let is_of_another = *voter != self.name && machine.is_some_and(|it| it.is_voter());
             if is_of_another || metadata.deletion_timestamp.is_some() {
                 continue;
             }
@@ -193,19 +193,19 @@ impl Backups {
                 })
                 .await
             {
-                Err(status) if status.code != 404 => return Err(told(status)),
+                Err(status) if status.code != 404 => return Err(status_error(status)),
                 _ => deleted.insert(name),
             };
         }
         for name in deleted {
             // If the machine is down, the snapshot is deleted when it returns.
-            let _ = timeout(ERASING, self.until(&name, |it| it.is_none())).await;
+            let _ = timeout(DELETE_TIMEOUT, self.until(&name, |it| it.is_none())).await;
         }
         Ok(())
     }
 
     /// Deletes orphaned snapshots between backups. A running backup does its own cleanup.
-    pub(super) async fn tidy(&self) {
+    pub(super) async fn clean_up(&self) {
         let Ok(_alone) = self.snapshots.try_lock() else { return };
         if let Err(error) = self.drop_snapshots().await {
             tracing::debug!("cannot clean up backup snapshots: {error:#}");
@@ -213,13 +213,17 @@ impl Backups {
     }
 
     /// Waits until the Allotment satisfies the predicate, and returns it.
-    async fn until(&self, name: &str, is_so: fn(Option<&Allotment>) -> bool) -> Option<Allotment> {
+    async fn until(
+        &self,
+        name: &str,
+        predicate: fn(Option<&Allotment>) -> bool,
+    ) -> Option<Allotment> {
         let key = ObjectKey::new(resources::ALLOTMENTS, "", name);
         let mut follower = Informer::new(self.store.clone(), key.storage_key());
         loop {
             follower.next().await;
             let allotment = object(&self.store.local(), &key);
-            if is_so(allotment.as_ref()) {
+            if predicate(allotment.as_ref()) {
                 return allotment;
             }
         }

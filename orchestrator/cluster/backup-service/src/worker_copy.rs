@@ -25,16 +25,16 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::PATIENCE;
+use super::FRAME_TIMEOUT;
 
 const LIST: &str = "list";
 /// Maximum number of unauthenticated connections. Beyond it, the oldest is closed.
-const STRANGERS_MAX: usize = 16;
+const UNAUTHENTICATED_MAX: usize = 16;
 /// Timeout for reading the access token, and the delay after an accept error (usually file descriptor exhaustion).
-const SHORT: Duration = Duration::from_secs(5);
+const AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct WorkerCopyStore {
-    folder: PathBuf,
+    directory: PathBuf,
     port: u16,
     is_offered: AtomicBool,
     changing: tokio::sync::Mutex<()>,
@@ -42,10 +42,10 @@ pub struct WorkerCopyStore {
 
 impl WorkerCopyStore {
     /// Opens the directory and serves the copy in it, if there is one.
-    pub fn open(folder: PathBuf, port: u16) -> Arc<Self> {
+    pub fn open(directory: PathBuf, port: u16) -> Arc<Self> {
         let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
-        let spare = Arc::new(Self { folder, port, is_offered, changing });
-        if spare.folder.join(LIST).exists() {
+        let spare = Arc::new(Self { directory, port, is_offered, changing });
+        if spare.directory.join(LIST).exists() {
             spare.offer();
         }
         spare
@@ -60,12 +60,12 @@ impl WorkerCopyStore {
         let _alone = self.changing.lock().await;
         let (copy, spare) = (Arc::new(copy), Arc::clone(self));
         let looked_for = Arc::clone(&copy);
-        let wanted = spawn_blocking(move || spare.lacking(&looked_for)).await??;
-        frame::say(session, &MachineResponse::Wanted(wanted.clone()), PATIENCE).await?;
+        let wanted = spawn_blocking(move || spare.missing_entries(&looked_for)).await??;
+        frame::send(session, &MachineResponse::Wanted(wanted.clone()), FRAME_TIMEOUT).await?;
         for place in wanted {
-            let entry: Bytes = frame::hear(session, FRAME_BYTES, PATIENCE).await?;
+            let entry: Bytes = frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await?;
             let digest = copy.entries[place as usize];
-            let path = self.folder.join(digest.name());
+            let path = self.directory.join(digest.name());
             ensure!(
                 Digest::of(&entry) == digest,
                 "a backup entry does not match its announced digest"
@@ -73,26 +73,26 @@ impl WorkerCopyStore {
             spawn_blocking(move || atomic_file::replace(&path, &entry)).await??;
         }
         let spare = Arc::clone(self);
-        spawn_blocking(move || spare.settle(&copy)).await??;
+        spawn_blocking(move || spare.commit(&copy)).await??;
         self.offer();
         Ok(())
     }
 
     /// Returns the indices of missing or corrupt entries.
-    fn lacking(&self, copy: &WorkerCopy) -> io::Result<Vec<u32>> {
-        std::fs::create_dir_all(&self.folder)?;
+    fn missing_entries(&self, copy: &WorkerCopy) -> io::Result<Vec<u32>> {
+        std::fs::create_dir_all(&self.directory)?;
         let has = |digest: &Digest| {
-            std::fs::read(self.folder.join(digest.name()))
+            std::fs::read(self.directory.join(digest.name()))
                 .is_ok_and(|it| Digest::of(&it) == *digest)
         };
         Ok((0..).zip(&copy.entries).filter(|(_, digest)| !has(digest)).map(|(at, _)| at).collect())
     }
 
-    fn settle(&self, copy: &WorkerCopy) -> anyhow::Result<()> {
-        atomic_file::replace(&self.folder.join(LIST), &postcard::to_stdvec(copy)?)?;
+    fn commit(&self, copy: &WorkerCopy) -> anyhow::Result<()> {
+        atomic_file::replace(&self.directory.join(LIST), &postcard::to_stdvec(copy)?)?;
         let names = copy.entries.iter().map(Digest::name).chain([LIST.to_owned()]);
         let staying: BTreeSet<OsString> = names.map(OsString::from).collect();
-        for entry in std::fs::read_dir(&self.folder)? {
+        for entry in std::fs::read_dir(&self.directory)? {
             let entry = entry?;
             if !staying.contains(&entry.file_name()) {
                 std::fs::remove_file(entry.path())?;
@@ -115,20 +115,20 @@ impl WorkerCopyStore {
     }
 
     async fn listen(self: Arc<Self>, listener: TcpListener) {
-        let mut strangers = VecDeque::<JoinHandle<()>>::new();
+        let mut unauthenticated = VecDeque::<JoinHandle<()>>::new();
         loop {
             let Ok((mut stream, remote)) = listener.accept().await else {
-                tokio::time::sleep(SHORT).await;
+                tokio::time::sleep(AUTH_TIMEOUT).await;
                 continue;
             };
-            strangers.retain(|stranger| !stranger.is_finished());
-            if strangers.len() >= STRANGERS_MAX
-                && let Some(oldest) = strangers.pop_front()
+            unauthenticated.retain(|stranger| !stranger.is_finished());
+            if unauthenticated.len() >= UNAUTHENTICATED_MAX
+                && let Some(oldest) = unauthenticated.pop_front()
             {
                 oldest.abort();
             }
             let spare = Arc::clone(&self);
-            strangers.push_back(tokio::spawn(async move {
+            unauthenticated.push_back(tokio::spawn(async move {
                 let Ok(copy) = spare.admit(&mut stream).await else { return };
                 tracing::info!(%remote, "serving a download of the state backup");
                 // The client is authenticated, so it leaves the limited pool. An interrupted download lacks the end marker.
@@ -139,9 +139,9 @@ impl WorkerCopyStore {
 
     async fn admit(&self, stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<WorkerCopy> {
         let mut ticket = [0; 32];
-        timeout(SHORT, stream.read_exact(&mut ticket)).await??;
+        timeout(AUTH_TIMEOUT, stream.read_exact(&mut ticket)).await??;
         let copy: WorkerCopy =
-            postcard::from_bytes(&tokio::fs::read(self.folder.join(LIST)).await?)?;
+            postcard::from_bytes(&tokio::fs::read(self.directory.join(LIST)).await?)?;
         (Digest::of(&ticket) == copy.ticket).then_some(copy).context("wrong backup access token")
     }
 
@@ -150,12 +150,12 @@ impl WorkerCopyStore {
         stream: &mut (impl AsyncWrite + Unpin),
         copy: WorkerCopy,
     ) -> io::Result<()> {
-        stream.write_all(archive::BEGINNING).await?;
+        stream.write_all(archive::MAGIC).await?;
         for digest in copy.entries {
-            let entry = tokio::fs::read(self.folder.join(digest.name())).await?;
-            timeout(PATIENCE, stream.write_all(&entry)).await??;
+            let entry = tokio::fs::read(self.directory.join(digest.name())).await?;
+            timeout(FRAME_TIMEOUT, stream.write_all(&entry)).await??;
         }
-        timeout(PATIENCE, stream.write_all(&archive::end(""))).await?
+        timeout(FRAME_TIMEOUT, stream.write_all(&archive::end(""))).await?
     }
 }
 
@@ -175,11 +175,12 @@ mod tests {
         let copy = WorkerCopy { ticket: Digest::of(&TICKET), entries: digests };
         let (mut own, mut other) = tokio::io::duplex(1024);
         let voter = async move {
-            let answer = frame::hear(&mut other, FRAME_BYTES, PATIENCE).await.expect("an answer");
+            let answer =
+                frame::receive(&mut other, FRAME_BYTES, FRAME_TIMEOUT).await.expect("an answer");
             let MachineResponse::Wanted(wanted) = answer else { panic!("{answer:?}") };
             for place in wanted.iter().take(sends) {
                 let entry = Bytes::from_static(entries[*place as usize]);
-                frame::say(&mut other, &entry, PATIENCE).await.expect("sent");
+                frame::send(&mut other, &entry, FRAME_TIMEOUT).await.expect("sent");
             }
             wanted
         };
@@ -191,20 +192,20 @@ mod tests {
     async fn fetch(spare: &WorkerCopyStore, mut ticket: &[u8]) -> Option<Vec<u8>> {
         let (copy, mut given) = (spare.admit(&mut ticket).await.ok()?, Vec::new());
         spare.give(&mut given, copy).await.expect("given");
-        Some(given[archive::BEGINNING.len()..given.len() - archive::end("").len()].to_vec())
+        Some(given[archive::MAGIC.len()..given.len() - archive::end("").len()].to_vec())
     }
 
     #[tokio::test]
     async fn worker_writes_only_changes_and_serves_copy_only_with_token() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let spare = WorkerCopyStore::open(folder.path().join("spare"), 0);
+        let directory = tempfile::tempdir().expect("a folder");
+        let spare = WorkerCopyStore::open(directory.path().join("spare"), 0);
         assert_eq!(hand_over(&spare, &[b"a", b"b"], 9).await, [0, 1]);
         assert_eq!(hand_over(&spare, &[b"a", b"c", b"d"], 1).await, [1, 2]);
         assert_eq!(fetch(&spare, &TICKET).await.as_deref(), Some(&b"ab"[..]), "cut short");
-        std::fs::write(spare.folder.join(Digest::of(b"a").name()), "rotten").expect("written");
+        std::fs::write(spare.directory.join(Digest::of(b"a").name()), "rotten").expect("written");
         assert_eq!(hand_over(&spare, &[b"a", b"c", b"d"], 9).await, [0, 2]);
         assert_eq!(fetch(&spare, &TICKET).await.as_deref(), Some(&b"acd"[..]));
-        assert_eq!(std::fs::read_dir(&spare.folder).expect("a folder").count(), 4);
+        assert_eq!(std::fs::read_dir(&spare.directory).expect("a folder").count(), 4);
         assert_eq!(fetch(&spare, &[8; 32]).await, None);
     }
 }

@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use crate::error::{BackupError, aside};
+use crate::error::{BackupError, run_blocking};
 use crate::format::OBJECT_BYTES_MAX;
 use crate::object_store::ObjectSource;
 
 /// Magic bytes at the start of an archive.
-pub const BEGINNING: &[u8; 16] = b"podium backup 1\n";
+pub const MAGIC: &[u8; 16] = b"podium backup 1\n";
 /// Maximum length reported of the writer's error message.
 const REASON_BYTES_MAX: u64 = 2048;
 
@@ -53,16 +53,16 @@ impl Archive {
 }
 
 pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, BackupError> {
-    let unfit = |why: &str| BackupError::NoArchive(why.to_owned());
+    let invalid = |why: &str| BackupError::NoArchive(why.to_owned());
     let short = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => unfit("the file is truncated"),
+        io::ErrorKind::UnexpectedEof => invalid("the file is truncated"),
         _ => error.into(),
     };
-    let (mut beginning, mut places) = ([0; BEGINNING.len()], OffsetIndex::new());
+    let (mut beginning, mut places) = ([0; MAGIC.len()], OffsetIndex::new());
     file.rewind()?;
     file.read_exact(&mut beginning).map_err(short)?;
-    if beginning != *BEGINNING {
-        return Err(unfit("the file has no backup header"));
+    if beginning != *MAGIC {
+        return Err(invalid("the file has no backup header"));
     }
     loop {
         let mut head = [0; 5];
@@ -75,9 +75,9 @@ pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, Backu
         } else if name.is_empty() {
             let mut reason = Vec::new();
             file.by_ref().take(REASON_BYTES_MAX.min(length.into())).read_to_end(&mut reason)?;
-            return Err(unfit(&String::from_utf8_lossy(&reason).replace(char::is_control, " ")));
+            return Err(invalid(&String::from_utf8_lossy(&reason).replace(char::is_control, " ")));
         } else if length as usize > OBJECT_BYTES_MAX {
-            return Err(unfit("an entry exceeds the size limit"));
+            return Err(invalid("an entry exceeds the size limit"));
         }
         let at = file.seek(SeekFrom::Current(length.into()))?.saturating_sub(u64::from(length));
         places.insert(String::from_utf8_lossy(&name).into_owned(), (at, length as usize));
@@ -95,7 +95,7 @@ impl ObjectSource for Archive {
             let missing = || BackupError::Missing(name.to_owned());
             let (at, length) = *self.places.get(name).ok_or_else(missing)?;
             let (file, mut object) = (Arc::clone(&self.file), vec![0; length]);
-            aside(move || Ok(file.read_exact_at(&mut object, at).map(|()| object)?)).await
+            run_blocking(move || Ok(file.read_exact_at(&mut object, at).map(|()| object)?)).await
         })
     }
 }
@@ -107,12 +107,12 @@ mod tests {
     #[test]
     fn truncated_or_aborted_archive_is_rejected() {
         let read = |bytes: &[u8]| places(&mut io::Cursor::new(bytes)).map_err(|it| it.to_string());
-        let whole = [&BEGINNING[..], &entry("a", b"bc"), &end("")].concat();
+        let whole = [&MAGIC[..], &entry("a", b"bc"), &end("")].concat();
         assert_eq!(read(&whole), Ok(OffsetIndex::from([("a".to_owned(), (22, 2))])));
         for length in 0..whole.len() {
             assert!(read(&whole[..length]).is_err_and(|it| it.contains("truncated")), "{length}");
         }
-        let given_up = [&BEGINNING[..], &entry("a", b"bc"), &end("no\x1bleader")].concat();
+        let given_up = [&MAGIC[..], &entry("a", b"bc"), &end("no\x1bleader")].concat();
         assert_eq!(
             read(&given_up),
             Err("invalid or incomplete backup archive: no leader".to_owned())

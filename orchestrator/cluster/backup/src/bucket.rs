@@ -16,15 +16,15 @@ use reqwest::{RequestBuilder, StatusCode, Url};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action as _, UrlStyle};
 
-use crate::error::{BackupError, aside};
+use crate::error::{BackupError, run_blocking};
 use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
 use crate::object_store::{ObjectSink, ObjectSource};
 
 /// Validity of a presigned URL, equal to the clock skew that servers tolerate.
-const SIGNED_FOR: Duration = Duration::from_secs(900);
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(900);
 /// Retry delays. Servers throttle occasionally, and a backup makes thousands of requests.
-const PAUSES: [Duration; 3] =
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
 /// Maximum number of listing pages, of 1,000 names each. A listing of more than 10 TB of chunks is treated as endless.
 const PAGES_MAX: usize = 10_000;
@@ -41,7 +41,7 @@ pub struct Bucket {
 
 impl Bucket {
     /// Timeout for every request.
-    pub const REQUEST_LIMIT: Duration = Duration::from_secs(60);
+    pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Creates a client without contacting the server. `access` is the access key ID and secret. Fails if the endpoint and bucket do not
     /// form a valid URL.
@@ -68,7 +68,8 @@ impl Bucket {
     /// Deletes an object if it exists. Never retries, because the object may be needed again by then.
     pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
         let path = self.path(name);
-        let url = self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
+        let url =
+            self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNATURE_VALIDITY);
         match attempt(self.client.delete(url)).await? {
             (StatusCode::NOT_FOUND, _) => Ok(()),
             answer => accepted(name, answer).map(drop),
@@ -85,7 +86,7 @@ impl Bucket {
         if let Some(token) = token {
             list.with_continuation_token(token);
         }
-        list.sign(SIGNED_FOR)
+        list.sign(SIGNATURE_VALIDITY)
     }
 }
 
@@ -93,7 +94,7 @@ type S3Response = (StatusCode, Vec<u8>);
 
 async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<S3Response, BackupError> {
     let is_transient = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
-    for pause in PAUSES {
+    for pause in RETRY_DELAYS {
         match attempt(request()).await {
             Ok(answer) if !is_transient(&answer.0) => return Ok(answer),
             Ok(_) | Err(_) => tokio::time::sleep(pause).await,
@@ -104,8 +105,8 @@ async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<S3Response
 
 async fn attempt(request: RequestBuilder) -> Result<S3Response, BackupError> {
     // A presigned URL is a credential.
-    let unreached = |error: reqwest::Error| BackupError::Unreached(error.without_url());
-    let mut response = request.timeout(Bucket::REQUEST_LIMIT).send().await.map_err(unreached)?;
+    let unreached = |error: reqwest::Error| BackupError::Unreachable(error.without_url());
+    let mut response = request.timeout(Bucket::REQUEST_TIMEOUT).send().await.map_err(unreached)?;
     let mut body = Vec::new();
     while let Some(part) = response.chunk().await.map_err(unreached)? {
         if body.len() + part.len() > OBJECT_BYTES_MAX {
@@ -164,7 +165,7 @@ impl ObjectSource for Bucket {
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
         let path = self.path(name);
-        let url = self.bucket.get_object(Some(&self.credentials), &path).sign(SIGNED_FOR);
+        let url = self.bucket.get_object(Some(&self.credentials), &path).sign(SIGNATURE_VALIDITY);
         Box::pin(
             async move { accepted(name, with_retries(|| self.client.get(url.clone())).await?) },
         )
@@ -176,10 +177,10 @@ impl ObjectSink for Bucket {
         let path = self.path(name);
         Box::pin(async move {
             let hash = move || Ok((STANDARD.encode(Md5::digest(&sealed)), Bytes::from(sealed)));
-            let (checksum, body) = aside(hash).await?;
+            let (checksum, body) = run_blocking(hash).await?;
             let mut put = self.bucket.put_object(Some(&self.credentials), &path);
             put.headers_mut().insert(CONTENT_MD5, checksum.as_str());
-            let url = put.sign(SIGNED_FOR);
+            let url = put.sign(SIGNATURE_VALIDITY);
             let request =
                 || self.client.put(url.clone()).header(CONTENT_MD5, &checksum).body(body.clone());
             accepted(name, with_retries(request).await?).map(drop)

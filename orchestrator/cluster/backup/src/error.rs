@@ -30,14 +30,14 @@ pub enum BackupError {
     #[error("the bucket {0}")]
     Bucket(String),
     #[error("cannot reach the bucket")]
-    Unreached(#[source] reqwest::Error),
+    Unreachable(#[source] reqwest::Error),
     /// The stream's receiver or the encryption thread has gone away.
     #[error("the backup was aborted because its receiver has stopped")]
     Abandoned,
 }
 
 /// Runs CPU-bound or blocking work on another thread, because the caller's thread must keep sending heartbeats.
-pub(crate) async fn aside<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| BackupError::Abandoned)?

@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn backup_format_matches_its_fixtures() {
         podium_formats::Format::new("backup", 1)
-            .bytes("archive-magic", crate::archive::BEGINNING)
+            .bytes("archive-magic", crate::archive::MAGIC)
             .postcard::<VersionedManifest>("root")
             .postcard::<ChunkIndex>("page")
             .postcard::<Records>("records")

@@ -18,7 +18,5 @@ pub fn file(bytes: &[u8]) {
 pub fn files() -> Vec<Vec<u8>> {
     let (key, name) = (Key::new([0; 32]), crate::format::ContentId([0; 32]).name());
     let entry = archive::entry(&name, &key.seal(&name, &[1; 64], true));
-    ["", "no leader"]
-        .map(|why| [&archive::BEGINNING[..], &entry, &archive::end(why)].concat())
-        .into()
+    ["", "no leader"].map(|why| [&archive::MAGIC[..], &entry, &archive::end(why)].concat()).into()
 }

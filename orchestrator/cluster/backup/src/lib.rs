@@ -43,5 +43,5 @@ pub use error::BackupError;
 pub use key::Key;
 pub use object_store::{ObjectSink, ObjectSource};
 pub use read::{Reader, VerifyReport};
-pub use retention::surplus;
+pub use retention::prunable;
 pub use write::{Index, Writer};

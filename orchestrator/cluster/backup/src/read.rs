@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use serde::de::IgnoredAny;
 
-use crate::error::{BackupError, aside};
+use crate::error::{BackupError, run_blocking};
 use crate::format::{
     BackupManifest, ChunkIndex, ContentId, ROOTS, Records, VersionedManifest, Volume, decode,
     revision_of,
@@ -14,13 +14,13 @@ use crate::key::Key;
 use crate::object_store::ObjectSource;
 
 /// Number of chunks read ahead to hide bucket latency. Each uses 1 MiB.
-const AHEAD: usize = 4;
+const READ_AHEAD: usize = 4;
 
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
     pub key: &'a Key,
     /// The storage that holds the backups.
-    pub shelf: &'a dyn ObjectSource,
+    pub storage: &'a dyn ObjectSource,
 }
 
 /// Amount of data verified by a restore rehearsal.
@@ -35,7 +35,7 @@ pub struct VerifyReport {
 impl<'a> Reader<'a> {
     /// Lists backup names, oldest first.
     pub async fn names(&self) -> Result<Vec<String>, BackupError> {
-        let listed = self.shelf.list(ROOTS).await?;
+        let listed = self.storage.list(ROOTS).await?;
         let names = listed.iter().filter_map(|name| name.strip_prefix(ROOTS));
         let sorted: BTreeSet<_> = names.filter_map(|it| Some((revision_of(it)?, it))).collect();
         Ok(sorted.into_iter().map(|(_, name)| name.to_owned()).collect())
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
         let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, BackupError>));
         let read =
             move |(at, id): (u64, ContentId)| async move { Ok((at, self.open(id.name()).await?)) };
-        entries.try_flatten().map_ok(read).try_buffered(AHEAD).boxed()
+        entries.try_flatten().map_ok(read).try_buffered(READ_AHEAD).boxed()
     }
 
     async fn page(&self, id: ContentId) -> Result<ChunkIndex, BackupError> {
@@ -128,7 +128,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn open(&self, name: String) -> Result<Vec<u8>, BackupError> {
-        let (key, sealed) = (self.key.clone(), self.shelf.get(&name).await?);
-        aside(move || key.open(&name, sealed)).await
+        let (key, sealed) = (self.key.clone(), self.storage.get(&name).await?);
+        run_blocking(move || key.open(&name, sealed)).await
     }
 }

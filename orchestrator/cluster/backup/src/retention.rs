@@ -11,7 +11,7 @@ use crate::read::Reader;
 ///
 /// # Errors
 /// `own` is not the latest backup, or a retained backup cannot be traversed, so its references are unknown.
-pub async fn surplus(
+pub async fn prunable(
     reader: Reader<'_>,
     own: &str,
     keep: usize,
@@ -24,16 +24,16 @@ pub async fn surplus(
             "has {latest} as its latest backup, not {own}: if another cluster wrote it, give this cluster another prefix"
         )));
     }
-    let (old, staying) = names.split_at(names.len().saturating_sub(keep.max(1)));
+    let (old, retained) = names.split_at(names.len().saturating_sub(keep.max(1)));
     let mut pages = BTreeSet::new();
-    for name in staying {
+    for name in retained {
         let root = reader.root(Some(name)).await?;
         pages.extend(root.state);
         pages.extend(root.volumes.into_iter().flat_map(|volume| volume.pages));
     }
     let mut needed = BTreeSet::new();
     reader.mark(&Vec::from_iter(pages), &mut needed).await?;
-    let mut chunks = reader.shelf.list(CHUNKS).await?;
+    let mut chunks = reader.storage.list(CHUNKS).await?;
     chunks.retain(|name| ContentId::of(name).is_some_and(|id| !needed.contains(&id)));
     Ok([old.iter().map(|name| format!("{ROOTS}{name}")).collect(), chunks])
 }

@@ -16,7 +16,7 @@ const RETRY: SignedDuration = SignedDuration::from_mins(10);
 /// An attempt dated further than this in the future was recorded with a wrong clock and is ignored.
 const SKEW: SignedDuration = SignedDuration::from_hours(1);
 /// Maximum length of a condition message, in characters.
-const LETTERS_MAX: usize = 1000;
+const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// The jobs of a plan, in the order of [`CONDITIONS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +122,7 @@ pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -
     status.conditions.retain(|it| it["type"] != kind && has_bucket);
     status.conditions.push(json!({
         "type": kind, "status": holds, "reason": reason, "lastTransitionTime": since,
-        "message": message.chars().take(LETTERS_MAX).collect::<String>(), "observedGeneration": generation,
+        "message": message.chars().take(MESSAGE_CHARS_MAX).collect::<String>(), "observedGeneration": generation,
     }));
     status
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 
-use crate::error::{BackupError, aside};
+use crate::error::{BackupError, run_blocking};
 use crate::format::{
     BackupManifest, CHUNK_BYTES, CHUNKS, ChunkIndex, ContentId, OBJECT_BYTES_MAX, ROOTS, Records,
     VersionedManifest, Volume, encode,
@@ -28,7 +28,7 @@ pub struct Writer<'a> {
     key: &'a Key,
     sink: &'a dyn ObjectSink,
     /// Chunks already at the destination.
-    there: BTreeSet<ContentId>,
+    stored: BTreeSet<ContentId>,
     sent_bytes: u64,
 }
 
@@ -46,12 +46,12 @@ impl<'a> Writer<'a> {
     /// Creates a writer that assumes no usable chunks at the destination.
     #[must_use]
     pub fn new(key: &'a Key, sink: &'a dyn ObjectSink) -> Self {
-        Self { key, sink, there: BTreeSet::new(), sent_bytes: 0 }
+        Self { key, sink, stored: BTreeSet::new(), sent_bytes: 0 }
     }
 
     /// Reuses the chunks already in this storage.
-    pub async fn build_on(&mut self, shelf: &dyn ObjectSource) -> Result<(), BackupError> {
-        self.there.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| ContentId::of(name)));
+    pub async fn reuse_chunks(&mut self, shelf: &dyn ObjectSource) -> Result<(), BackupError> {
+        self.stored.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| ContentId::of(name)));
         Ok(())
     }
 
@@ -80,11 +80,11 @@ impl<'a> Writer<'a> {
             if ends {
                 root.records = root.records.saturating_add(chunk.len() as u64);
                 let id = self.chunk(encode(&chunk).into(), pack).await?;
-                self.note(&mut index, 0, id).await?;
+                self.add_to_index(&mut index, 0, id).await?;
                 (chunk, bytes) = (Records::new(), 0);
             }
         }
-        self.turn_page(&mut index).await?;
+        self.flush_page(&mut index).await?;
         root.state = index.pages;
         Ok(())
     }
@@ -105,7 +105,7 @@ impl<'a> Writer<'a> {
             return Ok(());
         }
         let id = self.chunk(data, true).await?;
-        self.note(index, at, id).await
+        self.add_to_index(index, at, id).await
     }
 
     /// Flushes the index and returns the volume with its written chunks.
@@ -114,7 +114,7 @@ impl<'a> Writer<'a> {
         mut index: Index,
         volume: Volume,
     ) -> Result<Volume, BackupError> {
-        self.turn_page(&mut index).await?;
+        self.flush_page(&mut index).await?;
         Ok(Volume { chunks: index.chunks, pages: index.pages, ..volume })
     }
 
@@ -130,7 +130,7 @@ impl<'a> Writer<'a> {
             let mut needed = BTreeSet::new();
             if root.failed.iter().any(|(handle, _)| *handle == volume.handle)
                 && unless_lost(earlier.mark(&volume.pages, &mut needed).await)?.is_some()
-                && needed.is_subset(&self.there)
+                && needed.is_subset(&self.stored)
             {
                 root.volumes.push(volume);
             }
@@ -148,16 +148,21 @@ impl<'a> Writer<'a> {
         self.send(name, contents.into(), false).await
     }
 
-    async fn note(&mut self, index: &mut Index, at: u64, id: ContentId) -> Result<(), BackupError> {
+    async fn add_to_index(
+        &mut self,
+        index: &mut Index,
+        at: u64,
+        id: ContentId,
+    ) -> Result<(), BackupError> {
         index.open.push((at, id));
         index.chunks = index.chunks.saturating_add(1);
         if id.0[0] == 0 || index.open.len() >= PAGE_MAX {
-            self.turn_page(index).await?;
+            self.flush_page(index).await?;
         }
         Ok(())
     }
 
-    async fn turn_page(&mut self, index: &mut Index) -> Result<(), BackupError> {
+    async fn flush_page(&mut self, index: &mut Index) -> Result<(), BackupError> {
         if !index.open.is_empty() {
             let page = encode(&std::mem::take(&mut index.open));
             index.pages.push(self.chunk(page.into(), false).await?);
@@ -167,17 +172,17 @@ impl<'a> Writer<'a> {
 
     async fn chunk(&mut self, contents: Bytes, pack: bool) -> Result<ContentId, BackupError> {
         let (key, named) = (self.key.clone(), contents.clone());
-        let id = aside(move || Ok(key.id(&named))).await?;
-        if !self.there.contains(&id) {
+        let id = run_blocking(move || Ok(key.id(&named))).await?;
+        if !self.stored.contains(&id) {
             self.send(id.name(), contents, pack).await?;
-            self.there.insert(id);
+            self.stored.insert(id);
         }
         Ok(id)
     }
 
     async fn send(&mut self, name: String, contents: Bytes, pack: bool) -> Result<(), BackupError> {
         let (key, sealed_as) = (self.key.clone(), name.clone());
-        let sealed = aside(move || Ok(key.seal(&sealed_as, &contents, pack))).await?;
+        let sealed = run_blocking(move || Ok(key.seal(&sealed_as, &contents, pack))).await?;
         self.sent_bytes = self.sent_bytes.saturating_add(sealed.len() as u64);
         self.sink.put(&name, sealed).await
     }

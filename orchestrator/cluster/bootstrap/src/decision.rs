@@ -202,7 +202,7 @@ pub struct DecisionInputs<'a> {
     /// The monotonic clock.
     pub now: Duration,
     /// Time without a hello after which a peer counts as unreachable.
-    pub patience: Duration,
+    pub peer_timeout: Duration,
     /// Random cluster ID to use if this decision creates a cluster.
     pub fresh: ClusterId,
 }
@@ -287,7 +287,7 @@ pub fn decide(situation: &DecisionInputs<'_>) -> Decision {
 
 /// Evaluates a peer's proposal. On `Ok`, the caller must persist the set, unless it already has, before replying. An error is sent to the
 /// proposer.
-pub fn consider(
+pub fn evaluate_proposal(
     situation: &DecisionInputs<'_>,
     from: Fingerprint,
     proposed: &MemberSet,
@@ -365,7 +365,7 @@ impl<'a> DecisionInputs<'a> {
     }
 
     fn is_fresh(&self, heard: &ReceivedHello) -> bool {
-        self.now.saturating_sub(heard.at) <= self.patience
+        self.now.saturating_sub(heard.at) <= self.peer_timeout
     }
 
     fn fresh_of(&self, key: &Fingerprint) -> Option<&'a ReceivedHello> {
@@ -404,7 +404,7 @@ impl<'a> DecisionInputs<'a> {
     }
 
     /// Returns the reachable peers that are eligible as initial members.
-    fn founders(&self) -> impl Iterator<Item = (Fingerprint, &Hello)> {
+    fn eligible_peers(&self) -> impl Iterator<Item = (Fingerprint, &Hello)> {
         self.seen().filter(|(_, hello)| hello.expect > 0)
     }
 
@@ -420,7 +420,8 @@ impl<'a> DecisionInputs<'a> {
             return None;
         }
         let named = |key: &Fingerprint| self.only.is_none_or(|only| only.contains(key));
-        let free = self.founders().filter(|(key, hello)| hello.standing.is_free() && named(key));
+        let free =
+            self.eligible_peers().filter(|(key, hello)| hello.standing.is_free() && named(key));
         let mut names: BTreeMap<Fingerprint, &str> =
             free.map(|(key, hello)| (key, hello.machine.name.as_str())).collect();
         names.insert(me, &self.me.name);

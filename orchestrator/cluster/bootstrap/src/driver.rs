@@ -23,21 +23,21 @@ pub struct FormationConfig {
     /// Number of initial members.
     pub expect: u32,
     /// Time without a hello after which a peer counts as unreachable.
-    pub patience: Duration,
+    pub peer_timeout: Duration,
     /// Interval between reconcile passes.
     pub interval: Duration,
     /// Storage for the membership state.
     pub files: StateFiles,
     /// The membership state read from `files`.
     pub standing: BootstrapState,
-    pub ground: Arc<dyn Host>,
+    pub host: Arc<dyn Host>,
 }
 
 /// One machine's bootstrap and membership driver. It makes proposals and responds to those of peers.
 pub struct Bootstrapper {
-    founding: FormationConfig,
+    config: FormationConfig,
     state: Mutex<State>,
-    ears: OnceLock<Arc<dyn HelloSource>>,
+    hello_source: OnceLock<Arc<dyn HelloSource>>,
 }
 
 /// Local inputs to bootstrap decisions.
@@ -62,40 +62,40 @@ pub struct ReconcileResult {
 
 impl Bootstrapper {
     #[must_use]
-    pub fn new(founding: FormationConfig) -> Self {
-        let standing = founding.standing.clone();
+    pub fn new(config: FormationConfig) -> Self {
+        let standing = config.standing.clone();
         let state = Mutex::new(State { standing, only: None });
-        Self { founding, state, ears: OnceLock::new() }
+        Self { config, state, hello_source: OnceLock::new() }
     }
 
     #[must_use]
-    pub fn founding(&self) -> &FormationConfig {
-        &self.founding
+    pub fn config(&self) -> &FormationConfig {
+        &self.config
     }
 
     /// Returns the hello to publish before any peer is known.
     #[must_use]
     pub fn first_hello(&self) -> Hello {
-        let standing = self.founding.standing.clone();
+        let standing = self.config.standing.clone();
         let state = State { standing, only: None };
         self.hello(&state, BTreeMap::new(), None)
     }
 
     /// Sets the source of peer hellos. Only the first call has an effect.
-    pub fn listen(&self, ears: Arc<dyn HelloSource>) {
+    pub fn listen(&self, hello_source: Arc<dyn HelloSource>) {
         // Later calls pass the same source.
-        let _ = self.ears.set(ears);
+        let _ = self.hello_source.set(hello_source);
     }
 
     /// Returns the hellos received so far.
     #[must_use]
     pub fn heard(&self) -> Hellos {
-        self.ears.get().map(|ears| ears.heard()).unwrap_or_default()
+        self.hello_source.get().map(|hello_source| hello_source.heard()).unwrap_or_default()
     }
 
     /// Bootstraps or joins a cluster unless this machine is already in one. Returns the resulting state: member or worker. After an error
     /// the process must restart.
-    pub async fn form(&self, company: &dyn BootstrapPeers) -> Result<BootstrapState, FormError> {
+    pub async fn form(&self, peers: &dyn BootstrapPeers) -> Result<BootstrapState, FormError> {
         let mut proposing = FuturesUnordered::new();
         let mut asked = BTreeSet::new();
         let mut refused = None;
@@ -104,32 +104,32 @@ impl Bootstrapper {
             if standing.cluster().is_some() {
                 return Ok(standing);
             }
-            let news = self.news();
-            let look = self.look().await?;
-            company.say(look.hello);
-            let complaint = refused.take().or_else(|| company.complaint());
+            let changed = self.news();
+            let reconcile = self.reconcile().await?;
+            peers.publish_hello(reconcile.hello);
+            let complaint = refused.take().or_else(|| peers.last_error());
             let complaint = complaint.map(|text| format!("; {text}")).unwrap_or_default();
-            company.tell(Some(look.report + &complaint));
-            if !look.join.is_empty() {
-                match self.join(company, &look.join).await? {
+            peers.report_problem(Some(reconcile.report + &complaint));
+            if !reconcile.join.is_empty() {
+                match self.join(peers, &reconcile.join).await? {
                     Ok(()) => continue,
                     Err(reason) => refused = Some(reason),
                 }
             }
-            if let Some((set, to)) = look.proposals {
+            if let Some((set, to)) = reconcile.proposals {
                 for to in to.into_iter().filter(|to| asked.insert(*to)) {
-                    proposing.push(self.propose_to(company, to, set.clone()));
+                    proposing.push(self.propose_to(peers, to, set.clone()));
                 }
             }
-            let mut news = news.fuse();
-            let mut pause = self.founding.ground.sleep(self.founding.interval).fuse();
+            let mut changed = changed.fuse();
+            let mut pause = self.config.host.sleep(self.config.interval).fuse();
             loop {
                 select_biased! {
                     // Do not propose again immediately: the next hellos carry the outcome.
                     to = proposing.select_next_some() => {
                         asked.remove(&to);
                     }
-                    () = news => break,
+                    () = changed => break,
                     () = pause => break,
                 }
             }
@@ -138,49 +138,49 @@ impl Bootstrapper {
 
     async fn propose_to(
         &self,
-        company: &dyn BootstrapPeers,
+        peers: &dyn BootstrapPeers,
         to: Fingerprint,
         set: MemberSet,
     ) -> Fingerprint {
-        let limit = self.founding.ground.sleep(self.founding.patience);
-        if let Either::Left((Err(reason), _)) = select(company.propose(to, set), limit).await {
+        let limit = self.config.host.sleep(self.config.peer_timeout);
+        if let Either::Left((Err(reason), _)) = select(peers.propose(to, set), limit).await {
             tracing::info!(%to, reason, "bootstrap proposal was not accepted");
         }
         to
     }
 
     /// Keeps publishing this machine's membership state in hellos.
-    pub async fn greet(&self, company: &dyn BootstrapPeers) -> ! {
+    pub async fn greet(&self, peers: &dyn BootstrapPeers) -> ! {
         loop {
-            let news = self.news();
-            match self.look().await {
-                Ok(look) => {
-                    company.say(look.hello);
-                    company.tell(look.conflict);
+            let changed = self.news();
+            match self.reconcile().await {
+                Ok(reconcile) => {
+                    peers.publish_hello(reconcile.hello);
+                    peers.report_problem(reconcile.conflict);
                 }
                 Err(error) => tracing::error!(error = &error as &dyn std::error::Error, "forming"),
             }
-            self.pause(news).await;
+            self.pause(changed).await;
         }
     }
 
     /// Resolves at the next hello after this call.
     pub fn news(&self) -> BoxFuture<'static, ()> {
-        match self.ears.get() {
-            Some(ears) => ears.news(),
+        match self.hello_source.get() {
+            Some(hello_source) => hello_source.changed(),
             None => std::future::pending().boxed(),
         }
     }
 
     /// Waits for a change, for at most one reconcile interval.
-    pub async fn pause(&self, news: BoxFuture<'static, ()>) {
-        let pause = self.founding.ground.sleep(self.founding.interval);
-        pin_mut!(news, pause);
-        select(news, pause).await;
+    pub async fn pause(&self, changed: BoxFuture<'static, ()>) {
+        let pause = self.config.host.sleep(self.config.interval);
+        pin_mut!(changed, pause);
+        select(changed, pause).await;
     }
 
     /// Runs one reconcile pass and executes its local actions. Fails on disk or store errors.
-    pub async fn look(&self) -> Result<ReconcileResult, FormError> {
+    pub async fn reconcile(&self) -> Result<ReconcileResult, FormError> {
         let mut state = self.state.lock().await;
         loop {
             let heard = self.heard();
@@ -193,12 +193,12 @@ impl Bootstrapper {
             for intent in decision.intents {
                 match intent {
                     Intent::Accept(set) => {
-                        self.founding.files.accept(&set).await?;
+                        self.config.files.accept(&set).await?;
                         tracing::info!(cluster = %set.cluster, "proposing a cluster");
                         next = Some(BootstrapState::Blank { accepted: Some(set) });
                     }
                     Intent::Release => {
-                        self.founding.files.release().await?;
+                        self.config.files.release().await?;
                         next = Some(BootstrapState::Blank { accepted: None });
                     }
                     Intent::Initialise => next = self.initialise(&state.standing).await?,
@@ -232,8 +232,8 @@ impl Bootstrapper {
         choice: Option<BTreeSet<Fingerprint>>,
     ) -> Hello {
         Hello {
-            machine: self.founding.me.clone(),
-            expect: expected(state, self.founding.expect),
+            machine: self.config.me.clone(),
+            expect: expected(state, self.config.expect),
             standing: state.standing.clone(),
             sees,
             choice,
@@ -243,18 +243,18 @@ impl Bootstrapper {
     /// Sends a join request to each machine in turn. The inner error is the last rejection.
     async fn join(
         &self,
-        company: &dyn BootstrapPeers,
+        peers: &dyn BootstrapPeers,
         through: &[Fingerprint],
     ) -> Result<Result<(), String>, FormError> {
         let mut last = String::new();
         for to in through {
-            match company.join(*to, self.founding.me.clone()).await {
+            match peers.join(*to, self.config.me.clone()).await {
                 Ok(joined) => {
                     let mut state = self.state.lock().await;
                     if state.standing != (BootstrapState::Blank { accepted: None }) {
                         return Ok(Ok(()));
                     }
-                    self.founding.files.keep_joined(&joined).await?;
+                    self.config.files.write_joined(&joined).await?;
                     tracing::info!(cluster = %joined.cluster, "joined a cluster");
                     state.standing = BootstrapState::Worker(joined.cluster);
                     return Ok(Ok(()));
@@ -270,11 +270,12 @@ impl Bootstrapper {
         let mut state = self.state.lock().await;
         let heard = self.heard();
         let situation = self.situation(&state, &heard).map_err(|error| chain(&error))?;
-        decision::consider(&situation, from, &set).map_err(|refusal| refusal.to_string())?;
+        decision::evaluate_proposal(&situation, from, &set)
+            .map_err(|refusal| refusal.to_string())?;
         if state.standing == (BootstrapState::Blank { accepted: Some(set.clone()) }) {
             return Ok(());
         }
-        self.founding.files.accept(&set).await.map_err(|error| chain(&error))?;
+        self.config.files.accept(&set).await.map_err(|error| chain(&error))?;
         tracing::info!(cluster = %set.cluster, %from, "accepted a cluster bootstrap proposal");
         state.standing = BootstrapState::Blank { accepted: Some(set) };
         Ok(())
@@ -300,7 +301,7 @@ impl Bootstrapper {
         standing: &BootstrapState,
     ) -> Result<Option<BootstrapState>, FormError> {
         let BootstrapState::Blank { accepted: Some(set) } = standing else { return Ok(None) };
-        let cluster = initialise(&*self.founding.ground, &self.founding.files, set).await?;
+        let cluster = initialise(&*self.config.host, &self.config.files, set).await?;
         Ok(Some(BootstrapState::Member(cluster)))
     }
 
@@ -310,14 +311,14 @@ impl Bootstrapper {
         heard: &'a Hellos,
     ) -> Result<DecisionInputs<'a>, FormError> {
         Ok(DecisionInputs {
-            me: &self.founding.me,
-            expect: self.founding.expect,
+            me: &self.config.me,
+            expect: self.config.expect,
             only: state.only.as_ref(),
             standing: &state.standing,
             heard,
-            now: self.founding.ground.now(),
-            patience: self.founding.patience,
-            fresh: self.founding.ground.fresh().map_err(FormError::Random)?,
+            now: self.config.host.now(),
+            peer_timeout: self.config.peer_timeout,
+            fresh: self.config.host.new_cluster_id().map_err(FormError::Random)?,
         })
     }
 }
@@ -329,8 +330,8 @@ fn expected(state: &State, expect: u32) -> u32 {
 
 /// Bootstraps a single-machine cluster, or resumes doing so. The machine needs no name yet, because the set is never announced. After an
 /// error the process must restart.
-pub async fn alone(
-    ground: &dyn Host,
+pub async fn bootstrap_single(
+    host: &dyn Host,
     files: &StateFiles,
     accepted: Option<MemberSet>,
     me: MachineIdentity,
@@ -338,12 +339,12 @@ pub async fn alone(
     let set = match accepted {
         Some(set) => set,
         None => {
-            let set = MemberSet::new(ground.fresh().map_err(FormError::Random)?, [me]);
+            let set = MemberSet::new(host.new_cluster_id().map_err(FormError::Random)?, [me]);
             files.accept(&set).await?;
             set
         }
     };
-    initialise(ground, files, &set).await
+    initialise(host, files, &set).await
 }
 
 /// Converts a member set to store members.
@@ -358,11 +359,11 @@ pub fn members(set: &MemberSet) -> Vec<Member> {
 
 /// Initialises the store with exactly these members and persists the cluster ID.
 async fn initialise(
-    ground: &dyn Host,
+    host: &dyn Host,
     files: &StateFiles,
     set: &MemberSet,
 ) -> Result<ClusterId, FormError> {
-    ground.initialise(set).await?;
+    host.initialise(set).await?;
     files.join(set.cluster).await?;
     tracing::info!(cluster = %set.cluster, members = set.machines.len(), "a cluster is formed");
     Ok(set.cluster)

@@ -35,7 +35,7 @@ pub use decision::{
     BootstrapState, ClusterId, Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse,
     MachineIdentity, MemberSet, Quorum, ReceivedHello, RejectReason, conflict, quorum,
 };
-pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, alone, members};
+pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, bootstrap_single, members};
 pub use membership::{ListedMember, LogPosition, MemberList, MembershipAction, MembershipState};
 pub use state_files::StateFiles;
 
@@ -51,7 +51,7 @@ pub trait Host: Send + Sync {
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
 
     /// Generates a random cluster ID.
-    fn fresh(&self) -> io::Result<ClusterId>;
+    fn new_cluster_id(&self) -> io::Result<ClusterId>;
 
     /// Initialises the store with exactly the [`members`] of this set.
     fn initialise<'a>(&'a self, set: &'a MemberSet) -> BoxFuture<'a, Result<(), StoreError>>;
@@ -63,13 +63,13 @@ pub trait HelloSource: Send + Sync {
     fn heard(&self) -> Hellos;
 
     /// Resolves at the next change after this call.
-    fn news(&self) -> BoxFuture<'static, ()>;
+    fn changed(&self) -> BoxFuture<'static, ()>;
 }
 
 /// Outbound communication with peers.
 pub trait BootstrapPeers: Send + Sync {
     /// Sets the hello to publish.
-    fn say(&self, hello: Hello);
+    fn publish_hello(&self, hello: Hello);
 
     /// Asks a machine to accept a set.
     fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
@@ -82,10 +82,10 @@ pub trait BootstrapPeers: Send + Sync {
     ) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
     /// Returns the latest peer error, if it persists.
-    fn complaint(&self) -> Option<String>;
+    fn last_error(&self) -> Option<String>;
 
     /// Sets the problem shown on the console, or clears it.
-    fn tell(&self, line: Option<String>);
+    fn report_problem(&self, line: Option<String>);
 }
 
 /// A fatal bootstrap error. Restarting the process reloads the state from disk.

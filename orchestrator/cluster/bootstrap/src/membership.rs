@@ -96,12 +96,12 @@ impl MemberList {
 impl MembershipState {
     /// Decides how the machine with this key reacts to a received member list.
     #[must_use]
-    pub fn turn(&self, key: &[u8], told: &MemberList) -> MembershipAction {
-        if told.at <= self.list.at {
+    pub fn transition(&self, key: &[u8], received: &MemberList) -> MembershipAction {
+        if received.at <= self.list.at {
             return MembershipAction::Stay;
         }
-        let seat = |member| MembershipState { member, list: told.clone() };
-        match (self.member, told.id_of(key)) {
+        let seat = |member| MembershipState { member, list: received.clone() };
+        match (self.member, received.id_of(key)) {
             (mine, theirs) if mine == theirs => MembershipAction::Stay,
             (_, Some(member)) => MembershipAction::Take(seat(Some(member))),
             (_, None) => MembershipAction::Leave(seat(None)),
@@ -111,8 +111,12 @@ impl MembershipState {
     /// Returns the members allowed to contact a joining learner's store: the newest of the known lists. The log alone is not enough,
     /// because it replays old memberships that may not include the current leader.
     #[must_use]
-    pub fn speakers<'a>(&'a self, told: &'a MemberList, logged: &'a MemberList) -> &'a MemberList {
-        [told, logged]
+    pub fn allowed_peers<'a>(
+        &'a self,
+        received: &'a MemberList,
+        logged: &'a MemberList,
+    ) -> &'a MemberList {
+        [received, logged]
             .into_iter()
             .fold(&self.list, |newest, it| if it.at > newest.at { it } else { newest })
     }
@@ -132,30 +136,30 @@ mod tests {
     #[test]
     fn machine_follows_newest_member_list_and_ignores_older() {
         let outside = MembershipState { member: None, list: list(5, &[(1, 1)]) };
-        assert_eq!(outside.turn(&[4], &list(6, &[(1, 1), (2, 2)])), MembershipAction::Stay);
-        let told = list(7, &[(1, 1), (9, 4)]);
-        assert_eq!(told.voters(), [[1]]);
-        let MembershipAction::Take(inside) = outside.turn(&[4], &told) else {
+        assert_eq!(outside.transition(&[4], &list(6, &[(1, 1), (2, 2)])), MembershipAction::Stay);
+        let received = list(7, &[(1, 1), (9, 4)]);
+        assert_eq!(received.voters(), [[1]]);
+        let MembershipAction::Take(inside) = outside.transition(&[4], &received) else {
             panic!("it is on the list")
         };
-        assert_eq!(inside, MembershipState { member: Some(9), list: told });
-        assert_eq!(inside.turn(&[4], &list(8, &[(9, 4)])), MembershipAction::Stay);
-        assert_eq!(inside.turn(&[4], &list(7, &[(1, 1)])), MembershipAction::Stay);
-        let MembershipAction::Leave(left) = inside.turn(&[4], &list(9, &[(1, 1)])) else {
+        assert_eq!(inside, MembershipState { member: Some(9), list: received });
+        assert_eq!(inside.transition(&[4], &list(8, &[(9, 4)])), MembershipAction::Stay);
+        assert_eq!(inside.transition(&[4], &list(7, &[(1, 1)])), MembershipAction::Stay);
+        let MembershipAction::Leave(left) = inside.transition(&[4], &list(9, &[(1, 1)])) else {
             panic!("it is not")
         };
         // A stale voter has missed the removal.
-        assert_eq!(left.turn(&[4], &list(8, &[(1, 1), (9, 4)])), MembershipAction::Stay);
+        assert_eq!(left.transition(&[4], &list(8, &[(1, 1), (9, 4)])), MembershipAction::Stay);
     }
 
     #[test]
     fn learner_accepts_leader_while_replaying_old_memberships() {
         let seat = MembershipState { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
         let (nothing, long_ago) = (MemberList::default(), list(1, &[(1, 1), (2, 2)]));
-        assert_eq!(seat.speakers(&nothing, &long_ago), &seat.list);
+        assert_eq!(seat.allowed_peers(&nothing, &long_ago), &seat.list);
         let later = list(80, &[(5, 5), (9, 9)]);
         assert_eq!(
-            [seat.speakers(&later, &long_ago), seat.speakers(&nothing, &later)],
+            [seat.allowed_peers(&later, &long_ago), seat.allowed_peers(&nothing, &later)],
             [&later; 2]
         );
     }
@@ -163,21 +167,21 @@ mod tests {
     #[test]
     fn member_list_after_recovery_supersedes_longer_logs() {
         let seat = MembershipState { member: Some(3), list: list(500, &[(1, 1), (2, 2), (3, 3)]) };
-        let told =
+        let received =
             MemberList { at: LogPosition { term: 1 << 32, index: 400 }, ..list(0, &[(1, 1)]) };
         assert_eq!(
-            seat.turn(&[3], &told),
-            MembershipAction::Leave(MembershipState { member: None, list: told.clone() })
+            seat.transition(&[3], &received),
+            MembershipAction::Leave(MembershipState { member: None, list: received.clone() })
         );
     }
 
     #[test]
     fn readded_machine_gets_new_member_id() {
         let seat = MembershipState { member: Some(3), list: list(5, &[(3, 4)]) };
-        let told = list(9, &[(8, 4)]);
+        let received = list(9, &[(8, 4)]);
         assert_eq!(
-            seat.turn(&[4], &told),
-            MembershipAction::Take(MembershipState { member: Some(8), list: told.clone() })
+            seat.transition(&[4], &received),
+            MembershipAction::Take(MembershipState { member: Some(8), list: received.clone() })
         );
     }
 }

@@ -21,7 +21,7 @@ const JOINED: &str = "joined";
 const SEAT: &str = "seat";
 
 /// Read limit, larger than any valid file.
-const MOST_BYTES: u64 = 1024 * 1024;
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The membership files in the identity directory.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ impl StateFiles {
     pub async fn release(&self) -> Result<(), FormError> {
         let failed = |source| FormError::Disk { what: "remove", file: ACCEPTED, source };
         self.disk.remove(ACCEPTED).await.map_err(failed)?;
-        self.disk.sync_names().await.map_err(failed)
+        self.disk.sync_directory().await.map_err(failed)
     }
 
     /// Persists the store's cluster ID. After an error it may or may not be on disk.
@@ -84,7 +84,7 @@ impl StateFiles {
     }
 
     /// Persists a worker's join response. After an error it may or may not be on disk.
-    pub async fn keep_joined(&self, joined: &JoinResponse) -> Result<(), FormError> {
+    pub async fn write_joined(&self, joined: &JoinResponse) -> Result<(), FormError> {
         let bytes = serde_json::to_vec_pretty(joined)
             .map_err(|error| unreadable(JOINED, error.to_string()))?;
         self.replace(JOINED, bytes).await
@@ -104,7 +104,7 @@ impl StateFiles {
     }
 
     /// Persists the Raft membership; to leave, use [`StateFiles::leave`]. After an error it may or may not be on disk.
-    pub async fn keep_seat(&self, seat: &MembershipState) -> Result<(), FormError> {
+    pub async fn write_seat(&self, seat: &MembershipState) -> Result<(), FormError> {
         let bytes =
             serde_json::to_vec_pretty(seat).map_err(|error| unreadable(SEAT, error.to_string()))?;
         self.replace(SEAT, bytes).await
@@ -118,11 +118,11 @@ impl StateFiles {
         seat: &MembershipState,
     ) -> Result<(), FormError> {
         if self.read_joined().await?.is_some() {
-            self.keep_joined(joined).await?;
-            return self.keep_seat(seat).await;
+            self.write_joined(joined).await?;
+            return self.write_seat(seat).await;
         }
-        self.keep_seat(seat).await?;
-        self.keep_joined(joined).await
+        self.write_seat(seat).await?;
+        self.write_joined(joined).await
     }
 
     /// Returns the initial members of the cluster that this machine has bootstrapped or is bootstrapping.
@@ -154,7 +154,7 @@ impl StateFiles {
     async fn contents(&self, file: &'static str) -> Result<Option<Bytes>, FormError> {
         let failed = |source| FormError::Disk { what: "read", file, source };
         let Some(open) = self.disk.open(file).await.map_err(failed)? else { return Ok(None) };
-        let length = open.length().await.map_err(failed)?.min(MOST_BYTES);
+        let length = open.length().await.map_err(failed)?.min(FILE_BYTES_MAX);
         open.read(0, length as usize).await.map(Some).map_err(failed)
     }
 
@@ -173,7 +173,7 @@ impl StateFiles {
         }
         self.disk.rename(&temporary, file).await?;
         if synced {
-            self.disk.sync_names().await?;
+            self.disk.sync_directory().await?;
         }
         Ok(())
     }

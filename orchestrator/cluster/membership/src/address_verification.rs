@@ -23,9 +23,9 @@ use podium_uplink::machine_directory;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Initial retry backoff for an address, doubled each time. Also the minimum interval between rounds, however often workers write.
-const WAIT_LEAST: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// Maximum backoff. An address behind NAT never responds.
-const WAIT_MOST: Duration = Duration::from_secs(300);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of machines probed concurrently.
 const MACHINES_MAX: usize = 16;
 /// Maximum number of addresses probed per machine, so that a voter cannot be abused as a scanner.
@@ -65,13 +65,13 @@ pub fn prove(
                     continue;
                 }
             };
-            for (id, machine) in informer::with_gone::<Machine>(&news, open.keys()) {
+            for (id, machine) in informer::with_deletions::<Machine>(&news, open.keys()) {
                 match machine.as_ref().and_then(claim) {
                     Some(claim) if open.get(&id).is_some_and(|it| it.claim == claim) => {}
                     Some(claim) => {
                         open.insert(
                             id,
-                            PendingCheck { claim, due: Instant::now(), wait: WAIT_LEAST },
+                            PendingCheck { claim, due: Instant::now(), wait: BACKOFF_MIN },
                         );
                     }
                     None => drop(open.remove(&id)),
@@ -90,33 +90,33 @@ async fn round(
     let now = Instant::now();
     let mut due: Vec<_> = open.iter_mut().filter(|(_, it)| it.due <= now).collect();
     due.sort_by_key(|(_, it)| it.due);
-    let looks = due.into_iter().take(MACHINES_MAX).map(async |((_, name), it)| {
+    let probes = due.into_iter().take(MACHINES_MAX).map(async |((_, name), it)| {
         let calls =
             it.claim.addresses.iter().map(async |address| {
                 peers.is_at(&it.claim.key, *address).await.then_some(*address)
             });
-        let met = join_all(calls).await.into_iter().flatten().collect();
-        if let Err(refusal) = note(client, name, &it.claim.key, &met).await {
+        let reached = join_all(calls).await.into_iter().flatten().collect();
+        if let Err(refusal) = record(client, name, &it.claim.key, &reached).await {
             tracing::debug!(machine = %name, %refusal, "cannot record verified addresses yet");
         }
         (it.due, it.wait) =
-            (Instant::now().saturating_add(it.wait), WAIT_MOST.min(it.wait.saturating_mul(2)));
+            (Instant::now().saturating_add(it.wait), BACKOFF_MAX.min(it.wait.saturating_mul(2)));
     });
-    join_all(looks).await;
-    sleep(WAIT_LEAST).await;
+    join_all(probes).await;
+    sleep(BACKOFF_MIN).await;
 }
 
-async fn note(
+async fn record(
     client: &SharedClient,
     name: &str,
     key: &[u8],
-    met: &BTreeSet<IpAddr>,
+    reached: &BTreeSet<IpAddr>,
 ) -> Result<(), ApiError> {
     let path = ObjectKey::new(resources::MACHINES, "", name);
     let Some(mut object) = client.get(&path).await? else { return Ok(()) };
     let machine = podium_types::from_value::<Machine>(&object).ok();
     let same = machine.filter(|machine| machine_directory::entry(machine).key == key);
-    let Some(proven) = same.and_then(|machine| proven(&machine, met)) else { return Ok(()) };
+    let Some(proven) = same.and_then(|machine| proven(&machine, reached)) else { return Ok(()) };
     object::set_annotation(&mut object, PROVEN_ADDRESSES, Some(&proven));
     client.call(Step::Update { key: path, subresource: None, object }).await.map(drop)
 }
@@ -126,19 +126,19 @@ fn claim(machine: &Machine) -> Option<ClaimedAddresses> {
     let (claimed, proven) = (machine.claimed_addresses(), proven.unwrap_or_default());
     let addresses: Vec<IpAddr> = claimed.difference(&proven).copied().take(ADDRESSES_MAX).collect();
     let boot = machine.status.as_ref().and_then(|status| status.boot_id.clone());
-    let is_open = !machine.votes() && !key.is_empty() && !addresses.is_empty();
+    let is_open = !machine.is_voter() && !key.is_empty() && !addresses.is_empty();
     is_open.then_some(ClaimedAddresses { key, addresses, boot })
 }
 
 /// Returns the new annotation value after these addresses responded, if an update is needed. Addresses that are no longer reported are
 /// dropped.
-fn proven(machine: &Machine, met: &BTreeSet<IpAddr>) -> Option<String> {
+fn proven(machine: &Machine, reached: &BTreeSet<IpAddr>) -> Option<String> {
     let before = machine.proven_addresses();
-    if before.as_ref().is_some_and(|before| met.is_subset(before)) {
+    if before.as_ref().is_some_and(|before| reached.is_subset(before)) {
         return None;
     }
     let (before, claimed) = (before.unwrap_or_default(), machine.claimed_addresses());
-    let kept = before.union(met).filter(|address| claimed.contains(address));
+    let kept = before.union(reached).filter(|address| claimed.contains(address));
     Some(kept.map(IpAddr::to_string).collect::<Vec<_>>().join(","))
 }
 

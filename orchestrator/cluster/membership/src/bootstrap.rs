@@ -62,7 +62,7 @@ impl Host for NodeHost {
         Box::pin(tokio::time::sleep(span))
     }
 
-    fn fresh(&self) -> io::Result<ClusterId> {
+    fn new_cluster_id(&self) -> io::Result<ClusterId> {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes)?;
         Ok(ClusterId(u128::from_le_bytes(bytes)))
@@ -81,7 +81,7 @@ impl HelloSource for PeerHellos {
         self.0.borrow().clone()
     }
 
-    fn news(&self) -> BoxFuture<'static, ()> {
+    fn changed(&self) -> BoxFuture<'static, ()> {
         let mut heard = self.0.clone();
         heard.mark_unchanged();
         Box::pin(async move {
@@ -97,12 +97,12 @@ impl HelloSource for PeerHellos {
 pub struct PeerClient {
     pub peers: Arc<Peers>,
     /// A one-line description of the current problem, if any.
-    pub trouble: watch::Sender<Option<String>>,
+    pub problem: watch::Sender<Option<String>>,
 }
 
 impl BootstrapPeers for PeerClient {
-    fn say(&self, hello: Hello) {
-        self.peers.say(hello);
+    fn publish_hello(&self, hello: Hello) {
+        self.peers.publish_hello(hello);
     }
 
     fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
@@ -117,12 +117,12 @@ impl BootstrapPeers for PeerClient {
         Box::pin(self.peers.join(to, me))
     }
 
-    fn complaint(&self) -> Option<String> {
-        self.peers.complaint()
+    fn last_error(&self) -> Option<String> {
+        self.peers.last_error()
     }
 
-    fn tell(&self, line: Option<String>) {
-        self.trouble.send_if_modified(|known| {
+    fn report_problem(&self, line: Option<String>) {
+        self.problem.send_if_modified(|known| {
             let news = *known != line;
             if news {
                 if let Some(line) = &line {
@@ -146,7 +146,7 @@ pub struct NodeBootstrap {
     /// The Raft membership, served to other machines.
     members: watch::Sender<MemberList>,
     /// The latest Raft term reported to a machine without a replica.
-    pub told_term: AtomicU64,
+    pub reported_term: AtomicU64,
     /// Set while there is no leader.
     silence: watch::Sender<Option<Leaderless>>,
     /// Set once this machine is a member.
@@ -165,7 +165,7 @@ impl NodeBootstrap {
             learner: OnceLock::new(),
             voters,
             members: watch::Sender::default(),
-            told_term: AtomicU64::new(0),
+            reported_term: AtomicU64::new(0),
             silence: watch::Sender::default(),
             join_handler,
             sessions,
@@ -200,7 +200,7 @@ impl NodeBootstrap {
 
     /// Refreshes the member list from the store.
     pub fn count(&self) {
-        let (at, membership) = self.store.settled_members();
+        let (at, membership) = self.store.applied_membership();
         let at = LogPosition::from(at);
         self.members.send_if_modified(|known| {
             let news = known.at != at || known.members.is_empty();
@@ -229,28 +229,28 @@ impl NodeBootstrap {
         cluster: ClusterId,
         first: &[Member],
     ) -> ! {
-        let FormationConfig { ground, patience, .. } = self.former.founding();
+        let FormationConfig { host: ground, peer_timeout: patience, .. } = self.former.config();
         let mut led = ground.now();
         loop {
             let news = self.former.news();
             let status = self.store.status();
             self.pin(&others, cluster, first);
-            self.voters.are(voters::pinned(&status.membership));
+            self.voters.replace(voters::pinned(&status.membership));
             self.count();
             let now = ground.now();
-            if self.is_led(&status, now) {
+            if self.has_leader(&status, now) {
                 led = now;
             }
-            match self.former.look().await {
+            match self.former.reconcile().await {
                 Ok(look) => {
                     let seen = look.hello.sees.clone();
-                    others.say(look.hello);
+                    others.publish_hello(look.hello);
                     let silent = now.saturating_sub(led) > *patience;
                     let voters = status.membership.members.values();
                     let members = voters.filter(|it| status.membership.is_voter(it.id));
                     let lost = silent.then(|| self.missing(cluster, members, &seen));
-                    self.note_silence(lost.as_ref(), now.saturating_sub(led));
-                    others.tell(lost.or(look.conflict));
+                    self.record_leaderless(lost.as_ref(), now.saturating_sub(led));
+                    others.report_problem(lost.or(look.conflict));
                 }
                 Err(error) => tracing::error!("{:#}", anyhow::Error::new(error)),
             }
@@ -259,7 +259,7 @@ impl NodeBootstrap {
     }
 
     /// Records `why` there is no leader, and since when.
-    fn note_silence(&self, why: Option<&String>, length: Duration) {
+    fn record_leaderless(&self, why: Option<&String>, length: Duration) {
         let now = SystemClock::default().now().wall;
         let began = now.checked_sub(length).unwrap_or(now);
         self.silence.send_if_modified(|known| {
@@ -273,10 +273,10 @@ impl NodeBootstrap {
 
     /// Whether there is a reachable leader with a quorum. A leader that has lost quorum still reports itself as leader, and followers that
     /// cannot elect a new one remember the last.
-    fn is_led(&self, status: &Status, now: Duration) -> bool {
+    fn has_leader(&self, status: &Status, now: Duration) -> bool {
         let heard = self.former.heard();
-        let patience = self.former.founding().patience;
-        let is_heard = |member: &Member| {
+        let patience = self.former.config().peer_timeout;
+        let is_reachable = |member: &Member| {
             member.id == status.member
                 || heard
                     .get(&Fingerprint::of(&member.public_key))
@@ -285,9 +285,9 @@ impl NodeBootstrap {
         let members = &status.membership.members;
         let is_voter = |member: &&Member| status.membership.is_voter(member.id);
         let voters: Vec<_> = members.values().filter(is_voter).collect();
-        let count = voters.iter().filter(|voter| is_heard(voter)).count();
+        let count = voters.iter().filter(|voter| is_reachable(voter)).count();
         let leader = status.leader.and_then(|leader| members.get(&leader));
-        leader.is_some_and(is_heard) && count * 2 > voters.len()
+        leader.is_some_and(is_reachable) && count * 2 > voters.len()
     }
 
     /// Returns member names by key fingerprint.
@@ -314,7 +314,7 @@ impl NodeBootstrap {
         seen: &BTreeMap<Fingerprint, String>,
     ) -> String {
         let voters = self.names(members);
-        let me = self.former.founding().me.fingerprint();
+        let me = self.former.config().me.fingerprint();
         let seen = seen.keys().copied().collect();
         podium_bootstrap::quorum(&Quorum { cluster, me, voters: &voters, seen: &seen })
     }
@@ -327,7 +327,7 @@ fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> 
 }
 
 impl LeaderMonitor for NodeBootstrap {
-    fn silent(&self) -> BoxFuture<'_, Leaderless> {
+    fn leader_lost(&self) -> BoxFuture<'_, Leaderless> {
         let mut silence = self.silence.subscribe();
         Box::pin(async move {
             loop {
@@ -367,9 +367,9 @@ impl Services for NodeBootstrap {
         Box::pin(async move { Some(store.serve(from, message).await) })
     }
 
-    fn turn_away(&self, message: Message) -> Message {
-        let told = self.told_term.load(Ordering::Relaxed);
-        message.turn_away(told.max(self.store.standing().term))
+    fn reject_non_member(&self, message: Message) -> Message {
+        let told = self.reported_term.load(Ordering::Relaxed);
+        message.reject_non_member(told.max(self.store.standing().term))
     }
 
     fn knows(&self, key: &[u8]) -> bool {

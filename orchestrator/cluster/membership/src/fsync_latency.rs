@@ -9,8 +9,8 @@ use podium_telemetry::Histogram;
 static SYNCS: LazyLock<Mutex<Histogram>> = LazyLock::new(Mutex::default);
 
 /// Records the duration of one fsync.
-pub(crate) fn note_sync(time: Duration) {
-    SYNCS.lock().unwrap_or_else(PoisonError::into_inner).note(time, 1);
+pub(crate) fn record_sync(time: Duration) {
+    SYNCS.lock().unwrap_or_else(PoisonError::into_inner).observe(time, 1);
 }
 
 /// All syncs since the process started.

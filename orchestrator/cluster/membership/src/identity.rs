@@ -46,7 +46,7 @@ pub(crate) fn member(folder: &Path) -> anyhow::Result<Option<MemberId>> {
 }
 
 /// Persists a new member ID. No store data from the previous ID may remain.
-pub(crate) fn keep_member(folder: &Path, member: MemberId) -> anyhow::Result<()> {
+pub(crate) fn write_member(folder: &Path, member: MemberId) -> anyhow::Result<()> {
     let path = folder.join(MEMBER);
     atomic_file::replace(&path, format!("{member}\n").as_bytes())
         .with_context(|| path.display().to_string())
@@ -64,7 +64,7 @@ fn open_member(folder: &Path) -> anyhow::Result<MemberId> {
         return Ok(member);
     }
     let member = new_member()?;
-    keep_member(folder, member)?;
+    write_member(folder, member)?;
     Ok(member)
 }
 

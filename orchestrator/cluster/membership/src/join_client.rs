@@ -12,7 +12,7 @@ use tokio::sync::watch;
 /// Retry interval while there is no leader.
 const RETRY: Duration = Duration::from_millis(200);
 /// Retry interval while another machine has the name, which needs operator action.
-const TAKEN: Duration = Duration::from_secs(5);
+const NAME_CONFLICT_RETRY: Duration = Duration::from_secs(5);
 
 /// Waits for the machine's pod CIDR and returns it. Reports blocking errors through `trouble`.
 pub async fn enrol(
@@ -30,14 +30,14 @@ pub async fn enrol(
                 trouble.send_if_modified(|known| known.take().is_some());
                 return range;
             }
-            Err(EnrolmentError::Refused(refusal)) if refusal.may_pass() => {
+            Err(EnrolmentError::Refused(refusal)) if refusal.is_transient() => {
                 tracing::debug!(%refusal, "cannot register this machine yet");
                 RETRY
             }
             Err(error) => {
                 tracing::error!("{error}");
                 trouble.send_replace(Some(error.to_string()));
-                TAKEN
+                NAME_CONFLICT_RETRY
             }
         };
         tokio::time::sleep(wait).await;

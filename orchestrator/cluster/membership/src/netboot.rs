@@ -21,7 +21,7 @@ use podium_api::client::SharedClient;
 use podium_init::os_image::OsImageId;
 use podium_init::protocol::{Client, Status};
 use podium_init::slots::Partition;
-use podium_node_common::init_client::ask;
+use podium_node_common::init_client::query;
 use podium_store::StoreHandle;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
@@ -41,7 +41,7 @@ impl Netboot {
     /// Runs the service. Returns if startup fails, or on a worker, where the server threads keep running.
     pub fn run(self) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
-            let status = ask(Client::status).await?;
+            let status = query(Client::status).await?;
             let mut links = status.network.links.iter();
             let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
             let link = link.context("this machine has no IPv4 address")?.name.clone();
@@ -54,7 +54,7 @@ impl Netboot {
                 client,
                 state: self.state,
                 addresses: self.addresses,
-                config: ask(Client::config_text).await?,
+                config: query(Client::config_text).await?,
             };
             desk.run(&link).await
         })
@@ -80,7 +80,7 @@ fn on_link(link: &str, kind: Type, port: u16) -> std::io::Result<Socket> {
     Ok(socket)
 }
 
-fn datagrams(link: &str, port: u16) -> std::io::Result<UdpSocket> {
+fn udp_socket(link: &str, port: u16) -> std::io::Result<UdpSocket> {
     let socket = on_link(link, Type::DGRAM, port)?;
     socket.set_broadcast(true)?;
     Ok(socket.into())

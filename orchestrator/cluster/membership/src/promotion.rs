@@ -32,7 +32,7 @@ use crate::identity;
 use crate::startup::{DeferredTransport, Options, open_store};
 
 /// Membership polling interval. A removed member no longer receives the log, so it must poll. Each poll costs a 1 ms handshake.
-const ASK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -47,7 +47,7 @@ pub struct MembershipContext {
     /// Routes messages from other members to the store.
     pub former: Arc<NodeBootstrap>,
     /// The store's transport to other members.
-    pub way: Arc<DeferredTransport>,
+    pub transport: Arc<DeferredTransport>,
     /// Options for opening the store.
     pub options: Options,
 }
@@ -55,11 +55,11 @@ pub struct MembershipContext {
 impl MembershipContext {
     /// Waits for promotion on a machine without a replica. Returns the reason when the process must restart.
     pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
-        let (mut seat, told) = (self.read().await, lists.clone());
+        let (mut seat, received) = (self.read().await, lists.clone());
         loop {
             let turn = async {
                 loop {
-                    let turn = seat.turn(&self.key, &lists.borrow_and_update());
+                    let turn = seat.transition(&self.key, &lists.borrow_and_update());
                     if turn != MembershipAction::Stay {
                         return turn;
                     }
@@ -70,7 +70,7 @@ impl MembershipContext {
                 }
             };
             let new = tokio::select! {
-                () = self.learn(&seat, &told) => return "this machine now has a replica of the store",
+                () = self.catch_up(&seat, &received) => return "this machine now has a replica of the store",
                 turn = turn => match turn {
                     MembershipAction::Take(new) | MembershipAction::Leave(new) => new,
                     MembershipAction::Stay => continue,
@@ -87,7 +87,7 @@ impl MembershipContext {
 
     /// Waits for demotion on a machine with a replica, and returns once the worker state is persisted. `place` holds the settings it needs
     /// as a worker.
-    pub async fn hold(
+    pub async fn await_demotion(
         &self,
         store: &RaftStore,
         others: &AnyVoter,
@@ -95,15 +95,15 @@ impl MembershipContext {
     ) -> &'static str {
         loop {
             tokio::select! {
-                () = sleep(ASK) => {}
+                () = sleep(POLL_INTERVAL) => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
             // A sole member has no peer to poll.
-            if store.settled_members().1.members.len() < 2 {
+            if store.applied_membership().1.members.len() < 2 {
                 continue;
             }
-            match ask(others).await {
-                Ok(told) if self.has_left(store, &told, &place).await => {
+            match fetch_members(others).await {
+                Ok(received) if self.has_left(store, &received, &place).await => {
                     return "this machine is no longer a Raft member";
                 }
                 Ok(_) => {}
@@ -118,10 +118,10 @@ impl MembershipContext {
     pub async fn has_left(
         &self,
         store: &RaftStore,
-        told: &MemberList,
+        received: &MemberList,
         place: &JoinResponse,
     ) -> bool {
-        let (at, membership) = store.settled_members();
+        let (at, membership) = store.applied_membership();
         let (mut at, me) = (LogPosition::from(at), store.status().member);
         // If the local log already has the removal, a list at the same position must count as newer.
         if !membership.members.contains_key(&me) {
@@ -129,11 +129,11 @@ impl MembershipContext {
         }
         let seat = MembershipState { member: Some(me.0), list: MemberList::new(at, &membership) };
         let (MembershipAction::Leave(seat) | MembershipAction::Take(seat)) =
-            seat.turn(&self.key, told)
+            seat.transition(&self.key, received)
         else {
             return false;
         };
-        let joined = JoinResponse { voters: told.voters(), ..place.clone() };
+        let joined = JoinResponse { voters: received.voters(), ..place.clone() };
         while let Err(error) = self.files.leave(&joined, &seat).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
@@ -152,14 +152,14 @@ impl MembershipContext {
     }
 
     async fn keep(&self, seat: &MembershipState) {
-        while let Err(error) = self.files.keep_seat(seat).await {
+        while let Err(error) = self.files.write_seat(seat).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
         }
     }
 
     /// Replicates the log if this machine is a member. Returns once it has everything committed at the time of its read.
-    async fn learn(&self, seat: &MembershipState, told: &watch::Receiver<MemberList>) {
+    async fn catch_up(&self, seat: &MembershipState, received: &watch::Receiver<MemberList>) {
         let Some(member) = seat.member.map(MemberId) else { return pending().await };
         tracing::info!(%member, "joining the Raft cluster as a learner");
         let store = loop {
@@ -172,7 +172,7 @@ impl MembershipContext {
         // Set only once, because another membership change restarts the process.
         let _ = self.former.learner.set(Arc::clone(&store));
         loop {
-            self.pin(&store, seat, &told.borrow());
+            self.pin(&store, seat, &received.borrow());
             match store.read().await {
                 Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "waiting to catch up with the Raft log"),
@@ -186,22 +186,22 @@ impl MembershipContext {
         let folder = self.options.identity();
         if identity::member(&folder)? != Some(member) {
             podium_store::erase(&disk).await.context("cannot erase the store directory")?;
-            identity::keep_member(&folder, member)?;
+            identity::write_member(&folder, member)?;
         }
-        open_store(&self.options, disk, member, self.way.clone()).await
+        open_store(&self.options, disk, member, self.transport.clone()).await
     }
 
     /// Pins the keys of the members allowed to contact this store.
-    fn pin(&self, store: &RaftStore, seat: &MembershipState, told: &MemberList) {
-        let (at, membership) = store.settled_members();
+    fn pin(&self, store: &RaftStore, seat: &MembershipState, received: &MemberList) {
+        let (at, membership) = store.applied_membership();
         let logged = MemberList::new(at.into(), &membership);
-        let listed = seat.speakers(told, &logged).members.iter();
+        let listed = seat.allowed_peers(received, &logged).members.iter();
         let keys = listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect();
         self.peers.pin(PinnedKeys { cluster: Some(self.cluster), keys });
     }
 }
 
-async fn ask(others: &AnyVoter) -> anyhow::Result<MemberList> {
+async fn fetch_members(others: &AnyVoter) -> anyhow::Result<MemberList> {
     let mut session = others.dial().await.map_err(anyhow::Error::msg)?;
     Ok(members(&mut session).await?)
 }

@@ -26,7 +26,7 @@ use crate::bootstrap::NodeBootstrap;
 use crate::startup::RestartSender;
 
 /// Delay between the response and the restart. A client that misses the response asks the restarted process.
-const ANSWERING: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 /// Handles quorum recovery requests on a voter.
 pub struct QuorumRecovery {
@@ -37,11 +37,11 @@ pub struct QuorumRecovery {
     /// This voter's replica.
     pub store: Arc<RaftStore>,
     /// Triggers a node restart.
-    pub anew: RestartSender,
+    pub restart: RestartSender,
 }
 
 impl QuorumRecovery {
-    async fn look(&self) -> QuorumReport {
+    async fn survey_voters(&self) -> QuorumReport {
         let answers = self.store.ask_around().await;
         let (status, silence) = (self.store.status(), self.former.silence());
         let members = status.membership.members.values();
@@ -72,8 +72,8 @@ impl QuorumRecovery {
         }
     }
 
-    async fn go_on_without(&self, lost: &str) -> Result<QuorumReport, Status> {
-        let survey = self.look().await;
+    async fn recover_without(&self, lost: &str) -> Result<QuorumReport, Status> {
+        let survey = self.survey_voters().await;
         if let Some(obstacle) = survey.obstacle() {
             return Err(Status::bad_request(obstacle));
         }
@@ -86,13 +86,13 @@ impl QuorumRecovery {
             )));
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
-        let ordered = self.store.found_anew().await;
+        let ordered = self.store.force_new_cluster().await;
         // Restart after a disk failure too, because a stopped store never resumes.
         if self.store.status().stopped.is_some() {
-            let anew = self.anew.clone();
+            let restart = self.restart.clone();
             tokio::spawn(async move {
-                sleep(ANSWERING).await;
-                anew.send_replace(Some(
+                sleep(RESTART_DELAY).await;
+                restart.send_replace(Some(
                     "this machine is recovering quorum without the lost voters",
                 ));
             });
@@ -112,10 +112,10 @@ impl Recovery for QuorumRecovery {
     }
 
     fn survey(&self) -> BoxFuture<'_, Value> {
-        Box::pin(async { json!(self.look().await) })
+        Box::pin(async { json!(self.survey_voters().await) })
     }
 
-    fn go_on(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>> {
-        Box::pin(async move { Ok(json!(self.go_on_without(&lost).await?)) })
+    fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>> {
+        Box::pin(async move { Ok(json!(self.recover_without(&lost).await?)) })
     }
 }

@@ -64,7 +64,7 @@ impl Options {
     pub(crate) fn disk(&self) -> anyhow::Result<OsDisk> {
         let disk =
             OsDisk::open(self.state.join("raft")).context("cannot open the store directory")?;
-        Ok(disk.timed(crate::fsync_latency::note_sync))
+        Ok(disk.timed(crate::fsync_latency::record_sync))
     }
 }
 
@@ -86,7 +86,7 @@ pub struct DiscoveryConfig {
     /// Whether to use multicast discovery.
     pub multicast: bool,
     /// A one-line description of the current problem, if any.
-    pub trouble: watch::Sender<Option<String>>,
+    pub problem: watch::Sender<Option<String>>,
 }
 
 /// A machine whose persistent state is loaded.
@@ -96,10 +96,10 @@ pub struct OpenedMachine {
     files: StateFiles,
     standing: BootstrapState,
     store: Arc<RaftStore>,
-    ground: Arc<NodeHost>,
+    host: Arc<NodeHost>,
     way: Arc<DeferredTransport>,
     options: Options,
-    farewell: Arc<ShutdownHook>,
+    shutdown_hook: Arc<ShutdownHook>,
 }
 
 /// A machine's handles to the cluster that it has joined.
@@ -122,7 +122,7 @@ pub struct Cluster {
     /// Handles promotion and demotion.
     pub seating: Arc<MembershipContext>,
     /// Hook that runs if the store stops unexpectedly.
-    pub farewell: Arc<ShutdownHook>,
+    pub shutdown_hook: Arc<ShutdownHook>,
 }
 
 /// A late-bound transport, because the store is opened before the peer transport starts.
@@ -151,7 +151,7 @@ impl OpenedMachine {
         let folder = options.identity();
         let identity = Identity::open(&folder)?;
         let disk = options.disk()?;
-        let beside = disk.beside(&folder).context("cannot open the identity directory")?;
+        let beside = disk.open_sibling(&folder).context("cannot open the identity directory")?;
         let files = StateFiles::new(Arc::new(beside));
         // Erase the store of a former membership, which would otherwise take part in Raft again.
         let seat = files.read_seat().await?.member.map(MemberId);
@@ -160,23 +160,24 @@ impl OpenedMachine {
         }
         let way = Arc::new(DeferredTransport::default());
         let store = open_store(&options, disk, identity.member, way.clone()).await?;
-        let ground = Arc::new(NodeHost::new(Arc::clone(&store)));
+        let host = Arc::new(NodeHost::new(Arc::clone(&store)));
         let mut standing = files.read(store.status().role != Role::Blank).await?;
         if let (1, BootstrapState::Blank { accepted }) = (options.expect, &standing) {
             let me = machine(&identity, String::new());
-            let alone = podium_bootstrap::alone(&*ground, &files, accepted.clone(), me).await?;
+            let alone =
+                podium_bootstrap::bootstrap_single(&*host, &files, accepted.clone(), me).await?;
             standing = BootstrapState::Member(alone);
         }
-        let farewell = Arc::default();
-        Ok(Self { identity, folder, files, standing, store, ground, way, options, farewell })
+        let shutdown_hook = Arc::default();
+        Ok(Self { identity, folder, files, standing, store, host, way, options, shutdown_hook })
     }
 
     /// Waits for the store to stop unexpectedly, runs the shutdown hook and returns the reason.
     pub fn failure(&self) -> BoxFuture<'static, String> {
-        let (failure, farewell) = (self.store.failure(), Arc::clone(&self.farewell));
+        let (failure, shutdown_hook) = (self.store.failure(), Arc::clone(&self.shutdown_hook));
         Box::pin(async move {
             let reason = failure.await;
-            if let Some(say) = farewell.get() {
+            if let Some(say) = shutdown_hook.get() {
                 say().await;
             }
             reason
@@ -185,20 +186,20 @@ impl OpenedMachine {
 
     /// Discovers peers and returns once this machine is in a cluster.
     pub async fn meet(self, meeting: DiscoveryConfig) -> anyhow::Result<Cluster> {
-        let Self { identity, folder, files, standing, store, ground, way, options, farewell } =
+        let Self { identity, folder, files, standing, store, host, way, options, shutdown_hook } =
             self;
-        let pace = PeerTimeouts::default().slower(options.factor);
-        let time = Arc::clone(&ground);
+        let pace = PeerTimeouts::default().scaled(options.factor);
+        let time = Arc::clone(&host);
         let clock: Arc<dyn Fn() -> Duration + Send + Sync> = Arc::new(move || time.now());
         let (join_handler, voters) = (files.clone(), Voters::new([]));
         let founding = FormationConfig {
             me: machine(&identity, meeting.name),
             expect: options.expect,
-            patience: pace.patience,
+            peer_timeout: pace.peer_timeout,
             interval: pace.hello,
             files,
             standing,
-            ground,
+            host,
         };
         let former = NodeBootstrap::new(founding, Arc::clone(&store), voters.clone());
         let hints = folder.join(HINTS);
@@ -220,18 +221,18 @@ impl OpenedMachine {
         // This is the only writer.
         let _ = way.0.set(peers.transport());
         let key = identity.key.public().to_vec();
-        let others = PeerClient { peers: Arc::clone(&peers), trouble: meeting.trouble };
+        let others = PeerClient { peers: Arc::clone(&peers), problem: meeting.problem };
         let standing = former.form(&others).await?;
         let id = standing.cluster().context("this machine is not in a cluster")?;
         tokio::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
-        tokio::spawn(keep_hints(Arc::downgrade(&peers), hints));
+        tokio::spawn(save_hints(Arc::downgrade(&peers), hints));
         let seating = Arc::new(MembershipContext {
             key,
             cluster: id,
             files: join_handler.clone(),
             peers: Arc::clone(&peers),
             former: Arc::clone(&former),
-            way,
+            transport: way,
             options,
         });
         let joined = match standing {
@@ -242,17 +243,17 @@ impl OpenedMachine {
                     .read_joined()
                     .await?
                     .context("this worker's join state is missing")?;
-                voters.are(joined.voters.clone());
+                voters.replace(joined.voters.clone());
                 // A former voter that missed a quorum recovery may contact this machine first.
                 let told = join_handler.read_seat().await?.list.at.term;
-                former.told_term.fetch_max(told, Ordering::Relaxed);
+                former.reported_term.fetch_max(told, Ordering::Relaxed);
                 peers.pin(PinnedKeys { cluster: Some(id), ..PinnedKeys::default() });
                 Some(joined)
             }
             BootstrapState::Member(_) | BootstrapState::Blank { .. } => {
                 let first = join_handler.first_members().await?;
                 former.pin(&others, id, &first);
-                voters.are(voters::pinned(&store.status().membership));
+                voters.replace(voters::pinned(&store.status().membership));
                 former.count();
                 tokio::spawn(keep(Arc::clone(&former), others, id, first));
                 None
@@ -271,7 +272,7 @@ impl OpenedMachine {
             uplink,
             former,
             seating,
-            farewell,
+            shutdown_hook,
         })
     }
 }
@@ -327,7 +328,7 @@ fn read_hints(file: &Path) -> Vec<SocketAddr> {
     text.lines().filter_map(|line| line.parse().ok()).take(HINTS_MAX).collect()
 }
 
-async fn keep_hints(peers: std::sync::Weak<Peers>, file: PathBuf) {
+async fn save_hints(peers: std::sync::Weak<Peers>, file: PathBuf) {
     let mut written = read_hints(&file);
     loop {
         tokio::time::sleep(HINTS_INTERVAL).await;

@@ -54,16 +54,16 @@ impl AddressBook {
         }
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.listed |= listed;
-            let news = key.is_some() && entry.key != key;
-            if news && !entry.busy {
+            let changed = key.is_some() && entry.key != key;
+            if changed && !entry.busy {
                 (entry.key, entry.failures, entry.next) = (key, 0, now);
             }
             if key.is_some() && entry.key == key {
                 entry.at = now;
             }
-            return news;
+            return changed;
         }
-        if self.entries.len() >= ADDRESSES_MAX && !self.forget_one() {
+        if self.entries.len() >= ADDRESSES_MAX && !self.evict_one() {
             return false;
         }
         let entry = Entry { listed, key, at: now, busy: false, next: now, failures: 0 };
@@ -72,9 +72,9 @@ impl AddressBook {
     }
 
     /// Evicts the worst evictable address.
-    fn forget_one(&mut self) -> bool {
-        let may_go = self.entries.iter().filter(|(_, entry)| !entry.listed && !entry.busy);
-        let worst = may_go
+    fn evict_one(&mut self) -> bool {
+        let evictable = self.entries.iter().filter(|(_, entry)| !entry.listed && !entry.busy);
+        let worst = evictable
             .max_by_key(|(_, entry)| (entry.failures, std::cmp::Reverse(entry.at)))
             .map(|(address, _)| *address);
         worst.is_some_and(|address| self.entries.remove(&address).is_some())

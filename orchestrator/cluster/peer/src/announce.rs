@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const DATAGRAM_BYTES: usize = 1024;
 /// Maximum number of announced addresses.
 pub(crate) const ADDRESSES_MAX: usize = 8;
-const SEAL_BYTES: usize = 32;
+const MAC_BYTES: usize = 32;
 
 /// A machine's key and addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(crate) fn seal_bytes(mut bytes: Vec<u8>, key: &hmac::Key) -> Vec<u8> {
 
 /// Decodes a datagram if its MAC is valid.
 pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
-    let (bytes, seal) = datagram.split_at_checked(datagram.len().checked_sub(SEAL_BYTES)?)?;
+    let (bytes, seal) = datagram.split_at_checked(datagram.len().checked_sub(MAC_BYTES)?)?;
     hmac::verify(key, bytes, seal).ok()?;
     let Datagram::V1(announcement) = postcard::from_bytes(bytes).ok()?;
     (announcement.addresses.len() <= ADDRESSES_MAX).then_some(announcement)
@@ -52,7 +52,7 @@ pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
 
 /// Returns the claimed sender of a datagram that fails [`open`], if it is an announcement that uses another token.
 pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
-    let body = datagram.get(..datagram.len().checked_sub(SEAL_BYTES)?)?;
+    let body = datagram.get(..datagram.len().checked_sub(MAC_BYTES)?)?;
     let (Datagram::V1(announcement), rest) = postcard::take_from_bytes(body).ok()?;
     rest.is_empty().then_some(announcement.key)
 }
@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(open(&sealed, &keys), Some(said.clone()));
         assert_eq!(open(&sealed, &TokenKeys::new(&[8; 16]).announcement), None);
         assert_eq!(foreign(&sealed), Some(said.key));
-        for noise in [&[][..], &[0; SEAL_BYTES], &[0xa5; 100], &sealed[..sealed.len() - 1]] {
+        for noise in [&[][..], &[0; MAC_BYTES], &[0xa5; 100], &sealed[..sealed.len() - 1]] {
             assert_eq!(foreign(noise), None, "{noise:?}");
         }
         for at in 0..sealed.len() {

@@ -19,7 +19,7 @@ pub struct Dialer {
 impl Dialer {
     /// Creates a client with this identity and source address. Fails if TLS setup fails.
     pub fn new(key: &NodeKey, from: IpAddr, pace: PeerTimeouts) -> io::Result<Self> {
-        Ok(Self { tls: Tls::new(key, pace.patience).map_err(io::Error::other)?, from, pace })
+        Ok(Self { tls: Tls::new(key, pace.peer_timeout).map_err(io::Error::other)?, from, pace })
     }
 
     /// Opens a session to the machine with this key.

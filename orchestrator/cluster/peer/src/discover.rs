@@ -27,7 +27,7 @@ pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
             },
         };
         if let Err(error) = ended {
-            shared.complaints.note(format!("multicast discovery failed: {error}"));
+            shared.warnings.record(format!("multicast discovery failed: {error}"));
         }
         tokio::time::sleep(shared.pace.hello).await;
     }
@@ -46,7 +46,7 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
                 if let Some(announcement) = open(heard, &shared.tokens.announcement) {
                     shared.learn(&announcement.addresses, Some(announcement.key));
                 } else if let Some(key) = foreign(heard) {
-                    hear_foreign(shared, key, SocketAddr::new(from.ip(), port));
+                    handle_foreign(shared, key, SocketAddr::new(from.ip(), port));
                 }
             }
         }
@@ -55,9 +55,9 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
 
 /// Handles an announcement that uses another token. The cause may be another cluster, a misconfigured token, or a token change while one
 /// machine was off. If it claims to be from a disconnected voter, dials the source, which must then prove its key.
-pub(crate) fn hear_foreign(shared: &Shared, key: Fingerprint, from: SocketAddr) {
+pub(crate) fn handle_foreign(shared: &Shared, key: Fingerprint, from: SocketAddr) {
     if !shared.services.votes(key) {
-        shared.complaints.note_once(format!("{}: announces itself with another token", from.ip()));
+        shared.warnings.record_once(format!("{}: announces itself with another token", from.ip()));
     } else if !shared.sessions.has(&key) {
         shared.learn(&[from], None);
     }

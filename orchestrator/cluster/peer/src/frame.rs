@@ -70,38 +70,38 @@ pub(crate) async fn read_body(
 }
 
 /// Reads and decodes one frame, with a timeout.
-pub async fn hear<T: DeserializeOwned>(
+pub async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     limit: usize,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<T, FrameError> {
-    let bytes = timeout(patience, read(stream, limit)).await;
-    Ok(postcard::from_bytes(&bytes.map_err(|_| FrameError::Slow(patience))??)?)
+    let bytes = timeout(time_limit, read(stream, limit)).await;
+    Ok(postcard::from_bytes(&bytes.map_err(|_| FrameError::Slow(time_limit))??)?)
 }
 
 /// Encodes and writes a value as one frame, with a timeout.
-pub async fn say<T: Serialize>(
+pub async fn send<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin),
     value: &T,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<(), FrameError> {
     let mut frame = vec![0; 4];
     frame = postcard::to_extend(value, frame)?;
     set_length(&mut frame);
-    write(stream, &frame, patience).await
+    write(stream, &frame, time_limit).await
 }
 
 /// Writes already framed bytes, with a timeout.
 pub(crate) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     frames: &[u8],
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<(), FrameError> {
-    let written = timeout(patience, async {
+    let written = timeout(time_limit, async {
         stream.write_all(frames).await?;
         stream.flush().await
     });
-    Ok(written.await.map_err(|_| FrameError::Slow(patience))??)
+    Ok(written.await.map_err(|_| FrameError::Slow(time_limit))??)
 }
 
 fn set_length(frame: &mut [u8]) {
@@ -130,18 +130,18 @@ mod tests {
         let mut cut: &[u8] = &[9, 0, 0, 0, 1, 2, 3];
         assert!(matches!(read(&mut cut, 1024).await, Err(FrameError::Closed)));
         let (mut here, _there) = tokio::io::duplex(64);
-        let slow = hear::<u8>(&mut here, 1024, Duration::from_millis(5)).await;
+        let slow = receive::<u8>(&mut here, 1024, Duration::from_millis(5)).await;
         assert!(matches!(slow, Err(FrameError::Slow(_))));
     }
 
     #[tokio::test]
     async fn frame_round_trips() {
         let (mut here, mut there) = tokio::io::duplex(64);
-        let patience = Duration::from_secs(10);
-        say(&mut here, &(7u8, "word"), patience).await.expect("written");
-        let heard: (u8, String) = hear(&mut there, 64, patience).await.expect("read");
+        let time_limit = Duration::from_secs(10);
+        send(&mut here, &(7u8, "word"), time_limit).await.expect("written");
+        let heard: (u8, String) = receive(&mut there, 64, time_limit).await.expect("read");
         assert_eq!(heard, (7, "word".to_owned()));
-        say(&mut here, &(7u8, "word"), patience).await.expect("written");
+        send(&mut here, &(7u8, "word"), time_limit).await.expect("written");
         let mut said = [0; 10];
         there.read_exact(&mut said).await.expect("read");
         assert_eq!(&said, b"\x06\0\0\0\x07\x04word", "versions understand each other");

@@ -30,7 +30,7 @@ const WRONG_TOKEN_WAIT: Duration = Duration::from_secs(30);
 /// Retry delay for this machine's own address, which may later be reassigned.
 const MYSELF_WAIT: Duration = Duration::from_secs(60);
 /// Maximum logged length of a rejection, which may quote the joining machine's self-reported name.
-const REASON_LETTERS_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
 const UNVOUCHED: &str = "does not prove this machine's cluster.voterToken: its token is different or missing, or it runs an older version";
 
 /// A hello with transport metadata.
@@ -91,7 +91,7 @@ enum MeetError {
     #[error("cannot connect to the peer: {0}")]
     Unreachable(std::io::Error),
     #[error("timed out connecting to the peer")]
-    Silent,
+    TimedOut,
     #[error(transparent)]
     Proof(#[from] ProofError),
     #[error(transparent)]
@@ -112,7 +112,7 @@ enum TrustLevel {
     /// The cluster token, but not the voter token.
     Token,
     /// All tokens that this machine has.
-    Whole,
+    Full,
 }
 
 /// The outcome of dialling an address.
@@ -137,25 +137,26 @@ pub(crate) async fn dial(shared: Arc<Shared>, address: SocketAddr) {
         }
     };
     shared.book().done(address, worked, wait, shared.now());
-    shared.book_news.notify_one();
+    shared.book_changed.notify_one();
 }
 
 async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<HandshakeOutcome, MeetError> {
     let connected = timeout(shared.pace.connect, shared.tls.connect(address, Protocol::Meet)).await;
-    let mut secured = connected.map_err(|_| MeetError::Silent)?.map_err(MeetError::Unreachable)?;
+    let mut secured =
+        connected.map_err(|_| MeetError::TimedOut)?.map_err(MeetError::Unreachable)?;
     let key = secured.fingerprint;
     shared.book().found(address, key, shared.now());
     if key == shared.me {
         return Ok(HandshakeOutcome::Myself);
     }
     let trust = prove(shared, &mut secured, Side::Client).await?;
-    let (commands, wishes) = mpsc::channel(4);
+    let (commands, command_queue) = mpsc::channel(4);
     if !shared.sessions.begin(key, commands) {
         return Ok(HandshakeOutcome::Already);
     }
     tracing::debug!(%address, %key, "discovery session started");
     let ended = tokio::select! {
-        ended = ask(shared, &mut secured, trust, wishes) => ended,
+        ended = run_client(shared, &mut secured, trust, command_queue) => ended,
         () = shared.parted(&key) => Err(MeetError::Crowded),
     };
     shared.sessions.end(&key);
@@ -176,7 +177,7 @@ async fn prove(
 ) -> Result<TrustLevel, ProofError> {
     let tokens = (&shared.tokens, shared.voter_token.as_ref());
     match exchange(secured, side, tokens, (shared.me, &shared.name), &shared.pace).await {
-        Ok(proven) if proven.is_vouched => Ok(TrustLevel::Whole),
+        Ok(proven) if proven.is_vouched => Ok(TrustLevel::Full),
         Ok(_) => Ok(TrustLevel::Token),
         Err(ProofError::AnotherToken { .. }) if shared.services.knows(&secured.key) => {
             Ok(TrustLevel::Key)
@@ -184,47 +185,47 @@ async fn prove(
         Err(error) => {
             if let ProofError::AnotherToken { name } = &error {
                 let (ip, key) = (secured.remote.ip(), secured.fingerprint);
-                shared.complaints.note(format!("{ip} ({name}, key {key}): proves another token"));
+                shared.warnings.record(format!("{ip} ({name}, key {key}): proves another token"));
             }
             Err(error)
         }
     }
 }
 
-async fn ask(
+async fn run_client(
     shared: &Arc<Shared>,
     secured: &mut AuthenticatedStream,
     trust: TrustLevel,
-    mut wishes: mpsc::Receiver<Command>,
+    mut command_queue: mpsc::Receiver<Command>,
 ) -> Result<std::convert::Infallible, MeetError> {
-    let patience = shared.pace.patience;
-    let mut said = shared.said.subscribe();
+    let time_limit = shared.pace.peer_timeout;
+    let mut said = shared.published.subscribe();
     loop {
         said.mark_unchanged();
         let request = Request::V1(RequestV1::Hello(Box::new(shared.hello())));
-        frame::say(&mut secured.stream, &request, patience).await?;
-        match frame::hear(&mut secured.stream, FRAME_BYTES, patience).await? {
+        frame::send(&mut secured.stream, &request, time_limit).await?;
+        match frame::receive(&mut secured.stream, FRAME_BYTES, time_limit).await? {
             Reply::V1(ReplyV1::Hello(hello)) => {
-                hear(shared, (secured.fingerprint, trust), *hello, true)?;
+                record_hello(shared, (secured.fingerprint, trust), *hello, true)?;
             }
             Reply::V1(_) => return Err(MeetError::Mismatch),
         }
         let wish = tokio::select! {
-            wish = wishes.recv() => wish,
+            wish = command_queue.recv() => wish,
             _ = said.changed() => None,
             () = sleep(shared.pace.hello) => None,
         };
         if let Some(Command::Join(machine, answer)) = wish {
             // Otherwise a worker's config would suffice to create a rogue cluster that the intended voters would join.
-            if trust != TrustLevel::Whole {
+            if trust != TrustLevel::Full {
                 let _ = answer.send(Err(format!("the contacted machine {UNVOUCHED}")));
                 continue;
             }
-            let request = Request::V1(application(shared, machine));
-            frame::say(&mut secured.stream, &request, patience).await?;
+            let request = Request::V1(join_request(shared, machine));
+            frame::send(&mut secured.stream, &request, time_limit).await?;
             // A join takes several store writes.
-            let limit = patience.saturating_mul(4);
-            let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, limit).await? {
+            let limit = time_limit.saturating_mul(4);
+            let answered = match frame::receive(&mut secured.stream, FRAME_BYTES, limit).await? {
                 Reply::V1(ReplyV1::Joined(joined)) => Ok(*joined),
                 Reply::V1(ReplyV1::Refused(reason)) => Err(reason),
                 Reply::V1(ReplyV1::Accepted | ReplyV1::Hello(_)) => {
@@ -235,14 +236,15 @@ async fn ask(
             let _ = answer.send(answered);
         } else if let Some(Command::Propose(set, answer)) = wish {
             let request = Request::V1(RequestV1::Propose(set));
-            frame::say(&mut secured.stream, &request, patience).await?;
-            let answered = match frame::hear(&mut secured.stream, FRAME_BYTES, patience).await? {
-                Reply::V1(ReplyV1::Accepted) => Ok(()),
-                Reply::V1(ReplyV1::Refused(reason)) => Err(reason),
-                Reply::V1(ReplyV1::Hello(_) | ReplyV1::Joined(_)) => {
-                    return Err(MeetError::Mismatch);
-                }
-            };
+            frame::send(&mut secured.stream, &request, time_limit).await?;
+            let answered =
+                match frame::receive(&mut secured.stream, FRAME_BYTES, time_limit).await? {
+                    Reply::V1(ReplyV1::Accepted) => Ok(()),
+                    Reply::V1(ReplyV1::Refused(reason)) => Err(reason),
+                    Reply::V1(ReplyV1::Hello(_) | ReplyV1::Joined(_)) => {
+                        return Err(MeetError::Mismatch);
+                    }
+                };
             // The caller may have given up. Hellos also carry the outcome.
             let _ = answer.send(answered);
         }
@@ -271,19 +273,19 @@ async fn answer(
     secured: &mut AuthenticatedStream,
     trust: TrustLevel,
 ) -> Result<(), MeetError> {
-    let (patience, key) = (shared.pace.patience, secured.fingerprint);
+    let (time_limit, key) = (shared.pace.peer_timeout, secured.fingerprint);
     let from = (key, secured.remote.ip());
     loop {
         // The peer sends a hello every second.
         let Request::V1(request) =
-            frame::hear(&mut secured.stream, FRAME_BYTES, patience.saturating_mul(2)).await?;
+            frame::receive(&mut secured.stream, FRAME_BYTES, time_limit.saturating_mul(2)).await?;
         let reply = match request {
             RequestV1::Hello(hello) => {
                 let ports = hello.addresses.iter().map(SocketAddr::port).take(1);
                 let seen: Vec<_> =
                     ports.map(|port| SocketAddr::new(secured.remote.ip(), port)).collect();
                 shared.learn(&seen, Some(key));
-                hear(shared, (key, trust), *hello, false)?;
+                record_hello(shared, (key, trust), *hello, false)?;
                 ReplyV1::Hello(Box::new(shared.hello()))
             }
             _ if trust == TrustLevel::Key => {
@@ -299,7 +301,7 @@ async fn answer(
                 let ticket = signed.ticket(key).ok_or("the cluster.joinToken signature is invalid");
                 admit(shared, from, machine, ticket).await?
             }
-            RequestV1::Narrow(_) | RequestV1::Propose(_) if trust != TrustLevel::Whole => {
+            RequestV1::Narrow(_) | RequestV1::Propose(_) if trust != TrustLevel::Full => {
                 ReplyV1::Refused(format!("the requester {UNVOUCHED}"))
             }
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
@@ -311,22 +313,22 @@ async fn answer(
                 Err(reason) => ReplyV1::Refused(reason),
             },
         };
-        frame::say(&mut secured.stream, &Reply::V1(reply), patience).await?;
+        frame::send(&mut secured.stream, &Reply::V1(reply), time_limit).await?;
     }
 }
 
 /// Records the peer's hello. A peer without the voter token is treated as join-only, regardless of its config.
-fn hear(
+fn record_hello(
     shared: &Shared,
     (key, trust): (Fingerprint, TrustLevel),
     mut frame: HelloFrame,
     asked: bool,
 ) -> Result<(), MeetError> {
     let hello = &mut frame.hello;
-    if trust != TrustLevel::Whole && hello.standing.cluster().is_none() {
+    if trust != TrustLevel::Full && hello.standing.cluster().is_none() {
         if hello.expect > 0 {
             let name = printable(&hello.machine.name);
-            shared.complaints.note_once(format!("{name} (key {key}): {UNVOUCHED}"));
+            shared.warnings.record_once(format!("{name} (key {key}): {UNVOUCHED}"));
         }
         (hello.expect, hello.choice) = (0, None);
         hello.standing = BootstrapState::Blank { accepted: None };
@@ -335,7 +337,7 @@ fn hear(
 }
 
 /// Builds this machine's join request.
-fn application(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
+fn join_request(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
     match (&shared.join_token, &shared.voter_token) {
         (Some(token), _) => RequestV1::JoinByToken(machine, token.sign(shared.me)),
         (None, Some(token)) => RequestV1::JoinToVote(machine, token.voucher(shared.me)),
@@ -379,8 +381,8 @@ async fn admit(
         Ok(joined) => ReplyV1::Joined(Box::new(joined)),
         Err(reason) => {
             let said = reason.chars().filter(|letter| !letter.is_control());
-            let said: String = said.take(REASON_LETTERS_MAX).collect();
-            shared.complaints.note(format!("{address} ({name}) cannot join: {said}"));
+            let said: String = said.take(REASON_CHARS_MAX).collect();
+            shared.warnings.record(format!("{address} ({name}) cannot join: {said}"));
             ReplyV1::Refused(reason)
         }
     })

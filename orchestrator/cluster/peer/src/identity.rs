@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot generate an identity key")]
-    Make,
+    Generate,
     #[error("not a P-256 key in PKCS#8")]
     Read(#[source] rustls::Error),
 }
@@ -30,7 +30,7 @@ impl NodeKey {
     pub fn generate() -> Result<Vec<u8>, IdentityError> {
         let random = SystemRandom::new();
         let made = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random);
-        made.map(|document| document.as_ref().to_vec()).map_err(|_| IdentityError::Make)
+        made.map(|document| document.as_ref().to_vec()).map_err(|_| IdentityError::Generate)
     }
 
     /// Parses a key produced by [`NodeKey::generate`].

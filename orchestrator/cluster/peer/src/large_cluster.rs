@@ -20,7 +20,7 @@ pub struct LargeCluster {
 
 impl LargeCluster {
     /// The largest cluster that still uses a full mesh: the number of peers that one hello can gossip.
-    pub const LEAST: usize = crate::handshake::GOSSIP_MAX;
+    pub const THRESHOLD: usize = crate::handshake::GOSSIP_MAX;
 
     /// Adds the machine with this key (SubjectPublicKeyInfo, DER).
     pub fn add(&mut self, key: &[u8], addresses: &[IpAddr], votes: bool) {
@@ -70,7 +70,7 @@ impl Shared {
     }
 
     /// Returns a machine's addresses, best first.
-    pub(crate) fn whereabouts(&self, key: &Fingerprint) -> Vec<SocketAddr> {
+    pub(crate) fn peer_addresses(&self, key: &Fingerprint) -> Vec<SocketAddr> {
         let mut found = self.book().of(key);
         let crowd = self.crowd.borrow();
         for address in crowd.iter().filter_map(|crowd| crowd.addresses.get(key)).flatten() {

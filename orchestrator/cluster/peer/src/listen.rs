@@ -22,7 +22,7 @@ use crate::tls::{AuthenticatedStream, Protocol};
 use crate::{handshake, store_transport};
 
 /// Limits on unauthenticated connections. Each costs about 40 kB for the TLS handshake.
-const STRANGERS: QuotaLimits = QuotaLimits { all: 64, each: 16 };
+const UNAUTHENTICATED: QuotaLimits = QuotaLimits { all: 64, each: 16 };
 /// Limits on unauthenticated connections from known cluster addresses. A starting machine opens about five at once.
 const EXPECTED: QuotaLimits = QuotaLimits { all: 256, each: 16 };
 /// Limits on connections from cluster machines, so that a compromised one cannot starve the rest. A voter may stream the logs of all local
@@ -56,7 +56,7 @@ struct PendingConnection {
 
 /// The listener's connection limits.
 struct ConnectionLimits {
-    strangers: UnauthenticatedPool<Closer>,
+    unauthenticated: UnauthenticatedPool<Closer>,
     expected: UnauthenticatedPool<Closer>,
     known: AuthenticatedSlots,
     handshakes: Arc<Semaphore>,
@@ -71,7 +71,7 @@ struct AuthenticatedSlots {
 }
 
 impl AuthenticatedSlots {
-    fn places(&self, shared: &Shared, secured: &AuthenticatedStream) -> &Quota<Fingerprint> {
+    fn pool(&self, shared: &Shared, secured: &AuthenticatedStream) -> &Quota<Fingerprint> {
         match shared.pinned.borrow().member_of(&secured.key) {
             Some(_) => &self.members,
             None if secured.protocol == Protocol::Trunk => &self.trunks,
@@ -83,7 +83,7 @@ impl AuthenticatedSlots {
 impl ConnectionLimits {
     fn new() -> Self {
         Self {
-            strangers: UnauthenticatedPool::new(STRANGERS),
+            unauthenticated: UnauthenticatedPool::new(UNAUTHENTICATED),
             expected: UnauthenticatedPool::new(EXPECTED),
             known: AuthenticatedSlots {
                 members: Quota::new(MEMBERS),
@@ -95,20 +95,20 @@ impl ConnectionLimits {
     }
 
     /// Waits for a handshake slot for a known address: see [`HANDSHAKES`].
-    async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+    async fn handshake_permit(&self) -> Option<OwnedSemaphorePermit> {
         timeout(HANDSHAKE_WAIT, Arc::clone(&self.handshakes).acquire_owned()).await.ok()?.ok()
     }
 
     /// Admits a new unauthenticated connection.
     fn enter(&self, address: IpAddr, expected: bool) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
-        let those = if expected { &self.expected } else { &self.strangers };
+        let those = if expected { &self.expected } else { &self.unauthenticated };
         PendingConnection { place: those.enter(address, closer), displaced }
     }
 
     /// Evicts an unauthenticated connection, if there is one, to free a file descriptor.
-    fn make_room(&self) -> bool {
-        self.strangers.close_one() || self.expected.close_one()
+    fn evict_one(&self) -> bool {
+        self.unauthenticated.close_one() || self.expected.close_one()
     }
 }
 
@@ -133,7 +133,7 @@ pub fn bind(mut address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Runs the accept loop. Dropping the future closes all connections.
 pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let doorstep = ConnectionLimits::new();
+    let limits = ConnectionLimits::new();
     let mut tasks = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -141,16 +141,17 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
         match accepted {
             Ok((stream, remote)) => {
                 let expected = shared.expects(remote.ip());
-                let turn = if expected { doorstep.turn().await } else { None };
-                let arrival = doorstep.enter(remote.ip(), expected);
-                let (shared, known) = (Arc::clone(&shared), doorstep.known.clone());
-                tasks.spawn(
-                    async move { connection(&shared, stream, (arrival, turn), &known).await },
-                );
+                let handshake_permit =
+                    if expected { limits.handshake_permit().await } else { None };
+                let arrival = limits.enter(remote.ip(), expected);
+                let (shared, known) = (Arc::clone(&shared), limits.known.clone());
+                tasks.spawn(async move {
+                    connection(&shared, stream, (arrival, handshake_permit), &known).await
+                });
             }
             Err(error) => {
-                shared.complaints.note(format!("cannot accept a peer connection: {error}"));
-                doorstep.make_room();
+                shared.warnings.record(format!("cannot accept a peer connection: {error}"));
+                limits.evict_one();
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -160,7 +161,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
 async fn connection(
     shared: &Arc<Shared>,
     stream: TcpStream,
-    (PendingConnection { place, displaced }, turn): (
+    (PendingConnection { place, displaced }, handshake_permit): (
         PendingConnection,
         Option<OwnedSemaphorePermit>,
     ),
@@ -170,7 +171,7 @@ async fn connection(
     // An authenticated connection is no longer evictable.
     let identified = || {
         let _ = kept.set(place.leave());
-        drop(turn);
+        drop(handshake_permit);
     };
     tokio::select! {
         () = serve(shared, stream, known, identified) => {}
@@ -194,10 +195,10 @@ async fn serve(
         Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
         Err(_) => return tracing::debug!(%remote, "a handshake timed out"),
     };
-    let Some(_share) = known.places(shared, &secured).take(secured.fingerprint, 1) else {
+    let Some(_share) = known.pool(shared, &secured).take(secured.fingerprint, 1) else {
         let (ip, key) = (remote.ip(), secured.fingerprint);
         let text = format!("{ip} (key {key}): too many peer connections, rejecting new ones");
-        return shared.complaints.note(text);
+        return shared.warnings.record(text);
     };
     // Box the rarely used futures, because a voter holds this future once per worker.
     match secured.protocol {
@@ -215,7 +216,7 @@ async fn serve(
                 shared.services.session(protocol, secured.into()).await;
             } else {
                 let (ip, key) = (secured.remote.ip(), secured.fingerprint);
-                shared.complaints.note(format!("{ip} (key {key}): is not a node of this cluster"));
+                shared.warnings.record(format!("{ip} (key {key}): is not a node of this cluster"));
             }
         }
     }
@@ -229,21 +230,27 @@ mod tests {
 
     #[tokio::test]
     async fn unauthenticated_flood_does_not_lock_out_machines() {
-        let doorstep = ConnectionLimits::new();
+        let limits = ConnectionLimits::new();
         let address = |network: u8, host: u8| IpAddr::from([10, 0, network, host]);
         let flood = |network: u8| (0..=255).map(move |host| (network, host));
-        let mut strangers: Vec<_> = flood(1)
+        let mut unauthenticated: Vec<_> = flood(1)
             .chain(flood(2))
-            .map(|(network, host)| doorstep.enter(address(network, host), false))
+            .map(|(network, host)| limits.enter(address(network, host), false))
             .collect();
-        let mut machine = doorstep.enter(address(0, 1), true);
-        strangers
-            .extend(flood(3).map(|(network, host)| doorstep.enter(address(network, host), false)));
+        let mut machine = limits.enter(address(0, 1), true);
+        unauthenticated
+            .extend(flood(3).map(|(network, host)| limits.enter(address(network, host), false)));
         let open = |it: &mut PendingConnection| it.displaced.try_recv() == Err(TryRecvError::Empty);
         assert!(open(&mut machine));
-        assert_eq!(strangers.iter_mut().map(open).filter(|open| *open).count(), STRANGERS.all);
-        assert!(doorstep.make_room());
-        assert_eq!(strangers.iter_mut().map(open).filter(|open| *open).count(), STRANGERS.all - 1);
+        assert_eq!(
+            unauthenticated.iter_mut().map(open).filter(|open| *open).count(),
+            UNAUTHENTICATED.all
+        );
+        assert!(limits.evict_one());
+        assert_eq!(
+            unauthenticated.iter_mut().map(open).filter(|open| *open).count(),
+            UNAUTHENTICATED.all - 1
+        );
     }
 
     #[tokio::test]
@@ -259,11 +266,11 @@ mod tests {
 
     #[tokio::test]
     async fn authenticated_connection_is_not_evicted() {
-        let doorstep = ConnectionLimits::new();
+        let limits = ConnectionLimits::new();
         let address = IpAddr::from([10, 0, 0, 1]);
-        let PendingConnection { place, mut displaced } = doorstep.enter(address, false);
+        let PendingConnection { place, mut displaced } = limits.enter(address, false);
         let kept = place.leave();
-        let _others: Vec<_> = (0..100).map(|_| doorstep.enter(address, false)).collect();
+        let _others: Vec<_> = (0..100).map(|_| limits.enter(address, false)).collect();
         assert_eq!(displaced.try_recv(), Err(TryRecvError::Empty));
         drop(kept);
         assert_eq!(displaced.try_recv(), Err(TryRecvError::Closed));

@@ -21,9 +21,9 @@ use crate::tls::{Protocol, Session, Tls};
 /// The maintenance port: TCP for sessions and UDP for the machine's announcements.
 pub const PORT: u16 = 6445;
 /// Timeout for a handshake or a frame.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for sending an image over a slow link, or for a machine that downloads one before responding.
-pub const LONG_PATIENCE: Duration = Duration::from_secs(600);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum response size, enough to describe hundreds of disks.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Displayed fingerprint length. 128 bits resist second-preimage attacks and can be copied from a screen.
@@ -41,7 +41,7 @@ impl MaintenanceEndpoint {
     pub fn new() -> io::Result<Self> {
         let key = NodeKey::generate().and_then(|pkcs8| NodeKey::from_pkcs8(&pkcs8));
         let key = key.map_err(io::Error::other)?;
-        let tls = Tls::new(&key, PATIENCE).map_err(io::Error::other)?;
+        let tls = Tls::new(&key, TIMEOUT).map_err(io::Error::other)?;
         Ok(Self { tls, key: key.fingerprint() })
     }
 
@@ -53,7 +53,7 @@ impl MaintenanceEndpoint {
 
     /// Accepts a connection on the machine. Fails on a timeout or a different protocol.
     pub async fn accept(&self, stream: TcpStream, remote: SocketAddr) -> io::Result<Session> {
-        let secured = timeout(PATIENCE, self.tls.accept(stream, remote)).await??;
+        let secured = timeout(TIMEOUT, self.tls.accept(stream, remote)).await??;
         if secured.protocol != Protocol::Setup {
             return Err(io::Error::other(
                 "the client requested a node protocol, but this machine is in maintenance mode",
@@ -63,13 +63,17 @@ impl MaintenanceEndpoint {
     }
 
     /// Connects without verifying the machine. Pass the session's fingerprint to [`shown`] to identify it.
-    pub async fn meet(&self, address: SocketAddr) -> io::Result<Session> {
-        Ok(timeout(PATIENCE, self.tls.connect(address, Protocol::Setup)).await??.into())
+    pub async fn connect_unverified(&self, address: SocketAddr) -> io::Result<Session> {
+        Ok(timeout(TIMEOUT, self.tls.connect(address, Protocol::Setup)).await??.into())
     }
 
     /// Connects and verifies the machine's fingerprint.
-    pub async fn reach(&self, address: SocketAddr, fingerprint: &str) -> io::Result<Session> {
-        let session = self.meet(address).await?;
+    pub async fn connect_verified(
+        &self,
+        address: SocketAddr,
+        fingerprint: &str,
+    ) -> io::Result<Session> {
+        let session = self.connect_unverified(address).await?;
         let found = shown(session.fingerprint);
         if !is_same(fingerprint, &found) {
             return Err(io::Error::other(format!(
@@ -84,14 +88,14 @@ impl MaintenanceEndpoint {
 /// Runs a whole session: sends a request followed by the payload, and reads the response.
 pub async fn ask<A: DeserializeOwned>(
     mut session: Session,
-    question: &impl Serialize,
+    request: &impl Serialize,
     bytes: &[u8],
 ) -> Result<A, FrameError> {
-    frame::say(&mut session.stream, question, PATIENCE).await?;
+    frame::send(&mut session.stream, request, TIMEOUT).await?;
     // A machine that rejects the payload sends its reason and stops reading.
-    let _ = frame::write(&mut session.stream, bytes, LONG_PATIENCE).await;
-    let answer = frame::hear(&mut session.stream, ANSWER_BYTES_MAX, LONG_PATIENCE).await;
-    let _ = timeout(PATIENCE, session.stream.shutdown()).await;
+    let _ = frame::write(&mut session.stream, bytes, TRANSFER_TIMEOUT).await;
+    let answer = frame::receive(&mut session.stream, ANSWER_BYTES_MAX, TRANSFER_TIMEOUT).await;
+    let _ = timeout(TIMEOUT, session.stream.shutdown()).await;
     answer
 }
 
@@ -127,10 +131,10 @@ mod tests {
             }
         });
         for typed in [right.clone(), right.replace('-', "").to_uppercase()] {
-            helper.reach(address, &typed).await.expect("it is the one");
+            helper.connect_verified(address, &typed).await.expect("it is the one");
         }
         for typed in [&helper.fingerprint(), &right[..4], ""] {
-            let error = helper.reach(address, typed).await.expect_err("it is another");
+            let error = helper.connect_verified(address, typed).await.expect_err("it is another");
             assert!(error.to_string().contains(&right), "{error}");
         }
     }

@@ -73,7 +73,7 @@ pub async fn form(
     pace: PeerTimeouts,
 ) -> Result<Vec<String>, OperatorError> {
     let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
-    let tls = Tls::new(&key, pace.patience)?;
+    let tls = Tls::new(&key, pace.peer_timeout)?;
     let (tokens, voters) = (TokenKeys::new(token), voter_token.map(VoterToken::new));
     let mut machines: BTreeMap<Fingerprint, ConnectedMachine> = BTreeMap::new();
     for address in addresses.iter().copied() {
@@ -96,8 +96,8 @@ pub async fn form(
     let request = Request::V1(RequestV1::Narrow(only));
     for ConnectedMachine { address, name, session } in machines.values_mut() {
         let broken = |source| OperatorError::Broken { address: *address, source };
-        frame::say(&mut session.stream, &request, pace.patience).await.map_err(broken)?;
-        let answer = frame::hear(&mut session.stream, FRAME_BYTES, pace.patience).await;
+        frame::send(&mut session.stream, &request, pace.peer_timeout).await.map_err(broken)?;
+        let answer = frame::receive(&mut session.stream, FRAME_BYTES, pace.peer_timeout).await;
         match answer.map_err(broken)? {
             Reply::V1(ReplyV1::Accepted) => {}
             Reply::V1(ReplyV1::Refused(reason)) => {

@@ -74,7 +74,7 @@ pub trait Services: Send + Sync {
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
 
     /// Builds the rejection for a cluster machine that acts as a Raft member but is not one.
-    fn turn_away(&self, message: Message) -> Message;
+    fn reject_non_member(&self, message: Message) -> Message;
 
     /// Whether this key belongs to a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
@@ -150,11 +150,11 @@ pub(crate) struct Shared {
     pub(crate) join_token: Option<JoinToken>,
     pub(crate) pace: PeerTimeouts,
     pub(crate) services: Arc<dyn Services>,
-    pub(crate) complaints: RateLimitedWarnings,
+    pub(crate) warnings: RateLimitedWarnings,
     pub(crate) sessions: Sessions,
-    pub(crate) book_news: Notify,
+    pub(crate) book_changed: Notify,
     pub(crate) addresses: watch::Sender<Vec<IpAddr>>,
-    pub(crate) said: watch::Sender<CurrentHello>,
+    pub(crate) published: watch::Sender<CurrentHello>,
     pub(crate) pinned: watch::Sender<PinnedKeys>,
     pub(crate) crowd: watch::Sender<Option<LargeCluster>>,
     pub(crate) budget: Semaphore,
@@ -177,8 +177,8 @@ impl fmt::Debug for Shared {
 #[derive(Debug)]
 pub struct Peers {
     shared: Arc<Shared>,
-    /// See [`Peers::set_detours`].
-    detours: Mutex<BTreeMap<Fingerprint, IpAddr>>,
+    /// See [`Peers::set_fallback_addresses`].
+    fallback_addresses: Mutex<BTreeMap<Fingerprint, IpAddr>>,
     tasks: AbortHandle,
     local: SocketAddr,
 }
@@ -198,17 +198,17 @@ impl Peers {
         let shared = Arc::new(Shared {
             me,
             name: config.hello.machine.name.clone(),
-            tls: Tls::new(&config.key, pace.patience)?,
+            tls: Tls::new(&config.key, pace.peer_timeout)?,
             tokens: TokenKeys::new(&config.token),
             voter_token: config.voter_token.as_deref().map(VoterToken::new),
             join_token: config.join_token.as_deref().map(JoinToken::new),
             pace,
             services,
-            complaints: RateLimitedWarnings::default(),
+            warnings: RateLimitedWarnings::default(),
             sessions: Sessions::default(),
-            book_news: Notify::new(),
+            book_changed: Notify::new(),
             addresses: watch::Sender::new(config.addresses),
-            said: watch::Sender::new(CurrentHello { hello: config.hello, count: 0 }),
+            published: watch::Sender::new(CurrentHello { hello: config.hello, count: 0 }),
             pinned: watch::Sender::new(PinnedKeys::default()),
             crowd: watch::Sender::new(None),
             budget: Semaphore::new(store_transport::BUDGET_UNITS),
@@ -232,17 +232,22 @@ impl Peers {
             tasks.spawn(discover::run(Arc::clone(&shared), local.port()));
         }
         let tasks = tokio::spawn(async move { while tasks.join_next().await.is_some() {} });
-        Ok(Self { shared, detours: Mutex::default(), tasks: tasks.abort_handle(), local })
+        Ok(Self {
+            shared,
+            fallback_addresses: Mutex::default(),
+            tasks: tasks.abort_handle(),
+            local,
+        })
     }
 
     /// Sets the published hello, and sends it immediately if it has changed.
-    pub fn say(&self, hello: Hello) {
-        self.shared.said.send_if_modified(|said| {
-            let news = said.hello != hello;
-            if news {
-                *said = CurrentHello { hello, count: said.count.saturating_add(1) };
+    pub fn publish_hello(&self, hello: Hello) {
+        self.shared.published.send_if_modified(|published| {
+            let changed = published.hello != hello;
+            if changed {
+                *published = CurrentHello { hello, count: published.count.saturating_add(1) };
             }
-            news
+            changed
         });
     }
 
@@ -274,8 +279,13 @@ impl Peers {
     /// Opens a session to the machine with this key.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, String> {
         let key = Fingerprint::of(to);
-        let mut addresses = self.shared.whereabouts(&key);
-        let detour = self.detours.lock().unwrap_or_else(PoisonError::into_inner).get(&key).copied();
+        let mut addresses = self.shared.peer_addresses(&key);
+        let detour = self
+            .fallback_addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&key)
+            .copied();
         addresses.extend(detour.map(|address| SocketAddr::new(address, self.shared.port)));
         self.shared.reach(to, &addresses, protocol).await.map(Session::from)
     }
@@ -288,8 +298,9 @@ impl Peers {
 
     /// Sets fallback addresses for [`Peers::open`], for machines that are unreachable at their own. They are not gossiped or used for
     /// hellos or Raft.
-    pub fn set_detours(&self, detours: BTreeMap<Fingerprint, IpAddr>) {
-        *self.detours.lock().unwrap_or_else(PoisonError::into_inner) = detours;
+    pub fn set_fallback_addresses(&self, fallback_addresses: BTreeMap<Fingerprint, IpAddr>) {
+        *self.fallback_addresses.lock().unwrap_or_else(PoisonError::into_inner) =
+            fallback_addresses;
     }
 
     /// Returns the store's transport to other members.
@@ -301,11 +312,11 @@ impl Peers {
     /// Sets the pinned keys of the Raft members.
     pub fn pin(&self, pinned: PinnedKeys) {
         self.shared.pinned.send_if_modified(|known| {
-            let news = *known != pinned;
-            if news {
+            let changed = *known != pinned;
+            if changed {
                 *known = pinned;
             }
-            news
+            changed
         });
     }
 
@@ -317,9 +328,9 @@ impl Peers {
     /// Sets this machine's advertised addresses.
     pub fn set_addresses(&self, addresses: Vec<IpAddr>) {
         self.shared.addresses.send_if_modified(|known| {
-            let news = *known != addresses;
+            let changed = *known != addresses;
             *known = addresses;
-            news
+            changed
         });
     }
 
@@ -336,8 +347,8 @@ impl Peers {
 
     /// Returns the latest peer error, if it persists.
     #[must_use]
-    pub fn complaint(&self) -> Option<String> {
-        self.shared.complaints.last()
+    pub fn last_error(&self) -> Option<String> {
+        self.shared.warnings.last()
     }
 
     #[must_use]
@@ -370,7 +381,7 @@ async fn dial(shared: Arc<Shared>) {
         let wait = next.map_or(shared.pace.hello, |at| at.saturating_sub(now));
         tokio::select! {
             () = tokio::time::sleep(wait.clamp(least, shared.pace.hello)) => {}
-            () = shared.book_news.notified() => {}
+            () = shared.book_changed.notified() => {}
             Some(_) = tasks.join_next() => {}
         }
     }
@@ -396,26 +407,26 @@ impl Shared {
             return;
         }
         let now = self.now();
-        let mut news = false;
+        let mut changed = false;
         {
             let mut book = self.book();
             for address in addresses.iter().take(crate::address_book::PER_MACHINE_MAX) {
-                news |= book.learn(*address, key, false, now);
+                changed |= book.learn(*address, key, false, now);
             }
         }
-        if news {
-            self.book_news.notify_one();
+        if changed {
+            self.book_changed.notify_one();
         }
     }
 
     /// The hello to be sent now.
     pub(crate) fn hello(&self) -> HelloFrame {
         let known = self.known().into_iter().take(GOSSIP_MAX).collect();
-        let said = self.said.borrow();
+        let published = self.published.borrow();
         HelloFrame {
-            hello: said.hello.clone(),
+            hello: published.hello.clone(),
             epoch: self.epoch,
-            count: said.count,
+            count: published.count,
             addresses: self.own_addresses(),
             known,
         }
@@ -435,7 +446,7 @@ impl Shared {
         let order = HelloSequence { epoch: frame.epoch, count: frame.count };
         let mut hearing = self.hearing.lock().unwrap_or_else(PoisonError::into_inner);
         self.heard
-            .send_if_modified(|heard| hearing.hear(heard, (key, frame.hello, order), asked, now));
+            .send_if_modified(|heard| hearing.record(heard, (key, frame.hello, order), asked, now));
         Some(())
     }
 

@@ -24,7 +24,7 @@ use crate::tls::{AuthenticatedStream, Protocol};
 /// Maximum frame size: an append with the largest transaction (8 MiB), plus headroom.
 const FRAME_BYTES: usize = 12 * 1024 * 1024;
 /// Maximum frame size from a non-member, enough for a vote request or a leader heartbeat.
-const QUESTION_BYTES: usize = 4 * 1024;
+const NON_MEMBER_FRAME_BYTES: usize = 4 * 1024;
 /// Memory budget for all incoming frames, even from members, in units of [`BUDGET_UNIT_BYTES`].
 pub(crate) const BUDGET_UNITS: usize = 4 * FRAME_BYTES / BUDGET_UNIT_BYTES;
 const BUDGET_UNIT_BYTES: usize = 1024;
@@ -109,8 +109,9 @@ async fn run(shared: Arc<Shared>, to: MemberId, mut calls: mpsc::Receiver<Call>)
             continue;
         }
         let addresses = shared.addresses_of(to);
-        let news = std::mem::replace(&mut known, addresses) != known;
-        if let Some(back_off) = back_off.as_ref().filter(|it| !news && Instant::now() < it.until) {
+        let changed = std::mem::replace(&mut known, addresses) != known;
+        if let Some(back_off) = back_off.as_ref().filter(|it| !changed && Instant::now() < it.until)
+        {
             let reason = back_off.reason.clone();
             let _ = first.answer.send(Err(TransportError::Unreachable { to, reason }));
             continue;
@@ -118,7 +119,8 @@ async fn run(shared: Arc<Shared>, to: MemberId, mut calls: mpsc::Receiver<Call>)
         match connect(&shared, to, &known).await {
             Ok((secured, cluster)) => {
                 back_off = None;
-                let broken = converse(&shared, to, secured, (cluster, first), &mut calls).await;
+                let broken =
+                    run_connection(&shared, to, secured, (cluster, first), &mut calls).await;
                 tracing::debug!(%to, error = %broken, "Raft connection failed");
             }
             Err(reason) => {
@@ -150,38 +152,39 @@ async fn connect(
 #[derive(Default)]
 struct Pending {
     answers: BTreeMap<u64, (Instant, ReplySender)>,
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
 }
 
 impl Pending {
     /// Whether a request has been pending for longer than the timeout with no response of any kind in that time.
-    fn is_stalled(&self, patience: Duration) -> bool {
+    fn is_stalled(&self, time_limit: Duration) -> bool {
         let oldest = self.answers.values().next().map(|(asked, _)| *asked);
-        oldest
-            .is_some_and(|asked| self.heard.map_or(asked, |at| at.max(asked)).elapsed() > patience)
+        oldest.is_some_and(|asked| {
+            self.last_response.map_or(asked, |at| at.max(asked)).elapsed() > time_limit
+        })
     }
 }
 
 /// Forwards calls until the connection breaks, then fails those still pending.
-async fn converse(
+async fn run_connection(
     shared: &Shared,
     to: MemberId,
     secured: AuthenticatedStream,
     (cluster, first): (ClusterId, Call),
     calls: &mut mpsc::Receiver<Call>,
 ) -> FrameError {
-    let patience = shared.pace.patience;
+    let time_limit = shared.pace.peer_timeout;
     let (mut incoming, mut outgoing) = split(secured.stream);
     let pending = Mutex::new(Pending::default());
-    if let Err(error) = frame::say(&mut outgoing, &cluster, patience).await {
+    if let Err(error) = frame::send(&mut outgoing, &cluster, time_limit).await {
         let reason = error.to_string();
         let _ = first.answer.send(Err(TransportError::Broken { to, reason }));
         return error;
     }
     let error = tokio::select! {
-        error = write_calls(&mut outgoing, &pending, first, calls, patience) => error,
+        error = write_calls(&mut outgoing, &pending, first, calls, time_limit) => error,
         error = read_answers(&mut incoming, &pending) => error,
-        error = watch_stall(&pending, patience) => error,
+        error = watch_stall(&pending, time_limit) => error,
     };
     let reason = error.to_string();
     for (_, answer) in std::mem::take(&mut lock(&pending).answers).into_values() {
@@ -199,7 +202,7 @@ async fn write_calls(
     pending: &Mutex<Pending>,
     first: Call,
     calls: &mut mpsc::Receiver<Call>,
-    patience: Duration,
+    time_limit: Duration,
 ) -> FrameError {
     let mut number = 0_u64;
     let mut next = Some(first);
@@ -222,7 +225,7 @@ async fn write_calls(
             }
             taken = if batch.len() < BATCH_BYTES { calls.try_recv().ok() } else { None };
         }
-        if let Err(error) = frame::write(outgoing, &batch, patience).await {
+        if let Err(error) = frame::write(outgoing, &batch, time_limit).await {
             return error;
         }
         batch.clear();
@@ -243,18 +246,18 @@ async fn read_answers(
             return FrameError::Malformed(postcard::Error::DeserializeBadEncoding);
         };
         let mut pending = lock(pending);
-        pending.heard = Some(Instant::now());
+        pending.last_response = Some(Instant::now());
         if let Some((_, answer)) = pending.answers.remove(&number) {
             let _ = answer.send(Ok(message));
         }
     }
 }
 
-async fn watch_stall(pending: &Mutex<Pending>, patience: Duration) -> FrameError {
+async fn watch_stall(pending: &Mutex<Pending>, time_limit: Duration) -> FrameError {
     loop {
-        tokio::time::sleep(patience.checked_div(4).unwrap_or_default()).await;
-        if lock(pending).is_stalled(patience) {
-            return FrameError::Slow(patience);
+        tokio::time::sleep(time_limit.checked_div(4).unwrap_or_default()).await;
+        if lock(pending).is_stalled(time_limit) {
+            return FrameError::Slow(time_limit);
         }
     }
 }
@@ -275,26 +278,26 @@ pub(crate) async fn serve(
     let (remote, key) = (secured.remote, secured.fingerprint);
     let member = shared.pinned.borrow().member_of(&secured.key);
     if member.is_none() && !shared.services.knows(&secured.key) {
-        return shared.complaints.note(format!("{} (key {key}): is not a member", remote.ip()));
+        return shared.warnings.record(format!("{} (key {key}): is not a member", remote.ip()));
     }
-    let spoken = frame::hear(&mut secured.stream, 64, shared.pace.connect).await;
+    let spoken = frame::receive(&mut secured.stream, 64, shared.pace.connect).await;
     let (theirs, ours): (Option<ClusterId>, _) = (spoken.ok(), shared.pinned.borrow().cluster);
     if theirs.is_none() || theirs != ours {
         let text = format!("{} (key {key}): is a member of another cluster", remote.ip());
-        return shared.complaints.note(text);
+        return shared.warnings.record(text);
     }
     identified();
     let error = match member {
         Some(member) => serve_member(shared, member, secured).await,
-        None => turn_away(shared, secured).await,
+        None => reject_non_member(shared, secured).await,
     };
     tracing::debug!(%remote, %key, %error, "Raft connection closed");
 }
 
 /// Rejects each message until the machine becomes a member, then closes so that it reconnects.
-async fn turn_away(shared: &Shared, mut secured: AuthenticatedStream) -> FrameError {
+async fn reject_non_member(shared: &Shared, mut secured: AuthenticatedStream) -> FrameError {
     while shared.pinned.borrow().member_of(&secured.key).is_none() {
-        let bytes = match frame::read(&mut secured.stream, QUESTION_BYTES).await {
+        let bytes = match frame::read(&mut secured.stream, NON_MEMBER_FRAME_BYTES).await {
             Ok(bytes) => bytes,
             Err(error) => return error,
         };
@@ -302,9 +305,11 @@ async fn turn_away(shared: &Shared, mut secured: AuthenticatedStream) -> FrameEr
             return FrameError::Malformed(postcard::Error::DeserializeBadEncoding);
         };
         let mut answer = Vec::new();
-        let message = shared.services.turn_away(message);
+        let message = shared.services.reject_non_member(message);
         frame::append_numbered(&mut answer, number, &message.bytes);
-        if let Err(error) = frame::write(&mut secured.stream, &answer, shared.pace.patience).await {
+        if let Err(error) =
+            frame::write(&mut secured.stream, &answer, shared.pace.peer_timeout).await
+        {
             return error;
         }
     }
@@ -319,14 +324,14 @@ async fn serve_member(
     let key = secured.key;
     let (mut incoming, mut outgoing) = split(secured.stream);
     let (answers, mut answered) = mpsc::channel::<(u64, Message)>(SERVED_MAX);
-    let turns = Arc::new(Semaphore::new(SERVED_MAX));
+    let permits = Arc::new(Semaphore::new(SERVED_MAX));
     let mut tasks = JoinSet::new();
-    let patience = shared.pace.patience;
+    let time_limit = shared.pace.peer_timeout;
     let write = async {
         let mut batch = Vec::new();
         while let Some((number, message)) = answered.recv().await {
             frame::append_numbered(&mut batch, number, &message.bytes);
-            if let Err(error) = frame::write(&mut outgoing, &batch, patience).await {
+            if let Err(error) = frame::write(&mut outgoing, &batch, time_limit).await {
                 return error;
             }
             batch.clear();
@@ -347,7 +352,7 @@ async fn serve_member(
             if shared.pinned.borrow().member_of(&key) != Some(member) {
                 return FrameError::Closed;
             }
-            let Ok(turn) = Arc::clone(&turns).acquire_owned().await else {
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
                 return FrameError::Closed;
             };
             while tasks.try_join_next().is_some() {}
@@ -356,7 +361,7 @@ async fn serve_member(
                 if let Some(reply) = shared.services.store(member, message).await {
                     let _ = answers.send((number, reply)).await;
                 }
-                drop(turn);
+                drop(permit);
             });
         }
     };
@@ -370,12 +375,12 @@ async fn read_within(
 ) -> Result<Vec<u8>, FrameError> {
     let length = frame::read_length(incoming, FRAME_BYTES).await?;
     let units = (length / BUDGET_UNIT_BYTES + 1) as u32;
-    let patience = shared.pace.patience;
+    let time_limit = shared.pace.peer_timeout;
     let body = async {
         let _lent = shared.budget.acquire_many(units).await;
         frame::read_body(incoming, length).await
     };
-    let limit = patience.saturating_mul(2);
+    let limit = time_limit.saturating_mul(2);
     timeout(limit, body).await.map_err(|_| FrameError::Slow(limit))?
 }
 
@@ -385,6 +390,6 @@ impl Shared {
         let pinned = self.pinned.borrow();
         let key = pinned.keys.get(&member).map(|key| Fingerprint::of(key));
         drop(pinned);
-        key.map(|key| self.whereabouts(&key)).unwrap_or_default()
+        key.map(|key| self.peer_addresses(&key)).unwrap_or_default()
     }
 }

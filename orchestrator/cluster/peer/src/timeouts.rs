@@ -9,7 +9,7 @@ pub struct PeerTimeouts {
     pub hello: Duration,
     /// Timeout after which a silent peer is unreachable and a stalled connection is broken. Four hello intervals tolerate losing one hello
     /// and its retransmission.
-    pub patience: Duration,
+    pub peer_timeout: Duration,
     /// Timeout for connecting and authenticating. A handshake takes about 10 ms, and a lost SYN is retransmitted after 1 s.
     pub connect: Duration,
     /// Initial dial backoff, doubled after each failure.
@@ -22,7 +22,7 @@ impl Default for PeerTimeouts {
     fn default() -> Self {
         Self {
             hello: Duration::from_secs(1),
-            patience: Duration::from_secs(4),
+            peer_timeout: Duration::from_secs(4),
             connect: Duration::from_secs(3),
             retry_min: Duration::from_millis(100),
             retry_max: Duration::from_secs(5),
@@ -33,9 +33,9 @@ impl Default for PeerTimeouts {
 impl PeerTimeouts {
     /// Scales the timeouts for a slow machine. The hello interval is unchanged, because slowness does not cause loss.
     #[must_use]
-    pub fn slower(self, factor: u32) -> Self {
+    pub fn scaled(self, factor: u32) -> Self {
         Self {
-            patience: self.patience.saturating_mul(factor),
+            peer_timeout: self.peer_timeout.saturating_mul(factor),
             connect: self.connect.saturating_mul(factor),
             ..self
         }

@@ -125,11 +125,11 @@ impl From<AuthenticatedStream> for Session {
 pub(crate) struct Tls {
     acceptor: TlsAcceptor,
     client: ClientConfig,
-    patience: Duration,
+    peer_timeout: Duration,
 }
 
 impl Tls {
-    pub(crate) fn new(key: &NodeKey, patience: Duration) -> Result<Self, rustls::Error> {
+    pub(crate) fn new(key: &NodeKey, peer_timeout: Duration) -> Result<Self, rustls::Error> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let any = Arc::new(AnyKey(provider.clone()));
         let mut server = ServerConfig::builder_with_provider(provider.clone())
@@ -147,7 +147,7 @@ impl Tls {
             .with_client_cert_resolver(Arc::new(resolver));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
-        Ok(Self { acceptor: TlsAcceptor::from(Arc::new(server)), client, patience })
+        Ok(Self { acceptor: TlsAcceptor::from(Arc::new(server)), client, peer_timeout })
     }
 
     /// Connects and runs the handshake. The caller must apply a timeout.
@@ -174,14 +174,14 @@ impl Tls {
         let name = ServerName::IpAddress(to.ip().into());
         let stream = connector.connect(name, stream).await?;
         let session = stream.get_ref().1;
-        let spoken = Protocol::named(session.alpn_protocol());
-        let Some(protocol) = spoken.filter(|_| offered.contains(&spoken)) else {
+        let negotiated = Protocol::named(session.alpn_protocol());
+        let Some(protocol) = negotiated.filter(|_| offered.contains(&negotiated)) else {
             return Err(io::Error::other("the peer does not support the requested protocol"));
         };
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
-        let key = shown(session.peer_certificates())?;
+        let key = peer_key(session.peer_certificates())?;
         let fingerprint = Fingerprint::of(&key);
         let stream = TlsStream::Client(stream);
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote: to, exported })
@@ -201,7 +201,7 @@ impl Tls {
         let exported = session
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
-        let key = shown(session.peer_certificates())?;
+        let key = peer_key(session.peer_certificates())?;
         let fingerprint = Fingerprint::of(&key);
         let stream = TlsStream::Server(stream);
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote, exported })
@@ -211,20 +211,20 @@ impl Tls {
     fn tune(&self, stream: &TcpStream) {
         let socket = SockRef::from(stream);
         let keepalive = TcpKeepalive::new()
-            .with_time(self.patience)
-            .with_interval(self.patience.checked_div(2).unwrap_or_default())
+            .with_time(self.peer_timeout)
+            .with_interval(self.peer_timeout.checked_div(2).unwrap_or_default())
             .with_retries(3);
         // Failing to set these options only delays detection of a broken connection.
         let _ = socket.set_tcp_nodelay(true);
         let _ = socket.set_tcp_keepalive(&keepalive);
-        let _ = socket.set_tcp_user_timeout(Some(self.patience.saturating_mul(2)));
+        let _ = socket.set_tcp_user_timeout(Some(self.peer_timeout.saturating_mul(2)));
     }
 }
 
 /// The prefix follows RFC 5705, section 4.
 const EXPORT_LABEL: &[u8] = b"EXPORTER-podium-peer-1";
 
-fn shown(keys: Option<&[CertificateDer<'_>]>) -> io::Result<Vec<u8>> {
+fn peer_key(keys: Option<&[CertificateDer<'_>]>) -> io::Result<Vec<u8>> {
     let key = keys.and_then(<[_]>::first).map(|key| key.to_vec());
     key.ok_or_else(|| io::Error::other("the peer presented no public key"))
 }

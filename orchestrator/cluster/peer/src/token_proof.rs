@@ -124,7 +124,7 @@ pub(crate) async fn exchange(
     let proof = own.as_ref().try_into().unwrap_or([0; 32]);
     let opening = ProofMessage::V1 { name: name.to_owned(), proof };
     let voucher = voters.map(|token| token.voucher(mine));
-    frame::say(&mut secured.stream, &(opening, voucher), pace.connect).await?;
+    frame::send(&mut secured.stream, &(opening, voucher), pace.connect).await?;
     let heard = timeout(pace.connect, frame::read(&mut secured.stream, PROOF_FRAME_BYTES)).await;
     let (ProofMessage::V1 { name, proof }, voucher) =
         opened(&heard.map_err(|_| FrameError::Slow(pace.connect))??)?;

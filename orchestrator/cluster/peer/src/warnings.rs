@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// Minimum interval between logs of the same warning.
 const REPEAT: Duration = Duration::from_secs(60);
 /// A warning expires if it has not recurred for this long.
-const LAST: Duration = Duration::from_secs(120);
+const EXPIRY: Duration = Duration::from_secs(120);
 /// Maximum number of distinct warnings, to bound memory.
 const KINDS_MAX: usize = 64;
 
@@ -22,19 +22,19 @@ struct Times {
 
 impl RateLimitedWarnings {
     /// Records a warning. Logs it when it is new, and periodically while it recurs.
-    pub(crate) fn note(&self, text: String) {
+    pub(crate) fn record(&self, text: String) {
         self.take(text, Some(REPEAT));
     }
 
     /// Records a possibly benign warning and logs it only once.
-    pub(crate) fn note_once(&self, text: String) {
+    pub(crate) fn record_once(&self, text: String) {
         self.take(text, None);
     }
 
     fn take(&self, text: String, repeat: Option<Duration>) {
         let now = Instant::now();
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, times| now.duration_since(times.seen) < LAST);
+        known.retain(|_, times| now.duration_since(times.seen) < EXPIRY);
         if let Some(times) = known.get_mut(&text) {
             times.seen = now;
             if repeat.is_none_or(|repeat| now.duration_since(times.logged) < repeat) {
@@ -54,7 +54,7 @@ impl RateLimitedWarnings {
     pub(crate) fn last(&self) -> Option<String> {
         let now = Instant::now();
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let live = known.iter().filter(|(_, times)| now.duration_since(times.seen) < LAST);
+        let live = known.iter().filter(|(_, times)| now.duration_since(times.seen) < EXPIRY);
         live.max_by_key(|(_, times)| times.seen).map(|(text, _)| text.clone())
     }
 }
@@ -68,10 +68,10 @@ mod tests {
         let complaints = RateLimitedWarnings::default();
         assert_eq!(complaints.last(), None);
         for number in 0..1000 {
-            complaints.note(format!("n{number}: proves another token"));
+            complaints.record(format!("n{number}: proves another token"));
         }
         assert_eq!(complaints.0.lock().expect("it").len(), KINDS_MAX);
-        complaints.note("n5: proves another token".to_owned());
+        complaints.record("n5: proves another token".to_owned());
         assert_eq!(complaints.last().as_deref(), Some("n5: proves another token"));
     }
 }

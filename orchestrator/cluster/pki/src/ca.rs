@@ -38,7 +38,7 @@ use rustls::sign::CertifiedKey;
 use time::{Date, Month, OffsetDateTime};
 use tokio::sync::watch;
 
-pub(crate) use client_certificate::{CLIENT_LIFE, ClientCertRequest};
+pub(crate) use client_certificate::{CLIENT_LIFETIME, ClientCertRequest};
 pub(crate) use node_certificate::LIFE as NODE_LIFE;
 pub use rotation::RotationController;
 pub use rotation_requests::{FEATURE, RotationHandler};
@@ -110,7 +110,7 @@ impl CertificateAuthority {
             if let Some(roots) = purpose.read(&store.local())? {
                 return Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) });
             }
-            let first = serde_json::to_vec(&Roots::alone(RootCa::make(purpose, None)?, None))?;
+            let first = serde_json::to_vec(&Roots::alone(RootCa::generate(purpose, None)?, None))?;
             match purpose.begin(store, &first).await {
                 Ok(()) => continue,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
@@ -125,14 +125,14 @@ impl CertificateAuthority {
         Box::pin(async move {
             loop {
                 let seen = store.local().revision();
-                self.take(&*store);
+                self.reload(&*store);
                 key_watch::of(&*store, &[self.purpose.key], seen).await;
             }
         })
     }
 
     /// Reloads the CA from the store, unless the record is unreadable.
-    fn take(&self, store: &dyn StoreHandle) {
+    fn reload(&self, store: &dyn StoreHandle) {
         // Read under the lock, so that a later caller never installs older state.
         self.roots.send_if_modified(|known| match self.purpose.read(&store.local()) {
             Ok(Some(roots)) if roots != **known => {
@@ -177,12 +177,12 @@ impl CertificateAuthority {
     fn with_new_key(&self, mut parameters: CertificateParams) -> anyhow::Result<IssuedCertificate> {
         let (key, roots) = (KeyPair::generate()?, self.roots());
         // Keep signing with a root that cannot cross-sign for as long as it is trusted, for clients that know only that root.
-        let last_of_its_line = roots.others.iter().map(|it| &it.key).find(|it| !it.leads_on());
-        let root = last_of_its_line.unwrap_or(&roots.signer.key);
+        let legacy_root = roots.others.iter().map(|it| &it.key).find(|it| !it.can_cross_sign());
+        let root = legacy_root.unwrap_or(&roots.signer.key);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let until = OffsetDateTime::now_utc().saturating_add(serving_certificate::LIFE);
+        let until = OffsetDateTime::now_utc().saturating_add(serving_certificate::LIFETIME);
         (parameters.not_before, parameters.not_after) =
-            (beginning()?, until.saturating_add(serving_certificate::GRACE));
+            (not_before()?, until.saturating_add(serving_certificate::GRACE));
         let mut chain = vec![parameters.signed_by(&key, &root.issuer()?)?.der().clone()];
         chain.extend(root.lineage()?);
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -193,7 +193,7 @@ impl CertificateAuthority {
     /// Whether a certificate issued for this process needs no renewal.
     fn is_fresh(&self, issued: &IssuedCertificate) -> bool {
         Arc::ptr_eq(&issued.by, &self.roots())
-            && !Renewal::of(serving_certificate::LIFE)
+            && !Renewal::of(serving_certificate::LIFETIME)
                 .is_due(issued.until, OffsetDateTime::now_utc())
     }
 }
@@ -211,12 +211,12 @@ fn subject(node: &str) -> DistinguishedName {
 }
 
 /// A fixed notBefore that predates every cluster.
-fn beginning() -> anyhow::Result<OffsetDateTime> {
+fn not_before() -> anyhow::Result<OffsetDateTime> {
     Ok(Date::from_calendar_date(2020, Month::January, 1)?.midnight().assume_utc())
 }
 
 /// The notAfter value for no expiry (RFC 5280, 4.1.2.5).
-fn never() -> anyhow::Result<OffsetDateTime> {
+fn no_expiry() -> anyhow::Result<OffsetDateTime> {
     let day = Date::from_calendar_date(9999, Month::December, 31)?;
     Ok(day.with_hms(23, 59, 59)?.assume_utc())
 }
@@ -225,7 +225,7 @@ fn never() -> anyhow::Result<OffsetDateTime> {
 impl CertificateAuthority {
     /// Creates a CA without a store.
     fn make(purpose: CaPurpose) -> anyhow::Result<Self> {
-        let roots = Roots::alone(RootCa::make(purpose, None)?, None);
+        let roots = Roots::alone(RootCa::generate(purpose, None)?, None);
         Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) })
     }
 

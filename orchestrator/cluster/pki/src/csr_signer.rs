@@ -24,7 +24,7 @@ use podium_uplink::informer::{Informer, InformerEvent};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use crate::ca::{CLIENT_LIFE, CertificateAuthority, ClientCertRequest};
+use crate::ca::{CLIENT_LIFETIME, CertificateAuthority, ClientCertRequest};
 
 /// Signers for kubelets.
 const NODE_SIGNERS: [&str; 2] =
@@ -64,7 +64,7 @@ pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
                     news = requests.next() => news,
                     _ = store.standing_other_than(standing) => break,
                 };
-                if !signer.settle_all(&news).await {
+                if !signer.reconcile_all(&news).await {
                     tokio::time::sleep(RETRY).await;
                     break;
                 }
@@ -75,8 +75,8 @@ pub fn run(signer: Signer) -> BoxFuture<'static, ()> {
 
 impl Signer {
     /// Reconciles the changed requests. Returns whether all writes are done.
-    async fn settle_all(&self, news: &InformerEvent) -> bool {
-        let records: Vec<&Arc<Record>> = match news {
+    async fn reconcile_all(&self, changes: &InformerEvent) -> bool {
+        let records: Vec<&Arc<Record>> = match changes {
             InformerEvent::All(records) => records.iter().collect(),
             InformerEvent::Changes(events) => {
                 events.iter().filter_map(|it| it.record.as_ref()).collect()
@@ -84,15 +84,15 @@ impl Signer {
         };
         let mut is_done = true;
         for record in records {
-            is_done &= self.settle(record).await;
+            is_done &= self.reconcile(record).await;
         }
         is_done
     }
 
-    async fn settle(&self, record: &Record) -> bool {
+    async fn reconcile(&self, record: &Record) -> bool {
         let Some(key) = ObjectKey::parse(&record.key) else { return true };
         let mut request: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-        let sign = || match judge(&request, OffsetDateTime::now_utc()) {
+        let sign = || match evaluate(&request, OffsetDateTime::now_utc()) {
             SignDecision::Leave => None,
             SignDecision::Fail(reason) => Some(Err(reason)),
             SignDecision::Sign(wish) => {
@@ -145,7 +145,7 @@ impl Signer {
     }
 }
 
-fn judge(request: &Value, now: OffsetDateTime) -> SignDecision {
+fn evaluate(request: &Value, now: OffsetDateTime) -> SignDecision {
     let is = |kind: &str| {
         let conditions = object::list_at(request, &["status", "conditions"]);
         conditions.iter().any(|it| it["type"] == kind && it["status"] == "True")
@@ -194,8 +194,8 @@ fn wish(object: &Value, now: OffsetDateTime) -> Result<ClientCertRequest, String
         ));
     }
     let seconds = object::i64_at(object, &["spec", "expirationSeconds"]);
-    let life =
-        seconds.map_or(CLIENT_LIFE, |seconds| time::Duration::seconds(seconds).min(CLIENT_LIFE));
+    let life = seconds
+        .map_or(CLIENT_LIFETIME, |seconds| time::Duration::seconds(seconds).min(CLIENT_LIFETIME));
     let enciphers_keys = usages.contains(&"key encipherment");
     Ok(ClientCertRequest { request, enciphers_keys, until: now.saturating_add(life) })
 }

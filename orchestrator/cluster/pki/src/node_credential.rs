@@ -33,7 +33,7 @@ use crate::ca::{NODE_LIFE, PublishedKeys};
 pub use certificate::{InvalidCredential, ValidCredential};
 
 /// Subdirectory of the identity directory.
-const FOLDER: &str = "api";
+const DIRECTORY: &str = "api";
 const PAIR: &str = "node.pem";
 const AUTHORITY: &str = "authority.pem";
 const KUBECONFIG: &str = "kubeconfig";
@@ -42,7 +42,7 @@ const KUBECONFIG: &str = "kubeconfig";
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalIntervals {
     /// Check interval for a valid certificate. Polling is cheap and tolerates clock jumps.
-    pub(crate) look: Duration,
+    pub(crate) check: Duration,
     /// Retry delay when no voter is reachable.
     pub(crate) retry: Duration,
     /// Retry delay after a rejection.
@@ -52,7 +52,7 @@ pub(crate) struct RenewalIntervals {
 impl Default for RenewalIntervals {
     fn default() -> Self {
         Self {
-            look: Duration::from_secs(10),
+            check: Duration::from_secs(10),
             retry: Duration::from_secs(5),
             refused: Duration::from_secs(60),
         }
@@ -61,7 +61,7 @@ impl Default for RenewalIntervals {
 
 /// Stores and renews the node credential.
 pub struct CredentialRenewer {
-    folder: PathBuf,
+    directory: PathBuf,
     node: String,
     published: watch::Receiver<PublishedKeys>,
     dial: Arc<dyn Dial>,
@@ -95,7 +95,7 @@ impl CredentialRenewer {
         dial: Arc<dyn Dial>,
     ) -> Self {
         Self {
-            folder: identity.join(FOLDER),
+            directory: identity.join(DIRECTORY),
             node: node.to_owned(),
             published,
             dial,
@@ -122,9 +122,9 @@ impl CredentialRenewer {
                 });
                 issued = issued.filter(|_| until.is_some_and(|until| renewal.is_due(until, now)));
                 let age = issued.map(|(issued, _)| issued.elapsed());
-                let due = until.is_none_or(|until| renewal.is_due_of_another(until, now, age));
+                let due = until.is_none_or(|until| renewal.is_due_remote(until, now, age));
                 let wait = match due {
-                    false => self.pace.look,
+                    false => self.pace.check,
                     true => match self.renew().await {
                         Ok(new) => {
                             tracing::info!(until = %new.until.date(), "this node has a new certificate");
@@ -154,10 +154,10 @@ impl CredentialRenewer {
     /// Reads the stored credential if it belongs to this node and the current CA.
     pub fn read(&self) -> Option<ValidCredential> {
         let authority_pem = self.published.borrow().authority_pem.clone();
-        if atomic_file::read(&self.folder.join(AUTHORITY)).ok()?? != authority_pem.as_bytes() {
+        if atomic_file::read(&self.directory.join(AUTHORITY)).ok()?? != authority_pem.as_bytes() {
             return None;
         }
-        let path = self.folder.join(PAIR);
+        let path = self.directory.join(PAIR);
         let read = atomic_file::read(&path).map_err(|error| error.to_string());
         let held = read.and_then(|bytes| {
             let pem = bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -179,12 +179,12 @@ impl CredentialRenewer {
         let pem = format!("{}\n{}", certificate.trim_end(), key.serialize_pem());
         let authority_pem = self.published.borrow().authority_pem.clone();
         let held = ValidCredential::parse(&pem, &self.node, &authority_pem)?;
-        std::fs::create_dir_all(&self.folder)
-            .map_err(|source| NoCredential::Write { path: self.folder.clone(), source })?;
+        std::fs::create_dir_all(&self.directory)
+            .map_err(|source| NoCredential::Write { path: self.directory.clone(), source })?;
         let kubeconfig = certificate::kubeconfig(&self.node);
         let rest = [(AUTHORITY, authority_pem.as_str()), (KUBECONFIG, kubeconfig.as_str())];
         for (file, contents) in rest.into_iter().chain([(PAIR, pem.as_str())]) {
-            let path = self.folder.join(file);
+            let path = self.directory.join(file);
             atomic_file::replace(&path, contents.as_bytes())
                 .map_err(|source| NoCredential::Write { path, source })?;
         }

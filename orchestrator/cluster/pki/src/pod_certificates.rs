@@ -18,7 +18,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 
 /// Length of the key fingerprint prefix that names a request: 96 bits.
-const NAME_LETTERS: usize = 24;
+const NAME_CHARS: usize = 24;
 /// PKCS#8 v1 prefix for an Ed25519 seed (RFC 8410, section 7). `ring` would write v2, which OpenSSL in many images cannot read.
 const ED25519_HEAD: [u8; 16] = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
 
@@ -46,7 +46,7 @@ impl PodCertificates {
         let account_uid = self.uid_of(account_key).await?;
         let (key, request) = new_key(&source.key_type)?;
         let mut name = podium_api::authentication::identity(key.public_key_raw());
-        name.truncate(NAME_LETTERS);
+        name.truncate(NAME_CHARS);
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid});
         let object = json!({
             "apiVersion": "certificates.k8s.io/v1", "kind": "PodCertificateRequest",
@@ -77,7 +77,7 @@ impl CertificateSource for PodCertificates {
         Box::pin(self.file(pod, wish))
     }
 
-    fn answer<'a>(
+    fn response<'a>(
         &'a self,
         pod: &'a PodRef,
         name: &'a str,
@@ -85,7 +85,7 @@ impl CertificateSource for PodCertificates {
         Box::pin(async move {
             let key = ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, &pod.namespace, name);
             let request = self.client.get(&key).await.map_err(failed)?;
-            request.as_ref().map_or(Ok(SignerResponse::Gone), answer_of)
+            request.as_ref().map_or(Ok(SignerResponse::Gone), parse_response)
         })
     }
 }
@@ -118,15 +118,15 @@ fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
 }
 
 /// Parses the signer's response. The refresh delay is the difference of two remote timestamps, because the local clock may differ.
-fn answer_of(request: &Value) -> Result<SignerResponse, CertificateError> {
+fn parse_response(request: &Value) -> Result<SignerResponse, CertificateError> {
     let status = &request["status"];
     let Some(condition) = object::list_at(status, &["conditions"]).first() else {
         return Ok(SignerResponse::Pending);
     };
-    let said = |field: &str| condition[field].as_str().unwrap_or_default();
-    if said("type") != ISSUED {
-        let message = format!("{} ({})", said("message"), said("reason")).trim().to_owned();
-        return Ok(SignerResponse::Refused { verdict: said("type").to_owned(), message });
+    let text_of = |field: &str| condition[field].as_str().unwrap_or_default();
+    if text_of("type") != ISSUED {
+        let message = format!("{} ({})", text_of("message"), text_of("reason")).trim().to_owned();
+        return Ok(SignerResponse::Refused { verdict: text_of("type").to_owned(), message });
     }
     let chain = pem::read(status["certificateChain"].as_str().unwrap_or_default());
     let times = time_of(&status["beginRefreshAt"]).zip(object::creation_timestamp(request));

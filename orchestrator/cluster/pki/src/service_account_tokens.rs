@@ -20,14 +20,14 @@ use crate::ca::PublishedKeys;
 /// The entry in `status.declaredFeatures` of nodes that can mount tokens.
 pub const FEATURE: &str = "ServiceAccountTokens";
 /// Interval between checks that all nodes support tokens.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Creates the token-signing keys if needed. Returns promptly, and retries in the background while some nodes lack support.
 pub async fn prepare(store: Arc<dyn StoreHandle>) {
     if !ensure_keys(&*store).await {
         tokio::spawn(async move {
             while !ensure_keys(&*store).await {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
             tracing::info!("the cluster now issues ServiceAccount tokens");
         });
@@ -36,23 +36,23 @@ pub async fn prepare(store: Arc<dyn StoreHandle>) {
 
 /// Makes one attempt. Returns whether the keys exist.
 async fn ensure_keys(store: &dyn StoreHandle) -> bool {
-    if tokens::are_given(&store.local()) {
+    if tokens::are_enabled(&store.local()) {
         return true;
     }
     let view = match store.read().await {
-        Ok(view) if tokens::are_given(&view) => return true,
+        Ok(view) if tokens::are_enabled(&view) => return true,
         Ok(view) => view,
         Err(error) => {
             tracing::debug!(%error, "cannot read the token-signing keys yet");
             return false;
         }
     };
-    if !know_tokens(&view) {
+    if !nodes_support_tokens(&view) {
         return false;
     }
     let mut id = [0; 16];
     let made = getrandom::fill(&mut id).map_err(|_| KeyError::Made);
-    let made = made.and_then(|()| tokens::beginning(TransactionId(u128::from_le_bytes(id))));
+    let made = made.and_then(|()| tokens::initial_keys(TransactionId(u128::from_le_bytes(id))));
     match made {
         // A failed guard means that another voter created the keys.
         Ok(transaction) => store.submit(transaction).await.is_ok(),
@@ -64,7 +64,7 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
 }
 
 /// Whether every Podium node can mount tokens. A node without status is new, so it can.
-fn know_tokens(view: &View) -> bool {
+fn nodes_support_tokens(view: &View) -> bool {
     let all = ObjectKey::prefix(&resources::NODES, None);
     let nodes = view.range(&all).map(|record| serde_json::from_slice::<Value>(&record.value));
     !nodes.filter_map(Result::ok).any(|node| lacks(&node, FEATURE))
@@ -111,8 +111,8 @@ impl TokenSource for PodTokens {
         })
     }
 
-    fn is_void(&self, token: &str) -> bool {
-        self.published.borrow().voids(token)
+    fn is_revoked(&self, token: &str) -> bool {
+        self.published.borrow().is_revoked(token)
     }
 }
 
@@ -122,7 +122,7 @@ fn token_of(answer: &Value) -> Option<PodToken> {
     let until = object::at(answer, &["status", "expirationTimestamp"]);
     let life =
         podium_types::time::time_of(until)?.duration_since(object::creation_timestamp(answer)?);
-    Some(PodToken { text, life: Duration::try_from(life).unwrap_or_default() })
+    Some(PodToken { text, lifetime: Duration::try_from(life).unwrap_or_default() })
 }
 
 #[cfg(test)]
@@ -158,7 +158,7 @@ mod tests {
         put(&store, 1, "n1", &json!([FEATURE])).await;
         put(&store, 2, "n2", &json!(null)).await;
         assert!(!ensure_keys(&store).await);
-        assert!(!tokens::are_given(&store.local()));
+        assert!(!tokens::are_enabled(&store.local()));
         put(&store, 3, "n2", &json!([FEATURE])).await;
         assert!(ensure_keys(&store).await);
     }

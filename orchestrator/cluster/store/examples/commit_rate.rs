@@ -160,8 +160,8 @@ async fn gap(wire: &LocalNetwork, stores: &[TokioStore], silent: bool) -> Durati
             None if silent => gone = Some(wire.silence(id)),
             None => {
                 gone = Some(Instant::now());
-                let heir = leader.roll().and_then(|roll| roll.heir()).expect("others follow");
-                leader.hand_over(heir).await.expect("the leader runs");
+                let heir = leader.roll().and_then(|roll| roll.successor()).expect("others follow");
+                leader.transfer_leadership(heir).await.expect("the leader runs");
             }
             Some(gone) if answered(gone + Duration::from_millis(100)) => break,
             Some(_) => {}

@@ -3,7 +3,7 @@
 //! [`os`] is the real implementation. The simulator's tears, delays and corrupts unsynced data. Both follow this contract:
 //!
 //! - Writes are durable once [`DiskFile::sync`] on that file returns `Ok`. Before that, any subset of the bytes may survive a power loss.
-//! - Creating, renaming or removing a file is durable once [`Disk::sync_names`] returns. Renames are atomic.
+//! - Creating, renaming or removing a file is durable once [`Disk::sync_directory`] returns. Renames are atomic.
 //! - An open file stays readable after it is removed or replaced.
 //! - A transient error ([`passes`]) leaves existing data untouched, although the file may have been extended with zeros. Lack of space is
 //!   [`std::io::ErrorKind::StorageFull`] (or `QuotaExceeded`); descriptor exhaustion carries its errno.
@@ -37,7 +37,7 @@ pub trait Disk: Send + Sync + fmt::Debug + 'static {
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>>;
 
     /// Syncs the directory, making creations, renames and removals durable.
-    fn sync_names(&self) -> BoxFuture<'_, io::Result<()>>;
+    fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>>;
 }
 
 /// One open file.
@@ -69,14 +69,14 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
 }
 
 /// `ENFILE`: the system-wide open file limit is reached.
-const SYSTEM_OPENS_NO_MORE: i32 = 23;
+const ENFILE: i32 = 23;
 /// `EMFILE`: the process's open file limit is reached. The value is the same on all Linux architectures, and the standard library has no
 /// name for it.
-pub(crate) const PROCESS_OPENS_NO_MORE: i32 = 24;
+pub(crate) const EMFILE: i32 = 24;
 
 /// Whether an error is transient resource exhaustion rather than a disk failure.
 pub(crate) fn passes(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory)
-        || matches!(error.raw_os_error(), Some(SYSTEM_OPENS_NO_MORE | PROCESS_OPENS_NO_MORE))
+        || matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }

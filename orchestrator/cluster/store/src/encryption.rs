@@ -26,7 +26,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::format::{self, v3};
-use crate::two_slot_file::{self, PLACE_BYTES};
+use crate::two_slot_file::{self, SLOT_BYTES};
 
 const NAME: &str = "keys";
 /// Encryption overhead: a leading nonce and a trailing tag.
@@ -163,7 +163,7 @@ impl Keys {
         let keys = Self { encryption: Some(encryption), ..Self::default() };
         if let Some(written) = written {
             let failed = |error| StoreError::disk("repairing the key file", error);
-            two_slot_file::mend(&*file, place(&written)).await.map_err(failed)?;
+            two_slot_file::repair(&*file, place(&written)).await.map_err(failed)?;
             *keys.held() = Some(KeyState::new(written, &encryption).map_err(failed)?);
         }
         *keys.file.lock().await = Some(file);
@@ -217,21 +217,22 @@ impl Keys {
         };
         let mut current = v3::Key { number: next.max(least), made_seconds, secret: [0; 32] };
         (encryption.random)(&mut current.secret)?;
-        self.keep(&**file, v3::Keys { sequence, current, former }, encryption).await
+        self.persist(&**file, v3::Keys { sequence, current, former }, encryption).await
     }
 
     /// Erases the previous key. No file may still need it.
-    pub(crate) async fn forget_former(&self) -> io::Result<()> {
+    pub(crate) async fn erase_previous(&self) -> io::Result<()> {
         let file = self.file.lock().await;
         let written = self.held().as_ref().map(|held| held.written.clone());
         let (Some(file), Some(encryption), Some(written)) = (&*file, &self.encryption, written)
         else {
             return Ok(());
         };
-        self.keep(&**file, v3::Keys { former: v3::PreviousKey::Gone, ..written }, encryption).await
+        self.persist(&**file, v3::Keys { former: v3::PreviousKey::Gone, ..written }, encryption)
+            .await
     }
 
-    async fn keep(
+    async fn persist(
         &self,
         file: &dyn DiskFile,
         mut written: v3::Keys,
@@ -248,7 +249,7 @@ impl Keys {
 /// Pads the frame to a whole slot, so that no part of a longer frame survives.
 fn place(written: &v3::Keys) -> Bytes {
     let mut frame = format::to_vec(written);
-    frame.resize(PLACE_BYTES as usize, 0);
+    frame.resize(SLOT_BYTES as usize, 0);
     frame.into()
 }
 
@@ -260,7 +261,7 @@ pub async fn erase(disk: &dyn Disk) -> io::Result<()> {
     for name in disk.list().await? {
         disk.remove(&name).await?;
     }
-    disk.sync_names().await
+    disk.sync_directory().await
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub fn era(term: u64) -> u64 {
 }
 
 /// Returns the first term of the epoch that this member would start after the given term.
-pub(crate) fn founding_term(last: u64, member: MemberId) -> u64 {
+pub(crate) fn recovery_term(last: u64, member: MemberId) -> u64 {
     era(last).saturating_add(1).saturating_add(member.0 % STEPS) << ELECTION_BITS
 }
 
@@ -40,9 +40,9 @@ pub(crate) fn founding_term(last: u64, member: MemberId) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SenderEpoch {
     /// The same epoch.
-    Fellow,
+    SameEpoch,
     /// An earlier epoch: the sender has missed a recovery.
-    Left,
+    Behind,
     /// A later epoch: the cluster was recovered without this member.
     Ahead,
 }
@@ -53,9 +53,9 @@ pub(crate) struct EpochFence {
     own: Mutex<Option<u64>>,
     /// Whether a later epoch has been seen.
     superseded: AtomicBool,
-    tell: Mutex<Option<oneshot::Sender<()>>>,
-    told: Shared<oneshot::Receiver<()>>,
-    asking: AtomicBool,
+    notify: Mutex<Option<oneshot::Sender<()>>>,
+    notified: Shared<oneshot::Receiver<()>>,
+    probing: AtomicBool,
     /// Whether a peer in the same epoch has contacted this member.
     met: AtomicBool,
     bugs: Bugs,
@@ -64,20 +64,20 @@ pub(crate) struct EpochFence {
 impl EpochFence {
     /// Creates the fence from the member's last term. `asks` means that it must probe its peers before participating.
     pub(crate) fn new(last_term: Option<u64>, asks: bool, bugs: Bugs) -> Self {
-        let (tell, told) = oneshot::channel();
+        let (notify, notified) = oneshot::channel();
         Self {
             own: Mutex::new(last_term.map(era)),
             superseded: AtomicBool::new(false),
-            tell: Mutex::new(Some(tell)),
-            told: told.shared(),
-            asking: AtomicBool::new(asks),
+            notify: Mutex::new(Some(notify)),
+            notified: notified.shared(),
+            probing: AtomicBool::new(asks),
             met: AtomicBool::new(false),
             bugs,
         }
     }
 
     /// Classifies a sender by its term.
-    pub(crate) fn judge(&self, from: MemberId, term: u64) -> SenderEpoch {
+    pub(crate) fn classify(&self, from: MemberId, term: u64) -> SenderEpoch {
         let theirs = era(term);
         let ours = {
             let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
@@ -92,9 +92,9 @@ impl EpochFence {
         match theirs.cmp(&ours) {
             Ordering::Equal => {
                 self.met.store(true, Access::Release);
-                SenderEpoch::Fellow
+                SenderEpoch::SameEpoch
             }
-            Ordering::Less => SenderEpoch::Left,
+            Ordering::Less => SenderEpoch::Behind,
             Ordering::Greater => {
                 tracing::error!(%from, "the cluster was recovered without this member, which stops participating");
                 self.supersede();
@@ -104,12 +104,12 @@ impl EpochFence {
     }
 
     /// Checks the epoch of a reply before it is used.
-    pub(crate) fn hear(&self, from: MemberId, reply: &v1::Reply) -> Result<(), CallError> {
+    pub(crate) fn check_reply(&self, from: MemberId, reply: &v1::Reply) -> Result<(), CallError> {
         if let v1::Reply::HigherVote(vote)
         | v1::Reply::SnapshotInstalled(vote)
         | v1::Reply::Vote { vote, .. } = reply
         {
-            self.judge(from, vote.term);
+            self.classify(from, vote.term);
         }
         self.check()
     }
@@ -127,25 +127,25 @@ impl EpochFence {
     /// Marks this member as superseded.
     pub(crate) fn supersede(&self) {
         self.superseded.store(true, Access::Release);
-        if let Some(tell) = self.tell.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(notify) = self.notify.lock().unwrap_or_else(PoisonError::into_inner).take() {
             // There may be no waiter.
-            let _ = tell.send(());
+            let _ = notify.send(());
         }
     }
 
     /// Resolves when this member is superseded, or with `false` when it is dropped.
     pub(crate) fn until_superseded(&self) -> BoxFuture<'static, bool> {
-        let told = self.told.clone();
-        async move { told.await.is_ok() }.boxed()
+        let notified = self.notified.clone();
+        async move { notified.await.is_ok() }.boxed()
     }
 
     /// Whether the startup probe of peers is still pending.
-    pub(crate) fn is_asking(&self) -> bool {
-        self.asking.load(Access::Acquire)
+    pub(crate) fn is_probing(&self) -> bool {
+        self.probing.load(Access::Acquire)
     }
 
-    pub(crate) fn has_asked(&self) {
-        self.asking.store(false, Access::Release);
+    pub(crate) fn finish_probing(&self) {
+        self.probing.store(false, Access::Release);
     }
 
     pub(crate) fn has_met(&self) -> bool {
@@ -157,7 +157,7 @@ impl EpochFence {
 mod tests {
     use futures::FutureExt;
 
-    use super::{EpochFence, SenderEpoch, founding_term};
+    use super::{EpochFence, SenderEpoch, recovery_term};
     use crate::member::MemberId;
     use crate::planted_bugs::Bugs;
 
@@ -166,20 +166,20 @@ mod tests {
     #[test]
     fn new_epoch_exceeds_earlier_terms_and_differs_per_member() {
         let last = 70_000 << 32 | 17;
-        let one = founding_term(last, MemberId(0xffff_0000));
+        let one = recovery_term(last, MemberId(0xffff_0000));
         assert_eq!(one, 70_001 << 32);
-        assert_ne!(one, founding_term(last, MemberId(0xffff_0001)));
+        assert_ne!(one, recovery_term(last, MemberId(0xffff_0001)));
     }
 
     #[test]
     fn empty_member_adopts_first_epoch_and_keeps_it() {
         let fence = EpochFence::new(None, false, Bugs::NONE);
-        assert_eq!(fence.judge(OTHER, 3 << 32 | 5), SenderEpoch::Fellow);
-        assert_eq!(fence.judge(OTHER, 3 << 32 | 9), SenderEpoch::Fellow);
-        assert_eq!(fence.judge(OTHER, 2 << 32 | 99), SenderEpoch::Left);
+        assert_eq!(fence.classify(OTHER, 3 << 32 | 5), SenderEpoch::SameEpoch);
+        assert_eq!(fence.classify(OTHER, 3 << 32 | 9), SenderEpoch::SameEpoch);
+        assert_eq!(fence.classify(OTHER, 2 << 32 | 99), SenderEpoch::Behind);
         assert!(fence.until_superseded().now_or_never().is_none());
-        assert_eq!(fence.judge(OTHER, 4 << 32), SenderEpoch::Ahead);
+        assert_eq!(fence.classify(OTHER, 4 << 32), SenderEpoch::Ahead);
         assert_eq!(fence.until_superseded().now_or_never(), Some(true));
-        assert_eq!(fence.judge(OTHER, 3 << 32 | 9), SenderEpoch::Ahead, "it takes part no more");
+        assert_eq!(fence.classify(OTHER, 3 << 32 | 9), SenderEpoch::Ahead, "it takes part no more");
     }
 }

@@ -17,7 +17,7 @@ const CHECKPOINT_EVENTS: u64 = 1024;
 /// Memory overhead of an event, excluding the value that it retains.
 const EVENT_BYTES: usize = 160;
 /// Memory per record in the map's inner nodes.
-const PLACE_BYTES: usize = 32;
+const SLOT_BYTES: usize = 32;
 /// Upper bound on the map nodes copied between two checkpoints. Each event copies a leaf and some of its ancestors.
 const CHECKPOINT_BYTES_MAX: usize = 1024 * 1024;
 /// The history may use the state size divided by this. Write rate and relist cost both grow with the cluster size.
@@ -107,7 +107,7 @@ impl History {
     }
 
     /// Whether the history exceeds its limits for this state.
-    pub(crate) fn is_over(&self, state: &View) -> bool {
+    pub(crate) fn exceeds_limits(&self, state: &View) -> bool {
         let bytes_max = self.limits.bytes.max(state.bytes() / PART_OF_STATE);
         self.events.len() > self.limits.events || self.bytes > bytes_max
     }
@@ -163,7 +163,7 @@ fn cost(event: &WatchEvent) -> usize {
 }
 
 fn checkpoint_cost(view: &View) -> usize {
-    (view.len() * PLACE_BYTES).min(CHECKPOINT_BYTES_MAX)
+    (view.len() * SLOT_BYTES).min(CHECKPOINT_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -150,7 +150,7 @@ impl LogCache {
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
     memory: Mutex<LogCache>,
-    pub(crate) room: SpaceMonitor,
+    pub(crate) space: SpaceMonitor,
     /// The error that stopped log or vote writes.
     pub(crate) failure: OnceLock<String>,
 }

@@ -26,7 +26,7 @@ pub trait MembershipAdmin: Send + Sync {
     ) -> BoxFuture<'a, Result<(), StoreError>>;
 
     /// Requests a leadership transfer to another voter, without waiting for it to complete.
-    fn hand_over(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>>;
+    fn transfer_leadership(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>>;
 }
 
 /// A snapshot of the membership, taken by the leader.
@@ -37,7 +37,7 @@ pub struct MembershipSnapshot {
     /// Members and voters. Two voter sets mean an unfinished joint-consensus change.
     pub membership: Membership,
     /// Responsive, nearly caught-up members, including the leader.
-    pub following: BTreeSet<MemberId>,
+    pub caught_up: BTreeSet<MemberId>,
     /// The log position of this membership.
     pub(crate) position: Option<Position>,
 }
@@ -45,8 +45,8 @@ pub struct MembershipSnapshot {
 impl MembershipSnapshot {
     /// Returns another caught-up voter that can take over leadership.
     #[must_use]
-    pub fn heir(&self) -> Option<MemberId> {
-        let mut others = self.following.iter().copied().filter(|id| *id != self.leader);
+    pub fn successor(&self) -> Option<MemberId> {
+        let mut others = self.caught_up.iter().copied().filter(|id| *id != self.leader);
         others.find(|id| self.membership.is_voter(*id))
     }
 }
@@ -55,11 +55,11 @@ impl MembershipSnapshot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChange {
     /// Add a learner.
-    Learn(Member),
+    AddLearner(Member),
     /// Remove a learner.
-    Dismiss(MemberId),
+    RemoveLearner(MemberId),
     /// Make exactly these members the voters. Other voters are removed from the store.
-    Elect(BTreeSet<MemberId>),
+    SetVoters(BTreeSet<MemberId>),
     /// Complete an unfinished joint-consensus change.
-    Settle,
+    LeaveJoint,
 }

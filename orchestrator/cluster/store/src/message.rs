@@ -42,7 +42,7 @@ impl Message {
     /// Builds the rejection for a non-member that acts as a member. If it has missed a quorum recovery, the reply carries the current term,
     /// which stops it.
     #[must_use]
-    pub fn turn_away(&self, term: u64) -> Self {
+    pub fn reject_non_member(&self, term: u64) -> Self {
         let theirs = match self.kind {
             MessageKind::Vote => self.decode::<v1::VoteRequest>().ok().map(|request| request.vote),
             MessageKind::Append => self.decode_append().ok().map(|request| request.vote),

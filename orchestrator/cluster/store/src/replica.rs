@@ -141,7 +141,7 @@ impl Replica {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
         change(&mut inner.state);
-        inner.restart_behind(before);
+        inner.restart_history(before);
         inner.wake_waiting();
     }
 
@@ -158,7 +158,7 @@ impl Replica {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
         inner.state = state;
-        inner.restart_behind(before);
+        inner.restart_history(before);
         inner.wake_waiting();
     }
 
@@ -269,7 +269,7 @@ impl Replica {
 
 impl Inner {
     /// Restarts the history if the revision has advanced without events.
-    fn restart_behind(&mut self, before: Revision) {
+    fn restart_history(&mut self, before: Revision) {
         let revision = self.state.view.revision;
         if revision == before {
             return;
@@ -303,17 +303,17 @@ impl Inner {
     fn trim(&mut self) {
         let compacted = self.state.compacted;
         while self.history.front().is_some_and(|front| front <= compacted)
-            || self.history.is_over(&self.state.view)
+            || self.history.exceeds_limits(&self.state.view)
         {
             let Some(revision) = self.history.front() else { break };
             while self.history.front() == Some(revision) {
-                self.forget_oldest();
+                self.evict_oldest();
             }
         }
         self.history.skip_to(compacted);
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some((number, event)) = self.history.pop() else { return };
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == number) {
             watcher.cursor = watcher.cursor.saturating_add(1);

@@ -72,7 +72,7 @@ pub(crate) struct Snapshots {
     /// Held during renames, so that an older snapshot never replaces a newer one.
     changing: futures::lock::Mutex<()>,
     /// Whether the current snapshot file is known to be corrupt.
-    distrusted: AtomicBool,
+    corrupt: AtomicBool,
     /// The non-transient error of the last write, if any.
     failure: Mutex<Option<String>>,
     bugs: Bugs,
@@ -96,8 +96,8 @@ impl Snapshots {
                 (Some(describe(&state, file, bytes, false)), Some(state))
             }
         };
-        let (current, distrusted) = (Mutex::new(current), AtomicBool::new(false));
-        Ok((Self { current, distrusted, ..Self::damaged((disk, keys), member, bugs) }, state))
+        let (current, corrupt) = (Mutex::new(current), AtomicBool::new(false));
+        Ok((Self { current, corrupt, ..Self::damaged((disk, keys), member, bugs) }, state))
     }
 
     /// Starts without the existing snapshot, which is corrupt and is replaced once there is a state.
@@ -106,9 +106,9 @@ impl Snapshots {
         member: MemberId,
         bugs: Bugs,
     ) -> Self {
-        let (changing, distrusted) = (futures::lock::Mutex::new(()), AtomicBool::new(true));
+        let (changing, corrupt) = (futures::lock::Mutex::new(()), AtomicBool::new(true));
         let (current, failure) = Default::default();
-        Self { disk, keys, member, current, changing, distrusted, failure, bugs }
+        Self { disk, keys, member, current, changing, corrupt, failure, bugs }
     }
 
     pub(crate) fn failure(&self) -> Option<String> {
@@ -116,12 +116,12 @@ impl Snapshots {
     }
 
     /// Marks the current snapshot as corrupt, so that it is rewritten from memory.
-    pub(crate) fn distrust(&self) {
-        self.distrusted.store(true, Ordering::Release);
+    pub(crate) fn mark_corrupt(&self) {
+        self.corrupt.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_distrusted(&self) -> bool {
-        self.distrusted.load(Ordering::Acquire)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.corrupt.load(Ordering::Acquire)
     }
 
     /// Reads the membership from the header of an otherwise corrupt snapshot.
@@ -147,7 +147,7 @@ impl Snapshots {
     pub(crate) async fn write(&self, state: &State) -> io::Result<Snapshot> {
         let _changing = self.changing.lock().await;
         let stays = |current: &Snapshot| {
-            let serves = !self.is_distrusted() && self.has_current_key(current);
+            let serves = !self.is_corrupt() && self.has_current_key(current);
             current.applied > state.applied || (current.applied == state.applied && serves)
         };
         match self.current().filter(stays) {
@@ -169,7 +169,7 @@ impl Snapshots {
         let (file, bytes) = written?;
         let snapshot = describe(state, file, bytes, false);
         self.set_current(snapshot.clone());
-        self.distrusted.store(false, Ordering::Release);
+        self.corrupt.store(false, Ordering::Release);
         Ok(snapshot)
     }
 
@@ -178,7 +178,7 @@ impl Snapshots {
         let bytes = Output::new(&file.0, self.bugs).state(self.member, state).await?;
         file.0.sync().await?;
         self.disk.rename(NEW, NAME).await?;
-        self.disk.sync_names().await?;
+        self.disk.sync_directory().await?;
         Ok((file, bytes))
     }
 
@@ -210,7 +210,7 @@ impl Snapshots {
             self.replace(&state).await.map_err(failed)?;
         } else if snapshot.incoming && newer {
             self.disk.rename(INCOMING, NAME).await.map_err(failed)?;
-            self.disk.sync_names().await.map_err(failed)?;
+            self.disk.sync_directory().await.map_err(failed)?;
             snapshot.incoming = false;
             self.set_current(snapshot);
         }

@@ -25,7 +25,7 @@ use crate::watch_cache::CacheChange;
 pub(crate) use outcomes::{OutcomeLookup, Outcomes, StoredOutcome};
 
 /// Revisions skipped on quorum recovery: eleven days' worth at 1,000 writes per second.
-const FOUNDING_GAP: u64 = 1_000_000_000;
+const RECOVERY_GAP: u64 = 1_000_000_000;
 
 /// A Raft log position, ordered by term and then by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -126,9 +126,9 @@ impl State {
 
     /// Applies a membership entry. A quorum recovery entry also skips revisions, so that those the old cluster may have issued are never
     /// reused.
-    pub(crate) fn enter(&mut self, at: Position, members: Arc<Membership>) {
+    pub(crate) fn apply_membership(&mut self, at: Position, members: Arc<Membership>) {
         if self.applied.is_some_and(|before| era(before.term) < era(at.term)) {
-            self.view.revision = Revision(self.view.revision.0.saturating_add(FOUNDING_GAP));
+            self.view.revision = Revision(self.view.revision.0.saturating_add(RECOVERY_GAP));
             self.compacted = self.view.revision;
         }
         self.membership = members;
@@ -175,12 +175,12 @@ impl State {
         basis: u64,
         bugs: Bugs,
     ) -> (Reply, Vec<Arc<WatchEvent>>) {
-        match self.outcomes.recall(transaction.id, basis) {
+        match self.outcomes.lookup(transaction.id, basis) {
             OutcomeLookup::Outcome(outcome) => return (Reply::Outcome(outcome), Vec::new()),
             OutcomeLookup::Forgotten => return (Reply::Expired, Vec::new()),
             OutcomeLookup::New => {}
         }
-        let (outcome, events) = match self.refusal(transaction, bugs) {
+        let (outcome, events) = match self.failed_guard(transaction, bugs) {
             Some(refused) => (refused, Vec::new()),
             None => self.commit(&transaction.operations, bugs),
         };
@@ -190,7 +190,7 @@ impl State {
         (Reply::Outcome(outcome), events)
     }
 
-    fn refusal(&self, transaction: &Transaction, bugs: Bugs) -> Option<Outcome> {
+    fn failed_guard(&self, transaction: &Transaction, bugs: Bugs) -> Option<Outcome> {
         transaction.guards.iter().enumerate().find_map(|(guard, condition)| {
             let current = condition.key().and_then(|key| self.view.get(key));
             let holds = match condition {
@@ -233,7 +233,7 @@ impl State {
         changes: Vec<CacheChange>,
     ) -> Vec<Arc<WatchEvent>> {
         let events = changes.into_iter().filter_map(|change| match change {
-            CacheChange::Put(record) => Some(self.place(revision, record)),
+            CacheChange::Put(record) => Some(self.insert_record(revision, record)),
             CacheChange::Delete(key) => self.delete(revision, &key),
         });
         let events = events.map(Arc::new).collect();
@@ -251,10 +251,10 @@ impl State {
             mod_revision: revision,
             version: previous.map_or(0, |record| record.version).saturating_add(1),
         });
-        self.place(revision, record)
+        self.insert_record(revision, record)
     }
 
-    fn place(&mut self, revision: Revision, record: Arc<Record>) -> WatchEvent {
+    fn insert_record(&mut self, revision: Revision, record: Arc<Record>) -> WatchEvent {
         let key = record.key.clone();
         let previous = self.view.insert(record.clone());
         WatchEvent { revision, key, kind: EventKind::Put, record: Some(record), previous }

@@ -56,7 +56,7 @@ use repair::Repair;
 use serve::IncomingSnapshot;
 
 /// Timeout for calls to the leader, in leader leases. After that, the leader is gone or the reply was lost.
-const ANSWER: u32 = 3;
+const REPLY_TIMEOUT_LEASES: u32 = 3;
 
 /// A store member on runtime `R`. Clones refer to the same member.
 ///
@@ -79,9 +79,9 @@ struct Core<R: AsyncRuntime> {
     repair: Mutex<Repair>,
     incoming: futures::lock::Mutex<Option<IncomingSnapshot>>,
     /// Time of the last message from the leader.
-    heard: Mutex<R::Instant>,
+    last_contact: Mutex<R::Instant>,
     /// Whether shutdown was requested.
-    ending: AtomicBool,
+    shutting_down: AtomicBool,
 }
 
 impl<R: AsyncRuntime> Clone for Store<R> {
@@ -121,7 +121,7 @@ impl<R: AsyncRuntime> Store<R> {
             // openraft returns before the entry is durable.
             Ok(()) => {
                 // Pin this member to the first recovery epoch.
-                self.core.fence.judge(self.core.member(), 0);
+                self.core.fence.classify(self.core.member(), 0);
                 let synced = self.core.log.reaches(0).await;
                 synced.map_err(|error| StoreError::disk("persisting the initial members", error))
             }
@@ -149,7 +149,7 @@ impl<R: AsyncRuntime> Store<R> {
 
     /// Returns the last log position of each reachable peer.
     pub async fn ask_around(&self) -> BTreeMap<MemberId, Position> {
-        self.core.ask_around().await
+        self.core.probe_peers().await
     }
 
     /// Returns, for each other reachable voter, whether it is a leader just confirmed by a quorum. This distinguishes a stuck member from a
@@ -170,13 +170,13 @@ impl<R: AsyncRuntime> Store<R> {
     /// # Errors
     /// [`StoreError::Membership`] if it is not a voter, [`StoreError::Superseded`], [`StoreError::Disk`]. The member may have stopped
     /// anyway.
-    pub async fn found_anew(&self) -> Result<(), StoreError> {
-        self.core.order_founding().await
+    pub async fn force_new_cluster(&self) -> Result<(), StoreError> {
+        self.core.request_recovery().await
     }
 
     /// Returns the applied membership and its log position. Only a quorum recovery without this member can revert it.
     #[must_use]
-    pub fn settled_members(&self) -> (Position, Arc<Membership>) {
+    pub fn applied_membership(&self) -> (Position, Arc<Membership>) {
         let state = self.core.replica.state();
         (state.membership_position.unwrap_or_default(), state.membership)
     }
@@ -219,7 +219,7 @@ impl<R: AsyncRuntime> Store<R> {
             // No log reaches this index, so the wait ends only when the member stops.
             let _ = core.replica.applied(u64::MAX).await;
             match core.replica.closed() {
-                Some(reason) if !core.ending.load(Ordering::Acquire) => reason,
+                Some(reason) if !core.shutting_down.load(Ordering::Acquire) => reason,
                 Some(_) | None => pending().await,
             }
         }
@@ -310,7 +310,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     async fn shut_down(&self) {
-        self.ending.store(true, Ordering::Release);
+        self.shutting_down.store(true, Ordering::Release);
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
@@ -319,7 +319,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Fails if this member has stopped or is superseded.
-    fn serves(&self) -> Result<(), StoreError> {
+    fn check_serving(&self) -> Result<(), StoreError> {
         if let Some(reason) = self.replica.closed() {
             return Err(StoreError::Stopped { reason });
         }
@@ -352,8 +352,8 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Proposes a command locally, without forwarding, and only in the given term if there is one.
     async fn propose(&self, command: Command, term: Option<u64>) -> Result<Reply, StoreError> {
-        self.serves()?;
-        if self.log.shared.room.is_full() {
+        self.check_serving()?;
+        if self.log.shared.space.is_full() {
             return Err(StoreError::DiskFull { outcome_unknown: false });
         }
         let (required, supported) = (command.level(), self.replica.level());
@@ -362,7 +362,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
         let write = self.write(Arc::new(command), term);
         let write = pin!(R::timeout(self.config.timings.request, write));
-        match select(write, pin!(self.log.shared.room.until_full())).await {
+        match select(write, pin!(self.log.shared.space.until_full())).await {
             // The entry may have committed before the recovery, or only in the superseded log, so the outcome is unknown.
             Either::Left((Ok(_), _)) if self.fence.is_superseded() => Err(StoreError::Timeout),
             Either::Left((Ok(answer), _)) => answer,
@@ -390,36 +390,40 @@ impl<R: AsyncRuntime> Core<R> {
                     error => return Err(error),
                 },
             }
-            self.until_heard().await?;
+            self.until_quorum_acked().await?;
         }
     }
 
     /// Resolves when this leader has a recent quorum acknowledgement or is no longer the leader.
-    async fn until_heard(&self) -> Result<(), StoreError> {
+    async fn until_quorum_acked(&self) -> Result<(), StoreError> {
         let (me, lease) = (self.member(), self.config.timings.election_max);
         let is_heard = move |metrics: &RaftMetrics<TypeConfig<R>>| {
-            let heard = metrics.last_quorum_acked;
-            metrics.current_leader != Some(me) || heard.is_some_and(|at| at.elapsed() < lease)
+            let last_contact = metrics.last_quorum_acked;
+            metrics.current_leader != Some(me)
+                || last_contact.is_some_and(|at| at.elapsed() < lease)
         };
-        let heard =
+        let last_contact =
             self.raft.wait(None).metrics(is_heard, "a quorum has acknowledged the leader").await;
-        heard.map(drop).map_err(|error| stopped(&error))
+        last_contact.map(drop).map_err(|error| stopped(&error))
     }
 
     /// Submits a command through the current leader. The command must be idempotent.
     async fn submit(&self, command: &Command) -> Result<Reply, StoreError> {
-        self.insist(move || self.attempt(command)).await
+        self.retry_on_leader(move || self.attempt(command)).await
     }
 
     /// Retries until there is a result or the request times out. On a leader change it abandons the attempt, since the old leader may be
     /// dead, and tries the new one immediately.
-    async fn insist<T: Send, F>(&self, attempt: impl Fn() -> F + Sync) -> Result<T, StoreError>
+    async fn retry_on_leader<T: Send, F>(
+        &self,
+        attempt: impl Fn() -> F + Sync,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>> + Send,
     {
         let attempts = async {
             loop {
-                self.serves()?;
+                self.check_serving()?;
                 let deposed = pin!(self.leader_other_than(self.leader()));
                 match select(pin!(attempt()), deposed).await {
                     Either::Left((
@@ -446,8 +450,8 @@ impl<R: AsyncRuntime> Core<R> {
             Some(leader) => leader,
         };
         let message = Message::forward(command);
-        let patience = self.config.timings.election_max.saturating_mul(ANSWER);
-        match call::<R>(&*self.transport, leader, message, patience).await {
+        let time_limit = self.config.timings.election_max.saturating_mul(REPLY_TIMEOUT_LEASES);
+        match call::<R>(&*self.transport, leader, message, time_limit).await {
             Ok(reply) => serve::command_reply(reply),
             Err(
                 CallError::Timeout { .. }
@@ -464,12 +468,12 @@ impl<R: AsyncRuntime> Core<R> {
         if self.config.bugs.has(Bug::StaleRead) {
             return Ok(self.replica.view());
         }
-        self.insist(move || async move {
+        self.retry_on_leader(move || async move {
             let index = self.read_index().await?;
             self.replica.applied(index).await
         })
         .await?;
-        self.serves()?;
+        self.check_serving()?;
         Ok(self.replica.view())
     }
 
@@ -499,8 +503,8 @@ impl<R: AsyncRuntime> Core<R> {
     /// Requests a member's read index. Only a leader confirmed by a quorum returns one.
     async fn call_for_read_index(&self, member: MemberId) -> Result<v1::Reply, CallError> {
         let message = Message::encode(MessageKind::ReadIndex, &v1::ReadIndexRequest {});
-        let patience = self.config.timings.election_max.saturating_mul(ANSWER);
-        call::<R>(&*self.transport, member, message, patience).await
+        let time_limit = self.config.timings.election_max.saturating_mul(REPLY_TIMEOUT_LEASES);
+        call::<R>(&*self.transport, member, message, time_limit).await
     }
 
     /// The leader's read index, and the last entry of its log at that time.
@@ -557,7 +561,7 @@ impl<R: AsyncRuntime> Core<R> {
             keys: state.view.len(),
             state_bytes: state.view.bytes(),
             log_bytes: self.log.bytes(),
-            disk_full: self.log.shared.room.is_full(),
+            disk_full: self.log.shared.space.is_full(),
             stopped,
         }
     }

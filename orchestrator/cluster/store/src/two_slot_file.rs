@@ -13,7 +13,7 @@ use crate::error::StoreError;
 use crate::format::{FormatError, Frame, StableFormat};
 
 /// Slot size: one device block, so that a torn write affects only one slot.
-pub(crate) const PLACE_BYTES: u64 = 4096;
+pub(crate) const SLOT_BYTES: u64 = 4096;
 
 /// The contents of one slot.
 enum FileSlot<T> {
@@ -33,11 +33,11 @@ pub(crate) async fn open<T: StableFormat>(
         Some(file) => file,
         None => disk.create(name).await.map_err(failed)?,
     };
-    file.reserve(2 * PLACE_BYTES).await.map_err(failed)?;
+    file.reserve(2 * SLOT_BYTES).await.map_err(failed)?;
     file.sync().await.map_err(failed)?;
-    disk.sync_names().await.map_err(failed)?;
-    let bytes = file.read(0, 2 * PLACE_BYTES as usize).await.map_err(failed)?;
-    let (first, second) = bytes.split_at(bytes.len().min(PLACE_BYTES as usize));
+    disk.sync_directory().await.map_err(failed)?;
+    let bytes = file.read(0, 2 * SLOT_BYTES as usize).await.map_err(failed)?;
+    let (first, second) = bytes.split_at(bytes.len().min(SLOT_BYTES as usize));
     let newest = match (read(name, first)?, read(name, second)?) {
         (FileSlot::Good(one), FileSlot::Good(two)) => {
             Some(if sequence(&one) >= sequence(&two) { one } else { two })
@@ -54,12 +54,12 @@ pub(crate) async fn open<T: StableFormat>(
 /// Durably writes a frame to both slots.
 pub(crate) async fn save(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
     file.write_synced(0, frame.clone()).await?;
-    file.write_synced(PLACE_BYTES, frame).await
+    file.write_synced(SLOT_BYTES, frame).await
 }
 
 /// Writes the newest frame to any slot that lacks it. A matching slot is left untouched, because it may be the only valid one.
-pub(crate) async fn mend(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
-    for offset in [0, PLACE_BYTES] {
+pub(crate) async fn repair(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
+    for offset in [0, SLOT_BYTES] {
         if file.read(offset, frame.len()).await? != frame {
             file.write_synced(offset, frame.clone()).await?;
         }

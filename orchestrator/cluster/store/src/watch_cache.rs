@@ -42,21 +42,21 @@ pub enum CacheChange {
 pub struct WatchCache {
     member: MemberId,
     replica: Arc<Replica>,
-    /// See [`WatchCache::is_followed`].
-    followed: Arc<AtomicBool>,
+    /// See [`WatchCache::is_synced`].
+    synced: Arc<AtomicBool>,
 }
 
 impl WatchCache {
     /// Creates an empty cache with this member ID and these history limits.
     #[must_use]
     pub fn new(member: MemberId, limits: HistoryLimits) -> Self {
-        Self { member, replica: Replica::new(limits, Bugs::NONE), followed: Arc::default() }
+        Self { member, replica: Replica::new(limits, Bugs::NONE), synced: Arc::default() }
     }
 
     /// Whether the cache has received a full list from a voter and is still receiving changes.
     #[must_use]
-    pub fn is_followed(&self) -> bool {
-        self.followed.load(Ordering::Relaxed)
+    pub fn is_synced(&self) -> bool {
+        self.synced.load(Ordering::Relaxed)
     }
 
     /// Replaces the contents with a full list at a revision, emitting events for the differences. Returns false and changes nothing if the

@@ -49,7 +49,7 @@ impl Channel {
                     self.pipeline.store().standing_other_than(standing).await;
                     continue;
                 }
-                match self.look().await {
+                match self.poll().await {
                     Ok(Some(version)) => {
                         tracing::info!(%version, "the channel has a later version");
                     }
@@ -62,7 +62,7 @@ impl Channel {
     }
 
     /// Polls once. Returns the newer version written into the object, if any.
-    async fn look(&self) -> Result<Option<String>, String> {
+    async fn poll(&self) -> Result<Option<String>, String> {
         let key = ObjectKey::new(resources::CLUSTER_UPGRADES, "", CLUSTER);
         let view = self.pipeline.store().local();
         let Some(record) = view.get(&key.storage_key()) else { return Ok(None) };
@@ -72,7 +72,7 @@ impl Channel {
         let file = self.read(&channel.url).await?;
         let here = OsRelease { version: self.running.clone(), ..OsRelease::default() };
         let known = upgrade.spec.release().unwrap_or(here);
-        let Some(OsRelease { version, image }) = later(&file, &known, &self.keys)? else {
+        let Some(OsRelease { version, image }) = newer_release(&file, &known, &self.keys)? else {
             return Ok(None);
         };
         // The patch fails if the object has changed since it was read.
@@ -99,7 +99,11 @@ impl Channel {
 }
 
 /// Returns the file's release if it is newer than the known one.
-fn later(file: &[u8], known: &OsRelease, keys: &[[u8; 32]]) -> Result<Option<OsRelease>, String> {
+fn newer_release(
+    file: &[u8],
+    known: &OsRelease,
+    keys: &[[u8; 32]],
+) -> Result<Option<OsRelease>, String> {
     let offered: OsRelease = serde_json::from_slice(file)
         .map_err(|error| format!("cannot parse the channel file: {error}"))?;
     if !offered.is_later_than(known) {
@@ -137,7 +141,7 @@ mod tests {
         };
         let known = OsRelease { version: "0.2.0".to_owned(), ..OsRelease::default() };
         let offered = |file: &str| {
-            let offered = later(file.as_bytes(), &known, &[key]);
+            let offered = newer_release(file.as_bytes(), &known, &[key]);
             offered.map(|release| release.map(|release| release.version))
         };
         assert_eq!(offered(&file("0.10.0", "ab")), Ok(Some("0.10.0".to_owned())));
@@ -145,6 +149,9 @@ mod tests {
         assert_eq!(offered(&file("0.1.9", "ab")), Ok(None), "nobody is led back");
         assert!(offered(&file("0.3.0", "cd")).is_err(), "another image than the signed one");
         assert!(offered("<html>").is_err());
-        assert!(later(file("0.3.0", "ab").as_bytes(), &known, &[]).is_err(), "nobody is trusted");
+        assert!(
+            newer_release(file("0.3.0", "ab").as_bytes(), &known, &[]).is_err(),
+            "nobody is trusted"
+        );
     }
 }

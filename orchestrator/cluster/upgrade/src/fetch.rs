@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::receive::Body;
 
 /// Timeout for a peer's response, which may have to find the file on a slow disk.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sources of OS images.
 pub struct Sources {
@@ -44,7 +44,7 @@ impl Sources {
         let holders = holders(&self.state.local(), &image.digest, &self.name);
         let mut last = None;
         for machine in holders {
-            match timeout(PATIENCE, self.ask(&machine, &image.digest)).await {
+            match timeout(PEER_TIMEOUT, self.ask(&machine, &image.digest)).await {
                 Ok(Ok(offer)) => return Ok(offer),
                 Ok(Err(reason)) => {
                     last = Some(format!("cannot fetch the image from {machine}: {reason}"));
@@ -52,7 +52,7 @@ impl Sources {
                 Err(_) => last = Some(format!("timed out fetching the image from {machine}")),
             }
         }
-        let Some(place) = place_of(image)? else {
+        let Some(place) = location_of(image)? else {
             return Err(last.unwrap_or_else(|| {
                 "no machine has the image, and no URL or registry reference is set".to_owned()
             }));
@@ -66,7 +66,7 @@ impl Sources {
         let key = self.directory.borrow().get(machine).map(|entry| entry.key.clone());
         let key = key.ok_or("the machine is not in this cluster")?;
         let session = self.peers.open(&key, Protocol::Image).await?;
-        let (bytes, stream) = peer_to_peer_protocol::ask(session.stream, digest).await?;
+        let (bytes, stream) = peer_to_peer_protocol::request_blob(session.stream, digest).await?;
         Ok((Some(bytes), body(stream, bytes).boxed()))
     }
 }
@@ -89,14 +89,14 @@ fn body(
     })
 }
 
-fn place_of(image: &OsImage) -> Result<Option<ArtifactSource>, String> {
+fn location_of(image: &OsImage) -> Result<Option<ArtifactSource>, String> {
     Ok(match (&image.url, &image.reference) {
         (Some(url), _) => Some(ArtifactSource::Url(url.clone())),
         (None, Some(reference)) => {
-            let said = |error: ReferenceError| error.to_string();
+            let to_text = |error: ReferenceError| error.to_string();
             Some(ArtifactSource::Blob(
-                reference.parse().map_err(said)?,
-                image.digest.parse().map_err(said)?,
+                reference.parse().map_err(to_text)?,
+                image.digest.parse().map_err(to_text)?,
             ))
         }
         (None, None) => None,
@@ -164,14 +164,14 @@ mod tests {
     fn image_location_comes_from_upgrade_request() {
         let digest = format!("sha256:{}", "ab".repeat(32));
         let image = OsImage { digest: digest.clone(), ..OsImage::default() };
-        assert_eq!(place_of(&image), Ok(None));
+        assert_eq!(location_of(&image), Ok(None));
         let reference = Some("registry.example/podium:0.2.0".to_owned());
-        let blob = place_of(&OsImage { reference: reference.clone(), ..image.clone() });
+        let blob = location_of(&OsImage { reference: reference.clone(), ..image.clone() });
         let blob = blob.expect("a place").expect("a place").to_string();
         assert_eq!(blob, format!("registry.example/podium@{digest}"));
         let url = Some("https://a/b.efi".to_owned());
-        let by_url = place_of(&OsImage { url, reference, ..image.clone() });
+        let by_url = location_of(&OsImage { url, reference, ..image.clone() });
         assert_eq!(by_url, Ok(Some(ArtifactSource::Url("https://a/b.efi".to_owned()))));
-        assert!(place_of(&OsImage { reference: Some("A B".to_owned()), ..image }).is_err());
+        assert!(location_of(&OsImage { reference: Some("A B".to_owned()), ..image }).is_err());
     }
 }

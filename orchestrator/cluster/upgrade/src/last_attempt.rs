@@ -15,23 +15,23 @@ pub(crate) struct BootAttempts {
 
 impl BootAttempts {
     /// Reads the record. An unreadable record counts as no attempt, so the upgrade is tried again.
-    pub(crate) fn read(note: &Path) -> Self {
-        let text = fs::read_to_string(note).unwrap_or_default();
+    pub(crate) fn read(path: &Path) -> Self {
+        let text = fs::read_to_string(path).unwrap_or_default();
         let (generation, times) = text.trim().split_once(' ').unwrap_or_default();
         let (generation, times) = (generation.parse(), times.parse());
         Self { generation: generation.unwrap_or_default(), times: times.unwrap_or_default() }
     }
 
     /// Adds one attempt for this generation.
-    pub(crate) fn and(self, generation: i64) -> Self {
+    pub(crate) fn incremented(self, generation: i64) -> Self {
         let times = if self.generation == generation { self.times } else { 0 };
         Self { generation, times: times.saturating_add(1) }
     }
 
     /// Durably writes the record.
-    pub(crate) fn keep(self, note: &Path) -> io::Result<()> {
-        fs::create_dir_all(note.parent().unwrap_or(note))?;
-        atomic_file::replace(note, format!("{} {}\n", self.generation, self.times).as_bytes())
+    pub(crate) fn save(self, path: &Path) -> io::Result<()> {
+        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        atomic_file::replace(path, format!("{} {}\n", self.generation, self.times).as_bytes())
     }
 }
 
@@ -42,11 +42,11 @@ mod tests {
     #[test]
     fn boot_attempts_persist_across_reboot() {
         let folder = tempfile::tempdir().expect("a folder");
-        let note = folder.path().join("os/tried");
-        assert_eq!(BootAttempts::read(&note), BootAttempts::default());
-        let tried = BootAttempts::default().and(6).and(7).and(7);
+        let path = folder.path().join("os/tried");
+        assert_eq!(BootAttempts::read(&path), BootAttempts::default());
+        let tried = BootAttempts::default().incremented(6).incremented(7).incremented(7);
         assert_eq!(tried, BootAttempts { generation: 7, times: 2 });
-        tried.keep(&note).expect("kept");
-        assert_eq!(BootAttempts::read(&note), tried);
+        tried.save(&path).expect("kept");
+        assert_eq!(BootAttempts::read(&path), tried);
     }
 }

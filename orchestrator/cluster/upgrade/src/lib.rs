@@ -53,7 +53,7 @@ use tokio::time::{Instant, sleep_until};
 
 use last_attempt::BootAttempts;
 use planner::{Action, Slots};
-use preflight::{PreflightInputs, of_image, of_order, refusal, room};
+use preflight::{PreflightInputs, check_manifest, check_request, check_space, refusal};
 use reboot_notification::announce;
 use receive::{ExpectedImage, ReceiveError, receive};
 use slot_inventory::DigestCache;
@@ -63,13 +63,13 @@ pub use receive::Body;
 pub use slot_inventory::SlotInventory;
 
 /// In-memory directory that holds an image during validation.
-const WAITING: &str = "/run/podium/os";
+const STAGING_DIR: &str = "/run/podium/os";
 /// The boot manager bundled with the running version.
 const LOADER: &str = "/lib/podium/loader.efi";
 /// Grace period for pods that remain when the machine reboots for an upgrade.
 const GRACE: Duration = Duration::from_secs(90);
 /// Maximum concurrent image transfers to peers. Rejected peers try another machine that has the image by then.
-const GIVING_MAX: usize = 2;
+const UPLOADS_MAX: usize = 2;
 /// Number of container layer transfers that count as one image, since a pull requests several at once.
 const LAYERS_FOR_AN_IMAGE: u32 = 4;
 /// Initial retry backoff, doubled after each failure.
@@ -93,19 +93,19 @@ pub struct UpgradeContext {
     /// The local store replica, if any.
     pub member: Option<Arc<RaftStore>>,
     /// Path of the last boot attempt record on the STATE partition.
-    pub note: PathBuf,
+    pub attempt_file: PathBuf,
 }
 
 /// This machine's OS upgrader.
 pub struct OsUpgrader {
     parts: UpgradeContext,
     running: OsImageId,
-    shelf: watch::Sender<SlotInventory>,
+    inventory: watch::Sender<SlotInventory>,
     status: watch::Sender<OsStatus>,
     known: Mutex<DigestCache>,
     /// Held while this process, or PID 1 on its behalf, writes to the boot partition.
     writing: Arc<Mutex<()>>,
-    giving: Semaphore,
+    uploads: Semaphore,
 }
 
 /// Progress of the current upgrade request.
@@ -117,7 +117,7 @@ struct Progress {
     refusals: Vec<OsRefusal>,
     /// The error that blocks progress.
     trouble: String,
-    pause: Duration,
+    backoff: Duration,
     /// Earliest time of the next attempt.
     due: Option<Instant>,
 }
@@ -139,7 +139,7 @@ impl Progress {
     }
 
     /// Records a failure and schedules a retry.
-    fn put_off(&mut self, why: ReceiveError) {
+    fn back_off(&mut self, why: ReceiveError) {
         let (refusals, trouble) = match why {
             ReceiveError::Refused(refusals) => (refusals, String::new()),
             ReceiveError::Broken(trouble) => (Vec::new(), trouble),
@@ -153,8 +153,8 @@ impl Progress {
             }
         }
         (self.refusals, self.trouble) = (refusals, trouble);
-        self.pause = self.pause.saturating_mul(2).clamp(RETRY_MIN, RETRY_MAX);
-        self.due = Some(Instant::now().saturating_add(self.pause));
+        self.backoff = self.backoff.saturating_mul(2).clamp(RETRY_MIN, RETRY_MAX);
+        self.due = Some(Instant::now().saturating_add(self.backoff));
     }
 }
 
@@ -166,11 +166,11 @@ impl OsUpgrader {
         Arc::new(Self {
             running: OsImageId::running(parts.running),
             parts,
-            shelf: watch::Sender::new(SlotInventory { running, ..SlotInventory::default() }),
+            inventory: watch::Sender::new(SlotInventory { running, ..SlotInventory::default() }),
             status: watch::Sender::new(status),
             known: Mutex::default(),
             writing: Arc::default(),
-            giving: Semaphore::new(GIVING_MAX * LAYERS_FOR_AN_IMAGE as usize),
+            uploads: Semaphore::new(UPLOADS_MAX * LAYERS_FOR_AN_IMAGE as usize),
         })
     }
 
@@ -180,8 +180,8 @@ impl OsUpgrader {
     }
 
     /// Subscribes to the boot slot inventory.
-    pub fn shelf(&self) -> watch::Receiver<SlotInventory> {
-        self.shelf.subscribe()
+    pub fn inventory(&self) -> watch::Receiver<SlotInventory> {
+        self.inventory.subscribe()
     }
 
     /// Reconciles this machine's upgrade request forever. Starts once the machine is `registered`, so that reading the slots does not delay
@@ -192,20 +192,20 @@ impl OsUpgrader {
             let _ = registered.wait_for(|registered| *registered).await;
             let own = ObjectKey::new(resources::MACHINES, "", self.name()).storage_key();
             let mut machines = Informer::new(Arc::clone(&self.parts.sources.state), own.clone());
-            let (mut slots, mut shelf) = (self.parts.slots.clone(), self.shelf.subscribe());
+            let (mut slots, mut inventory) = (self.parts.slots.clone(), self.inventory.subscribe());
             let (mut progress, mut has_loader) = (Progress::default(), false);
-            let mut tried = BootAttempts::read(&self.parts.note);
+            let mut tried = BootAttempts::read(&self.parts.attempt_file);
             self.look().await;
             loop {
                 has_loader = has_loader || self.renew_loader().await;
-                match (self.tell(&progress, tried), progress.order.clone()) {
+                match (self.publish_status(&progress, tried), progress.order.clone()) {
                     (Action::Fetch, Some(order)) if progress.is_due() => {
                         let os = Arc::clone(&self);
                         progress.work.spawn(async move { os.fetch(&order).await });
                     }
                     (Action::Boot, Some(order)) if progress.is_due() => {
                         let why = self.boot(&order, &mut tried).await;
-                        progress.put_off(why);
+                        progress.back_off(why);
                         continue;
                     }
                     (Action::Fetch | Action::Boot | Action::Nothing, _) => {}
@@ -216,11 +216,11 @@ impl OsUpgrader {
                         progress.follow(order);
                     },
                     Ok(()) = slots.changed() => self.look().await,
-                    Ok(()) = shelf.changed() => {}
+                    Ok(()) = inventory.changed() => {}
                     Some(ended) = progress.work.join_next() => match ended {
                         Ok(Ok(())) => progress.done(),
-                        Ok(Err(why)) => progress.put_off(why),
-                        Err(error) => progress.put_off(ReceiveError::Broken(error.to_string())),
+                        Ok(Err(why)) => progress.back_off(why),
+                        Err(error) => progress.back_off(ReceiveError::Broken(error.to_string())),
                     },
                     () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                         progress.due = None;
@@ -238,8 +238,8 @@ impl OsUpgrader {
         body: Body,
     ) -> Result<(), Vec<OsRefusal>> {
         let machine = self.facts(true).await;
-        let mut refusals = of_order(image, None, &machine);
-        refusals.extend(room(bytes, &machine));
+        let mut refusals = check_request(image, None, &machine);
+        refusals.extend(check_space(bytes, &machine));
         if !refusals.is_empty() {
             return Err(refusals);
         }
@@ -251,13 +251,13 @@ impl OsUpgrader {
     }
 
     /// Serves an OS image or container layer to a peer, if it is available and the transfer limit allows.
-    pub async fn give(&self, session: impl Session) -> Result<(), FrameError> {
+    pub async fn serve_peer(&self, session: impl Session) -> Result<(), FrameError> {
         let mut kept = None;
         let place = &mut kept;
         let find = move |digest: String| async move {
             let layer = digest.parse().ok().and_then(|it| self.parts.sources.images.lend(&it));
             let weight = if layer.is_some() { 1 } else { LAYERS_FOR_AN_IMAGE };
-            *place = Some(self.giving.try_acquire_many(weight).ok()?);
+            *place = Some(self.uploads.try_acquire_many(weight).ok()?);
             let Some(layer) = layer else { return self.find(&digest).await };
             Some(LocalBlob { bytes: layer.metadata().ok()?.len(), file: Box::new(layer) })
         };
@@ -276,7 +276,7 @@ impl OsUpgrader {
     }
 
     fn image_with(&self, digest: &str) -> Option<OsImageId> {
-        self.shelf.borrow().images.get(digest).copied()
+        self.inventory.borrow().images.get(digest).copied()
     }
 
     fn name(&self) -> &str {
@@ -288,12 +288,12 @@ impl OsUpgrader {
     }
 
     /// Publishes the upgrade status and returns the next action.
-    fn tell(&self, progress: &Progress, tried: BootAttempts) -> Action {
-        let shelf = self.shelf.borrow();
+    fn publish_status(&self, progress: &Progress, tried: BootAttempts) -> Action {
+        let inventory = self.inventory.borrow();
         let here = Slots {
-            running: &shelf.running,
-            other: shelf.other.as_ref(),
-            failed: shelf.failed.as_deref(),
+            running: &inventory.running,
+            other: inventory.other.as_ref(),
+            failed: inventory.failed.as_deref(),
             tried,
             refusals: &progress.refusals,
         };
@@ -315,13 +315,13 @@ impl OsUpgrader {
         let mut known = self.known.lock().await;
         let mut files = std::mem::take(&mut *known);
         let looked =
-            spawn_blocking(move || (slot_inventory::look(&status, running, &mut files), files));
+            spawn_blocking(move || (slot_inventory::scan(&status, running, &mut files), files));
         match looked.await {
-            Ok((shelf, files)) => {
+            Ok((inventory, files)) => {
                 *known = files;
-                self.shelf.send_if_modified(|known| {
-                    let news = *known != shelf;
-                    *known = shelf;
+                self.inventory.send_if_modified(|known| {
+                    let news = *known != inventory;
+                    *known = inventory;
                     news
                 });
             }
@@ -334,7 +334,7 @@ impl OsUpgrader {
         self.look().await;
         let looked = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
         let (drivers, memory_bytes) = spawn_blocking(looked).await.unwrap_or_default();
-        let shelf = self.shelf.borrow().clone();
+        let inventory = self.inventory.borrow().clone();
         PreflightInputs {
             name: self.name().to_owned(),
             running: self.running,
@@ -343,9 +343,9 @@ impl OsUpgrader {
             config: self.parts.config,
             store: self.store_level().0,
             drivers,
-            slot_bytes: shelf.free_bytes,
+            slot_bytes: inventory.free_bytes,
             memory_bytes,
-            fallback: shelf.unfit.map_or(Ok(()), Err),
+            fallback: inventory.unfit.map_or(Ok(()), Err),
             voters: if goes_down { self.voters() } else { Vec::new() },
         }
     }
@@ -367,7 +367,7 @@ impl OsUpgrader {
 
     async fn fetch(&self, order: &OsOrder) -> Result<(), ReceiveError> {
         let machine = self.facts(order.boot).await;
-        let refusals = of_order(&order.image, Some(&order.version), &machine);
+        let refusals = check_request(&order.image, Some(&order.version), &machine);
         if !refusals.is_empty() {
             return Err(ReceiveError::Refused(refusals));
         }
@@ -385,7 +385,7 @@ impl OsUpgrader {
         machine: &PreflightInputs,
     ) -> Result<(), ReceiveError> {
         let alone = Arc::clone(&self.writing).lock_owned().await;
-        let (version, file) = receive(expected, body, machine, Path::new(WAITING)).await?;
+        let (version, file) = receive(expected, body, machine, Path::new(STAGING_DIR)).await?;
         let path = self
             .partition()
             .ok_or_else(|| ReceiveError::Broken("the boot partition is unavailable".into()))?;
@@ -397,7 +397,7 @@ impl OsUpgrader {
         });
         match staged.await.map_err(|error| ReceiveError::Broken(error.to_string()))? {
             Ok(_) => {}
-            Err(error @ SlotsError::NoRoom(_)) => {
+            Err(error @ SlotsError::Full(_)) => {
                 let found = format!("{:#}", anyhow::Error::from(error));
                 return Err(refusal("room", found, "use a smaller image").into());
             }
@@ -407,7 +407,7 @@ impl OsUpgrader {
         }
         self.look().await;
         let holds = |slot: &OsSlot| slot.digest == expected.image.digest;
-        if !self.shelf.borrow().other.as_ref().is_some_and(holds) {
+        if !self.inventory.borrow().other.as_ref().is_some_and(holds) {
             let found = format!("cannot verify {version} after writing it to the boot slot");
             return Err(ReceiveError::Broken(found));
         }
@@ -418,7 +418,7 @@ impl OsUpgrader {
     /// Reboots into the inactive slot. Returns only on failure.
     async fn boot(&self, order: &OsOrder, tried: &mut BootAttempts) -> ReceiveError {
         let machine = self.facts(true).await;
-        let mut refusals = of_order(&order.image, Some(&order.version), &machine);
+        let mut refusals = check_request(&order.image, Some(&order.version), &machine);
         let manifest = match self.staged(order).await {
             Ok(manifest) => manifest,
             Err(error) => {
@@ -428,7 +428,7 @@ impl OsUpgrader {
             }
         };
         // The cluster may have changed since the image was staged.
-        refusals.extend(of_image(&manifest, Some(&order.version), None, &machine));
+        refusals.extend(check_manifest(&manifest, Some(&order.version), None, &machine));
         if !refusals.is_empty() {
             return ReceiveError::Refused(refusals);
         }
@@ -439,9 +439,9 @@ impl OsUpgrader {
             ));
         }
         let before = *tried;
-        *tried = before.and(order.generation);
+        *tried = before.incremented(order.generation);
         // Record the attempt first, so that the old version sees it after a rollback.
-        let booted = match tried.keep(&self.parts.note) {
+        let booted = match tried.save(&self.parts.attempt_file) {
             Ok(()) => init_client::boot_slot(manifest.version, GRACE).await,
             Err(error) => Err(error.into()),
         };
@@ -450,7 +450,7 @@ impl OsUpgrader {
             return std::future::pending().await;
         };
         *tried = before;
-        if let Err(error) = before.keep(&self.parts.note) {
+        if let Err(error) = before.save(&self.parts.attempt_file) {
             tracing::warn!(%error, "cannot revert the record of a boot attempt that did not happen");
         }
         ReceiveError::Broken(format!("{error:#}"))

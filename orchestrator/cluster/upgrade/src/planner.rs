@@ -49,13 +49,13 @@ pub(crate) fn next(order: Option<&OsOrder>, here: &Slots<'_>) -> (OsStatus, Acti
         ..OsStatus::default()
     };
     let Some(order) = order else { return (status, Action::Nothing) };
-    let (phase, message, act) = judge(order, here);
+    let (phase, message, act) = evaluate(order, here);
     let refusals = if phase == OsPhase::Refused { here.refusals.to_vec() } else { Vec::new() };
     let (generation, message) = (order.generation, message.to_owned());
     (OsStatus { generation, phase, message, refusals, ..status }, act)
 }
 
-fn judge<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action) {
+fn evaluate<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action) {
     let holds = |slot: &OsSlot| !slot.digest.is_empty() && slot.digest == order.image.digest;
     // A machine without slots knows only its running version, not its digest.
     let runs = here.running.digest.is_empty() && here.running.version == order.version;

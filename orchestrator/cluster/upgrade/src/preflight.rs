@@ -44,7 +44,7 @@ pub(crate) fn refusal(check: &str, found: impl Into<String>, advice: &str) -> Os
 }
 
 /// Runs the checks that need no download. `version` is the requested version, if any.
-pub(crate) fn of_order(
+pub(crate) fn check_request(
     image: &OsImage,
     version: Option<&str>,
     machine: &PreflightInputs,
@@ -116,7 +116,7 @@ fn sha256_of(digest: &str) -> Option<[u8; 32]> {
 }
 
 /// An image of the running version needs a build ID of its own, or it could not find its slot after booting.
-fn is_another(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> {
+fn check_not_running(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> {
     let running = machine.running;
     let is_same = image == running || image == OsImageId { build: None, ..running };
     let advice = "use another version, or a build with different contents";
@@ -124,7 +124,7 @@ fn is_another(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> 
 }
 
 /// Checks the image's manifest. `bytes` is the image size, if known.
-pub(crate) fn of_image(
+pub(crate) fn check_manifest(
     manifest: &Manifest,
     version: Option<&str>,
     bytes: Option<u64>,
@@ -136,7 +136,7 @@ pub(crate) fn of_image(
             let found = format!("the image is {own}, and {asked} was asked for");
             Some(refusal("version", found, "specify the image's own version"))
         }
-        None => is_another(manifest.id(), machine),
+        None => check_not_running(manifest.id(), machine),
     };
     let host = Platform::host().architecture;
     let architecture = (manifest.architecture != host).then(|| {
@@ -159,7 +159,7 @@ pub(crate) fn of_image(
         refusal("store", found, "use a later version")
     });
     let found = [version, architecture, config, store, drivers(manifest, &machine.drivers)];
-    found.into_iter().flatten().chain(bytes.and_then(|bytes| room(bytes, machine))).collect()
+    found.into_iter().flatten().chain(bytes.and_then(|bytes| check_space(bytes, machine))).collect()
 }
 
 fn drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option<OsRefusal> {
@@ -180,7 +180,7 @@ fn drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option<OsRef
 }
 
 /// Checks that an image of this size fits in the boot partition and in memory.
-pub(crate) fn room(bytes: u64, machine: &PreflightInputs) -> Option<OsRefusal> {
+pub(crate) fn check_space(bytes: u64, machine: &PreflightInputs) -> Option<OsRefusal> {
     let (where_to, free, advice) = match bytes {
         _ if bytes > machine.slot_bytes => {
             ("the boot partition", machine.slot_bytes, "use a smaller image")

@@ -30,7 +30,7 @@ pub(super) async fn announce(
         match client.call(step).await {
             // The Machine changed concurrently, possibly with a new request.
             Err(refusal) if refusal.is("Conflict") => {}
-            told => return told.map(drop).map_err(|refusal| refusal.message),
+            result => return result.map(drop).map_err(|refusal| refusal.message),
         }
     }
 }
@@ -102,22 +102,22 @@ mod tests {
         let create = Step::Create { resource: resources::MACHINES, object: machine };
         api.call(create).await.expect("made");
         let client = RacingClient { api, other: Mutex::new(Some(other)) };
-        let told = announce(&client, "n1", &order).await;
+        let result = announce(&client, "n1", &order).await;
         let machine = client.get(&key()).await.expect("read").expect("it is there");
-        (told, machine["status"]["os"].clone())
+        (result, machine["status"]["os"].clone())
     }
 
     #[tokio::test]
     async fn reboot_announcement_retries_after_unrelated_write() {
-        let (told, os) = announced(json!({"metadata": {"labels": {"rack": "a"}}})).await;
-        assert_eq!(told, Ok(()));
+        let (result, os) = announced(json!({"metadata": {"labels": {"rack": "a"}}})).await;
+        assert_eq!(result, Ok(()));
         assert_eq!((&os["phase"], &os["generation"]), (&json!("Booting"), &json!(7)));
     }
 
     #[tokio::test]
     async fn machine_stays_up_if_upgrade_request_was_withdrawn() {
-        let (told, os) = announced(json!({"spec": {"os": {"boot": false}}})).await;
-        assert_eq!(told, Err("the upgrade request has changed".to_owned()));
+        let (result, os) = announced(json!({"spec": {"os": {"boot": false}}})).await;
+        assert_eq!(result, Err("the upgrade request has changed".to_owned()));
         assert_eq!(os, Value::Null, "it has said nothing");
     }
 }

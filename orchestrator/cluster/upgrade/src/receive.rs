@@ -17,7 +17,7 @@ use super::inspect::{ImageInfo, examine};
 use super::preflight::{self, PreflightInputs, refusal};
 
 /// Idle timeout for the sender.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Write buffer size, which avoids one thread handoff per network chunk.
 const BUFFER_BYTES: usize = 256 * 1024;
 
@@ -69,11 +69,11 @@ pub(crate) async fn receive(
     let manifest = Manifest::read(&head).map_err(|error| {
         refusal("image", error.to_string(), "use the file podium-<version>.efi of a release")
     })?;
-    let refusals = preflight::of_image(&manifest, version, bytes, machine);
+    let refusals = preflight::check_manifest(&manifest, version, bytes, machine);
     if !refusals.is_empty() {
         return Err(ReceiveError::Refused(refusals));
     }
-    let file = keep(head, body, machine, folder).await?;
+    let file = buffer_image(head, body, machine, folder).await?;
     let (ImageInfo { digest, damage, .. }, file) = examined(file).await.map_err(broken)?;
     if digest != image.digest {
         let found = format!("the image is {digest}, and {} was asked for", image.digest);
@@ -92,14 +92,14 @@ pub(crate) async fn receive(
 
 /// Returns the next chunk, or `None` at the end.
 async fn next(body: &mut Body) -> Result<Option<Bytes>, ReceiveError> {
-    match timeout(PATIENCE, body.next()).await {
+    match timeout(IDLE_TIMEOUT, body.next()).await {
         Ok(piece) => piece.transpose().map_err(broken),
-        Err(_) => Err(broken(format!("no data received for {} s", PATIENCE.as_secs()))),
+        Err(_) => Err(broken(format!("no data received for {} s", IDLE_TIMEOUT.as_secs()))),
     }
 }
 
 /// Writes the header and the remaining stream to a file, within the space limits.
-async fn keep(
+async fn buffer_image(
     head: Vec<u8>,
     mut body: Body,
     machine: &PreflightInputs,
@@ -113,12 +113,12 @@ async fn keep(
             "run fewer pods on the machine during the upgrade",
         ))
     };
-    let file = without_name(folder).map_err(no_memory)?;
+    let file = unlinked_file(folder).map_err(no_memory)?;
     let mut file = BufWriter::with_capacity(BUFFER_BYTES, tokio::fs::File::from_std(file));
     let (mut piece, mut length) = (Bytes::from(head), 0_u64);
     loop {
         length = length.saturating_add(piece.len() as u64);
-        if let Some(refusal) = preflight::room(length, machine) {
+        if let Some(refusal) = preflight::check_space(length, machine) {
             return Err(refusal.into());
         }
         file.write_all(&piece).await.map_err(no_memory)?;
@@ -132,7 +132,7 @@ async fn keep(
 }
 
 /// Creates an unlinked file, which is freed when the process exits.
-fn without_name(folder: &Path) -> io::Result<File> {
+fn unlinked_file(folder: &Path) -> io::Result<File> {
     fs::create_dir_all(folder)?;
     let path = folder.join("image");
     let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;

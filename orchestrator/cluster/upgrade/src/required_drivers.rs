@@ -10,7 +10,7 @@ use std::path::Path;
 pub(crate) fn in_use(sys: &Path) -> BTreeMap<String, String> {
     let mut drivers = BTreeMap::new();
     for (class, needed) in
-        [("block", is_fixed as fn(&Path) -> bool), ("net", carries as fn(&Path) -> bool)]
+        [("block", is_fixed as fn(&Path) -> bool), ("net", has_carrier as fn(&Path) -> bool)]
     {
         for entry in fs::read_dir(sys.join("class").join(class)).into_iter().flatten().flatten() {
             let (folder, device) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
@@ -18,8 +18,8 @@ pub(crate) fn in_use(sys: &Path) -> BTreeMap<String, String> {
                 continue;
             }
             // Virtual devices such as partitions, loop devices and bridges have no device link.
-            let Ok(place) = fs::canonicalize(folder.join("device")) else { continue };
-            for driver in place.ancestors().filter_map(module_of) {
+            let Ok(device_path) = fs::canonicalize(folder.join("device")) else { continue };
+            for driver in device_path.ancestors().filter_map(module_of) {
                 drivers.entry(driver).or_insert_with(|| device.clone());
             }
         }
@@ -35,7 +35,7 @@ fn is_fixed(disk: &Path) -> bool {
     reads(&disk.join("removable"), "0")
 }
 
-fn carries(link: &Path) -> bool {
+fn has_carrier(link: &Path) -> bool {
     // Reading fails for an interface that is down.
     reads(&link.join("carrier"), "1")
 }
@@ -75,7 +75,7 @@ mod tests {
         drive("devices/pci0/5", "e1000e", Some("e1000e"));
         drive("devices/pci0/6", "ixgbe", Some("ixgbe"));
         drive("devices/pci0/7", "usb-storage", Some("usb_storage"));
-        for (device, place, file, says) in [
+        for (device, device_path, file, says) in [
             ("class/block/vda", Some("pci0/4/virtio1"), "removable", "0\n"),
             ("class/block/sda", Some("pci0/7"), "removable", "1\n"),
             ("class/block/loop0", None, "removable", "0\n"),
@@ -84,8 +84,9 @@ mod tests {
         ] {
             let device = make(device);
             fs::write(device.join(file), says).expect("written");
-            if let Some(place) = place {
-                symlink(sys.join("devices").join(place), device.join("device")).expect("linked");
+            if let Some(device_path) = device_path {
+                symlink(sys.join("devices").join(device_path), device.join("device"))
+                    .expect("linked");
             }
         }
         let found = in_use(sys);

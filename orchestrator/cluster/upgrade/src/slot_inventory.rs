@@ -32,7 +32,7 @@ pub struct SlotInventory {
 pub(crate) type DigestCache = BTreeMap<(OsImageId, u32), ImageInfo>;
 
 /// Inspects the slots. Blocks while it reads uncached images.
-pub(crate) fn look(
+pub(crate) fn scan(
     status: &SlotsStatus,
     running: OsImageId,
     known: &mut DigestCache,
@@ -40,35 +40,36 @@ pub(crate) fn look(
     let version = running.version.to_string();
     let unfit = Some(format!("{version} is not in a slot"));
     let running_slot = OsSlot { version, blessed: status.blessed, ..OsSlot::default() };
-    let mut shelf = SlotInventory { running: running_slot, unfit, ..SlotInventory::default() };
-    let Some(path) = &status.partition else { return shelf };
+    let mut inventory = SlotInventory { running: running_slot, unfit, ..SlotInventory::default() };
+    let Some(path) = &status.partition else { return inventory };
     let partition = match Partition::open(path) {
         Ok(partition) => partition,
         Err(error) => {
-            shelf.unfit = Some(format!("{:#}", anyhow::Error::from(error)));
-            return shelf;
+            inventory.unfit = Some(format!("{:#}", anyhow::Error::from(error)));
+            return inventory;
         }
     };
-    shelf.free_bytes = partition.free_bytes();
+    inventory.free_bytes = partition.free_bytes();
     let running = booted_from(partition.slots(), running).unwrap_or(running);
     for slot in partition.slots() {
         let ImageInfo { digest, damage, store_level } =
             known.entry((slot.image, slot.bytes)).or_insert_with(|| read(&partition, slot)).clone();
-        shelf.store_level = shelf.store_level.into_iter().chain([store_level]).min();
-        shelf.images.insert(digest.clone(), slot.image);
+        inventory.store_level = inventory.store_level.into_iter().chain([store_level]).min();
+        inventory.images.insert(digest.clone(), slot.image);
         if slot.image == running {
             let on_trial = (!status.blessed).then(|| format!("{running} is not blessed yet"));
-            shelf.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
-            shelf.running.digest = digest;
+            inventory.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
+            inventory.running.digest = digest;
         } else {
             // A power loss can leave two inactive slots. The later one is newer.
             let (version, blessed) = (slot.image.version.to_string(), slot.tries.is_none());
-            shelf.other = Some(OsSlot { version, digest, blessed });
-            let told = status.other.as_ref().filter(|other| other.version == slot.image.version);
-            shelf.failed = told.and_then(|other| other.failed.clone());
+            inventory.other = Some(OsSlot { version, digest, blessed });
+            let reported =
+                status.other.as_ref().filter(|other| other.version == slot.image.version);
+            inventory.failed = reported.and_then(|other| other.failed.clone());
         }
     }
-    shelf
+    inventory
 }
 
 fn read(partition: &Partition, slot: &Slot) -> ImageInfo {

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::informer::{Id, Informer, InformerEvent, with_gone};
+use crate::informer::{Id, Informer, InformerEvent, with_deletions};
 use crate::machine_directory::MachineDirectory;
 
 /// Minimum interval between progress reports, per machine in the cluster. 3,000 nodes send a voter at most 33,000 reports a second, and
@@ -97,15 +97,15 @@ impl DrainProgress {
 
     /// Records a node's reported revision.
     pub fn told(&self, node: &str, revision: u64) {
-        self.change(|tables| tables.told(node, revision));
+        self.change(|tables| tables.record_revision(node, revision));
     }
 
     /// Records the cluster-wide revision reported by a voter.
-    pub fn heard(&self, everywhere: u64) {
+    pub fn record_cluster_revision(&self, everywhere: u64) {
         self.everywhere.send_if_modified(|known| {
-            let is_news = *known < everywhere;
+            let advanced = *known < everywhere;
             *known = everywhere.max(*known);
-            is_news
+            advanced
         });
     }
 
@@ -134,9 +134,9 @@ impl DrainProgress {
             // No holder of the lock can leave it half changed.
             let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
             change(&mut tables);
-            tables.everywhere()
+            tables.min_revision()
         };
-        self.heard(everywhere);
+        self.record_cluster_revision(everywhere);
     }
 
     /// Tracks the set of Nodes on a voter. Never returns.
@@ -145,7 +145,7 @@ impl DrainProgress {
         let mut known: BTreeSet<Id> = BTreeSet::new();
         loop {
             let news = nodes.next().await;
-            let changed = with_gone::<Node>(&news, known.iter());
+            let changed = with_deletions::<Node>(&news, known.iter());
             self.change(|tables| {
                 for (id, node) in changed {
                     tables.observe(&id.1, node.as_ref());

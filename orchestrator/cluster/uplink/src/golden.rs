@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 #[track_caller]
 pub fn check<T: Serialize + DeserializeOwned>(value: &T, golden: &[u8]) {
     let bytes = |value: &T| postcard::to_stdvec(value).expect("bytes").escape_ascii().to_string();
-    let said = golden.escape_ascii().to_string();
-    assert_eq!(bytes(value), said, "the encoding differs from the golden bytes");
-    let heard: T = postcard::from_bytes(golden).expect("understood");
-    assert_eq!(bytes(&heard), said, "the golden bytes decode to a different value");
+    let expected = golden.escape_ascii().to_string();
+    assert_eq!(bytes(value), expected, "the encoding differs from the golden bytes");
+    let decoded: T = postcard::from_bytes(golden).expect("understood");
+    assert_eq!(bytes(&decoded), expected, "the golden bytes decode to a different value");
 }

@@ -140,14 +140,14 @@ impl HeartbeatTable {
     }
 
     /// Streams future heartbeats to the leader, keeping only each node's latest if it lags. Replaces any earlier subscriber.
-    pub fn told(&self) -> BoxStream<'static, Heartbeat> {
+    pub fn subscribe(&self) -> BoxStream<'static, Heartbeat> {
         let inbox = Arc::new(Inbox::default());
         *self.inbox() = Arc::downgrade(&inbox);
         inbox.empty(Arc::clone(&self.progress))
     }
 
     /// Returns the time since the last contact with a node, or the maximum duration if there was none.
-    pub fn silence_of(&self, node: &str) -> Duration {
+    pub fn time_since_contact(&self, node: &str) -> Duration {
         if node == self.name {
             return Duration::ZERO;
         }
@@ -210,7 +210,7 @@ pub async fn serve<S: Session>(
     votes: bool,
     board: &HeartbeatTable,
 ) -> Result<(), FrameError> {
-    let patience = board.timings.alone;
+    let time_limit = board.timings.alone;
     let limit = if votes { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
     // Backpressure: stop reading from a node that does not read acknowledgements.
@@ -218,10 +218,11 @@ pub async fn serve<S: Session>(
     let (waits, mut waiting) = watch::channel(false);
     let hear = async {
         loop {
-            let said: HeartbeatMessage = match frame::hear(&mut incoming, limit, patience).await {
-                Err(FrameError::Closed) => return Ok(()),
-                heard => heard?,
-            };
+            let said: HeartbeatMessage =
+                match frame::receive(&mut incoming, limit, time_limit).await {
+                    Err(FrameError::Closed) => return Ok(()),
+                    heard => heard?,
+                };
             match said {
                 HeartbeatMessage::V1 { ready, hears } => {
                     let hears = hears.into_iter().filter(|_| votes);
@@ -246,7 +247,7 @@ pub async fn serve<S: Session>(
                 Some(()) = unanswered.recv() => HeartbeatAck::V1,
                 everywhere = news(&mut waiting, &mut everywhere) => HeartbeatAck::Services { everywhere },
             };
-            frame::say(&mut outgoing, &noted, patience).await?;
+            frame::send(&mut outgoing, &noted, time_limit).await?;
         }
     };
     tokio::select! {
@@ -285,7 +286,7 @@ impl HeartbeatSender {
         let mut tasks = JoinSet::new();
         let mut ticks = interval(timings.beat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (started, mut left_out) = (self.board.now(), 0_u32);
+        let (started, mut skipped) = (self.board.now(), 0_u32);
         loop {
             ticks.tick().await;
             let voters = self.voters.borrow_and_update().clone();
@@ -301,26 +302,26 @@ impl HeartbeatSender {
             for name in &others {
                 sessions.entry(name.clone()).or_insert_with(|| {
                     let (board, reach) = (Arc::clone(&self.board), Arc::clone(&self.reach));
-                    tasks.spawn(tell(board, reach, name.clone(), say.subscribe()))
+                    tasks.spawn(send_to_voter(board, reach, name.clone(), say.subscribe()))
                 });
             }
             while tasks.try_join_next().is_some() {}
             // Build the heartbeat even if it is skipped, or the tracker would consider this node stalled.
             let beat = self.board.beat(*self.ready.borrow());
-            left_out = left_out.saturating_add(1);
-            if left_out >= self.board.progress.beats_apart() || voters.contains(self.board.name()) {
+            skipped = skipped.saturating_add(1);
+            if skipped >= self.board.progress.beats_apart() || voters.contains(self.board.name()) {
                 say.send_replace(Some(beat));
-                left_out = 0;
+                skipped = 0;
             }
             let early = self.board.now().saturating_sub(started) < timings.silence;
             if !early && !voters.contains(self.board.name()) {
-                self.judge_myself(&voters);
+                self.check_partition(&voters);
             }
         }
     }
 
     /// Reports whether this worker is partitioned from all voters. An isolated voter reports lost quorum instead.
-    fn judge_myself(&self, voters: &BTreeSet<String>) {
+    fn check_partition(&self, voters: &BTreeSet<String>) {
         let cut_off = (!self.board.hears_any(voters)).then(|| {
             let names: Vec<&str> = voters.iter().map(String::as_str).collect();
             format!("cut off: none of the voters answers ({}); the pods go on", names.join(", "))
@@ -334,15 +335,15 @@ impl HeartbeatSender {
 }
 
 /// Sends heartbeats to one voter, reconnecting as needed.
-async fn tell(
+async fn send_to_voter(
     board: Arc<HeartbeatTable>,
     reach: Arc<dyn HeartbeatDialer>,
     voter: String,
-    mut says: watch::Receiver<Option<Heartbeat>>,
+    mut heartbeats: watch::Receiver<Option<Heartbeat>>,
 ) {
     loop {
         let ended = match reach.reach(voter.clone()).await {
-            Ok(session) => beat_on(session, &board, &voter, &mut says).await.to_string(),
+            Ok(session) => run_session(session, &board, &voter, &mut heartbeats).await.to_string(),
             Err(reason) => reason,
         };
         tracing::debug!(voter, reason = ended, "the heartbeat session to a voter failed");
@@ -351,22 +352,22 @@ async fn tell(
 }
 
 /// Sends heartbeats and service table progress without waiting for acknowledgements. Returns when the voter stops responding.
-async fn beat_on(
+async fn run_session(
     session: Box<dyn Session>,
     board: &HeartbeatTable,
     voter: &str,
-    says: &mut watch::Receiver<Option<Heartbeat>>,
+    heartbeats: &mut watch::Receiver<Option<Heartbeat>>,
 ) -> FrameError {
-    let patience = board.timings.silence;
+    let time_limit = board.timings.silence;
     let (mut incoming, mut outgoing) = split(session);
     let send = async {
         let mut progress = board.progress.news();
-        says.mark_changed();
+        heartbeats.mark_changed();
         loop {
             let is_prompt = board.progress.beats_apart() == 1;
             let (beat, standing) = tokio::select! {
-                changed = says.changed() => match changed {
-                    Ok(()) => (says.borrow_and_update().clone(), progress.now()),
+                changed = heartbeats.changed() => match changed {
+                    Ok(()) => (heartbeats.borrow_and_update().clone(), progress.now()),
                     Err(_) => return FrameError::Closed,
                 },
                 standing = progress.next(), if is_prompt => (None, Some(standing)),
@@ -374,7 +375,7 @@ async fn beat_on(
             for said in
                 [standing.map(HeartbeatMessage::Services), beat.map(said)].into_iter().flatten()
             {
-                if let Err(error) = frame::say(&mut outgoing, &said, patience).await {
+                if let Err(error) = frame::send(&mut outgoing, &said, time_limit).await {
                     return error;
                 }
             }
@@ -382,9 +383,11 @@ async fn beat_on(
     };
     let hear = async {
         loop {
-            match frame::hear::<HeartbeatAck>(&mut incoming, FRAME_BYTES, patience).await {
+            match frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, time_limit).await {
                 Ok(HeartbeatAck::V1) => board.hear(voter),
-                Ok(HeartbeatAck::Services { everywhere }) => board.progress.heard(everywhere),
+                Ok(HeartbeatAck::Services { everywhere }) => {
+                    board.progress.record_cluster_revision(everywhere)
+                }
                 Err(error) => return error,
             }
         }

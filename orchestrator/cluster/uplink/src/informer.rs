@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 /// Maximum events per batch, so that a burst does not delay its first events.
 const BATCH_MAX: usize = 512;
 /// Delay before relisting. A watch fails only if the store stops or the watcher lags by the whole history, and neither recovers sooner.
-const PAUSE: Duration = Duration::from_millis(200);
+const RELIST_DELAY: Duration = Duration::from_millis(200);
 
 /// A namespace and a name.
 pub type Id = (String, String);
@@ -47,7 +47,7 @@ impl Informer {
     pub async fn next(&mut self) -> InformerEvent {
         loop {
             let Some(watch) = &mut self.watch else {
-                let view = first_known(&*self.store).await;
+                let view = wait_for_sync(&*self.store).await;
                 match self.store.watch(&self.prefix, view.revision()) {
                     Ok(watch) => {
                         self.watch = Some(watch);
@@ -55,7 +55,7 @@ impl Informer {
                     }
                     Err(error) => {
                         tracing::warn!(prefix = %self.prefix, %error, "cannot watch the store");
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RELIST_DELAY).await;
                         continue;
                     }
                 }
@@ -75,7 +75,7 @@ impl Informer {
                 Err(error) => {
                     tracing::info!(prefix = %self.prefix, %error, "the watch failed; relisting");
                     self.watch = None;
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RELIST_DELAY).await;
                 }
             }
         }
@@ -84,18 +84,18 @@ impl Informer {
 
 /// Waits for the initial cache sync and returns the state. A worker's cache is empty until a voter has sent a list. Treating that as a
 /// cluster without pods and Services would terminate running workloads.
-pub async fn first_known(store: &dyn StoreHandle) -> View {
+pub async fn wait_for_sync(store: &dyn StoreHandle) -> View {
     loop {
         let view = store.local();
         if view.revision() > Revision(0) {
             return view;
         }
-        let told = match store.watch("", view.revision()) {
+        let received = match store.watch("", view.revision()) {
             Ok(mut watch) => watch.next().await.is_ok(),
             Err(_) => false,
         };
-        if !told {
-            tokio::time::sleep(PAUSE).await;
+        if !received {
+            tokio::time::sleep(RELIST_DELAY).await;
         }
     }
 }
@@ -107,10 +107,10 @@ fn all(view: &View, prefix: &str) -> Vec<Arc<Record>> {
 /// Applies an update to a map, converting each object with `read`.
 pub fn take<T: DeserializeOwned, U>(
     known: &mut BTreeMap<Id, U>,
-    news: &InformerEvent,
+    update: &InformerEvent,
     read: impl Fn(T) -> U,
 ) {
-    for (id, object) in with_gone::<T>(news, known.keys()) {
+    for (id, object) in with_deletions::<T>(update, known.keys()) {
         match object {
             Some(object) => drop(known.insert(id, read(object))),
             None => drop(known.remove(&id)),
@@ -119,15 +119,15 @@ pub fn take<T: DeserializeOwned, U>(
 }
 
 /// Returns the update's [`objects`], preceded by deletions for known objects that a relist no longer contains.
-pub fn with_gone<'a, T: DeserializeOwned>(
-    news: &InformerEvent,
+pub fn with_deletions<'a, T: DeserializeOwned>(
+    update: &InformerEvent,
     known: impl Iterator<Item = &'a Id>,
 ) -> Vec<(Id, Option<T>)> {
-    stale(news, known).into_iter().map(|id| (id, None)).chain(objects(news)).collect()
+    stale(update, known).into_iter().map(|id| (id, None)).chain(objects(update)).collect()
 }
 
-fn stale<'a>(news: &InformerEvent, known: impl Iterator<Item = &'a Id>) -> Vec<Id> {
-    let InformerEvent::All(records) = news else { return Vec::new() };
+fn stale<'a>(update: &InformerEvent, known: impl Iterator<Item = &'a Id>) -> Vec<Id> {
+    let InformerEvent::All(records) = update else { return Vec::new() };
     let there: BTreeSet<Id> = records.iter().filter_map(|record| id_of(&record.key)).collect();
     known.filter(|id| !there.contains(*id)).cloned().collect()
 }
@@ -137,7 +137,7 @@ fn id_of(key: &str) -> Option<Id> {
 }
 
 /// Decodes the update's objects. Yields `None` for deleted or undecodable ones.
-pub fn objects<T: DeserializeOwned>(news: &InformerEvent) -> Vec<(Id, Option<T>)> {
+pub fn objects<T: DeserializeOwned>(update: &InformerEvent) -> Vec<(Id, Option<T>)> {
     let decode = |key: &str, value: Option<&[u8]>| {
         let object = value.and_then(|value| match serde_json::from_slice(value) {
             Ok(object) => Some(object),
@@ -148,7 +148,7 @@ pub fn objects<T: DeserializeOwned>(news: &InformerEvent) -> Vec<(Id, Option<T>)
         });
         Some((id_of(key)?, object))
     };
-    match news {
+    match update {
         InformerEvent::All(records) => {
             records.iter().filter_map(|it| decode(&it.key, Some(&it.value))).collect()
         }

@@ -9,7 +9,7 @@ use crate::machine_directory::MachineDirectory;
 
 /// The `global_queue_interval` for a runtime that serves many nodes. Tasks that overflow a thread's 256-entry queue go to a global queue
 /// that tokio polls less often, so some heartbeats would wait far longer than others. This value alternates between the queues.
-pub const QUEUES_IN_TURN: u32 = 2;
+pub const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
 /// Runs until the peer transport or the directory is dropped.
 pub async fn follow(peers: Weak<Peers>, mut directory: watch::Receiver<MachineDirectory>) {
@@ -23,7 +23,7 @@ pub async fn follow(peers: Weak<Peers>, mut directory: watch::Receiver<MachineDi
 }
 
 fn crowd(directory: &MachineDirectory) -> Option<LargeCluster> {
-    (directory.len() > LargeCluster::LEAST).then(|| {
+    (directory.len() > LargeCluster::THRESHOLD).then(|| {
         let mut crowd = LargeCluster::default();
         for entry in directory.values().filter(|entry| !entry.key.is_empty()) {
             crowd.add(&entry.key, &entry.addresses, entry.voter);

@@ -62,9 +62,9 @@ pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<M
             let news: Vec<InformerEvent> = first.into_iter().chain(more).collect();
             let voters = keys.borrow().clone();
             let has_changed = sender.send_if_modified(|known| {
-                let mut has_changed = has_other_voters && mark(known, &voters);
+                let mut has_changed = has_other_voters && mark_voters(known, &voters);
                 for news in &news {
-                    has_changed |= learn(known, news, &voters);
+                    has_changed |= apply_events(known, news, &voters);
                 }
                 has_changed
             });
@@ -78,7 +78,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<M
 }
 
 /// Updates the voter flags. Returns whether any changed.
-fn mark(known: &mut MachineDirectory, voters: &Keys) -> bool {
+fn mark_voters(known: &mut MachineDirectory, voters: &Keys) -> bool {
     let mut has_changed = false;
     for entry in known.values_mut() {
         let votes = voters.contains(&entry.key);
@@ -88,15 +88,15 @@ fn mark(known: &mut MachineDirectory, voters: &Keys) -> bool {
 }
 
 /// Applies Machine events, decoding only the changed objects. Returns whether the directory changed.
-fn learn(known: &mut MachineDirectory, news: &InformerEvent, voters: &Keys) -> bool {
-    let events = match news {
+fn apply_events(known: &mut MachineDirectory, update: &InformerEvent, voters: &Keys) -> bool {
+    let events = match update {
         InformerEvent::Changes(events) => events,
         InformerEvent::All(records) => {
             let before = std::mem::take(known);
             for record in records {
                 learn_record(known, &record.key, &record.value);
             }
-            mark(known, voters);
+            mark_voters(known, voters);
             return before != *known;
         }
     };
@@ -119,7 +119,7 @@ fn learn_record(known: &mut MachineDirectory, key: &str, value: &[u8]) {
 
 /// Parses a Machine. Skips one that is pending approval, whose name is self-chosen.
 pub fn member(value: &[u8]) -> Option<Machine> {
-    serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.waits())
+    serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.is_pending())
 }
 
 /// Builds a directory entry. An expelled machine gets no key, so it cannot authenticate.
@@ -184,7 +184,7 @@ mod tests {
             ("n3".to_owned(), machine("10.77.0.13", &[3])),
             ("n4".to_owned(), machine("10.77.0.14", &[])),
         ]);
-        mark(&mut directory, &Keys::from([vec![1], vec![2]]));
+        mark_voters(&mut directory, &Keys::from([vec![1], vec![2]]));
         assert_eq!(directory["n2"].key, [2]);
         let own = [IpAddr::from([10, 77, 0, 11])];
         let expected = [IpAddr::from([10, 77, 0, 11]), IpAddr::from([10, 77, 0, 12])];

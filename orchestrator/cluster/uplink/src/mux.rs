@@ -91,8 +91,8 @@ impl MuxConnection {
 
     /// Returns how long sent data has gone without any response.
     #[must_use]
-    pub fn owes_for(&self) -> Duration {
-        self.lanes.owed().map_or(Duration::ZERO, |since| since.elapsed())
+    pub fn unanswered_for(&self) -> Duration {
+        self.lanes.unanswered_since().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Resolves once data has arrived after the last send. Supports one waiter at a time.
@@ -110,12 +110,12 @@ impl Drop for MuxConnection {
 /// Serves an authenticated worker's connection until it ends. Without a `desk`, only heartbeats are accepted.
 pub async fn serve(
     session: impl Session,
-    visitor: &AuthenticatedNode,
+    peer: &AuthenticatedNode,
     desk: Option<&NodeService>,
     board: &HeartbeatTable,
 ) -> io::Result<()> {
     carry(session, |purpose, lane| async move {
-        let node = &visitor.node;
+        let node = &peer.node;
         // Box each future separately, because there are tens of thousands.
         let ended = match (purpose, desk) {
             // Voters use dedicated connections, so peer reports on this one are untrusted.
@@ -124,7 +124,7 @@ pub async fn serve(
                 served.await.map_err(|error| error.to_string())
             }
             (SessionKind::Calls, Some(desk)) => {
-                let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, visitor));
+                let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, peer));
                 served.await.map_err(|error| error.to_string())
             }
             (SessionKind::Calls, None) => Err("this node is not a voter".to_owned()),
@@ -165,9 +165,9 @@ impl<S: Session> MuxDriver<S> {
         context: &mut Context<'_>,
         opened: &mut impl FnMut(SessionKind, MuxStream),
     ) -> io::Result<()> {
-        let mut room = [MaybeUninit::uninit(); READ_BYTES];
+        let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
         loop {
-            let mut bytes = ReadBuf::uninit(&mut room);
+            let mut bytes = ReadBuf::uninit(&mut buffer);
             if Pin::new(&mut self.session).poll_read(context, &mut bytes)?.is_pending() {
                 return Ok(());
             }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use podium_api::node_watch::PATIENCE;
+use podium_api::node_watch::STREAM_TIMEOUT;
 use podium_peer::{Peers, Protocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -79,14 +79,16 @@ impl MuxTransport {
     }
 
     async fn lane(&self, voter: &[u8], purpose: SessionKind) -> OpenResult {
-        let (asked, line) = (Instant::now(), self.line(voter));
+        let (requested_at, line) = (Instant::now(), self.line(voter));
         let mut line = line.lock().await;
-        line.trunk.take_if(|trunk| trunk.is_over() || trunk.owes_for() > PATIENCE);
+        line.trunk.take_if(|trunk| trunk.is_over() || trunk.unanswered_for() > STREAM_TIMEOUT);
         let dial = || self.connect.connect(voter, Protocol::Trunk);
         let dialled = match (&line.trunk, &line.failure) {
-            (Some(trunk), _) if trunk.owes_for() < self.silence => return trunk.open(purpose),
+            (Some(trunk), _) if trunk.unanswered_for() < self.silence => {
+                return trunk.open(purpose);
+            }
             // Callers that waited for a failed dial share its error.
-            (_, Some((at, reason))) if *at > asked => return Err(reason.clone()),
+            (_, Some((at, reason))) if *at > requested_at => return Err(reason.clone()),
             (Some(trunk), _) => tokio::select! {
                 () = trunk.answered() => return trunk.open(purpose),
                 dialled = dial() => dialled,
@@ -97,7 +99,7 @@ impl MuxTransport {
             Ok((Protocol::Trunk, session)) => {
                 line.trunk.insert(MuxConnection::start(session)).open(purpose)
             }
-            Ok((spoken, session)) if spoken == purpose.protocol() => Ok(session),
+            Ok((negotiated, session)) if negotiated == purpose.protocol() => Ok(session),
             Ok(_) => Ok(self.connect.connect(voter, purpose.protocol()).await?.1),
             Err(reason) => {
                 line.failure = Some((Instant::now(), reason.clone()));

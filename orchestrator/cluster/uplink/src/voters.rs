@@ -31,14 +31,14 @@ impl Voters {
     }
 
     /// Replaces the keys and returns whether they changed. An empty set is ignored, because every cluster has voters.
-    pub fn are(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
+    pub fn replace(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
         let keys: Keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
         self.0.send_if_modified(|known| {
-            let news = !keys.is_empty() && *known != keys;
-            if news {
+            let changed = !keys.is_empty() && *known != keys;
+            if changed {
                 *known = keys;
             }
-            news
+            changed
         })
     }
 
@@ -77,15 +77,15 @@ impl VoterKeyCache {
     }
 
     /// Stores the voter keys reported by a trusted voter.
-    pub fn told(&mut self, keys: Vec<Vec<u8>>) {
-        if !self.voters.are(keys) {
+    pub fn update(&mut self, keys: Vec<Vec<u8>>) {
+        if !self.voters.replace(keys) {
             return;
         }
         self.joined.voters = self.voters.keys().into_iter().collect();
         tracing::info!(voters = self.joined.voters.len(), "the voters have changed");
         // If this fails, a restart uses the previous voters, one of which sends the update again. Blocking is acceptable: this is one
         // rare, small fsync.
-        if let Err(error) = block_on(self.files.keep_joined(&self.joined)) {
+        if let Err(error) = block_on(self.files.write_joined(&self.joined)) {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot save the voter keys");
         }
     }
@@ -115,8 +115,8 @@ mod tests {
     fn empty_sets_and_empty_keys_are_ignored() {
         let voters = Voters::new([vec![1], Vec::new()]);
         assert!(!voters.has(&[]));
-        assert!(!voters.are([]) && !voters.are([Vec::new()]) && !voters.are([vec![1]]));
-        assert!(voters.are([vec![2]]));
+        assert!(!voters.replace([]) && !voters.replace([Vec::new()]) && !voters.replace([vec![1]]));
+        assert!(voters.replace([vec![2]]));
         assert_eq!(voters.keys(), Keys::from([vec![2]]));
     }
 
@@ -129,12 +129,12 @@ mod tests {
             pods: "10.244.3.0/24".to_owned(),
             voters: vec![vec![1]],
         };
-        block_on(files.keep_joined(&joined)).expect("kept");
+        block_on(files.write_joined(&joined)).expect("kept");
         let voters = Voters::new(joined.voters.clone());
         let mut hearsay = VoterKeyCache::new(voters.clone(), joined.clone(), files.clone());
-        hearsay.told(Vec::new());
+        hearsay.update(Vec::new());
         assert!(voters.has(&[1]));
-        hearsay.told(vec![vec![3], vec![2]]);
+        hearsay.update(vec![vec![3], vec![2]]);
         assert!(!voters.has(&[1]) && voters.has(&[2]) && voters.has(&[3]));
         let kept = block_on(files.read_joined()).expect("read").expect("joined");
         assert_eq!(kept, JoinResponse { voters: vec![vec![2], vec![3]], ..joined });

@@ -165,7 +165,7 @@ impl Harness {
     }
 
     /// Prints the cost per pod since the previous report.
-    fn tell(&mut self, what: &str, pods: usize) {
+    fn report(&mut self, what: &str, pods: usize) {
         self.settle();
         let each = self.spent.as_secs_f64() * 1e6 / f64::from(u32::try_from(pods).expect("few"));
         let longest = self.longest.as_secs_f64() * 1e3;
@@ -182,7 +182,7 @@ impl Harness {
     }
 
     /// Marks `pods` pods not ready, one at a time.
-    fn shake(&mut self, name: &str, pods: usize) {
+    fn mark_not_ready(&mut self, name: &str, pods: usize) {
         let all = self.objects.keys().filter(|key| key.resource == resources::PODS);
         let some = all.filter(|key| key.name.starts_with(name)).take(pods);
         for key in some.cloned().collect::<Vec<_>>() {
@@ -240,30 +240,31 @@ fn spread(key: &str, name: &str) -> Value {
 }
 
 fn main() {
-    let asked: Vec<usize> = std::env::args().skip(1).filter_map(|it| it.parse().ok()).collect();
+    let node_counts: Vec<usize> =
+        std::env::args().skip(1).filter_map(|it| it.parse().ok()).collect();
     // Measure memory first, before the allocator has freed memory to reuse.
     memory();
-    look();
-    for nodes in if asked.is_empty() { vec![1_000, 5_000, 10_000] } else { asked } {
+    measure_health_check();
+    for nodes in if node_counts.is_empty() { vec![1_000, 5_000, 10_000] } else { node_counts } {
         println!("{nodes} nodes");
         let mut rig = Harness::new(nodes);
-        rig.tell("(node registration)", nodes);
+        rig.report("(node registration)", nodes);
         rig.deploy("web", 10_000, &json!({}));
-        rig.tell("a Deployment of 10,000", 10_000);
+        rig.report("a Deployment of 10,000", 10_000);
         rig.publish("web");
-        rig.tell("a Service for them", 10_000);
-        rig.shake("web", 20);
-        rig.tell("one endpoint becomes not ready", 20);
+        rig.report("a Service for them", 10_000);
+        rig.mark_not_ready("web", 20);
+        rig.report("one endpoint becomes not ready", 20);
         rig.deploy("host", 1_000, &spread("kubernetes.io/hostname", "host"));
-        rig.tell("1,000, hard spread over hosts", 1_000);
+        rig.report("1,000, hard spread over hosts", 1_000);
         rig.deploy("zone", 1_000, &spread("topology.kubernetes.io/zone", "zone"));
-        rig.tell("1,000, hard spread over zones", 1_000);
+        rig.report("1,000, hard spread over zones", 1_000);
         rig.deploy("select", 1_000, &json!({"nodeSelector": {"tenth": "3"}}));
-        rig.tell("1,000, with a node selector", 1_000);
+        rig.report("1,000, with a node selector", 1_000);
         for index in 0..1_000 {
             rig.deploy(&format!("app-{index:04}"), 10, &json!({}));
         }
-        rig.tell("1,000 Deployments of 10", 10_000);
+        rig.report("1,000 Deployments of 10", 10_000);
         let pods = rig.objects.keys().filter(|key| key.resource == resources::PODS);
         let small = pods.filter(|key| key.name.starts_with("app-"));
         let some: Vec<ObjectKey> = small.step_by(977).cloned().collect();
@@ -277,7 +278,7 @@ fn main() {
             rig.call(&delete);
             rig.settle();
         }
-        rig.tell("one pod is lost and replaced", some.len());
+        rig.report("one pod is lost and replaced", some.len());
     }
 }
 
@@ -301,7 +302,7 @@ fn memory() {
     );
 }
 
-fn look() {
+fn measure_health_check() {
     let begin = Duration::from_secs(1000);
     let mut health = NodeHealth::new(Timings::default(), "node-00000", begin);
     let node = podium_types::k8s::api::core::v1::Node::default();
@@ -314,7 +315,7 @@ fn look() {
     let now = begin + Duration::from_millis(250);
     for (index, from) in names.iter().cloned().enumerate() {
         let hears = if index < 5 { all.clone() } else { BTreeMap::new() };
-        health.hear(Heartbeat { from, ready: true, hears }, now);
+        health.record_heartbeat(Heartbeat { from, ready: true, hears }, now);
     }
     let begun = Instant::now();
     health.look(now);

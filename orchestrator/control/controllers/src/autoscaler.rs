@@ -48,7 +48,7 @@ pub(crate) struct Recommendation {
     /// `status.currentMetrics`.
     metrics: Vec<Value>,
     /// The reason why some or all metrics are unavailable.
-    hindrance: Option<ConditionReason>,
+    failure: Option<ConditionReason>,
     /// The reason why the replica count that the metrics call for was limited.
     limit: Option<ConditionReason>,
 }
@@ -75,7 +75,7 @@ impl Controller for Autoscaler {
 }
 
 fn plan(world: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
-    let (object, autoscaler) = world.whole::<HorizontalPodAutoscaler>(key)?;
+    let (object, autoscaler) = world.get_with_object::<HorizontalPodAutoscaler>(key)?;
     let advice = world.advice.get(object.uid())?;
     if advice.generation != object.metadata.generation || object.terminating() {
         return None;
@@ -85,7 +85,7 @@ fn plan(world: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
     let mut after = advice.status(&before, scaled.is_some(), now);
     if let Some(scaled) = scaled.filter(|it| advice.from != advice.to && it.wants(advice.from)) {
         let message = format!("New size: {}; it was {}", advice.to, advice.from);
-        plan.push_told(
+        plan.push_with_event(
             scaled.scale_to(advice.to),
             object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
         );
@@ -97,10 +97,10 @@ fn plan(world: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
 
 impl Recommendation {
     fn status(&self, before: &Value, has_workload: bool, now: Now) -> Value {
-        let missing = self.hindrance.as_ref().filter(|_| !has_workload);
+        let missing = self.failure.as_ref().filter(|_| !has_workload);
         let conditions = [
             ("AbleToScale", true, "ReadyForNewScale", missing),
-            ("ScalingActive", true, "ValidMetricFound", self.hindrance.as_ref()),
+            ("ScalingActive", true, "ValidMetricFound", self.failure.as_ref()),
             ("ScalingLimited", false, "DesiredWithinRange", self.limit.as_ref()),
         ];
         let conditions = conditions.map(|(kind, usually, reason, exception)| {

@@ -208,7 +208,7 @@ impl Cache {
 
     /// An object together with its typed view.
     #[must_use]
-    pub fn whole<T: Typed>(&self, key: &ObjectKey) -> Option<(&Object, &Arc<T>)> {
+    pub fn get_with_object<T: Typed>(&self, key: &ObjectKey) -> Option<(&Object, &Arc<T>)> {
         let object = self.object(key)?;
         Some((object, self.typed(object)?))
     }
@@ -410,7 +410,7 @@ impl Cache {
     }
 
     /// Stores a node's health assessment.
-    pub fn judge(&mut self, node: &str, judgement: Option<NodeAssessment>) {
+    pub fn set_node_health(&mut self, node: &str, judgement: Option<NodeAssessment>) {
         match judgement {
             Some(judgement) => self.judgements.insert(node.to_owned(), judgement),
             None => self.judgements.remove(node),

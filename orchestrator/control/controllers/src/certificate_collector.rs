@@ -14,11 +14,11 @@ use crate::plan::Plan;
 use crate::pod::elapsed;
 
 /// Retention of a pending CSR. These durations match Kubernetes.
-const UNDECIDED: Duration = Duration::from_secs(24 * 3600);
+const PENDING_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Retention of a CSR after its last condition update, so that the requester can fetch the certificate.
-const DECIDED: Duration = Duration::from_secs(3600);
+const DECIDED_TTL: Duration = Duration::from_secs(3600);
 /// Retention of a PodCertificateRequest in any state. The node fetches the result within seconds, or sends a new request.
-const OF_POD: Duration = Duration::from_secs(30 * 60);
+const POD_REQUEST_TTL: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, Copy)]
 pub struct CertificateCollector;
@@ -39,10 +39,11 @@ impl Controller for CertificateCollector {
         let Some(object) = world.object(key).filter(|it| !it.terminating()) else { return plan };
         let created = object.metadata.created;
         let (since, kept) = match CertificateSigningRequest::of(&object.view) {
-            Some(request) => {
-                last_word(request).map_or((created, UNDECIDED), |said| (said, DECIDED))
+            Some(request) => last_condition_update(request)
+                .map_or((created, PENDING_TTL), |said| (said, DECIDED_TTL)),
+            None if key.resource == resources::POD_CERTIFICATE_REQUESTS => {
+                (created, POD_REQUEST_TTL)
             }
-            None if key.resource == resources::POD_CERTIFICATE_REQUESTS => (created, OF_POD),
             None => return plan,
         };
         let left = kept.saturating_sub(elapsed(since, now));
@@ -61,7 +62,7 @@ impl Controller for CertificateCollector {
 }
 
 /// The time of the CSR's latest condition update.
-fn last_word(request: &CertificateSigningRequest) -> Option<Timestamp> {
+fn last_condition_update(request: &CertificateSigningRequest) -> Option<Timestamp> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().filter_map(|it| Some(it.last_update_time.as_ref()?.0)).max()
 }

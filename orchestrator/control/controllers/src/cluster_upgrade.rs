@@ -68,16 +68,18 @@ impl Controller for UpgradeController {
         let concerns = match &change.key.resource {
             it if *it == ClusterUpgrade::RESOURCE => true,
             it if *it == Machine::RESOURCE => {
-                counts(&change.key.name) && tells(change, is_same_machine)
+                counts(&change.key.name) && is_relevant(change, is_same_machine)
             }
-            it if *it == Node::RESOURCE => counts(&change.key.name) && tells(change, is_same_node),
-            it if *it == PodDisruptionBudget::RESOURCE => is_under_way(world),
+            it if *it == Node::RESOURCE => {
+                counts(&change.key.name) && is_relevant(change, is_same_node)
+            }
+            it if *it == PodDisruptionBudget::RESOURCE => is_in_progress(world),
             _ => {
                 let is_cordoned = |pod: &Pod| {
                     let node = world.node(&pod.node);
                     node.is_some_and(|node| cordon(node) != Cordon::No)
                 };
-                change.sides_of::<Pod>().any(|pod| is_cordoned(pod)) && is_under_way(world)
+                change.sides_of::<Pod>().any(|pod| is_cordoned(pod)) && is_in_progress(world)
             }
         };
         concerns.then(key).into_iter().collect()
@@ -87,7 +89,7 @@ impl Controller for UpgradeController {
         vec![key()]
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
@@ -115,17 +117,17 @@ fn key() -> ObjectKey {
 }
 
 /// Whether an upgrade is in progress or about to start.
-fn is_under_way(world: &Cache) -> bool {
+fn is_in_progress(world: &Cache) -> bool {
     let upgrade = world.get::<ClusterUpgrade>(&key());
     upgrade.is_some_and(|upgrade| {
         let status = upgrade.status.as_ref();
         let is_known = status.map(|it| it.observed_generation) == upgrade.metadata.generation;
-        !is_known || status.is_some_and(|it| progress::says(it, progress::PROGRESSING))
+        !is_known || status.is_some_and(|it| progress::is_true(it, progress::PROGRESSING))
     })
 }
 
 /// Whether a change affects the fields that `is_same` compares.
-fn tells<T: Typed + 'static>(change: &Change, is_same: impl Fn(&T, &T) -> bool) -> bool {
+fn is_relevant<T: Typed + 'static>(change: &Change, is_same: impl Fn(&T, &T) -> bool) -> bool {
     match (change.before::<T>(), change.after::<T>()) {
         (Some(before), Some(after)) => !is_same(before, after),
         _ => true,
@@ -153,8 +155,8 @@ fn apply(world: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Dec
     plan.wake_after = wake;
     let before = upgrade.status.clone().unwrap_or_default();
     if let Some(step) = status::write(object, &before, &after) {
-        match news(object, &before, &after) {
-            Some(notice) => plan.push_told(step, notice),
+        match transition_event(object, &before, &after) {
+            Some(notice) => plan.push_with_event(step, notice),
             None => {
                 plan.push(step);
             }
@@ -164,7 +166,7 @@ fn apply(world: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Dec
 }
 
 /// Returns the Event to emit if the upgrade has just failed or completed.
-fn news(
+fn transition_event(
     object: &Object,
     before: &ClusterUpgradeStatus,
     after: &ClusterUpgradeStatus,
@@ -173,7 +175,7 @@ fn news(
         let message = format!("upgrade failed on machine {}: {}", failed.machine, failed.reason);
         return Some(object.notice(COMPONENT, Severity::Warning, "FellBack", message));
     }
-    let is_new = |kind| progress::says(after, kind) && !progress::says(before, kind);
+    let is_new = |kind| progress::is_true(after, kind) && !progress::is_true(before, kind);
     is_new(progress::DONE).then(|| {
         let message = "all Ready machines have the target version".to_owned();
         object.notice(COMPONENT, Severity::Normal, "Upgraded", message)

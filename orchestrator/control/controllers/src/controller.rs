@@ -79,12 +79,12 @@ pub trait Controller: Send + Sync {
 
     /// Whether running workloads depend on this controller for availability. Under backlog its keys precede those of controllers that only
     /// add.
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         false
     }
 
     /// The number of items that every reconcile of this key scans. Keys with thousands are rate-limited.
-    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         let _ = (world, key);
         0
     }
@@ -102,7 +102,7 @@ pub trait Controller: Send + Sync {
     }
 
     /// A fire-and-forget step that records a rejection on the object itself, if the object has a field for it.
-    fn hindered(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
+    fn record_rejection(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let _ = (world, refusal, now);
         None
     }

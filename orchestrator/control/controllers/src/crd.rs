@@ -18,7 +18,7 @@ use crate::plan::Plan;
 use crate::workload::status;
 
 /// Maximum deletions per plan. The deletions trigger the next plan.
-const AT_ONCE: usize = 512;
+const DELETE_BATCH_SIZE: usize = 512;
 
 /// The CRD controller.
 #[derive(Debug, Clone, Copy, Default)]
@@ -46,11 +46,12 @@ impl Controller for CrdController {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some((definition, outline)) = world.whole::<CrdSummary>(key) else {
+        let Some((definition, outline)) = world.get_with_object::<CrdSummary>(key) else {
             return Plan::nothing();
         };
         let (time, mut plan) = (now.time(), Plan::nothing());
-        let mut standing = outline.among(world.all::<CrdSummary>().map(|(_, it)| &**it), &time);
+        let mut standing =
+            outline.compute_status(world.all::<CrdSummary>().map(|(_, it)| &**it), &time);
         if definition.terminating() && definition.metadata.has_finalizer(FINALIZER) {
             let resource = outline.resource();
             // A CRD whose resource became built-in in a later Podium version owns no objects.
@@ -59,13 +60,13 @@ impl Controller for CrdController {
             let Some(first) = objects().next() else {
                 return Plan::of(vec![remove_finalizer(definition, FINALIZER)]);
             };
-            let living = objects().filter(|object| !object.terminating()).take(AT_ONCE);
+            let living = objects().filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
             plan.steps.extend(living.map(|object| object.delete(Propagation::Background)));
             let message = match plan.steps.is_empty() {
                 true => format!("{} waits for {}", first.key, first.metadata.finalizers.join(", ")),
                 false => "CustomResource deletion is in progress".to_owned(),
             };
-            standing.end(&message, &time);
+            standing.set_terminating(&message, &time);
         }
         plan.steps.extend(status::write(definition, &outline.status, &standing));
         plan

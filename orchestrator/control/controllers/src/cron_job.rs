@@ -24,7 +24,7 @@ use serde_json::json;
 
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
-use crate::job::{COMPLETE, end_of};
+use crate::job::{COMPLETE, terminal_condition};
 use crate::object::{Object, Typed};
 use crate::plan::{Plan, Verb};
 use crate::planted_bugs::{self, Bug};
@@ -38,7 +38,7 @@ const COMPONENT: &str = "cronjob-controller";
 /// The annotation with a Job's scheduled time. Manually created Jobs lack it.
 const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Maximum requeue delay. Timers are monotonic, and a wall-clock jump must be noticed within a minute.
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CronJobController;
@@ -57,7 +57,8 @@ impl Controller for CronJobController {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = world.whole::<CronJob>(key).filter(|(object, _)| !object.terminating());
+        let found =
+            world.get_with_object::<CronJob>(key).filter(|(object, _)| !object.terminating());
         found.and_then(|(object, cron)| plan(world, object, cron, now)).unwrap_or_default()
     }
 
@@ -76,7 +77,7 @@ impl Controller for CronJobController {
 pub(crate) fn may_begin(world: &Cache, object: &Object, job: &Job) -> bool {
     let owner = object.metadata.controller().and_then(|owner| world.by_uid(&owner.uid));
     let cron = owner.and_then(|owner| CronJob::of(&owner.view));
-    cron.zip(time_of(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_served(time))
+    cron.zip(time_of(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_run(time))
 }
 
 fn time_of(job: &Job) -> Option<Timestamp> {
@@ -98,32 +99,32 @@ fn plan(world: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
     let mut jobs: Vec<_> = near.filter_map(|it| Some((it, &**Job::of(&it.view)?))).collect();
     jobs.sort_by_key(|(job, _)| job.metadata.created);
     let runs = CronJobRuns { workload: Workload { object, component: COMPONENT }, spec, jobs };
-    let (mut plan, mut diary) = (Plan::nothing(), ScheduleHistory::of(cron));
+    let (mut plan, mut history) = (Plan::nothing(), ScheduleHistory::of(cron));
     if planted_bugs::active(Bug::ForgetLastRun) {
-        diary = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
+        history = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
     }
     for time in runs.jobs.iter().filter_map(|(_, job)| time_of(job)) {
-        diary.serve(time, &schedule);
+        history.record_run(time, &schedule);
     }
-    diary.reach_back(&schedule, now.wall);
+    history.reach_back(&schedule, now.wall);
     let mut missed = None;
     if spec.suspend != Some(true) {
         let deadline = spec.starting_deadline_seconds.map_or(Duration::MAX, seconds);
-        match diary.due(&schedule, now.wall) {
+        match history.due(&schedule, now.wall) {
             Some(time) if elapsed(time, now).as_secs() > deadline.as_secs() => {
-                missed = diary.miss(time).then_some(time);
+                missed = history.miss(time).then_some(time);
             }
             Some(time) => runs.start(time, &mut plan),
             None => {}
         }
         if let Some(next) = schedule.next(now.wall) {
-            plan.wake(next.duration_since(now.wall).unsigned_abs().min(LONGEST_WAIT));
+            plan.wake(next.duration_since(now.wall).unsigned_abs().min(MAX_REQUEUE_DELAY));
         }
     }
-    match (diary.write(object, cron, runs.status(cron)), missed) {
+    match (history.write(object, cron, runs.status(cron)), missed) {
         (Some(step), Some(time)) => {
             let message = format!("Missed scheduled time to start a job: {}", print_time(time));
-            plan.push_told(
+            plan.push_with_event(
                 step,
                 object.notice(COMPONENT, Severity::Warning, "MissSchedule", message),
             );
@@ -140,7 +141,7 @@ impl CronJobRuns<'_> {
     fn active(&self) -> impl Iterator<Item = &Object> {
         self.jobs
             .iter()
-            .filter(|(_, job)| end_of(job).is_none() && time_of(job).is_some())
+            .filter(|(_, job)| terminal_condition(job).is_none() && time_of(job).is_some())
             .map(|(object, _)| *object)
     }
 
@@ -166,7 +167,7 @@ impl CronJobRuns<'_> {
             },
         });
         let notice = self.workload.notice("SuccessfulCreate", format!("Created job {name}"));
-        plan.push_told(Step::Create { resource: Job::RESOURCE, object }, notice);
+        plan.push_with_event(Step::Create { resource: Job::RESOURCE, object }, notice);
     }
 
     /// Deletes finished Jobs beyond the history limits.
@@ -174,7 +175,8 @@ impl CronJobRuns<'_> {
         let (good, bad) =
             (self.spec.successful_jobs_history_limit, self.spec.failed_jobs_history_limit);
         for (success, keep) in [(true, good), (false, bad)] {
-            let ended_so = |job| end_of(job).is_some_and(|end| (end.type_ == COMPLETE) == success);
+            let ended_so =
+                |job| terminal_condition(job).is_some_and(|end| (end.type_ == COMPLETE) == success);
             let ended =
                 self.jobs.iter().rev().filter(|(it, job)| !it.terminating() && ended_so(job));
             ended.skip(size(keep)).for_each(|(job, _)| self.delete(job, plan));
@@ -184,7 +186,7 @@ impl CronJobRuns<'_> {
     fn delete(&self, job: &Object, plan: &mut Plan) {
         let notice =
             self.workload.notice("SuccessfulDelete", format!("Deleted job {}", job.key.name));
-        plan.push_told(job.delete(Propagation::Background), notice);
+        plan.push_with_event(job.delete(Propagation::Background), notice);
     }
 
     fn status(&self, cron: &CronJob) -> CronJobStatus {

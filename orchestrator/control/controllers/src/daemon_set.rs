@@ -54,12 +54,13 @@ impl Controller for DaemonSetController {
         world.all::<DaemonSet>().map(|(key, _)| (**key).clone()).collect()
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = world.whole::<DaemonSet>(key).filter(|(object, _)| !object.terminating());
+        let found =
+            world.get_with_object::<DaemonSet>(key).filter(|(object, _)| !object.terminating());
         let Some((object, set)) = found else { return Plan::nothing() };
         plan(world, object, set, now).unwrap_or_else(|first| first)
     }
@@ -78,13 +79,13 @@ impl Controller for DaemonSetController {
 /// A DaemonSet's pods on one node.
 #[derive(Default)]
 struct NodeDaemons<'a> {
-    welcome: NodeEligibility,
+    eligibility: NodeEligibility,
     /// The pod of the latest template.
     new: Option<DaemonPod<'a>>,
     /// The pod of an older template.
     old: Option<DaemonPod<'a>>,
     /// A pod is terminating. Its replacement would conflict with it over host ports and files.
-    clearing: bool,
+    has_terminating_pod: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -120,7 +121,8 @@ fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
         owner.each_pod(world, |pod| pod.active() && placement::node_of(pod).is_some())?;
     pods.sort_by_key(|pod| (!pod.ready(), !pod.bound(), pod.metadata.created));
     let (mut plan, mut moves) = (Plan::nothing(), PodChanges::default());
-    let post = |node: &Node| NodeDaemons { welcome: placement.on(node), ..NodeDaemons::default() };
+    let post =
+        |node: &Node| NodeDaemons { eligibility: placement.on(node), ..NodeDaemons::default() };
     let mut posts: DaemonsByNode<'_> =
         world.all::<Node>().map(|(key, node)| (&*key.name, post(node))).collect();
     for pod in &pods {
@@ -129,9 +131,9 @@ fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
         let is_new = pod.label(REVISION) == Some(history.latest.hash());
         let place = if is_new { &mut post.new } else { &mut post.old };
         if !pod.active() {
-            post.clearing = true;
-            workload.clear_away(pod, now, &mut plan);
-        } else if place.is_some() || post.welcome == NodeEligibility::None {
+            post.has_terminating_pod = true;
+            workload.delete_finished(pod, now, &mut plan);
+        } else if place.is_some() || post.eligibility == NodeEligibility::None {
             moves.delete.push(pod);
         } else {
             let available = available(pod, set.spec.min_ready_seconds, now, &mut plan);
@@ -154,13 +156,13 @@ fn plan(world: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
 
 /// Moves each node one step towards running exactly one up-to-date pod.
 fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChanges<'a>) {
-    let wanted = || posts.iter().filter(|(_, post)| post.welcome == NodeEligibility::Wanted);
+    let wanted = || posts.iter().filter(|(_, post)| post.eligibility == NodeEligibility::Wanted);
     let strategy = set.spec.update_strategy.as_ref();
     let strategy = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let most = |amount| share(amount, wanted().count()).unwrap_or_default();
     let surge = most(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
-    let mut room = if surge > 0 {
+    let mut budget = if surge > 0 {
         let doubled = |post: &NodeDaemons<'_>| post.new.is_some() && post.old.is_some();
         surge.saturating_sub(wanted().filter(|(_, post)| doubled(post)).count())
     } else {
@@ -172,10 +174,10 @@ fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChange
             (Some(new), Some(old)) if new.available || !old.pod.ready() || surge == 0 => {
                 moves.delete.push(old.pod);
             }
-            _ if post.clearing => {}
+            _ if post.has_terminating_pod => {}
             (None, None) => moves.create.push(node),
-            (None, Some(old)) if rolling.is_some() && (room > 0 || !old.available) => {
-                room -= usize::from(old.available);
+            (None, Some(old)) if rolling.is_some() && (budget > 0 || !old.available) => {
+                budget -= usize::from(old.available);
                 if surge > 0 { moves.create.push(node) } else { moves.delete.push(old.pod) }
             }
             (Some(_) | None, _) => {}
@@ -185,7 +187,7 @@ fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChange
 
 fn report(object: &Object, set: &DaemonSet, posts: &DaemonsByNode<'_>, plan: &mut Plan) {
     let (wanted, others): (Vec<&NodeDaemons<'_>>, Vec<_>) =
-        posts.values().partition(|post| post.welcome == NodeEligibility::Wanted);
+        posts.values().partition(|post| post.eligibility == NodeEligibility::Wanted);
     let with =
         |such: fn(&DaemonPod<'_>) -> bool| wanted.iter().filter(|post| post.has(such)).count();
     let available = with(|daemon| daemon.available);

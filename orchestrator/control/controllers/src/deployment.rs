@@ -149,7 +149,7 @@ fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut
                 set.key.name, set.replicas
             );
             let notice = object.notice(COMPONENT, Severity::Normal, "ScalingReplicaSet", message);
-            plan.push_told(step, notice);
+            plan.push_with_event(step, notice);
         }
     }
 }

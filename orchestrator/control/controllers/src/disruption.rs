@@ -32,7 +32,7 @@ mod eviction_budget;
 pub(crate) use eviction_budget::{EvictionBlocker, EvictionBudget};
 
 /// An evicted pod that is not terminating after this long counts as healthy again.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 const ALLOWED: &str = "DisruptionAllowed";
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -148,7 +148,7 @@ fn disrupted(
     let mut disrupted = status.disrupted_pods.clone().unwrap_or_default();
     disrupted.retain(|name, since| {
         let pod = world.named::<Pod>(&object.key.namespace, name);
-        let left = PATIENCE.saturating_sub(elapsed(since.0, now));
+        let left = DELETION_TIMEOUT.saturating_sub(elapsed(since.0, now));
         let counts = pod.is_some_and(|pod| !pod.terminating()) && !left.is_zero();
         if counts {
             plan.wake(left);

@@ -76,23 +76,23 @@ pub use backlog::Backlog;
 pub use work_queue::{TaskKey, WorkQueue};
 
 /// Maximum concurrent runs: enough to fill a group commit of the store, few enough that a new plan is applied soon.
-const MOST_RUNS: usize = 64;
+const MAX_RUNS: usize = 64;
 /// Maximum runs waiting for a webhook that are exempt from the concurrency limit. Each keeps its objects in memory.
-const MOST_WAITING: usize = 512;
+const MAX_WAITING: usize = 512;
 
 /// Maximum plans, and approximate maximum calls, per step: a few milliseconds of work.
-const MOST_PLANS: usize = 512;
+const MAX_PLANS: usize = 512;
 
 /// The scan size at which a plan takes milliseconds and its key is rate-limited.
-const BROAD: usize = 2_000;
+const LARGE_SCAN: usize = 2_000;
 /// Cooldown per scanned item: several times the scan's cost, or 50 ms for 10,000 items.
-const REST: Duration = Duration::from_micros(5);
+const COOLDOWN_PER_ITEM: Duration = Duration::from_micros(5);
 
 /// Maximum Normal Events per run and object, as in Kubernetes.
-const MOST_TOLD: usize = 25;
+const MAX_EVENTS_PER_OBJECT: usize = 25;
 
 /// Multiplier for deferral times under overload, when making progress matters more than reporting it.
-const PATIENCE_BEHIND: u32 = 10;
+const OVERLOAD_DEFER_FACTOR: u32 = 10;
 
 /// Identifies one [`Action::Run`] of a driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -129,7 +129,7 @@ pub enum Input {
     /// The response to [`Action::Consult`].
     Consulted(ExtenderResponse),
     /// A node heartbeat. It is only recorded, so it is very cheap.
-    Heard(Heartbeat),
+    Heartbeat(Heartbeat),
     /// The response to [`Action::Measure`], omitting nodes that did not respond.
     Measured(Summaries),
     /// The response to [`Action::Inquire`].
@@ -242,14 +242,14 @@ pub struct Driver {
     bulletin: BacklogPublisher,
     quarantine: Quarantine,
     /// The number of dropped Events.
-    untold: u64,
+    dropped_events: u64,
 }
 
 impl Driver {
     /// Starts from a snapshot: every object in `world` counts as new.
     #[must_use]
     pub fn new(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
-        let urgent = (0..controllers.len()).filter(|index| controllers[*index].keeps_alive());
+        let urgent = (0..controllers.len()).filter(|index| controllers[*index].is_high_priority());
         let queue = WorkQueue::with_urgent(urgent);
         let mut driver = Self {
             world,
@@ -263,7 +263,7 @@ impl Driver {
             meter: MetricsPoller::default(),
             bulletin: BacklogPublisher::default(),
             quarantine: Quarantine::default(),
-            untold: 0,
+            dropped_events: 0,
         };
         driver.queue.reached(driver.world.revision());
         for object in driver.world.objects().cloned().collect::<Vec<_>>() {
@@ -274,7 +274,7 @@ impl Driver {
 
     /// Enables node health monitoring.
     #[must_use]
-    pub fn judging(mut self, mut health: NodeHealth, now: Now) -> Self {
+    pub fn with_health_monitor(mut self, mut health: NodeHealth, now: Now) -> Self {
         health.set_eviction_delay(eviction_delay(&self.world));
         self.health = Some(health);
         let nodes: Vec<_> = self.world.all::<Node>().map(|(_, node)| Arc::clone(node)).collect();
@@ -306,7 +306,7 @@ impl Driver {
     /// The size and age of the pending work.
     #[must_use]
     pub fn backlog(&self, now: Now) -> Backlog {
-        Backlog::of(&self.world, &self.queue, self.untold, now)
+        Backlog::of(&self.world, &self.queue, self.dropped_events, now)
     }
 
     /// The monotonic time at which to deliver [`Input::Woken`].
@@ -315,12 +315,12 @@ impl Driver {
         if self.interrupted {
             return Some(Duration::ZERO);
         }
-        let look = self.health.as_ref().and_then(NodeHealth::next_look);
+        let check_health = self.health.as_ref().and_then(NodeHealth::next_check);
         [
             self.queue.next_wake(),
-            look,
+            check_health,
             self.meter.next_round(&self.world),
-            self.bulletin.next_look(),
+            self.bulletin.next_check(),
             self.quarantine.next_retry(),
         ]
         .into_iter()
@@ -347,12 +347,12 @@ impl Driver {
             }
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
             Input::Consulted(answer) => {
-                self.world.cases.hear(answer, now.monotonic);
-                ask(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
+                self.world.cases.record_response(answer, now.monotonic);
+                enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
             }
-            Input::Heard(beat) => {
+            Input::Heartbeat(beat) => {
                 if let Some(health) = &mut self.health {
-                    health.hear(beat, now.monotonic);
+                    health.record_heartbeat(beat, now.monotonic);
                 }
                 return actions;
             }
@@ -369,7 +369,7 @@ impl Driver {
         self.retry_quarantined();
         self.start_runs(now, &mut actions);
         actions.extend(self.report_quarantined(now));
-        let notes = self.bulletin.look(&self.world, &self.backlog(now), now);
+        let notes = self.bulletin.check(&self.world, &self.backlog(now), now);
         actions.extend((!notes.is_empty()).then_some(Action::Report(notes)));
         actions
     }
@@ -377,32 +377,32 @@ impl Driver {
     /// Checks node health if a check is due.
     fn look(&mut self, now: Duration) {
         let Some(health) = &mut self.health else { return };
-        if health.next_look().is_none_or(|at| now < at) {
+        if health.next_check().is_none_or(|at| now < at) {
             return;
         }
         health.set_eviction_delay(eviction_delay(&self.world));
         for name in health.look(now) {
-            self.judged(&name);
+            self.health_changed(&name);
         }
     }
 
     fn observe_node(&mut self, name: &str, node: Option<&Node>, now: Duration) {
         if self.health.as_mut().is_some_and(|health| health.observe(name, node, now)) {
-            self.judged(name);
+            self.health_changed(name);
         }
     }
 
     /// Stores a node's changed health and enqueues the affected keys.
-    fn judged(&mut self, name: &str) {
+    fn health_changed(&mut self, name: &str) {
         let judgement = self.health.as_ref().and_then(|health| health.judgement(name));
-        self.world.judge(name, judgement);
-        ask(&self.controllers, &mut self.queue, |it| it.keys_for_judgement(name));
+        self.world.set_node_health(name, judgement);
+        enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_judgement(name));
     }
 
     fn measured(&mut self, summaries: Summaries, now: Now) {
         self.world.advice = self.meter.measured(&self.world, summaries, now);
         for (key, _) in self.world.all::<HorizontalPodAutoscaler>() {
-            ask(&self.controllers, &mut self.queue, |it| it.keys_for_advice(key));
+            enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_advice(key));
         }
     }
 
@@ -410,7 +410,7 @@ impl Driver {
         let key = findings.inquiry.autoscaler.clone();
         if let Some((uid, advice)) = self.meter.found(&self.world, findings, now) {
             self.world.advice.insert(uid, advice);
-            ask(&self.controllers, &mut self.queue, |it| it.keys_for_advice(&key));
+            enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_advice(&key));
         }
     }
 
@@ -427,7 +427,9 @@ impl Driver {
                 let node = change.after::<Node>().map(|node| &**node);
                 self.observe_node(&change.key.name, node, now);
             }
-            if let Some(reason) = change.after.as_ref().and_then(|object| object.defect.as_ref()) {
+            if let Some(reason) =
+                change.after.as_ref().and_then(|object| object.decode_error.as_ref())
+            {
                 let (key, reason) = (event.key.clone(), reason.to_string());
                 actions.push(Action::Unreadable { key, reason });
             }
@@ -441,8 +443,8 @@ impl Driver {
     fn start_runs(&mut self, now: Now, actions: &mut Vec<Action>) {
         let mut plans = 0;
         self.interrupted = false;
-        while self.runs.len() < MOST_RUNS + self.waiting.len().min(MOST_WAITING) {
-            if plans >= MOST_PLANS {
+        while self.runs.len() < MAX_RUNS + self.waiting.len().min(MAX_WAITING) {
+            if plans >= MAX_PLANS {
                 self.interrupted = self.queue.has_queued();
                 return;
             }
@@ -454,34 +456,37 @@ impl Driver {
             };
             let Some(task) = self.queue.start(family) else { return };
             let (mut plan, breadth) = self.plan(&task, now).unwrap_or_default();
-            if let Some(errands) = plan.errands.take() {
-                actions.extend(self.world.cases.note(*errands).into_iter().map(Action::Consult));
+            if let Some(errands) = plan.extender_requests.take() {
+                actions.extend(self.world.cases.apply(*errands).into_iter().map(Action::Consult));
             }
             plans += 1 + plan.steps.len();
-            if breadth >= BROAD {
-                self.queue.rest(&task, REST.saturating_mul(breadth.try_into().unwrap_or(u32::MAX)));
-                plans = MOST_PLANS;
+            if breadth >= LARGE_SCAN {
+                self.queue.cool_down(
+                    &task,
+                    COOLDOWN_PER_ITEM.saturating_mul(breadth.try_into().unwrap_or(u32::MAX)),
+                );
+                plans = MAX_PLANS;
             }
             if plan.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);
                 continue;
             }
             let patience = |usual: Duration| {
-                if self.backlog(now).is_pressing() {
-                    usual.saturating_mul(PATIENCE_BEHIND)
+                if self.backlog(now).is_overloaded() {
+                    usual.saturating_mul(OVERLOAD_DEFER_FACTOR)
                 } else {
                     usual
                 }
             };
             if let Some(patience) = plan.may_wait.map(patience)
-                && self.queue.put_off(now.monotonic, &task, patience, plan.wake_after)
+                && self.queue.defer(now.monotonic, &task, patience, plan.wake_after)
             {
                 continue;
             }
             let name = self.controllers[task.controller].name();
             let (at_once, reports): (Vec<_>, Vec<_>) =
                 plan.reports.into_iter().partition(|report| report.of.is_none());
-            self.tell(at_once.iter().map(|report| &report.notice), now, actions);
+            self.emit_events(at_once.iter().map(|report| &report.notice), now, actions);
             let verbs = plan.steps.iter().map(Verb::from).collect();
             let (calls, wake_after) = (in_order(plan.steps), plan.wake_after);
             if calls.is_empty() {
@@ -505,7 +510,7 @@ impl Driver {
                 CallResult::Done { revision } => {
                     run.revision = run.revision.max(*revision);
                     if *verb == Verb::Create {
-                        self.queue.forgive(&run.task);
+                        self.queue.reset_backoff(&run.task);
                     }
                 }
                 CallResult::Partly { revision, .. } => {
@@ -528,7 +533,8 @@ impl Driver {
         }
         let controller = &self.controllers[run.task.controller];
         let note = notices.first().and_then(|first| {
-            contain(controller.name(), || controller.hindered(&self.world, first, now)).ok()?
+            contain(controller.name(), || controller.record_rejection(&self.world, first, now))
+                .ok()?
         });
         actions.extend(note.map(|step| Action::Report(vec![step])));
         let reports = std::mem::take(&mut run.reports).into_iter();
@@ -543,7 +549,7 @@ impl Driver {
             self.panicked(&task, panic);
         }
         self.survived(&task);
-        self.tell(notices.iter(), now, actions);
+        self.emit_events(notices.iter(), now, actions);
         if fence {
             actions.push(Action::Fence { run: id });
         } else {
@@ -552,13 +558,13 @@ impl Driver {
     }
 
     /// Records Events, subject to the per-object and overload limits.
-    fn tell<'a>(
+    fn emit_events<'a>(
         &mut self,
         notices: impl Iterator<Item = &'a EventRecord>,
         now: Now,
         actions: &mut Vec<Action>,
     ) {
-        let most = if self.backlog(now).is_pressing() { 0 } else { MOST_TOLD };
+        let most = if self.backlog(now).is_overloaded() { 0 } else { MAX_EVENTS_PER_OBJECT };
         let (mut calls, mut told) = (Vec::new(), BTreeMap::<&str, usize>::new());
         for notice in notices {
             let told = told.entry(&notice.regarding.uid).or_default();
@@ -566,7 +572,7 @@ impl Driver {
             if *told <= most || notice.severity == Severity::Warning {
                 calls.push(record(&self.world, notice, now));
             } else {
-                self.untold = self.untold.saturating_add(1);
+                self.dropped_events = self.dropped_events.saturating_add(1);
             }
         }
         if !calls.is_empty() {
@@ -594,7 +600,7 @@ impl Driver {
     }
 }
 
-fn ask(
+fn enqueue_keys(
     controllers: &[Box<dyn Controller>],
     queue: &mut WorkQueue,
     keys: impl Fn(&dyn Controller) -> Vec<ObjectKey>,

@@ -141,13 +141,13 @@ impl ProxyRevisions {
     }
 
     /// Records a node's table revision. It may decrease after the node restarts.
-    pub fn told(&mut self, name: &str, revision: u64) {
+    pub fn record_revision(&mut self, name: &str, revision: u64) {
         self.change(name, |table| table.revision = revision);
     }
 
     /// The minimum table revision of all live nodes.
     #[must_use]
-    pub fn everywhere(&self) -> u64 {
+    pub fn min_revision(&self) -> u64 {
         let found = match active(Bug::FirstTableSpeaksForAll) {
             false => self.counts.first_key_value(),
             true => self.counts.last_key_value(),
@@ -291,19 +291,19 @@ mod tests {
     #[test]
     fn cluster_revision_is_minimum_over_live_nodes() {
         let mut tables = ProxyRevisions::default();
-        assert_eq!(tables.everywhere(), 0, "nobody is known yet");
+        assert_eq!(tables.min_revision(), 0, "nobody is known yet");
         for (name, revision) in [("n1", 12), ("n2", 11), ("n3", 12)] {
             tables.observe(name, Some(&node("True", None)));
-            assert_eq!(tables.everywhere(), 0, "{name} has told nothing");
-            tables.told(name, revision);
+            assert_eq!(tables.min_revision(), 0, "{name} has told nothing");
+            tables.record_revision(name, revision);
         }
-        assert_eq!(tables.everywhere(), 11);
-        tables.told("n2", 15);
-        assert_eq!(tables.everywhere(), 12);
-        tables.told("n1", 3);
-        assert_eq!(tables.everywhere(), 3, "it has started anew");
+        assert_eq!(tables.min_revision(), 11);
+        tables.record_revision("n2", 15);
+        assert_eq!(tables.min_revision(), 12);
+        tables.record_revision("n1", 3);
+        assert_eq!(tables.min_revision(), 3, "it has started anew");
         tables.observe("n1", None);
-        assert_eq!(tables.everywhere(), 12);
+        assert_eq!(tables.min_revision(), 12);
     }
 
     #[test]
@@ -319,10 +319,10 @@ mod tests {
         ] {
             let mut tables = ProxyRevisions::default();
             tables.observe("n1", Some(&node("True", None)));
-            tables.told("n1", 9);
-            tables.told("n2", 4);
+            tables.record_revision("n1", 9);
+            tables.record_revision("n2", 4);
             tables.observe("n2", Some(&node(ready, taint)));
-            assert_eq!(tables.everywhere(), if counts { 4 } else { 9 }, "{ready} {taint:?}");
+            assert_eq!(tables.min_revision(), if counts { 4 } else { 9 }, "{ready} {taint:?}");
         }
     }
 
@@ -335,11 +335,11 @@ mod tests {
             for (name, revision, lives) in steps {
                 let name = name.to_string();
                 match revision {
-                    Some(revision) => tables.told(&name, revision),
+                    Some(revision) => tables.record_revision(&name, revision),
                     None => tables.observe(&name, lives.then(|| node("True", None)).as_ref()),
                 }
                 let least = tables.nodes.values().filter(|it| it.counts).map(|it| it.revision).min();
-                prop_assert_eq!(tables.everywhere(), least.unwrap_or(0));
+                prop_assert_eq!(tables.min_revision(), least.unwrap_or(0));
             }
         }
     }

@@ -58,11 +58,11 @@ impl Controller for EndpointSliceController {
         Vec::new()
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 
-    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         listed(world, key)
     }
 

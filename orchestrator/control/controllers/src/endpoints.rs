@@ -32,14 +32,14 @@ mod mirror;
 pub use mirror::MirrorController;
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
-const US: &str = "endpoint-controller";
+const CONTROLLER_NAME: &str = "endpoint-controller";
 /// The annotation on a truncated Endpoints object.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const TRUNCATED: &str = "truncated";
 /// Maximum addresses per Endpoints object, which is rewritten in full on every change.
-const MOST_ADDRESSES: usize = 1000;
+const MAX_ADDRESSES: usize = 1000;
 /// Write delay for Endpoints larger than one slice: a rollout of 1,000 pods writes once per second.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EndpointsController;
@@ -61,7 +61,7 @@ impl Controller for EndpointsController {
         Vec::new()
     }
 
-    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         listed(world, key)
     }
 
@@ -69,14 +69,15 @@ impl Controller for EndpointsController {
         let own = ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
         let present = world.object(&own);
         let Some(object) = world.object(key) else {
-            let is_ours =
-                |it: &&Object| it.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US);
+            let is_ours = |it: &&Object| {
+                it.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME)
+            };
             let left = present.filter(is_ours).filter(|it| !it.terminating());
             return Plan::of(left.map(packing::delete).into_iter().collect());
         };
         match world.get::<Service>(key) {
             Some(service) if selects_pods(service) && !object.terminating() => {
-                follow(world, object, service, world.get::<Endpoints>(&own))
+                sync_endpoints(world, object, service, world.get::<Endpoints>(&own))
             }
             _ => Plan::nothing(),
         }
@@ -92,14 +93,14 @@ fn selects_pods(service: &Service) -> bool {
 }
 
 /// Updates a Service's Endpoints to match its slices.
-fn follow(
+fn sync_endpoints(
     world: &Cache,
     object: &Object,
     service: &Service,
     present: Option<&std::sync::Arc<Endpoints>>,
 ) -> Plan {
     let mut subsets = subsets(world, object, service);
-    let is_cut = cut(&mut subsets);
+    let is_cut = truncate_subsets(&mut subsets);
     let labels = labels(service);
     let mut wanted = match present {
         Some(present) => Endpoints::clone(present),
@@ -133,7 +134,7 @@ fn follow(
     }
     let key = ObjectKey { resource: Endpoints::RESOURCE, ..(*object.key).clone() };
     let mut plan = Plan::of(vec![Step::Update { key, subresource: None, object: value }]);
-    plan.may_wait = (addresses > MOST).then_some(PATIENCE);
+    plan.may_wait = (addresses > MOST).then_some(BATCH_DELAY);
     plan
 }
 
@@ -145,7 +146,7 @@ fn count(subset: &EndpointSubset) -> usize {
 fn labels(service: &Service) -> Labels {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
-    labels.insert(MANAGED_BY.to_owned(), US.to_owned());
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
     if service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref()) == Some("None") {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
@@ -170,7 +171,7 @@ struct LowestAddresses<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
 impl<'a> LowestAddresses<'a> {
     fn add(&mut self, ip: &'a str, endpoint: &'a Endpoint) {
         let place = (ip.parse().ok(), ip);
-        let is_full = self.0.len() > MOST_ADDRESSES;
+        let is_full = self.0.len() > MAX_ADDRESSES;
         if is_full && self.0.last_key_value().is_some_and(|(last, _)| *last < place) {
             return;
         }
@@ -191,7 +192,9 @@ fn subsets(world: &Cache, object: &Object, service: &Service) -> Vec<EndpointSub
     let mut groups: BTreeMap<Ports, Group<'_>> = BTreeMap::new();
     for slice in world.slices_of(&object.key.namespace, &object.key.name) {
         let Some(view) = EndpointSlice::of(&slice.view) else { continue };
-        if !packing::is_of(slice, object, packing::US) || view.address_type != family {
+        if !packing::is_managed_for(slice, object, packing::CONTROLLER_NAME)
+            || view.address_type != family
+        {
             continue;
         }
         let ports = view.ports.as_deref().unwrap_or_default();
@@ -235,12 +238,12 @@ fn address(ip: &str, endpoint: &Endpoint) -> EndpointAddress {
 }
 
 /// Truncates to the address limit, preferring ready addresses. Returns whether any were dropped.
-fn cut(subsets: &mut Vec<EndpointSubset>) -> bool {
+fn truncate_subsets(subsets: &mut Vec<EndpointSubset>) -> bool {
     let all: usize = subsets.iter().map(count).sum();
-    if all <= MOST_ADDRESSES {
+    if all <= MAX_ADDRESSES {
         return false;
     }
-    let mut room = MOST_ADDRESSES;
+    let mut room = MAX_ADDRESSES;
     let mut shorten = |list: &mut Option<Vec<EndpointAddress>>| {
         let Some(addresses) = list else { return };
         addresses.truncate(room);
@@ -278,9 +281,9 @@ mod tests {
             ports: None,
         };
         let mut few = vec![subset(600, 400)];
-        assert!(!cut(&mut few));
+        assert!(!truncate_subsets(&mut few));
         let mut many = vec![subset(600, 400), subset(300, 300), subset(0, 5)];
-        assert!(cut(&mut many));
+        assert!(truncate_subsets(&mut many));
         assert_eq!(many, [subset(600, 100), subset(300, 0)]);
     }
 }

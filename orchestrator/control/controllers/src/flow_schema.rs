@@ -38,8 +38,8 @@ impl Controller for FlowController {
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let step = if world.object(key).is_some() {
             world
-                .whole::<FlowSchema>(key)
-                .and_then(|(object, schema)| tell(world, object, schema, now))
+                .get_with_object::<FlowSchema>(key)
+                .and_then(|(object, schema)| update_condition(world, object, schema, now))
         } else {
             let missed = builtin::objects().into_iter().find(|(of, _)| of == key);
             missed.map(|(key, object)| Step::Create { resource: key.resource, object })
@@ -53,7 +53,7 @@ fn level_of(schema: &FlowSchema) -> ObjectKey {
 }
 
 /// Updates the `Dangling` condition if it is out of date.
-fn tell(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option<Step> {
+fn update_condition(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option<Step> {
     let level = level_of(schema);
     let (status, reason, verb) = match world.object(&level) {
         Some(_) => ("False", "Found", "is"),
@@ -77,5 +77,5 @@ fn tell(world: &Cache, object: &Object, schema: &FlowSchema, now: Now) -> Option
         return None;
     }
     all.push(&own);
-    Some(status::write_noted(object, &Value::Null, json!({"conditions": all}), None))
+    Some(status::write_with_annotations(object, &Value::Null, json!({"conditions": all}), None))
 }

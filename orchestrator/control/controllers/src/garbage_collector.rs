@@ -44,14 +44,14 @@ impl Controller for GarbageCollector {
     }
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
-        if change.before.as_ref().map(stakes) == change.after.as_ref().map(stakes) {
+        if change.before.as_ref().map(gc_fields) == change.after.as_ref().map(gc_fields) {
             return Vec::new();
         }
         let mut keys = Vec::new();
         if change.after.as_ref().is_some_and(|object| concerns(world, object)) {
             keys.push((*change.key).clone());
         }
-        if upholds(change.before.as_ref()) != upholds(change.after.as_ref()) {
+        if owner_state(change.before.as_ref()) != owner_state(change.after.as_ref()) {
             for side in change.sides().filter(|side| !side.uid().is_empty()) {
                 if world.by_uid(side.uid()).is_none_or(Object::terminating) {
                     keys.extend(world.dependents(side.uid()).map(|object| (*object.key).clone()));
@@ -83,7 +83,7 @@ impl Controller for GarbageCollector {
 }
 
 /// The fields relevant to garbage collection. Most changes touch only the status and are skipped.
-fn stakes(object: &Object) -> (&str, &[OwnerReference], &[String], bool) {
+fn gc_fields(object: &Object) -> (&str, &[OwnerReference], &[String], bool) {
     let metadata = &object.metadata;
     (object.uid(), &metadata.owners, &metadata.finalizers, metadata.terminating)
 }
@@ -104,7 +104,7 @@ fn waits(object: &Object) -> bool {
 }
 
 /// The owner state that affects dependents: existence, deletion, and foreground deletion.
-fn upholds(object: Option<&Object>) -> Option<(bool, bool)> {
+fn owner_state(object: Option<&Object>) -> Option<(bool, bool)> {
     object.map(|object| (object.terminating(), waits(object)))
 }
 
@@ -116,7 +116,7 @@ fn owner<'a>(world: &'a Cache, object: &Object, reference: &OwnerReference) -> O
 }
 
 /// Whether a reference points to an object of an aggregated API server.
-fn is_kept_elsewhere(world: &Cache, reference: &OwnerReference) -> bool {
+fn is_aggregated(world: &Cache, reference: &OwnerReference) -> bool {
     let Some((group, version)) = reference.api_version.split_once('/') else { return false };
     let registered = world.get::<APIService>(&api_service::key(group, version));
     registered.and_then(|it| it.spec.as_ref()).is_some_and(|spec| spec.service.is_some())
@@ -132,7 +132,7 @@ fn collect(world: &Cache, object: &Object) -> Vec<Step> {
         match owner(world, object, reference) {
             Some(owner) if waits(owner) => waiting += 1,
             Some(_) => solid.push(reference.clone()),
-            None if is_kept_elsewhere(world, reference) => solid.push(reference.clone()),
+            None if is_aggregated(world, reference) => solid.push(reference.clone()),
             None => {}
         }
     }

@@ -76,17 +76,17 @@ impl Controller for JobController {
         }
     }
 
-    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some((object, job)) = world.whole::<Job>(key) else { return Plan::nothing() };
+        let Some((object, job)) = world.get_with_object::<Job>(key) else { return Plan::nothing() };
         let (Some(spec), Some(selector)) = (&job.spec, object.view.selector()) else {
             return Plan::nothing();
         };
         let is_ours = spec.managed_by.as_deref().is_none_or(|manager| manager == MANAGER);
-        match end_of(job) {
+        match terminal_condition(job) {
             _ if object.terminating() => return Plan::nothing(),
             Some(end) => return expire(object, spec, end, now),
             None if !is_ours || !cron_job::may_begin(world, object, job) => return Plan::nothing(),
@@ -114,11 +114,11 @@ impl Controller for JobController {
 }
 
 /// A Job's terminal condition, if it has finished.
-pub(crate) fn end_of(job: &Job) -> Option<&JobCondition> {
-    [COMPLETE, FAILED].into_iter().find_map(|kind| holding(job.status.as_ref()?, kind))
+pub(crate) fn terminal_condition(job: &Job) -> Option<&JobCondition> {
+    [COMPLETE, FAILED].into_iter().find_map(|kind| true_condition(job.status.as_ref()?, kind))
 }
 
-fn holding<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
+fn true_condition<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
     status.conditions.iter().flatten().find(|it| it.type_ == kind && it.status == "True")
 }
 
@@ -151,20 +151,21 @@ impl JobSync<'_> {
         ledger.write(self.spec, &mut status);
         status.active = nonzero(self.active().count());
         status.ready = Some(number(self.active().filter(|worker| worker.pod.ready()).count()));
-        status.terminating = Some(number(self.workers.iter().filter(|it| it.is_ending()).count()));
+        status.terminating =
+            Some(number(self.workers.iter().filter(|it| it.is_terminating()).count()));
         let notice = if let Some(verdict) = decided {
-            self.wind_up(verdict.success, &mut plan);
+            self.terminate_remaining(verdict.success, &mut plan);
             (ledger.is_settled() && self.is_quiet()).then(|| self.close(&verdict, &mut status))
         } else {
-            let notice = self.keep_time(&mut status);
+            let notice = self.update_start_time(&mut status);
             match JobResult::of(self, &ledger, &mut plan) {
                 Some(it) => self.set(&mut status, (it.target(), true), &it.reason, &it.message),
-                None => self.staff(&ledger, &mut plan),
+                None => self.manage_pods(&ledger, &mut plan),
             }
             notice
         };
         match (status::write(self.workload.object, &self.stored, &status), notice) {
-            (Some(step), Some(notice)) => plan.push_told(step, notice),
+            (Some(step), Some(notice)) => plan.push_with_event(step, notice),
             (Some(step), None) => status::add(&mut plan, step, status.active.is_none()),
             (None, _) => {}
         }
@@ -183,16 +184,16 @@ impl JobSync<'_> {
     fn is_quiet(&self) -> bool {
         let is_lost =
             |pod: &Pod| self.world.node(&pod.node).is_some_and(|node| taint::is_dead(node));
-        let mut ending = self.workers.iter().filter(|worker| worker.is_ending());
+        let mut ending = self.workers.iter().filter(|worker| worker.is_terminating());
         self.active().next().is_none() && ending.all(|it| it.outcome.is_some() && is_lost(it.pod))
     }
 
     /// Maintains `startTime`, which resets on resume, and the `Suspended` condition.
-    fn keep_time(&self, status: &mut JobStatus) -> Option<EventRecord> {
+    fn update_start_time(&self, status: &mut JobStatus) -> Option<EventRecord> {
         let suspended = self.is_suspended();
         let start = status.start_time.take().unwrap_or(Time(self.now.wall));
         status.start_time = (!suspended).then_some(start);
-        if holding(status, SUSPENDED).is_some() == suspended {
+        if true_condition(status, SUSPENDED).is_some() == suspended {
             return None;
         }
         let word = if suspended { SUSPENDED } else { "Resumed" };

@@ -48,7 +48,7 @@ fn key_of(service: &AnnouncedService) -> ObjectKey {
 }
 
 /// Returns the Announcements allocated to a Service of this name, or to the API server for `None`.
-fn given_to<'a>(
+fn allocated_to<'a>(
     world: &'a Cache,
     service: Option<&'a ObjectKey>,
 ) -> impl Iterator<Item = (&'a Arc<ObjectKey>, &'a Arc<Announcement>)> {
@@ -63,7 +63,7 @@ fn keys<T: Typed + 'static>(world: &Cache) -> Vec<ObjectKey> {
 }
 
 /// Whether a pool was created or deleted, or its spec or restore hold changed.
-fn is_other_pool(change: &Change) -> bool {
+fn pool_changed(change: &Change) -> bool {
     change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
         != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
 }
@@ -73,12 +73,12 @@ fn is_on_hold(pool: &AddressPool) -> bool {
     pool.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(restore_hold::LABEL))
 }
 
-fn is_balanced(service: &Service) -> bool {
+fn is_load_balancer(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
 }
 
 /// The addresses in a Service's status; `None` for a hostname-only entry.
-fn shown(service: &Service) -> impl Iterator<Item = Option<IpAddr>> {
+fn status_addresses(service: &Service) -> impl Iterator<Item = Option<IpAddr>> {
     let balancer = service.status.iter().flat_map(|status| &status.load_balancer);
     let entries = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());
     entries.map(|entry| entry.ip.as_ref()?.parse().ok())

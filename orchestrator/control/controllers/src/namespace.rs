@@ -48,9 +48,9 @@ impl Controller for NamespaceController {
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         match (world.object(key), world.get::<Namespace>(key)) {
             (Some(object), Some(namespace)) if object.terminating() => {
-                end(world, object, namespace, now)
+                terminate(world, object, namespace, now)
             }
-            (Some(_), Some(_)) => self.furnish(world, &key.name),
+            (Some(_), Some(_)) => self.ensure_defaults(world, &key.name),
             _ => Plan::nothing(),
         }
     }
@@ -62,7 +62,7 @@ fn is_standard(key: &ObjectKey) -> bool {
 }
 
 impl NamespaceController {
-    fn furnish(&self, world: &Cache, namespace: &str) -> Plan {
+    fn ensure_defaults(&self, world: &Cache, namespace: &str) -> Plan {
         let mut plan = Plan::nothing();
         let account = ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, SERVICE_ACCOUNT);
         if world.object(&account).is_none() {
@@ -114,7 +114,7 @@ impl NamespaceController {
 const DESCRIPTION: &str =
     "The certificate authority that signs the API's serving certificate, for clients in pods.";
 
-fn end(world: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
+fn terminate(world: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let content: Vec<&Object> = world.content(&object.key.name).collect();
     let is_pod = |object: &&Object| object.key.resource == resources::PODS;

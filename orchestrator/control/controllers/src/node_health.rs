@@ -52,7 +52,7 @@ pub use timings::Timings;
 use assessment::{AssessmentPass, PeerObserver};
 
 /// The minimum number of late nodes that indicates congestion; they must also be one in [`JAM_SHARE`]. Fewer may be independent faults.
-const JAM_NODES: usize = 32;
+const CONGESTION_MIN_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
 
 /// The time from a node's last heartbeat until its pods are evicted; zero if the cluster sets none.
@@ -124,7 +124,7 @@ pub struct NodeHealth {
     nodes: BTreeMap<String, NodeEntry>,
     /// The latest peer observations of each reporting node. Reporters are voters, so they are few at any cluster size.
     reports: BTreeMap<String, BTreeMap<String, Duration>>,
-    last_look: Duration,
+    last_check: Duration,
     /// No node is declared dead before this time.
     judge_from: Duration,
     /// The time for which a dead node keeps its pods.
@@ -140,7 +140,7 @@ impl NodeHealth {
             me: me.to_owned(),
             nodes: BTreeMap::new(),
             reports: BTreeMap::new(),
-            last_look: now,
+            last_check: now,
             judge_from: now.saturating_add(timings.silence),
             grace: Duration::ZERO,
         }
@@ -176,7 +176,7 @@ impl NodeHealth {
     }
 
     /// Records a heartbeat.
-    pub fn hear(&mut self, beat: Heartbeat, now: Duration) {
+    pub fn record_heartbeat(&mut self, beat: Heartbeat, now: Duration) {
         let quiet = self.timings.quiet;
         let Some(known) = self.nodes.get_mut(&beat.from) else { return };
         if known.beat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
@@ -197,18 +197,19 @@ impl NodeHealth {
 
     /// The time of the next [`NodeHealth::look`]; `None` in a single-node cluster.
     #[must_use]
-    pub fn next_look(&self) -> Option<Duration> {
+    pub fn next_check(&self) -> Option<Duration> {
         let others = self.nodes.keys().any(|name| *name != self.me);
-        others.then(|| self.last_look.saturating_add(self.timings.look))
+        others.then(|| self.last_check.saturating_add(self.timings.look))
     }
 
     /// Reassesses all nodes. Returns the names of those whose assessment changed.
     pub fn look(&mut self, now: Duration) -> Vec<String> {
-        if now.saturating_sub(self.last_look) > self.timings.look.saturating_add(self.timings.stall)
+        if now.saturating_sub(self.last_check)
+            > self.timings.look.saturating_add(self.timings.stall)
         {
-            self.begin_again(now);
+            self.reset(now);
         }
-        self.last_look = now;
+        self.last_check = now;
         let storm = self.storm(now);
         if storm {
             self.judge_from = now.saturating_add(self.timings.silence);
@@ -217,7 +218,7 @@ impl NodeHealth {
         let others = self.reports.iter().filter(|(name, _)| **name != self.me);
         let witnesses = others.filter_map(|(name, hears)| {
             let known = self.nodes.get(name).filter(|known| known.life != Liveness::Dead)?;
-            Some(PeerObserver { name, hears, reports: known.beats(&timings, now) })
+            Some(PeerObserver { name, hears, reports: known.has_recent_heartbeat(&timings, now) })
         });
         let witnesses = witnesses.collect();
         let (jam, may_die) = (self.jam(now), now >= self.judge_from);
@@ -265,7 +266,7 @@ impl NodeHealth {
     }
 
     /// Resets heartbeat times. Assessments are kept: a dead node stays dead until it is heard from.
-    fn begin_again(&mut self, now: Duration) {
+    fn reset(&mut self, now: Duration) {
         self.judge_from = now.saturating_add(self.timings.silence);
         for known in self.nodes.values_mut() {
             known.heard = now;
@@ -291,7 +292,7 @@ impl NodeHealth {
     fn jam(&self, now: Duration) -> bool {
         let late_beats = self.nodes.values().filter_map(|known| known.late_beat);
         let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
-        late >= JAM_NODES.max(self.nodes.len() / JAM_SHARE)
+        late >= CONGESTION_MIN_NODES.max(self.nodes.len() / JAM_SHARE)
     }
 }
 
@@ -323,7 +324,7 @@ impl NodeEntry {
     }
 
     /// Whether the node has sent a heartbeat recently.
-    fn beats(&self, timings: &Timings, now: Duration) -> bool {
+    fn has_recent_heartbeat(&self, timings: &Timings, now: Duration) -> bool {
         self.beat.is_some_and(|at| now.saturating_sub(at) < timings.quiet)
     }
 

@@ -26,7 +26,8 @@ impl Controller for NodeIpam {
         if change.after::<ServiceCIDR>().is_some_and(|range| pods_of(range).is_some()) {
             return world.all::<Node>().map(|(key, _)| (**key).clone()).collect();
         }
-        let lacks = change.after::<Node>().is_some_and(|node| parts(world, node).is_some());
+        let lacks =
+            change.after::<Node>().is_some_and(|node| dual_stack_cidrs(world, node).is_some());
         lacks.then(|| (*change.key).clone()).into_iter().collect()
     }
 
@@ -42,7 +43,7 @@ impl Controller for NodeIpam {
                 "spec": {"podCIDRs": parts.map(|part| part.to_string())},
             }),
         };
-        Plan::of(parts(world, node).map(step).into_iter().collect())
+        Plan::of(dual_stack_cidrs(world, node).map(step).into_iter().collect())
     }
 }
 
@@ -51,9 +52,9 @@ fn pods_of(range: &ServiceCIDR) -> Option<Cidr> {
 }
 
 /// Both pod CIDRs of a node that lists only one.
-fn parts(world: &Cache, node: &Node) -> Option<[Cidr; 2]> {
+fn dual_stack_cidrs(world: &Cache, node: &Node) -> Option<[Cidr; 2]> {
     let [first] = node.spec.as_ref()?.pod_cidrs.as_deref()? else { return None };
     let pods = world.all::<ServiceCIDR>().find_map(|(_, range)| pods_of(range))?;
     let first = first.parse().ok()?;
-    Some([first, pods.twin(first)?])
+    Some([first, pods.embed_ipv4(first)?])
 }

@@ -50,7 +50,8 @@ impl Controller for NodeLifecycle {
             return vec![key_of(&change.key.name)];
         }
         let pod = change.after::<Pod>();
-        let pod = pod.filter(|pod| life(world, &pod.node) == Some(Liveness::Dead) && serves(pod));
+        let pod = pod
+            .filter(|pod| life(world, &pod.node) == Some(Liveness::Dead) && needs_not_ready(pod));
         pod.map(|pod| key_of(&pod.node)).into_iter().collect()
     }
 
@@ -58,7 +59,7 @@ impl Controller for NodeLifecycle {
         vec![key_of(node)]
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 
@@ -72,17 +73,17 @@ impl Controller for NodeLifecycle {
         let judgement = world.judgement(&key.name);
         let mut plan = Plan::nothing();
         // The patches share a resourceVersion precondition, so send one at a time. Taints go first because they trigger eviction.
-        if let Some(step) = taint::correct(key, node, judgement, now) {
+        if let Some(step) = taint::reconcile(key, node, judgement, now) {
             plan.push(step);
-        } else if let Some(step) = condition::correct(key, node, judgement, now) {
-            plan.push_told(step, notice(object, judgement));
+        } else if let Some(step) = condition::reconcile(key, node, judgement, now) {
+            plan.push_with_event(step, notice(object, judgement));
         } else {
-            plan.steps.extend(role::correct(world, key, node));
+            plan.steps.extend(role::reconcile(world, key, node));
         }
         plan.steps.extend(condition::machine_unknown(world, &key.name, judgement, now));
         if judgement.is_some_and(|judgement| judgement.life == Liveness::Dead) {
-            let serving = world.pods_on(&key.name).filter(|pod| serves(pod));
-            plan.steps.extend(serving.filter_map(|pod| withdraw(pod, now)));
+            let serving = world.pods_on(&key.name).filter(|pod| needs_not_ready(pod));
+            plan.steps.extend(serving.filter_map(|pod| mark_not_ready(pod, now)));
         }
         plan
     }
@@ -97,7 +98,7 @@ fn life(world: &Cache, node: &str) -> Option<Liveness> {
 }
 
 /// Whether a pod on a dead node still has to be marked not ready, temporarily or permanently.
-fn serves(pod: &Pod) -> bool {
+fn needs_not_ready(pod: &Pod) -> bool {
     let may_return = || {
         let ready = pod.conditions().into_iter().find(|condition| condition.type_ == "Ready");
         ready.is_some_and(|ready| ready.reason.as_deref() == Some(pod::NODE_NOT_READY))
@@ -105,7 +106,7 @@ fn serves(pod: &Pod) -> bool {
     !pod.finished() && (pod.ready() || (pod.terminating() && may_return()))
 }
 
-fn withdraw(pod: &Pod, now: Now) -> Option<Step> {
+fn mark_not_ready(pod: &Pod, now: Now) -> Option<Step> {
     let mut all = pod.conditions();
     let ready = all.iter_mut().find(|condition| condition.type_ == "Ready")?;
     let reason = if pod.terminating() { pod::NODE_LOST } else { pod::NODE_NOT_READY };

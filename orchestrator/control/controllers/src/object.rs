@@ -274,7 +274,7 @@ pub struct Object {
     /// The decoded contents.
     pub view: TypedView,
     /// The decoding error, if any. Such an object is invisible to typed controllers, but not to garbage collection or namespace deletion.
-    pub defect: Option<Arc<str>>,
+    pub decode_error: Option<Arc<str>>,
 }
 
 /// The fields common to all objects.
@@ -294,14 +294,14 @@ impl Object {
         json: &Bytes,
         shared: &mut Interner,
     ) -> Self {
-        let object = |metadata, view, defect: Option<serde_json::Error>| Self {
+        let object = |metadata, view, decode_error: Option<serde_json::Error>| Self {
             key: Arc::clone(key),
             revision,
             metadata,
             view,
-            defect: defect.map(|error| error.to_string().into()),
+            decode_error: decode_error.map(|error| error.to_string().into()),
         };
-        let mut defect = None;
+        let mut decode_error = None;
         let view = if key.resource == Pod::RESOURCE {
             match Pod::decode(key, revision, json, shared) {
                 Ok(pod) => {
@@ -329,15 +329,15 @@ impl Object {
         } else {
             storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
         };
-        let view = view.and_then(|view| view.map_err(|error| defect = Some(error)).ok());
+        let view = view.and_then(|view| view.map_err(|error| decode_error = Some(error)).ok());
         let head: ObjectHeader = read(json).unwrap_or_else(|error| {
-            defect.get_or_insert(error);
+            decode_error.get_or_insert(error);
             ObjectHeader::default()
         });
         let ObjectHeader { api_version, kind, metadata } = head;
         let view =
             view.unwrap_or_else(|| TypedView::Bare(Arc::new(TypeMeta { api_version, kind })));
-        object(Arc::new(Metadata::new(metadata, shared)), view, defect)
+        object(Arc::new(Metadata::new(metadata, shared)), view, decode_error)
     }
 
     /// The object with only its metadata, after reading or indexing the rest has panicked.
@@ -350,7 +350,7 @@ impl Object {
         let ObjectHeader { api_version, kind, metadata } = read(json).unwrap_or_default();
         let metadata = Arc::new(Metadata::new(metadata, shared));
         let view = TypedView::Bare(Arc::new(TypeMeta { api_version, kind }));
-        Self { key: Arc::clone(key), revision, metadata, view, defect: None }
+        Self { key: Arc::clone(key), revision, metadata, view, decode_error: None }
     }
 
     /// The object's UID, or an empty string.

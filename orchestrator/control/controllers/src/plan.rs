@@ -22,7 +22,7 @@ pub struct Plan {
     /// changes 1,000 times per second is thus written twice.
     pub may_wait: Option<Duration>,
     /// Asynchronous requests to scheduler extenders.
-    pub errands: Option<Box<ExtenderWork>>,
+    pub extender_requests: Option<Box<ExtenderWork>>,
 }
 
 /// An Event and the step that it depends on.
@@ -101,7 +101,7 @@ impl Plan {
     }
 
     /// Adds a step, and an Event to record once it succeeds.
-    pub fn push_told(&mut self, step: Step, notice: EventRecord) {
+    pub fn push_with_event(&mut self, step: Step, notice: EventRecord) {
         let step = self.push(step);
         self.reports.push(Report { notice, of: Some(StepRef { step, place: 0 }) });
     }

@@ -205,7 +205,7 @@ impl Pod {
     /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get it: others may be gone before it is read, and
     /// doubling the writes would slow node failover.
     #[must_use]
-    pub fn excuse(&self, reason: &str, message: &str, now: Now) -> Option<Step> {
+    pub fn mark_disrupted(&self, reason: &str, message: &str, now: Now) -> Option<Step> {
         if self.metadata.finalizers.is_empty() || self.finished() {
             return None;
         }
@@ -263,7 +263,7 @@ pub fn elapsed(then: Timestamp, now: Now) -> Duration {
 
 /// The remainder of a delay that started at `then`. A start more than `pause` in the future came from a wrong clock and is ignored.
 #[must_use]
-pub fn rest_of(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
+pub fn remaining_delay(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
     let is_over = now.wall.duration_since(then).unsigned_abs() >= pause;
     (!is_over).then(|| pause.saturating_sub(elapsed(then, now)))
 }

@@ -15,10 +15,10 @@ use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
-use crate::storage::is_off;
+use crate::storage::is_out_of_service;
 
 /// Grace period for a pod bound to a node that has yet to register. Matches Kubernetes.
-const NODE_MAY_COME: Duration = Duration::from_secs(40);
+const NODE_REGISTRATION_GRACE: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, Copy)]
 pub struct PodCollector {
@@ -39,7 +39,9 @@ impl Controller for PodCollector {
     }
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
-        if change.key.resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
+        if change.key.resource == Node::RESOURCE
+            && is_out_of_service(change.after::<Node>().map(|it| &**it))
+        {
             return world.pods_on(&change.key.name).map(|pod| (*pod.key).clone()).collect();
         }
         let Some(pod) = change.after::<Pod>() else { return Vec::new() };
@@ -55,7 +57,7 @@ impl Controller for PodCollector {
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if *key == Self::all() {
-            return self.thin_out(world);
+            return self.prune_finished(world);
         }
         match world.get::<Pod>(key) {
             Some(pod) if lost(world, pod) => remove_lost(pod, now),
@@ -70,24 +72,24 @@ fn lost(world: &Cache, pod: &Pod) -> bool {
         return false;
     }
     match world.node(&pod.node) {
-        Some(node) => pod.terminating() && is_off(Some(node)),
+        Some(node) => pod.terminating() && is_out_of_service(Some(node)),
         None => pod.bound() || pod.terminating(),
     }
 }
 
 fn remove_lost(pod: &Pod, now: Now) -> Plan {
-    let left = NODE_MAY_COME.checked_sub(elapsed(pod.metadata.created, now));
+    let left = NODE_REGISTRATION_GRACE.checked_sub(elapsed(pod.metadata.created, now));
     match left.filter(|left| pod.bound() && !left.is_zero()) {
         Some(left) => Plan::wait(left),
         None => {
-            let excuse = pod.excuse("DeletionByPodGC", "PodGC: node no longer exists", now);
+            let excuse = pod.mark_disrupted("DeletionByPodGC", "PodGC: node no longer exists", now);
             Plan::of(excuse.into_iter().chain([pod.remove()]).collect())
         }
     }
 }
 
 impl PodCollector {
-    fn thin_out(&self, world: &Cache) -> Plan {
+    fn prune_finished(&self, world: &Cache) -> Plan {
         let surplus = world.finished_pods().len().saturating_sub(self.finished);
         let oldest = world.finished_pods().take(surplus);
         let pods = oldest.filter_map(|key| world.get::<Pod>(key));

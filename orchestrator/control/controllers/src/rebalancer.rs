@@ -27,11 +27,11 @@ const COMPONENT: &str = "rebalancer";
 /// The time a node must stay Ready before it receives pods, since it may fail again.
 const PROBATION: Duration = Duration::from_secs(300);
 /// The time after which a node no longer counts as new.
-const NOVELTY: Duration = Duration::from_secs(3600);
+const NEW_NODE_PERIOD: Duration = Duration::from_secs(3600);
 /// The interval between passes; roughly a pod's time to start and become ready.
-const PAUSE: Duration = Duration::from_secs(15);
+const INTERVAL: Duration = Duration::from_secs(15);
 /// Deployments examined per pass, round-robin. Each costs a scheduler scan of all nodes.
-const AT_ONCE: usize = 16;
+const BATCH_SIZE: usize = 16;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rebalancer;
@@ -47,35 +47,35 @@ impl Controller for Rebalancer {
         has_come.then(|| ObjectKey::new(Node::RESOURCE, "", "")).into_iter().collect()
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
     fn plan(&self, world: &Cache, _: &ObjectKey, now: Now) -> Plan {
         let returns = world.all::<Node>().filter_map(|(_, node)| ready_since(node));
-        let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NOVELTY);
+        let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NEW_NODE_PERIOD);
         match ages.max() {
             None => Plan::nothing(),
             Some(age) if age < PROBATION => Plan::wait(PROBATION.saturating_sub(age)),
-            Some(_) => look(world, now),
+            Some(_) => rebalance(world, now),
         }
     }
 }
 
-fn look(world: &Cache, now: Now) -> Plan {
-    let (mut plan, mut allowance) = (Plan::wait(PAUSE), EvictionBudget::default());
+fn rebalance(world: &Cache, now: Now) -> Plan {
+    let (mut plan, mut allowance) = (Plan::wait(INTERVAL), EvictionBudget::default());
     let all = world.all::<Deployment>().filter_map(|(_, it)| movable(world, it, now));
     let crowded: Vec<&PodCounts> = all.filter(|it| it.nodes().any(|(_, pods)| pods > 1)).collect();
-    let turns = crowded.len().div_ceil(AT_ONCE).max(1);
-    let turn = now.monotonic.div_duration_f64(PAUSE) as usize % turns;
-    for tally in crowded.into_iter().skip(turn * AT_ONCE).take(AT_ONCE) {
-        let Some((pod, to)) = better_off(world, tally, now) else { continue };
+    let turns = crowded.len().div_ceil(BATCH_SIZE).max(1);
+    let turn = now.monotonic.div_duration_f64(INTERVAL) as usize % turns;
+    for tally in crowded.into_iter().skip(turn * BATCH_SIZE).take(BATCH_SIZE) {
+        let Some((pod, to)) = find_move(world, tally, now) else { continue };
         let (Some(object), Ok(())) = (world.object(&pod.key), allowance.take(world, pod)) else {
             continue;
         };
         let message =
             format!("Evicted from node {} to spread its workload to {}", pod.node, to.name);
-        plan.push_told(
+        plan.push_with_event(
             Step::Evict { pod: (*pod.key).clone(), uid: object.uid().to_owned() },
             object.notice(COMPONENT, Severity::Normal, "Rebalanced", message),
         );
@@ -107,7 +107,7 @@ fn movable<'a>(world: &'a Cache, deployment: &'a Deployment, now: Now) -> Option
 }
 
 /// The oldest pod on the most loaded node and its target node, if it should move.
-fn better_off<'a>(
+fn find_move<'a>(
     world: &'a Cache,
     tally: &'a PodCounts,
     now: Now,
@@ -120,7 +120,7 @@ fn better_off<'a>(
     let to = scheduler::next_node(world, pod)?;
     let since = ready_since(to.node.as_ref()?)?;
     let is_new =
-        pod.metadata.created < since && (PROBATION..NOVELTY).contains(&elapsed(since, now));
+        pod.metadata.created < since && (PROBATION..NEW_NODE_PERIOD).contains(&elapsed(since, now));
     let fewer = counts().find(|(_, name)| *name.0 == to.name).map_or(0, |(pods, _)| pods);
     (is_new && fewer + 2 <= most).then_some((&**pod, to))
 }

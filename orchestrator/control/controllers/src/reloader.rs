@@ -35,7 +35,7 @@ impl Controller for Reloader {
     }
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let key = |object: &Object| asking(object).map(|_| (*object.key).clone());
+        let key = |object: &Object| opted_in(object).map(|_| (*object.key).clone());
         if !References::may_include(&change.key.resource) {
             return change.after.iter().filter_map(key).collect();
         }
@@ -50,7 +50,7 @@ impl Controller for Reloader {
 }
 
 /// The metadata and pod template of a workload that has opted in.
-pub(crate) fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
+pub(crate) fn opted_in(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
     let (metadata, template) = match &object.view {
         TypedView::Deployment(it) => (&it.metadata, &it.spec.template),
         TypedView::StatefulSet(it) => (&it.metadata, &it.spec.template),
@@ -62,7 +62,7 @@ pub(crate) fn asking(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)>
 }
 
 fn plan(world: &Cache, workload: &Object) -> Option<Plan> {
-    let (metadata, template) = asking(workload)?;
+    let (metadata, template) = opted_in(workload)?;
     let seen = annotation(metadata, SEEN).and_then(|text| serde_json::from_str(text).ok());
     let seen: BTreeMap<String, String> = seen.unwrap_or_default();
     let mut spec = json!(template.spec);
@@ -92,7 +92,7 @@ fn plan(world: &Cache, workload: &Object) -> Option<Plan> {
     patch["spec"]["template"]["metadata"]["annotations"][ROLLED] = revision.to_string().into();
     let (mut plan, message) =
         (Plan::nothing(), format!("Replacing the pods: {called} has changed"));
-    plan.push_told(
+    plan.push_with_event(
         step(patch),
         workload.notice(COMPONENT, Severity::Normal, "ConfigurationChanged", message),
     );

@@ -70,7 +70,7 @@ impl Controller for ReplicaSetController {
         workload(world.object(key)?).refused(verb, message)
     }
 
-    fn hindered(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
+    fn record_rejection(&self, world: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let object = world.object(&refusal.regarding.key)?;
         let before = object.view.replica_set()?.status.clone().unwrap_or_default();
         let mut after = before.clone();
@@ -131,7 +131,7 @@ fn scale(
             workload.create(&template, &name, plan);
         }
     } else if active > wanted {
-        let crowds = crowds(world, object);
+        let crowds = pods_per_node(world, object);
         let tallies = tallies.iter().map(|(_, tally)| &**tally);
         let surplus = (active - wanted).min(BURST);
         for pod in first_to_go(tallies, surplus, |node| crowds[node.index()]) {
@@ -141,18 +141,18 @@ fn scale(
 }
 
 /// Per-node counts of the workload's active pods: across all ReplicaSets of this one's owner, or in this one alone.
-fn crowds(world: &Cache, set: &Object) -> Vec<usize> {
+fn pods_per_node(world: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| world.dependents(uid));
     let siblings = siblings.filter(|object| ReplicaSet::of(&object.view).is_some());
     let mut uids: Vec<&str> = siblings.map(Object::uid).chain([set.uid()]).collect();
     uids.sort_unstable();
     uids.dedup();
-    let mut crowds = vec![0; world.nodes().len()];
+    let mut pods_per_node = vec![0; world.nodes().len()];
     for (_, tally) in uids.into_iter().flat_map(|uid| world.tallies_of(&set.key.namespace, uid)) {
-        tally.nodes().for_each(|(node, pods)| crowds[node.index()] += pods);
+        tally.nodes().for_each(|(node, pods)| pods_per_node[node.index()] += pods);
     }
-    crowds
+    pods_per_node
 }
 
 fn report(object: &Object, set: &ReplicaSet, tallies: &PodGroups<'_>, now: Now, plan: &mut Plan) {

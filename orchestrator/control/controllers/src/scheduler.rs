@@ -121,10 +121,13 @@ pub(crate) fn pending(world: &Cache) -> [usize; 3] {
 }
 
 /// The nodes, sorted by name, on which a pod would fit if volume replica locations were ignored.
-pub(crate) fn nodes_but_for_copies<'a>(world: &'a Cache, pod: &'a Pod) -> Vec<&'a NodeInfo> {
+pub(crate) fn feasible_nodes_ignoring_replicas<'a>(
+    world: &'a Cache,
+    pod: &'a Pod,
+) -> Vec<&'a NodeInfo> {
     let candidates = candidates::Candidates::new(world);
     let mut group = pod_group::PodGroup::new(&candidates, &pod.likeness, &pod.spec);
-    group.volumes.overlook_copies();
+    group.volumes.ignore_replicas();
     let fitting = (0..candidates.nodes.len()).filter(|it| group.score(&candidates, *it).is_some());
     fitting.map(|node| candidates.nodes[node].book).collect()
 }

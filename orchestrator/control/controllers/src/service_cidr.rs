@@ -55,8 +55,8 @@ impl Controller for ServiceCidrController {
             return Plan::nothing();
         };
         if !object.terminating() {
-            let told = ("True", "Ready", "Services get addresses of this range");
-            return Plan::of(tell(object, range, told, now).into_iter().collect());
+            let desired = ("True", "Ready", "Services get addresses of this range");
+            return Plan::of(update_condition(object, range, desired, now).into_iter().collect());
         }
         if !object.metadata.has_finalizer(FINALIZER) {
             return Plan::nothing();
@@ -68,8 +68,8 @@ impl Controller for ServiceCidrController {
                     "Service {}/{} still has an address of this range",
                     service.namespace, service.name
                 );
-                let told = ("False", "Terminating", why.as_str());
-                Plan::of(tell(object, range, told, now).into_iter().collect())
+                let desired = ("False", "Terminating", why.as_str());
+                Plan::of(update_condition(object, range, desired, now).into_iter().collect())
             }
         }
     }
@@ -90,7 +90,8 @@ fn user<'a>(world: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'
     let own: Vec<Cidr> = cidrs(range).collect();
     let others = all(world).filter(|(other, _)| other.key != object.key && !other.terminating());
     let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
-    let gives = |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.gives(address));
+    let gives =
+        |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.is_allocatable(address));
     let needs = |service: &Service| {
         addresses(service).into_iter().any(|it| gives(&own, it) && !gives(&others, it))
     };
@@ -98,7 +99,7 @@ fn user<'a>(world: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'
 }
 
 /// Updates the `Ready` condition if it is out of date.
-fn tell(
+fn update_condition(
     object: &Object,
     range: &ServiceCIDR,
     (status, reason, message): (&str, &str, &str),
@@ -106,10 +107,10 @@ fn tell(
 ) -> Option<Step> {
     let conditions = range.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let (own, others): (Vec<_>, Vec<_>) = conditions.partition(|it| it.type_ == READY);
-    let is_told = |it: &&&podium_types::k8s::apimachinery::pkg::apis::meta::v1::Condition| {
+    let is_current = |it: &&&podium_types::k8s::apimachinery::pkg::apis::meta::v1::Condition| {
         (it.status.as_str(), it.reason.as_str(), it.message.as_str()) == (status, reason, message)
     };
-    if own.iter().any(|it| is_told(&it)) {
+    if own.iter().any(|it| is_current(&it)) {
         return None;
     }
     let since = own

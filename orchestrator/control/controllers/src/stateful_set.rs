@@ -52,12 +52,13 @@ impl Controller for StatefulSetController {
         keys
     }
 
-    fn breadth(&self, world: &Cache, key: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         world.object(key).map_or(0, |object| world.dependents_count(object.uid()))
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = world.whole::<StatefulSet>(key).filter(|(object, _)| !object.terminating());
+        let found =
+            world.get_with_object::<StatefulSet>(key).filter(|(object, _)| !object.terminating());
         let Some((object, set)) = found else { return Plan::nothing() };
         plan(world, object, set, now).unwrap_or_else(|first| first)
     }
@@ -123,13 +124,14 @@ fn plan(world: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<P
         settled: settled.unwrap_or(history.latest),
         latest: history.latest,
     };
-    let owners =
-        roll.claims.settle(&roll.wanted, roll.members.iter().map(|(at, it)| (*at, it.pod)));
+    let owners = roll
+        .claims
+        .reconcile_owners(&roll.wanted, roll.members.iter().map(|(at, it)| (*at, it.pod)));
     if !owners.is_empty() {
         return Err(Plan::of(owners));
     }
-    if roll.fill(now, &mut plan) && roll.shed(&mut plan) {
-        roll.renew(&mut plan);
+    if roll.scale_up(now, &mut plan) && roll.scale_down(&mut plan) {
+        roll.rolling_update(&mut plan);
     }
     let needed = |revision: Revision<'_>| {
         revision.name() == roll.settled.name() || roll.count(|member| member.is_of(revision)) > 0
@@ -146,14 +148,14 @@ fn ordinal(set: &Object, pod: &Pod) -> Option<usize> {
 
 impl StatefulSetSync<'_> {
     /// Ensures that every ordinal has a viable pod. Returns whether the next phase may run.
-    fn fill(&self, now: Now, plan: &mut Plan) -> bool {
+    fn scale_up(&self, now: Now, plan: &mut Plan) -> bool {
         let burst = burst_of(self.settled.data()).min(burst_of(self.latest.data()));
         for ordinal in self.wanted.clone() {
             match self.members.get(&ordinal) {
                 None => self.create(ordinal, plan),
                 Some(member) if member.available => continue,
                 Some(Member { pod, .. }) if pod.finished() => {
-                    self.workload.clear_away(pod, now, plan);
+                    self.workload.delete_finished(pod, now, plan);
                 }
                 Some(Member { pod, .. }) if pod.terminating() => {
                     plan.steps.extend(
@@ -166,7 +168,7 @@ impl StatefulSetSync<'_> {
                         self.claims.provide(ordinal, plan);
                     }
                     let is_outdated =
-                        self.renewed().contains(&ordinal) && !member.is_of(self.latest);
+                        self.update_range().contains(&ordinal) && !member.is_of(self.latest);
                     let may_recover = self.ordered
                         && member.is_of(self.settled)
                         && member.pod.phase != Phase::Pending;
@@ -183,13 +185,15 @@ impl StatefulSetSync<'_> {
     }
 
     /// Deletes the pods outside the desired ordinals. Returns whether the next phase may run.
-    fn shed(&self, plan: &mut Plan) -> bool {
+    fn scale_down(&self, plan: &mut Plan) -> bool {
         let surplus =
             self.members.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
         for (ordinal, member) in surplus.take(BURST) {
             // Of several unavailable pods, the highest may be the one that the others are waiting for.
-            let others_ail = || self.members.range(..*ordinal).any(|(_, other)| !other.available);
-            let waits = self.ordered && member.pod.bound() && !member.available && others_ail();
+            let others_unavailable =
+                || self.members.range(..*ordinal).any(|(_, other)| !other.available);
+            let waits =
+                self.ordered && member.pod.bound() && !member.available && others_unavailable();
             if !member.pod.terminating() && (!waits || member.pod.finished()) {
                 self.workload.delete(member.pod, plan);
             }
@@ -201,12 +205,13 @@ impl StatefulSetSync<'_> {
     }
 
     /// Deletes outdated pods, within `maxUnavailable`.
-    fn renew(&self, plan: &mut Plan) {
+    fn rolling_update(&self, plan: &mut Plan) {
         let rolling = self.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         let most = share(rolling.and_then(|it| it.max_unavailable.as_ref()), self.wanted.len());
         let serving = |range| self.members.range(range).map(|(_, it)| it).filter(|it| it.available);
         let missed = self.wanted.len() - serving(self.wanted.clone()).count();
-        let outdated = serving(self.renewed()).rev().filter(|member| !member.is_of(self.latest));
+        let outdated =
+            serving(self.update_range()).rev().filter(|member| !member.is_of(self.latest));
         for member in outdated.take(most.unwrap_or(1).saturating_sub(missed).min(BURST)) {
             self.workload.delete(member.pod, plan);
         }
@@ -219,7 +224,7 @@ impl StatefulSetSync<'_> {
     }
 
     /// The ordinals whose pods are replaced when the template changes.
-    fn renewed(&self) -> Range<usize> {
+    fn update_range(&self) -> Range<usize> {
         match self.spec.update_strategy.as_ref().and_then(|it| it.type_.as_deref()) {
             Some("OnDelete") => 0..0,
             _ => self.partition()..self.wanted.end,

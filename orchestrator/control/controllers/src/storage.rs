@@ -69,7 +69,7 @@ pub(crate) fn users<'a>(world: &'a Cache, claim: &'a Claim) -> impl Iterator<Ite
 }
 
 /// Whether a node has been declared shut down: its Node is deleted, or is not Ready and tainted out-of-service.
-pub(crate) fn is_off(node: Option<&Node>) -> bool {
+pub(crate) fn is_out_of_service(node: Option<&Node>) -> bool {
     node.is_none_or(|node| {
         !filter::ready(node) && taint::all(node).any(|taint| taint.key == OUT_OF_SERVICE)
     })
@@ -85,14 +85,14 @@ pub(crate) fn listed(node: &Node) -> impl Iterator<Item = &str> {
 type EventMessage = (Severity, &'static str, String);
 
 /// Emits an Event that explains a wait, unless that Event already exists.
-pub(crate) fn tell(
+pub(crate) fn emit_once(
     world: &Cache,
     about: &ObjectKey,
     component: &'static str,
-    word: EventMessage,
+    event: EventMessage,
 ) -> Plan {
-    let notice = world.object(about).map(|it| it.notice(component, word.0, word.1, word.2));
-    let news = notice.filter(|notice| world.object(&notice.key()).is_none());
-    let reports = news.map(|notice| Report { notice, of: None }).into_iter().collect();
+    let notice = world.object(about).map(|it| it.notice(component, event.0, event.1, event.2));
+    let fresh = notice.filter(|notice| world.object(&notice.key()).is_none());
+    let reports = fresh.map(|notice| Report { notice, of: None }).into_iter().collect();
     Plan { reports, ..Plan::nothing() }
 }

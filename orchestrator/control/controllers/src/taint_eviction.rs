@@ -53,7 +53,7 @@ impl Controller for TaintEviction {
         vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 
@@ -122,8 +122,8 @@ fn seconds(toleration: &Toleration) -> Option<Duration> {
 fn evict(world: &Cache, pod: &Pod, now: Now, plan: &mut Plan) {
     let Some(object) = world.object(&pod.key) else { return };
     let why = "Taint manager: deleting due to NoExecute taint";
-    plan.steps.extend(pod.excuse("DeletionByTaintManager", why, now));
+    plan.steps.extend(pod.mark_disrupted("DeletionByTaintManager", why, now));
     let message = format!("Marking for deletion Pod {}/{}", pod.key.namespace, pod.key.name);
     let notice = object.notice(COMPONENT, Severity::Normal, "TaintManagerEviction", message);
-    plan.push_told(pod.delete(), notice);
+    plan.push_with_event(pod.delete(), notice);
 }

@@ -84,7 +84,7 @@ fn allotment_key(name: &str) -> ObjectKey {
 }
 
 fn allotment<'a>(world: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotment)> {
-    world.whole::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
+    world.get_with_object::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
 }
 
 /// The name of a PV's Allotment, if the PV uses a built-in driver.
@@ -103,7 +103,7 @@ fn unique_names(handle: &str) -> impl Iterator<Item = String> {
 }
 
 /// The backing objects that a change may affect: the changed one, or those of a node that was added, removed or changed readiness.
-fn touched<'a>(world: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
+fn affected<'a>(world: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
     let name = change.key.name.as_str();
     let mut all: Vec<_> =
         change.sides().filter_map(BackingVolume::of).map(|it| (name, it)).collect();
@@ -113,8 +113,8 @@ fn touched<'a>(world: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVol
         let its = allotments.filter(|(_, it)| it.spec.node_name == name || it.spec.nfs.is_some());
         all.extend(its.map(|(key, it)| (key.name.as_str(), BackingVolume::Single(it))));
     }
-    if is_gone || replicated::place_changed(change) || capacity::room_changed(change) {
-        let named = replicated::kept_by(world, name)
+    if is_gone || replicated::placement_changed(change) || capacity::capacity_changed(change) {
+        let named = replicated::volumes_on_node(world, name)
             .filter_map(|it| Some((it.metadata.name.as_deref()?, it)));
         all.extend(named.map(|(name, it)| (name, BackingVolume::Replicated(it))));
     }
@@ -127,7 +127,7 @@ fn readiness_changed(change: &Change) -> bool {
 }
 
 /// Chooses the node that creates and removes NFS directories: any Ready node, preferably a voter.
-fn messenger(world: &Cache) -> Option<&str> {
+fn nfs_provisioning_node(world: &Cache) -> Option<&str> {
     let ready = world.all::<Node>().filter(|(_, node)| filter::ready(node));
     let votes = |node: &Node| {
         node.metadata

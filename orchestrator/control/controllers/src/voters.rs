@@ -66,21 +66,21 @@ pub struct Members {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Complete the pending joint configuration.
-    Settle,
+    FinishJoint,
     /// Add a machine as a learner.
-    Learn {
+    AddLearner {
         /// The machine's name.
         name: String,
         /// The machine's public identity key.
         key: String,
     },
     /// Transfer leadership before the leader is removed.
-    HandOver {
+    TransferLeadership {
         /// The new leader's member ID.
         to: u64,
     },
     /// Make exactly these existing members the voters. Other former voters leave the membership.
-    Elect {
+    SetVoters {
         /// The new voters' member IDs.
         voters: BTreeSet<u64>,
         /// The names of the promoted machines.
@@ -89,7 +89,7 @@ pub enum Change {
         leave: Vec<String>,
     },
     /// Remove a learner.
-    Dismiss {
+    RemoveLearner {
         /// The learner's member ID.
         member: u64,
     },
@@ -121,18 +121,18 @@ impl Default for VoterTimeouts {
 }
 
 /// The default maximum number of voters. Five tolerate two simultaneous failures, and more would slow every write.
-const MOST: usize = 5;
+const MAX_VOTERS: usize = 5;
 
 /// The voter selector of one leadership term, which tracks each machine's availability.
 #[derive(Debug, Clone)]
 pub struct VoterSelector {
-    patience: VoterTimeouts,
+    timeouts: VoterTimeouts,
     /// A voter is never replaced before its pods are evicted.
     eviction_delay: Duration,
     /// The maximum number of voters.
-    most: usize,
+    max_voters: usize,
     /// By identity key.
-    attendance: BTreeMap<String, Presence>,
+    availability: BTreeMap<String, Presence>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -142,11 +142,11 @@ struct Presence {
 }
 
 impl VoterSelector {
-    /// Creates a selector with no history. `most` overrides the default maximum number of voters.
+    /// Creates a selector with no history. `max_voters` overrides the default maximum number of voters.
     #[must_use]
-    pub fn new(patience: VoterTimeouts, most: Option<usize>) -> Self {
-        let most = most.unwrap_or(MOST).max(1);
-        Self { patience, eviction_delay: Duration::ZERO, most, attendance: BTreeMap::new() }
+    pub fn new(timeouts: VoterTimeouts, max_voters: Option<usize>) -> Self {
+        let max_voters = max_voters.unwrap_or(MAX_VOTERS).max(1);
+        Self { timeouts, eviction_delay: Duration::ZERO, max_voters, availability: BTreeMap::new() }
     }
 
     /// Sets the cluster's [eviction delay](crate::node_health::eviction_delay), the lower bound of [`VoterTimeouts::away`].
@@ -155,64 +155,66 @@ impl VoterSelector {
     }
 
     /// Updates availability and returns the next change. The previous change must have completed or failed.
-    pub fn look(
+    pub fn reconcile(
         &mut self,
         members: &Members,
         machines: &[VoterCandidate],
         now: Duration,
     ) -> Option<Change> {
-        let people = self.people(members, machines, now);
+        let participants = self.participants(members, machines, now);
         if members.unsettled {
-            return Some(Change::Settle);
+            return Some(Change::FinishJoint);
         }
-        let away = self.patience.away.max(self.eviction_delay);
+        let away = self.timeouts.away.max(self.eviction_delay);
         Selection {
-            people: &people,
-            most: self.most,
-            patience: VoterTimeouts { away, ..self.patience },
+            people: &participants,
+            most: self.max_voters,
+            patience: VoterTimeouts { away, ..self.timeouts },
         }
         .next()
     }
 
     /// Merges members and machines, each with the duration of its current availability state.
-    fn people(
+    fn participants(
         &mut self,
         members: &Members,
         machines: &[VoterCandidate],
         now: Duration,
     ) -> Vec<Participant> {
-        let mut people: Vec<Participant> = machines.iter().map(Participant::of).collect();
+        let mut participants: Vec<Participant> = machines.iter().map(Participant::of).collect();
         for (id, member) in &members.all {
-            let known = people.iter_mut().find(|it| it.key == member.key);
-            let person = match known {
-                Some(person) => person,
+            let known = participants.iter_mut().find(|it| it.key == member.key);
+            let participant = match known {
+                Some(participant) => participant,
                 None => {
-                    people.push(Participant::stranger(member));
-                    let Some(person) = people.last_mut() else { continue };
-                    person
+                    participants.push(Participant::without_machine(member));
+                    let Some(participant) = participants.last_mut() else { continue };
+                    participant
                 }
             };
-            person.member = Some(*id);
-            person.votes = member.votes;
-            person.follows = member.follows || *id == members.leader;
-            person.leads = *id == members.leader;
+            participant.member = Some(*id);
+            participant.votes = member.votes;
+            participant.follows = member.follows || *id == members.leader;
+            participant.leads = *id == members.leader;
         }
-        let before = std::mem::take(&mut self.attendance);
-        for person in &mut people {
-            let here = if person.member.is_some() { person.follows } else { person.fit };
-            let known = before.get(&person.key).copied().filter(|known| known.here == here);
-            let attendance = known.unwrap_or(Presence { here, since: now });
-            person.span = now.saturating_sub(attendance.since);
-            self.attendance.insert(person.key.clone(), attendance);
+        let before = std::mem::take(&mut self.availability);
+        for participant in &mut participants {
+            let here =
+                if participant.member.is_some() { participant.follows } else { participant.fit };
+            let known = before.get(&participant.key).copied().filter(|known| known.here == here);
+            let availability = known.unwrap_or(Presence { here, since: now });
+            participant.span = now.saturating_sub(availability.since);
+            self.availability.insert(participant.key.clone(), availability);
         }
         if planted_bugs::active(Bug::LetAnybodyVote) {
             let may = |it: &VoterEligibility| {
                 !matches!(it, VoterEligibility::Denied | VoterEligibility::Expelled)
             };
-            for person in &mut people {
-                person.voting = person.voting.filter(may).or(Some(VoterEligibility::Allowed));
+            for participant in &mut participants {
+                participant.voting =
+                    participant.voting.filter(may).or(Some(VoterEligibility::Allowed));
             }
         }
-        people
+        participants
     }
 }

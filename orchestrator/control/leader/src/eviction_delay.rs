@@ -25,7 +25,13 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
         (Some(_), Some(_)) => Step::Patch { key, subresource: None, patch: object },
         (Some(_), None) => return Ok(()),
     };
-    match step_executor::make(&pipeline.unhindered(), &User::system("bootstrap"), step).await {
+    match step_executor::make(
+        &pipeline.without_dynamic_admission(),
+        &User::system("bootstrap"),
+        step,
+    )
+    .await
+    {
         // A rejection would repeat, and must not keep the controllers from starting.
         Err(status) if matches!(status.code, 403 | 422) => {
             tracing::error!("cannot apply cluster.nodeEvictionSeconds: {}", status.message);

@@ -20,12 +20,12 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 /// The response size allowed for reasons, on top of twice the request size (Go also writes empty fields).
-const ANSWER_BYTES: usize = 1024 * 1024;
+const RESPONSE_SLACK_BYTES: usize = 1024 * 1024;
 /// The maximum extender score of a node.
-const MOST_POINTS: i64 = 10;
+const MAX_SCORE: i64 = 10;
 /// Limits on the number and length of extender messages, which go into a pod condition and an Event.
-const MOST_REASONS: usize = 4;
-const MOST_LETTERS: usize = 200;
+const MAX_REASONS: usize = 4;
+const MAX_REASON_CHARS: usize = 200;
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -88,14 +88,15 @@ pub(crate) async fn ask(pipeline: Pipeline, question: ExtenderRequest) -> Extend
 }
 
 /// The outcome of an extender failure; `None` if the extender is ignorable.
-fn failure(extender: &Extender, deed: &str, why: &str) -> Option<Outcome> {
-    let message = format!("the extender {:?} has failed to {deed}: {}", extender.name, short(why));
+fn failure(extender: &Extender, operation: &str, why: &str) -> Option<Outcome> {
+    let message =
+        format!("the extender {:?} has failed to {operation}: {}", extender.name, short(why));
     tracing::debug!(message);
     (!extender.ignorable).then_some(Outcome::Failed(message))
 }
 
 fn short(text: &str) -> String {
-    text.chars().take(MOST_LETTERS).collect()
+    text.chars().take(MAX_REASON_CHARS).collect()
 }
 
 struct ExtenderClient<'a> {
@@ -134,29 +135,29 @@ impl ExtenderClient<'_> {
 
     async fn filter(&self, extender: &Extender, advice: &mut ExtenderScores) -> Result<(), String> {
         let body = self.arguments(extender, advice).await?;
-        let said: FilterResult = self.post(extender, &extender.filter_verb, body).await?;
-        if let Some(error) = said.error.filter(|error| !error.is_empty()) {
+        let response: FilterResult = self.post(extender, &extender.filter_verb, body).await?;
+        if let Some(error) = response.error.filter(|error| !error.is_empty()) {
             return Err(error);
         }
-        let passed: BTreeSet<String> = match said.node_names.filter(|_| extender.node_cache_capable)
-        {
-            Some(names) => names.into_iter().collect(),
-            None => {
-                let nodes = said.nodes.and_then(|nodes| nodes.items).into_iter().flatten();
-                nodes.map(|node| node.metadata.name).collect()
-            }
-        };
+        let passed: BTreeSet<String> =
+            match response.node_names.filter(|_| extender.node_cache_capable) {
+                Some(names) => names.into_iter().collect(),
+                None => {
+                    let nodes = response.nodes.and_then(|nodes| nodes.items).into_iter().flatten();
+                    nodes.map(|node| node.metadata.name).collect()
+                }
+            };
         if let Some(other) = passed.iter().find(|name| !advice.nodes.contains_key(name.as_str())) {
             return Err(format!(
                 "the response contains node {other:?}, which was not in the request"
             ));
         }
-        let failed = [said.failed_and_unresolvable_nodes, said.failed_nodes];
+        let failed = [response.failed_and_unresolvable_nodes, response.failed_nodes];
         let ExtenderScores { nodes, reasons } = advice;
         for node in nodes.keys().filter(|node| !passed.contains(&***node)) {
             let why = failed.iter().flatten().find_map(|failed| failed.get(&**node));
             let why = why.map(|why| short(why)).filter(|why| !why.is_empty());
-            let why = why.filter(|why| reasons.len() < MOST_REASONS || reasons.contains_key(why));
+            let why = why.filter(|why| reasons.len() < MAX_REASONS || reasons.contains_key(why));
             let why = why.unwrap_or_else(|| "node(s) were refused by an extender".to_owned());
             *reasons.entry(why).or_default() += 1;
         }
@@ -170,10 +171,12 @@ impl ExtenderClient<'_> {
         advice: &mut ExtenderScores,
     ) -> Result<(), String> {
         let body = self.arguments(extender, advice).await?;
-        let said: Vec<HostPriority> = self.post(extender, &extender.prioritize_verb, body).await?;
-        let said: BTreeMap<String, i64> = said.into_iter().map(|it| (it.host, it.score)).collect();
+        let response: Vec<HostPriority> =
+            self.post(extender, &extender.prioritize_verb, body).await?;
+        let response: BTreeMap<String, i64> =
+            response.into_iter().map(|it| (it.host, it.score)).collect();
         for (node, points) in &mut advice.nodes {
-            let given = said.get(&**node).map_or(0, |it| (*it).clamp(0, MOST_POINTS));
+            let given = response.get(&**node).map_or(0, |it| (*it).clamp(0, MAX_SCORE));
             *points = points.saturating_add(extender.weight.saturating_mul(given));
         }
         Ok(())
@@ -182,9 +185,9 @@ impl ExtenderClient<'_> {
     async fn bind(&self, extender: &Extender, uid: &str, node: &str) -> Result<(), String> {
         let ObjectKey { namespace, name, .. } = self.pod;
         let body = json!({"PodName": name, "PodNamespace": namespace, "PodUID": uid, "Node": node});
-        let said: BindingResult =
+        let response: BindingResult =
             self.post(extender, &extender.bind_verb, body.to_string().into()).await?;
-        said.error.filter(|error| !error.is_empty()).map_or(Ok(()), Err)
+        response.error.filter(|error| !error.is_empty()).map_or(Ok(()), Err)
     }
 
     /// Builds the request body from the pod and the remaining nodes, as the API serves them.
@@ -228,9 +231,11 @@ impl ExtenderClient<'_> {
         let (ServerLocation::Url(front) | ServerLocation::Service { path: front, .. }) =
             &mut callee.place;
         *front = format!("{}/{}", front.trim_end_matches('/'), verb.trim_start_matches('/'));
-        let patience =
-            CallLimits { time: extender.timeout(), answer_bytes: 2 * body.len() + ANSWER_BYTES };
-        let answer = self.pipeline.outside().callbacks.post(&callee, body.into(), patience).await;
+        let limits = CallLimits {
+            time: extender.timeout(),
+            response_bytes_max: 2 * body.len() + RESPONSE_SLACK_BYTES,
+        };
+        let answer = self.pipeline.outside().callbacks.post(&callee, body.into(), limits).await;
         let answer = answer.map_err(|error| error.to_string())?;
         serde_json::from_slice(&answer)
             .map_err(|error| format!("cannot decode the response: {error}"))

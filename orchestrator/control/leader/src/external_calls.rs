@@ -15,10 +15,15 @@ use podium_types::validation::Cause;
 use serde_json::Value;
 
 /// Wraps the pipeline for one run, to report when the run starts and stops waiting.
-pub(crate) fn telling(pipeline: Pipeline, run: RunId, tell: UnboundedSender<Input>) -> Pipeline {
+pub(crate) fn with_wait_tracking(
+    pipeline: Pipeline,
+    run: RunId,
+    sender: UnboundedSender<Input>,
+) -> Pipeline {
     let outside = pipeline.outside().clone();
-    let telling = Arc::new(WaitNotifier { outside, run, calls: AtomicUsize::new(0), tell });
-    pipeline.with_callbacks(telling.clone()).with_expressions(telling)
+    let with_wait_tracking =
+        Arc::new(WaitNotifier { outside, run, calls: AtomicUsize::new(0), sender });
+    pipeline.with_callbacks(with_wait_tracking.clone()).with_expressions(with_wait_tracking)
 }
 
 struct WaitNotifier {
@@ -26,26 +31,26 @@ struct WaitNotifier {
     run: RunId,
     /// The number of calls in flight.
     calls: AtomicUsize,
-    tell: UnboundedSender<Input>,
+    sender: UnboundedSender<Input>,
 }
 
 impl WaitNotifier {
     fn during<'a, T: Send + 'a>(&'a self, call: BoxFuture<'a, T>) -> BoxFuture<'a, T> {
         Box::pin(async move {
             if self.calls.fetch_add(1, Ordering::Relaxed) == 0 {
-                self.say(true);
+                self.notify(true);
             }
             let answer = call.await;
             if self.calls.fetch_sub(1, Ordering::Relaxed) == 1 {
-                self.say(false);
+                self.notify(false);
             }
             answer
         })
     }
 
-    fn say(&self, waits: bool) {
+    fn notify(&self, waits: bool) {
         // The receiver is gone once the term has ended.
-        let _ = self.tell.unbounded_send(Input::Waiting { run: self.run, waits });
+        let _ = self.sender.unbounded_send(Input::Waiting { run: self.run, waits });
     }
 }
 

@@ -55,7 +55,7 @@ use term::Term;
 
 /// The retry delay after a failed start or a closed watch. Failing reads and writes take seconds anyway, so this only keeps an immediate
 /// rejection from becoming a hot loop.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The dependencies of the controller manager.
 #[derive(Clone)]
@@ -89,7 +89,7 @@ pub trait LeaderEnv: Send + Sync {
     }
 
     /// Driver inputs other than store events. The controllers restart when this stream ends.
-    fn told(&self) -> BoxStream<'static, Input> {
+    fn inputs(&self) -> BoxStream<'static, Input> {
         futures::stream::pending().boxed()
     }
 
@@ -143,7 +143,7 @@ pub async fn run(leading: ControllerManager, surroundings: Arc<dyn LeaderEnv>) -
         }
         surroundings.at_rest(false);
         if leading.store.standing() == standing {
-            surroundings.sleep(AGAIN).await;
+            surroundings.sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -9,7 +9,7 @@ use futures::channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use futures::future::{BoxFuture, Fuse, join, join_all, pending};
 use futures::stream::{BoxStream, FuturesUnordered, Peekable};
 use futures::{FutureExt, StreamExt, select_biased};
-use podium_api::host_traits::let_others_run;
+use podium_api::host_traits::yield_now;
 use podium_api::panics::COMPONENT;
 use podium_api::{Pipeline, Status, User, bootstrap, scaling, step_executor};
 use podium_controllers::autoscaler::Summaries;
@@ -24,16 +24,16 @@ use crate::planted_bugs::{self, Bug};
 use crate::scheduler_metrics::SchedulingCycle;
 use crate::term_store::TermStore;
 use crate::voters::TermVoters;
-use crate::{AGAIN, ControllerManager, LeaderEnv, eviction_delay, extenders, external_calls};
+use crate::{ControllerManager, LeaderEnv, RETRY_DELAY, eviction_delay, extenders, external_calls};
 
 /// The store prefix of API objects.
 const ROOT: &str = "/registry/";
 
 /// Maximum watch events per driver step: a few milliseconds of work, after which heartbeats and responses are handled.
-const MOST_EVENTS: usize = 256;
+const MAX_EVENTS_PER_STEP: usize = 256;
 
 /// Maximum concurrent node stats requests. Each uses a connection.
-const MOST_MEASURED: usize = 64;
+const MAX_STATS_REQUESTS: usize = 64;
 
 /// The output of an in-flight action; `None` for fire-and-forget work.
 type TaskResult = Option<Input>;
@@ -47,7 +47,7 @@ pub(crate) struct Term<'a> {
     watch: Watch,
     told: Peekable<BoxStream<'static, Input>>,
     /// The driver's in-flight actions.
-    under_way: FuturesUnordered<BoxFuture<'static, TaskResult>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, TaskResult>>,
     /// The channel on which runs report that they are waiting.
     waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
     /// Completes when the term ends or the API server addresses change.
@@ -82,7 +82,7 @@ impl<'a> Term<'a> {
         let deposed = store.standing_other_than(standing).map(drop).boxed();
         let moved = surroundings.servers_other_than(servers);
         let over = async move { drop(futures::future::select(deposed, moved).await) };
-        let driver = Driver::new(controllers(&leading.settings), world_of(&view));
+        let driver = Driver::new(controllers(&leading.settings), cache_of(&view));
         let driver = surroundings.prepare(driver, pipeline.now());
         let now = pipeline.now().monotonic;
         Ok(Self {
@@ -91,8 +91,8 @@ impl<'a> Term<'a> {
             driver,
             seats: leading.seats.clone().map(|seats| TermVoters::new(seats, now)),
             watch,
-            told: surroundings.told().peekable(),
-            under_way: FuturesUnordered::new(),
+            told: surroundings.inputs().peekable(),
+            in_flight: FuturesUnordered::new(),
             waiting: mpsc::unbounded(),
             over: over.boxed().fuse(),
         })
@@ -122,7 +122,7 @@ impl<'a> Term<'a> {
             };
             let amount = self.step(input);
             self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
-            self.look_at_seats();
+            self.reconcile_voters();
             self.surroundings.working(amount).await;
         }
     }
@@ -132,7 +132,7 @@ impl<'a> Term<'a> {
     async fn listen(&mut self) -> bool {
         loop {
             // An executor's cooperative budget can make a non-empty stream look empty once, so yield and check again.
-            let_others_run().await;
+            yield_now().await;
             let mut has_heard = false;
             while let Some(told) = self.told.next().now_or_never() {
                 let Some(input) = told else { return false };
@@ -149,15 +149,15 @@ impl<'a> Term<'a> {
     /// other sources.
     async fn next(&mut self) -> TermEvent {
         let now = self.pipeline.now().monotonic;
-        let seats = self.seats.as_ref().and_then(|seats| seats.next_look(self.driver.world()));
+        let seats = self.seats.as_ref().and_then(|seats| seats.next_reconcile(self.driver.world()));
         let mut woken = match self.driver.next_wake().into_iter().chain(seats).min() {
             Some(at) => self.surroundings.sleep(at.saturating_sub(now)),
             None => pending().boxed(),
         }
         .fuse();
-        let under_way = &mut self.under_way;
+        let in_flight = &mut self.in_flight;
         let answered = async move {
-            match under_way.next().await {
+            match in_flight.next().await {
                 Some(answer) => answer,
                 None => pending().await,
             }
@@ -178,7 +178,7 @@ impl<'a> Term<'a> {
     /// Batches a watch event with those already queued behind it.
     fn observed(&mut self, first: Arc<WatchEvent>) -> Input {
         let mut events: Vec<ObjectEvent> = event_of(&first).into_iter().collect();
-        while events.len() < MOST_EVENTS {
+        while events.len() < MAX_EVENTS_PER_STEP {
             match self.watch.next().now_or_never() {
                 Some(Ok(event)) => events.extend(event_of(&event)),
                 // An error is returned again by the next call.
@@ -189,10 +189,10 @@ impl<'a> Term<'a> {
     }
 
     /// Starts a Raft membership change if one is due.
-    fn look_at_seats(&mut self) {
+    fn reconcile_voters(&mut self) {
         let look = |seats: &mut TermVoters| seats.look(self.driver.world(), &self.pipeline);
         if let Some(change) = self.seats.as_mut().and_then(look) {
-            self.under_way.push(change.map(|()| None).boxed());
+            self.in_flight.push(change.map(|()| None).boxed());
         }
     }
 
@@ -202,11 +202,11 @@ impl<'a> Term<'a> {
             Input::Observed { events, .. } => events.len(),
             Input::Finished { results, .. } => results.len(),
             Input::Measured(summaries) => summaries.len(),
-            Input::Found(findings) => findings.answers.len(),
+            Input::Found(findings) => findings.results.len(),
             Input::Fenced { .. }
             | Input::Waiting { .. }
             | Input::Consulted(_)
-            | Input::Heard(_)
+            | Input::Heartbeat(_)
             | Input::Woken => 0,
         };
         let now = self.pipeline.now();
@@ -224,7 +224,8 @@ impl<'a> Term<'a> {
         let pipeline = self.pipeline.clone();
         let future = match action {
             Action::Run { run, controller, calls, .. } => {
-                let pipeline = external_calls::telling(pipeline, run, self.waiting.0.clone());
+                let pipeline =
+                    external_calls::with_wait_tracking(pipeline, run, self.waiting.0.clone());
                 let pass = SchedulingCycle::of(controller, &calls);
                 let surroundings = Arc::clone(self.surroundings);
                 async move {
@@ -262,7 +263,7 @@ impl<'a> Term<'a> {
                 return self.surroundings.unreadable(&key, &reason);
             }
         };
-        self.under_way.push(future);
+        self.in_flight.push(future);
     }
 }
 
@@ -357,7 +358,7 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
                 tracing::debug!(message = status.message, "barrier write failed; retrying");
             }
         }
-        surroundings.sleep(AGAIN).await;
+        surroundings.sleep(RETRY_DELAY).await;
     }
 }
 
@@ -367,7 +368,7 @@ async fn measure(surroundings: Arc<dyn LeaderEnv>, nodes: BTreeSet<Arc<str>>) ->
     for node in nodes {
         questions.push(surroundings.measure(&node).map(|summary| Some((node, summary?))).boxed());
     }
-    let mut answers = futures::stream::iter(questions).buffer_unordered(MOST_MEASURED);
+    let mut answers = futures::stream::iter(questions).buffer_unordered(MAX_STATS_REQUESTS);
     let mut summaries = Summaries::new();
     while let Some(answer) = answers.next().await {
         summaries.extend(answer);
@@ -382,8 +383,8 @@ async fn inquire(
     inquiry: MetricsRequest,
 ) -> Input {
     let namespace = &inquiry.autoscaler.namespace;
-    let mut asked = Vec::with_capacity(inquiry.questions.len());
-    for question in &inquiry.questions {
+    let mut asked = Vec::with_capacity(inquiry.queries.len());
+    for question in &inquiry.queries {
         asked.push(surroundings.read_metric(namespace, question));
     }
     let answers = join_all(asked).await;
@@ -398,10 +399,10 @@ async fn inquire(
         }
         None => None,
     };
-    Input::Found(Box::new(MetricsResponse { inquiry, scale, answers }))
+    Input::Found(Box::new(MetricsResponse { inquiry, scale, results: answers }))
 }
 
-fn world_of(view: &View) -> Cache {
+fn cache_of(view: &View) -> Cache {
     let mut world = Cache::new();
     for record in view.range(ROOT) {
         if let Some(key) = ObjectKey::parse(&record.key) {

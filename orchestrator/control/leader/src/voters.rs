@@ -17,9 +17,9 @@ use podium_store::{MemberChange, MemberId, MembershipAdmin, MembershipSnapshot, 
 use podium_types::Step;
 
 /// The reconcile interval, and thus the delay before an administrator's change takes effect.
-const LOOK: Duration = Duration::from_secs(2);
-/// Each reconcile scans all machines, so the interval grows by [`LOOK`] per this many machines.
-const MACHINES_A_LOOK: usize = 2_000;
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
+/// Each reconcile scans all machines, so the interval grows by [`RECONCILE_INTERVAL`] per this many machines.
+const MACHINES_PER_INTERVAL: usize = 2_000;
 
 /// The dependencies and settings of voter management.
 #[derive(Clone)]
@@ -31,27 +31,27 @@ pub struct VoterManager {
     /// The voter replacement timeouts.
     pub patience: VoterTimeouts,
     /// Overrides the default maximum number of voters.
-    pub most: Option<usize>,
+    pub max_voters: Option<usize>,
 }
 
 /// The voter management state of one term.
 pub(crate) struct TermVoters {
     seats: VoterManager,
     council: VoterSelector,
-    next_look: Duration,
+    next_reconcile: Duration,
     /// Alive while a membership change is in progress.
-    under_way: Weak<()>,
+    in_progress: Weak<()>,
 }
 
 impl TermVoters {
     pub(crate) fn new(seats: VoterManager, now: Duration) -> Self {
-        let council = VoterSelector::new(seats.patience, seats.most);
-        Self { seats, council, next_look: now, under_way: Weak::new() }
+        let council = VoterSelector::new(seats.patience, seats.max_voters);
+        Self { seats, council, next_reconcile: now, in_progress: Weak::new() }
     }
 
     /// The time of the next reconcile; `None` in a single-node cluster.
-    pub(crate) fn next_look(&self, world: &Cache) -> Option<Duration> {
-        world.nodes().all().nth(1).map(|_| self.next_look)
+    pub(crate) fn next_reconcile(&self, world: &Cache) -> Option<Duration> {
+        world.nodes().all().nth(1).map(|_| self.next_reconcile)
     }
 
     /// Reconciles the membership if due, and returns the work to run.
@@ -61,25 +61,27 @@ impl TermVoters {
         pipeline: &Pipeline,
     ) -> Option<BoxFuture<'static, ()>> {
         let now = pipeline.now().monotonic;
-        if self.next_look(world).is_none_or(|at| now < at) {
+        if self.next_reconcile(world).is_none_or(|at| now < at) {
             return None;
         }
-        let longer = u32::try_from(world.nodes().count() / MACHINES_A_LOOK).unwrap_or_default();
-        self.next_look = now.saturating_add(LOOK.saturating_mul(longer.saturating_add(1)));
-        if self.under_way.strong_count() > 0 {
+        let longer =
+            u32::try_from(world.nodes().count() / MACHINES_PER_INTERVAL).unwrap_or_default();
+        self.next_reconcile =
+            now.saturating_add(RECONCILE_INTERVAL.saturating_mul(longer.saturating_add(1)));
+        if self.in_progress.strong_count() > 0 {
             return None;
         }
         let roll = self.seats.electorate.roll()?;
         let members = members(&roll);
         self.council.set_eviction_delay(eviction_delay(world));
-        let Some(change) = self.council.look(&members, &contenders(world), now) else {
+        let Some(change) = self.council.reconcile(&members, &contenders(world), now) else {
             return correct(pipeline, corrections(world, &members));
         };
         let is_under_way = Arc::new(());
-        self.under_way = Arc::downgrade(&is_under_way);
+        self.in_progress = Arc::downgrade(&is_under_way);
         let seats = self.seats.clone();
         let make = async move {
-            tracing::info!("{}", words(&change));
+            tracing::info!("{}", describe(&change));
             if let Err(error) = make(&seats, &roll, change).await {
                 tracing::info!(%error, "membership change failed; will retry");
             }
@@ -101,7 +103,7 @@ fn members(roll: &MembershipSnapshot) -> Members {
     let member = |(id, member): (&MemberId, &podium_store::Member)| {
         let key = STANDARD.encode(&member.public_key);
         let votes = newest.is_some_and(|voters| voters.contains(id));
-        (id.0, Member { key, votes, follows: roll.following.contains(id) })
+        (id.0, Member { key, votes, follows: roll.caught_up.contains(id) })
     };
     Members {
         leader: roll.leader.0,
@@ -116,34 +118,40 @@ async fn make(
     change: Change,
 ) -> Result<(), StoreError> {
     let change = match change {
-        Change::HandOver { to } => return seats.electorate.hand_over(MemberId(to)).await,
-        Change::Settle => MemberChange::Settle,
-        Change::Learn { name, key } => {
+        Change::TransferLeadership { to } => {
+            return seats.electorate.transfer_leadership(MemberId(to)).await;
+        }
+        Change::FinishJoint => MemberChange::LeaveJoint,
+        Change::AddLearner { name, key } => {
             // An invalid key matches no machine, so the learner is never reached and is removed.
             let public_key = STANDARD.decode(key).unwrap_or_default();
-            MemberChange::Learn(podium_store::Member { id: (seats.ids)(&name), public_key })
+            MemberChange::AddLearner(podium_store::Member { id: (seats.ids)(&name), public_key })
         }
-        Change::Elect { voters, .. } => {
-            MemberChange::Elect(voters.into_iter().map(MemberId).collect())
+        Change::SetVoters { voters, .. } => {
+            MemberChange::SetVoters(voters.into_iter().map(MemberId).collect())
         }
-        Change::Dismiss { member } => MemberChange::Dismiss(MemberId(member)),
+        Change::RemoveLearner { member } => MemberChange::RemoveLearner(MemberId(member)),
     };
     seats.electorate.change(roll, change).await
 }
 
-fn words(change: &Change) -> String {
+fn describe(change: &Change) -> String {
     match change {
-        Change::Settle => "completing an interrupted membership change".to_owned(),
-        Change::Learn { name, .. } => {
+        Change::FinishJoint => "completing an interrupted membership change".to_owned(),
+        Change::AddLearner { name, .. } => {
             format!("adding {name} as a learner, to be promoted once it has caught up")
         }
-        Change::HandOver { to } => format!("transferring leadership to member {}", MemberId(*to)),
-        Change::Elect { enter, leave, .. } => {
+        Change::TransferLeadership { to } => {
+            format!("transferring leadership to member {}", MemberId(*to))
+        }
+        Change::SetVoters { enter, leave, .. } => {
             let enter =
                 (!enter.is_empty()).then(|| format!("promoting {} to voter", enter.join(", ")));
             let leave = (!leave.is_empty()).then(|| format!("removing voter {}", leave.join(", ")));
             enter.into_iter().chain(leave).collect::<Vec<_>>().join("; ")
         }
-        Change::Dismiss { member } => format!("removing unneeded learner {}", MemberId(*member)),
+        Change::RemoveLearner { member } => {
+            format!("removing unneeded learner {}", MemberId(*member))
+        }
     }
 }

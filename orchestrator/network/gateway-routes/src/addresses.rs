@@ -30,19 +30,19 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
         object::label(service, SERVES) == Some("true")
             && selector.is_none_or(serde_json::Map::is_empty)
     });
-    let mut told = Vec::new();
+    let mut published = Vec::new();
     for service in &services {
         let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
         steps.extend(families.filter_map(|family| put(cluster, slice(service, family, &nodes))));
         let points = list_at(service, &["status", "loadBalancer", "ingress"]).iter();
-        told.extend(points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())));
+        published.extend(points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())));
     }
     for kind in ["ExternalIP", "InternalIP"] {
-        if told.is_empty() {
-            told.extend(nodes.iter().flat_map(|node| addresses(node, kind)));
+        if published.is_empty() {
+            published.extend(nodes.iter().flat_map(|node| addresses(node, kind)));
         }
     }
-    told.into_iter().take(ADDRESSES_MAX).map(str::to_owned).collect()
+    published.into_iter().take(ADDRESSES_MAX).map(str::to_owned).collect()
 }
 
 fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str> {

@@ -24,18 +24,18 @@ pub struct CertificateCache(BTreeMap<ObjectKey, (String, Result<(), String>)>);
 
 pub(crate) struct TableBuilder<'a> {
     pub(crate) cluster: &'a dyn Cluster,
-    pub(crate) charter: &'a GatewayScope,
+    pub(crate) scope: &'a GatewayScope,
     pub(crate) table: Table,
     pub(crate) backends: BTreeMap<String, ServicePort>,
     pub(crate) listeners: Vec<Listener>,
     pub(crate) entries: Vec<Entry>,
-    pub(crate) wishes: Vec<HostClaim>,
+    pub(crate) host_claims: Vec<HostClaim>,
     pub(crate) checked: CertificateCache,
     /// How many regular expressions each namespace has used.
     pub(crate) expressions: BTreeMap<String, usize>,
-    pub(crate) room: TableQuota,
+    pub(crate) table_quota: TableQuota,
     checked_before: CertificateCache,
-    seen: ResolvedRefs,
+    resolved: ResolvedRefs,
 }
 
 /// Cache of resolved references. Each object is read once, because a thousand rules may refer to the same 1 MB object.
@@ -49,22 +49,22 @@ struct ResolvedRefs {
 impl<'a> TableBuilder<'a> {
     pub(crate) fn new(
         cluster: &'a dyn Cluster,
-        charter: &'a GatewayScope,
+        scope: &'a GatewayScope,
         checked: CertificateCache,
     ) -> Self {
         Self {
             cluster,
-            charter,
+            scope,
             table: Table::default(),
             backends: BTreeMap::new(),
             listeners: Vec::new(),
             entries: Vec::new(),
-            wishes: Vec::new(),
+            host_claims: Vec::new(),
             checked: CertificateCache::default(),
             expressions: BTreeMap::new(),
             checked_before: checked,
-            room: TableQuota::default(),
-            seen: ResolvedRefs::default(),
+            table_quota: TableQuota::default(),
+            resolved: ResolvedRefs::default(),
         }
     }
 
@@ -96,7 +96,7 @@ impl<'a> TableBuilder<'a> {
         let name = format!("{}/{}", key.namespace, key.name);
         let missing = |what: String| ("BackendNotFound", format!("backend Service {name} {what}"));
         let brief = |it: Value| json!({"type": it["spec"]["type"], "ports": it["spec"]["ports"]});
-        let (cluster, known) = (self.cluster, self.seen.services.entry(key.clone()));
+        let (cluster, known) = (self.cluster, self.resolved.services.entry(key.clone()));
         let service = known.or_insert_with(|| cluster.get(key).map(brief)).as_ref();
         let service = service.ok_or_else(|| missing("does not exist".into()))?;
         if service["type"] == "ExternalName" {
@@ -118,12 +118,12 @@ impl<'a> TableBuilder<'a> {
     /// Returns the table index of a Secret's certificate. A Secret of another type is reported as missing, because workers do not receive
     /// it.
     pub(crate) fn certificate(&mut self, key: &ObjectKey) -> Result<usize, String> {
-        if let Some(place) = self.seen.certificates.get(key) {
-            return place.clone();
+        if let Some(index) = self.resolved.certificates.get(key) {
+            return index.clone();
         }
-        let place = self.add_certificate(key);
-        self.seen.certificates.insert(key.clone(), place.clone());
-        place
+        let index = self.add_certificate(key);
+        self.resolved.certificates.insert(key.clone(), index.clone());
+        index
     }
 
     fn add_certificate(&mut self, key: &ObjectKey) -> Result<usize, String> {
@@ -137,7 +137,7 @@ impl<'a> TableBuilder<'a> {
         };
         let certificate = Certificate { chain: part("tls.crt"), key: part("tls.key") };
         let points = (certificate.chain.len() + certificate.key.len()) / quota::CERTIFICATE_BYTES;
-        self.room.take(&key.namespace, points).map_err(|(_, why)| why)?;
+        self.table_quota.take(&key.namespace, points).map_err(|(_, why)| why)?;
         let version = object::resource_version(&secret).unwrap_or_default();
         let known = self.checked_before.0.remove(key).filter(|(of, _)| of == version);
         let verdict = known.map_or_else(|| certificate.check(), |(_, verdict)| verdict);
@@ -149,7 +149,7 @@ impl<'a> TableBuilder<'a> {
 }
 
 /// Truncates a message, which may quote input of any length, to 1024 characters.
-pub(crate) fn shortened(why: &str) -> String {
+pub(crate) fn truncate_message(why: &str) -> String {
     why.chars().take(1024).collect()
 }
 

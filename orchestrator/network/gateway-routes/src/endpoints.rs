@@ -24,9 +24,9 @@ impl ServicePort {
         let slices = cluster.slices(&self.service);
         let is_ready = |it: &Value| it["ready"] != false;
         let still_serves = |it: &Value| it["serving"] == true && it["terminating"] == true;
-        let mut found = self.among(&slices, is_ready);
+        let mut found = self.filter_endpoints(&slices, is_ready);
         if found.is_empty() {
-            found = self.among(&slices, still_serves);
+            found = self.filter_endpoints(&slices, still_serves);
         }
         if found.iter().any(SocketAddr::is_ipv4) {
             found.retain(SocketAddr::is_ipv4);
@@ -36,7 +36,7 @@ impl ServicePort {
         found
     }
 
-    fn among(&self, slices: &[Value], counts: fn(&Value) -> bool) -> Vec<SocketAddr> {
+    fn filter_endpoints(&self, slices: &[Value], counts: fn(&Value) -> bool) -> Vec<SocketAddr> {
         let mut found = Vec::new();
         for slice in slices {
             let port = items(slice, "ports").iter().find(|it| text(it, "name") == self.port);

@@ -14,16 +14,16 @@ use crate::host_ownership::HostClaim;
 use crate::virtual_hosts::{self, Owner};
 
 /// The Ingress ports, and whether each uses TLS. A Gateway cannot override this.
-pub(crate) const USUAL_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
+pub(crate) const INGRESS_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
 /// Ports reserved on nodes: DNS; the API server, peer traffic and network boot; and the NodePort range.
-const OWN_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000..=32_767];
+const RESERVED_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000..=32_767];
 
 /// A Gateway whose GatewayClass is handled by Podium.
 #[derive(Debug)]
 pub(crate) struct Gateway {
     pub(crate) object: Value,
     /// The reason the entire Gateway is rejected, if any.
-    pub(crate) refusal: Option<RouteProblem>,
+    pub(crate) rejection: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Listener {
     /// The namespaces whose routes may attach (`allowedRoutes.namespaces`).
     from: Value,
     /// The reason the listener is not accepted, if any.
-    pub(crate) refusal: Option<RouteProblem>,
+    pub(crate) rejection: Option<RouteProblem>,
     /// The problem to report in the listener's ResolvedRefs condition.
     pub(crate) unresolved: Option<RouteProblem>,
     pub(crate) is_served: bool,
@@ -53,7 +53,7 @@ impl Gateway {
 
 impl Listener {
     /// Returns whether a route of this kind and namespace may attach. `own` is the Gateway's namespace.
-    pub(crate) fn takes(
+    pub(crate) fn allows_route(
         &self,
         kind: &str,
         namespace: &str,
@@ -74,64 +74,71 @@ impl Listener {
 }
 
 /// Returns the reason to reject a GatewayClass handled by Podium, if any.
-pub(crate) fn class_refusal(class: &Value) -> Option<RouteProblem> {
+pub(crate) fn class_rejection(class: &Value) -> Option<RouteProblem> {
     let why = "spec.parametersRef of a GatewayClass is not supported";
     class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()))
 }
 
 /// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port.
-pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Gateway> {
-    let mut ports = BTreeMap::from(USUAL_PORTS);
-    let mut all = draft.by_age(&GATEWAYS);
-    all.retain(|gateway| draft.charter.serves(&GATEWAYS, gateway));
-    all.into_iter().map(|object| read(draft, object, &mut ports)).collect()
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Gateway> {
+    let mut ports = BTreeMap::from(INGRESS_PORTS);
+    let mut all = builder.by_age(&GATEWAYS);
+    all.retain(|gateway| builder.scope.serves(&GATEWAYS, gateway));
+    all.into_iter().map(|object| read(builder, object, &mut ports)).collect()
 }
 
-fn read(draft: &mut TableBuilder<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
-    let refusal = refusal(&object["spec"], draft.cluster);
-    let mut gateway = Gateway { object, refusal, listeners: Vec::new() };
+fn read(builder: &mut TableBuilder<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
+    let refusal = rejection(&object["spec"], builder.cluster);
+    let mut gateway = Gateway { object, rejection: refusal, listeners: Vec::new() };
     let (object, owner) = (&gateway.object, gateway.owner());
-    let said = items(&object["spec"], "listeners");
-    for spec in said {
+    let specs = items(&object["spec"], "listeners");
+    for spec in specs {
         let mut listener = listener(spec);
-        let door = door(draft, spec, &owner.0).map_err(|flaw| listener.unresolved = Some(flaw));
-        listener.refusal = listener.refusal.or_else(|| conflict(spec, said));
-        if listener.refusal.is_none() && gateway.refusal.is_none() {
+        let door = tls_mode(builder, spec, &owner.0)
+            .map_err(|problem| listener.unresolved = Some(problem));
+        listener.rejection = listener.rejection.or_else(|| conflict(spec, specs));
+        if listener.rejection.is_none() && gateway.rejection.is_none() {
             let port = listener.port;
             if *ports.entry(port).or_insert(is_secure(spec)) == is_secure(spec) {
-                draft.wishes.push(HostClaim::new(object, object, &listener.host));
+                builder.host_claims.push(HostClaim::new(object, object, &listener.host));
                 listener.is_served = door.is_ok();
             } else {
                 let other = if is_secure(spec) { "HTTP without TLS" } else { "TLS" };
                 let why = format!("port {port} is already in use on the nodes for {other}");
-                listener.refusal = Some(("PortUnavailable", why));
+                listener.rejection = Some(("PortUnavailable", why));
             }
         }
         if let (true, Ok(door)) = (listener.is_served, door) {
             let (owner, port, host) = (owner.clone(), listener.port, listener.host.clone());
             let made = object::creation_timestamp(object);
-            draft.listeners.push(virtual_hosts::Listener { owner, port, host, door, made });
+            builder.listeners.push(virtual_hosts::Listener {
+                owner,
+                port,
+                host,
+                tls_mode: door,
+                created: made,
+            });
         }
         gateway.listeners.push(listener);
     }
     gateway
 }
 
-fn refusal(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
+fn rejection(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
     let class = cluster.get(&ObjectKey::new(GATEWAY_CLASSES, "", text(spec, "gatewayClassName")));
-    let says = |it: &Value| it.as_object().is_some_and(|it| !it.is_empty());
+    let is_non_empty = |it: &Value| it.as_object().is_some_and(|it| !it.is_empty());
     let unsupported = [
         (!items(spec, "addresses").is_empty(), "UnsupportedAddress", "addresses"),
         (
-            says(&spec["infrastructure"]["parametersRef"]),
+            is_non_empty(&spec["infrastructure"]["parametersRef"]),
             "InvalidParameters",
             "infrastructure.parametersRef",
         ),
-        (says(&spec["tls"]), "Invalid", "tls"),
+        (is_non_empty(&spec["tls"]), "Invalid", "tls"),
     ];
-    let first = unsupported.into_iter().find(|(is_said, ..)| *is_said);
+    let first = unsupported.into_iter().find(|(is_set, ..)| *is_set);
     let first = first.map(|(_, reason, field)| (reason, format!("spec.{field} is not supported")));
-    first.or_else(|| class_refusal(&class?))
+    first.or_else(|| class_rejection(&class?))
 }
 
 fn is_secure(spec: &Value) -> bool {
@@ -158,21 +165,21 @@ fn listener(spec: &Value) -> Listener {
         host: text(spec, "hostname").to_owned(),
         kinds: possible.clone().unwrap_or_default().to_vec(),
         from: spec["allowedRoutes"]["namespaces"].clone(),
-        refusal: possible.err(),
+        rejection: possible.err(),
         ..Listener::default()
     };
-    if OWN_PORTS.iter().any(|own| own.contains(&port)) {
-        listener.refusal = Some((
+    if RESERVED_PORTS.iter().any(|own| own.contains(&port)) {
+        listener.rejection = Some((
             "PortUnavailable",
             format!("port {port} is reserved on the nodes; use another port"),
         ));
     }
-    let asked = items(&spec["allowedRoutes"], "kinds");
+    let requested = items(&spec["allowedRoutes"], "kinds");
     let is = |it: &Value, kind: &str| {
         it["kind"] == kind && it["group"].as_str().unwrap_or(GROUP) == GROUP
     };
-    listener.kinds.retain(|kind| asked.is_empty() || asked.iter().any(|it| is(it, kind)));
-    if let Some(odd) = asked.iter().find(|it| !listener.kinds.iter().any(|kind| is(it, kind))) {
+    listener.kinds.retain(|kind| requested.is_empty() || requested.iter().any(|it| is(it, kind)));
+    if let Some(odd) = requested.iter().find(|it| !listener.kinds.iter().any(|kind| is(it, kind))) {
         let why =
             format!("allowedRoutes.kinds: {} is not supported by this listener", text(odd, "kind"));
         listener.unresolved = Some(("InvalidRouteKinds", why));
@@ -196,8 +203,8 @@ fn conflict(spec: &Value, all: &[Value]) -> Option<RouteProblem> {
     })
 }
 
-fn door(
-    draft: &mut TableBuilder<'_>,
+fn tls_mode(
+    builder: &mut TableBuilder<'_>,
     spec: &Value,
     namespace: &str,
 ) -> Result<TlsMode, RouteProblem> {
@@ -207,23 +214,23 @@ fn door(
         "TLS" => return Ok(TlsMode::Pass),
         _ => return Ok(TlsMode::Plain),
     }
-    let mut shown = Vec::new();
+    let mut certificates = Vec::new();
     for reference in items(&spec["tls"], "certificateRefs") {
         let key = target(reference, "Secret", namespace);
         let key =
             key.ok_or((INVALID, "tls.certificateRefs may only refer to Secrets".to_owned()))?;
-        if !draft.charter.allows("Gateway", namespace, &key) {
+        if !builder.scope.allows("Gateway", namespace, &key) {
             return Err(not_granted(&key));
         }
-        shown.push(draft.certificate(&key).map_err(|why| (INVALID, why))?);
+        certificates.push(builder.certificate(&key).map_err(|why| (INVALID, why))?);
     }
-    if shown.is_empty() {
+    if certificates.is_empty() {
         return Err((
             INVALID,
             "tls.certificateRefs must contain at least one certificate".to_owned(),
         ));
     }
-    Ok(TlsMode::Terminate(shown))
+    Ok(TlsMode::Terminate(certificates))
 }
 
 /// The error for a missing ReferenceGrant. It does not reveal whether the referenced object exists.

@@ -28,13 +28,13 @@ pub(crate) struct HostClaim {
 impl HostClaim {
     /// Creates the claim of an Ingress or Gateway to a host named by that object or by an attached route.
     pub(crate) fn new(owner: &Value, named_by: &Value, host: &str) -> Self {
-        let guests =
+        let shared_namespaces =
             object::annotation(owner, SHARED_WITH).filter(|it| it.len() <= SHARED_BYTES_MAX);
         Self {
             since: host_since(named_by, host),
             namespace: object::namespace(owner).to_owned(),
             host: host.to_owned(),
-            shared_with: guests.unwrap_or_default().to_owned(),
+            shared_with: shared_namespaces.unwrap_or_default().to_owned(),
         }
     }
 }
@@ -49,27 +49,27 @@ pub(crate) struct HostOwners {
 }
 
 impl HostOwners {
-    pub(crate) fn give(mut wishes: Vec<HostClaim>) -> Self {
-        wishes.retain(|wish| !wish.host.is_empty());
-        wishes.sort();
+    pub(crate) fn resolve(mut claims: Vec<HostClaim>) -> Self {
+        claims.retain(|claim| !claim.host.is_empty());
+        claims.sort();
         // The first claimant of each host, and the namespaces it shares the host with.
         let mut owners = BTreeMap::<&str, (&str, BTreeSet<&str>)>::new();
         let mut waiting = Vec::new();
-        for wish in &wishes {
-            let older = covering(&wish.host).find_map(|host| owners.get_key_value(&*host));
-            if let Some((host, _)) = older.filter(|(_, (owner, _))| *owner != wish.namespace) {
-                waiting.push((wish, *host));
+        for claim in &claims {
+            let older = covering(&claim.host).find_map(|host| owners.get_key_value(&*host));
+            if let Some((host, _)) = older.filter(|(_, (owner, _))| *owner != claim.namespace) {
+                waiting.push((claim, *host));
                 continue;
             }
-            let (_, guests) =
-                owners.entry(&wish.host).or_insert((&wish.namespace, BTreeSet::new()));
-            guests.extend(wish.shared_with.split(',').map(str::trim));
+            let (_, shared_namespaces) =
+                owners.entry(&claim.host).or_insert((&claim.namespace, BTreeSet::new()));
+            shared_namespaces.extend(claim.shared_with.split(',').map(str::trim));
         }
-        let is_guest = |wish: &HostClaim, of: &str| {
-            let guests = &owners[of].1;
-            guests.contains("*") || guests.contains(wish.namespace.as_str())
+        let is_shared = |claim: &HostClaim, of: &str| {
+            let shared_namespaces = &owners[of].1;
+            shared_namespaces.contains("*") || shared_namespaces.contains(claim.namespace.as_str())
         };
-        let refused = waiting.into_iter().filter(|(wish, of)| !is_guest(wish, of));
+        let refused = waiting.into_iter().filter(|(claim, of)| !is_shared(claim, of));
         let refused = refused.map(|(it, _)| (it.namespace.clone(), it.host.clone())).collect();
         let owned =
             owners.iter().map(|(host, (owner, _))| ((*host).to_owned(), (*owner).to_owned()));
@@ -83,7 +83,7 @@ impl HostOwners {
 }
 
 /// The message for a rejected claim. It does not reveal the owning namespace.
-pub(crate) fn taken(host: &str) -> String {
+pub(crate) fn conflict_message(host: &str) -> String {
     format!("host {host} was claimed first by another namespace, which does not share it")
 }
 

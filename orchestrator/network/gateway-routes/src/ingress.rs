@@ -13,7 +13,7 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
-use crate::gateway::USUAL_PORTS;
+use crate::gateway::INGRESS_PORTS;
 use crate::host_ownership::HostClaim;
 use crate::quota;
 use crate::virtual_hosts::{Entry, Listener, Owner, PathKind, Rank, Specificity};
@@ -22,7 +22,8 @@ use crate::virtual_hosts::{Entry, Listener, Owner, PathKind, Rank, Specificity};
 const HTTPS_ONLY: &str = "gateway.podium.dev/https-only";
 /// Annotation prefixes of other Ingress controllers. Some of those annotations restrict access, so users are warned that they have no
 /// effect.
-const OTHERS: [&str; 2] = ["nginx.ingress.kubernetes.io/", "traefik.ingress.kubernetes.io/"];
+const THIRD_PARTY_PREFIXES: [&str; 2] =
+    ["nginx.ingress.kubernetes.io/", "traefik.ingress.kubernetes.io/"];
 /// Name prefixes of third-party annotations that may restrict access. An Ingress with such an annotation fails closed.
 const GUARDS: [&str; 6] = [
     "auth-",
@@ -33,8 +34,8 @@ const GUARDS: [&str; 6] = [
     "router.tls.options",
 ];
 
-const PLAIN: u16 = USUAL_PORTS[0].0;
-const SECURE: u16 = USUAL_PORTS[1].0;
+const PLAIN: u16 = INGRESS_PORTS[0].0;
+const SECURE: u16 = INGRESS_PORTS[1].0;
 
 /// An Ingress whose IngressClass is handled by Podium.
 #[derive(Debug)]
@@ -42,36 +43,37 @@ pub(crate) struct Ingress {
     pub(crate) object: Value,
     /// All hosts that the Ingress names.
     pub(crate) hosts: BTreeSet<String>,
-    pub(crate) flaws: BTreeSet<RouteProblem>,
+    pub(crate) problems: BTreeSet<RouteProblem>,
 }
 
-pub(crate) fn read_all(draft: &mut TableBuilder<'_>) -> Vec<Ingress> {
-    let mut all = draft.by_age(&INGRESSES);
-    all.retain(|ingress| draft.charter.serves(&INGRESSES, ingress));
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Ingress> {
+    let mut all = builder.by_age(&INGRESSES);
+    all.retain(|ingress| builder.scope.serves(&INGRESSES, ingress));
     let mut namespaces = BTreeSet::new();
     let read = |object: Value| {
         let owner = (object::namespace(&object).to_owned(), String::new());
-        if let Err(flaw) = draft.room.take(&owner.0, points(&object["spec"])) {
-            return Ingress { object, hosts: BTreeSet::new(), flaws: BTreeSet::from([flaw]) };
+        if let Err(problem) = builder.table_quota.take(&owner.0, points(&object["spec"])) {
+            return Ingress { object, hosts: BTreeSet::new(), problems: BTreeSet::from([problem]) };
         }
         let is_first = namespaces.insert(owner.0.clone());
-        let (hosts, flaws) = Default::default();
+        let (hosts, problems) = Default::default();
         let guard = guard(&object);
-        let mut reader = Reader { draft, object: &object, owner, hosts, flaws, guard };
+        let mut reader = Reader { builder, object: &object, owner, hosts, problems, guard };
         if is_first {
             reader.listen(PLAIN, "", TlsMode::Plain);
         }
         reader.certificates();
         reader.rules();
-        let Reader { hosts, mut flaws, .. } = reader;
-        draft.wishes.extend(hosts.iter().map(|host| HostClaim::new(&object, &object, host)));
+        let Reader { hosts, mut problems, .. } = reader;
+        builder.host_claims.extend(hosts.iter().map(|host| HostClaim::new(&object, &object, host)));
         let foreign = object::annotations(&object).map(|(name, _)| name);
-        let foreign = foreign.filter(|name| OTHERS.iter().any(|it| name.starts_with(it)));
+        let foreign =
+            foreign.filter(|name| THIRD_PARTY_PREFIXES.iter().any(|it| name.starts_with(it)));
         let foreign = foreign.filter(|name| Some(*name) != guard);
-        flaws.extend(
+        problems.extend(
             foreign.map(|it| ("UnsupportedValue", format!("the annotation {it} has no effect"))),
         );
-        Ingress { object, hosts, flaws }
+        Ingress { object, hosts, problems }
     };
     all.into_iter().map(read).collect()
 }
@@ -93,22 +95,30 @@ fn points(spec: &Value) -> usize {
 fn guard(ingress: &Value) -> Option<&str> {
     let guards = |rest: &str| GUARDS.iter().any(|it| rest.starts_with(it));
     let mut names = object::annotations(ingress).map(|(name, _)| name);
-    names.find(|name| OTHERS.iter().any(|it| name.strip_prefix(it).is_some_and(guards)))
+    names.find(|name| {
+        THIRD_PARTY_PREFIXES.iter().any(|it| name.strip_prefix(it).is_some_and(guards))
+    })
 }
 
 struct Reader<'a, 'b> {
-    draft: &'a mut TableBuilder<'b>,
+    builder: &'a mut TableBuilder<'b>,
     object: &'a Value,
     owner: Owner,
     hosts: BTreeSet<String>,
-    flaws: BTreeSet<RouteProblem>,
+    problems: BTreeSet<RouteProblem>,
     guard: Option<&'a str>,
 }
 
 impl Reader<'_, '_> {
-    fn listen(&mut self, port: u16, host: &str, door: TlsMode) {
+    fn listen(&mut self, port: u16, host: &str, tls_mode: TlsMode) {
         let (owner, made) = (self.owner.clone(), object::creation_timestamp(self.object));
-        self.draft.listeners.push(Listener { owner, port, host: host.to_owned(), door, made });
+        self.builder.listeners.push(Listener {
+            owner,
+            port,
+            host: host.to_owned(),
+            tls_mode,
+            created: made,
+        });
     }
 
     fn certificates(&mut self) {
@@ -121,13 +131,13 @@ impl Reader<'_, '_> {
             let Some(name) = tls["secretName"].as_str().filter(|it| !it.is_empty()) else {
                 continue;
             };
-            match self.draft.certificate(&ObjectKey::new(SECRETS, &self.owner.0, name)) {
-                Ok(shown) => {
-                    hosts
-                        .iter()
-                        .for_each(|it| self.listen(SECURE, it, TlsMode::Terminate(vec![shown])));
+            match self.builder.certificate(&ObjectKey::new(SECRETS, &self.owner.0, name)) {
+                Ok(certificate_index) => {
+                    hosts.iter().for_each(|it| {
+                        self.listen(SECURE, it, TlsMode::Terminate(vec![certificate_index]))
+                    });
                 }
-                Err(why) => drop(self.flaws.insert(("InvalidCertificateRef", why))),
+                Err(why) => drop(self.problems.insert(("InvalidCertificateRef", why))),
             }
         }
     }
@@ -138,10 +148,10 @@ impl Reader<'_, '_> {
             let host = text(rule, "host");
             hosts.insert(host);
             for item in items(&rule["http"], "paths") {
-                let said = Some(text(item, "path")).filter(|it| !it.is_empty()).unwrap_or("/");
-                let Some(path) = path::normal(said) else {
-                    self.flaws
-                        .insert(("UnsupportedValue", format!("{said:?} is not a valid path")));
+                let raw_path = Some(text(item, "path")).filter(|it| !it.is_empty()).unwrap_or("/");
+                let Some(path) = path::normal(raw_path) else {
+                    self.problems
+                        .insert(("UnsupportedValue", format!("{raw_path:?} is not a valid path")));
                     continue;
                 };
                 let prefix = path.trim_end_matches('/');
@@ -177,8 +187,8 @@ impl Reader<'_, '_> {
         conditions
             .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
         let action = self.action(backend);
-        let (route, action) = (action.route.clone(), self.draft.add_action(action));
-        let rule = self.draft.add_rule(conditions.clone(), action);
+        let (route, action) = (action.route.clone(), self.builder.add_action(action));
+        let rule = self.builder.add_rule(conditions.clone(), action);
         let mut rules = [(PLAIN, rule), (SECURE, rule)];
         if object::annotation(self.object, HTTPS_ONLY) == Some("true") {
             let there = Redirect {
@@ -188,14 +198,14 @@ impl Reader<'_, '_> {
                 place: UrlRewrite::default(),
             };
             let filters = vec![Filter::Redirect(there)];
-            let action = self.draft.add_action(Action { route, filters, ..Action::default() });
-            rules[0].1 = self.draft.add_rule(conditions, action);
+            let action = self.builder.add_action(Action { route, filters, ..Action::default() });
+            rules[0].1 = self.builder.add_rule(conditions, action);
         }
         let made = object::creation_timestamp(self.object);
         for (port, rule) in rules {
             let (owner, host) = (self.owner.clone(), host.to_owned());
-            let rank = Rank { precision: Reverse(precision), made, rule };
-            self.draft.entries.push(Entry { owner, port, listener: None, host, rank });
+            let rank = Rank { specificity: Reverse(precision), created: made, rule };
+            self.builder.entries.push(Entry { owner, port, listener: None, host, rank });
         }
     }
 
@@ -211,11 +221,11 @@ impl Reader<'_, '_> {
         } else if service.is_object() {
             let key = ObjectKey::new(SERVICES, &self.owner.0, text(service, "name"));
             let field = if text(port, "name").is_empty() { "number" } else { "name" };
-            self.draft.backend(&key, &port[field])
+            self.builder.backend(&key, &port[field])
         } else {
             Err(("InvalidKind", "backend.resource is not supported".to_owned()))
         };
-        let backend = found.map_err(|flaw| self.flaws.insert(flaw)).ok();
+        let backend = found.map_err(|problem| self.problems.insert(problem)).ok();
         let targets = vec![Target { weight: 1, backend, filters: Vec::new() }];
         Action { route: route_name("Ingress", self.object), targets, ..Action::default() }
     }

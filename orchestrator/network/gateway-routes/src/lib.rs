@@ -55,7 +55,7 @@ pub struct Translation {
     /// True if Podium serves any Ingress or Gateway. If false, only a change to those kinds or their classes can make it true.
     pub is_in_use: bool,
     /// Input to [`RouteStatuses::plan`].
-    pub findings: RouteStatuses,
+    pub statuses: RouteStatuses,
 }
 
 /// Per-object translation results, from which statuses and Events are computed.
@@ -73,23 +73,28 @@ pub struct Plan {
     /// Status updates, and EndpointSlices for the Services that target the gateway.
     pub steps: Vec<Step>,
     /// Warning Events for Ingresses, which have no status conditions.
-    pub notices: Vec<EventRecord>,
+    pub events: Vec<EventRecord>,
 }
 
 /// Translates cluster state into a route table and statuses. `checked` is a cache and does not affect the result.
 pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Translation {
-    let charter = GatewayScope::read(|resource| cluster.list(resource, None));
-    let mut draft = builder::TableBuilder::new(cluster, &charter, std::mem::take(checked));
-    let mut gateways = gateway::read_all(&mut draft);
-    let routes = route::read_all(&mut draft, &mut gateways);
-    let ingresses = ingress::read_all(&mut draft);
-    let hosts = host_ownership::HostOwners::give(draft.wishes);
-    draft.table.ports = virtual_hosts::of(draft.listeners, draft.entries, &hosts);
-    *checked = draft.checked;
+    let scope = GatewayScope::read(|resource| cluster.list(resource, None));
+    let mut table_builder = builder::TableBuilder::new(cluster, &scope, std::mem::take(checked));
+    let mut gateways = gateway::read_all(&mut table_builder);
+    let routes = route::read_all(&mut table_builder, &mut gateways);
+    let ingresses = ingress::read_all(&mut table_builder);
+    let hosts = host_ownership::HostOwners::resolve(table_builder.host_claims);
+    table_builder.table.ports =
+        virtual_hosts::of(table_builder.listeners, table_builder.entries, &hosts);
+    *checked = table_builder.checked;
     Translation {
-        table: if draft.table.ports.is_empty() { Table::default() } else { draft.table },
-        backends: draft.backends,
+        table: if table_builder.table.ports.is_empty() {
+            Table::default()
+        } else {
+            table_builder.table
+        },
+        backends: table_builder.backends,
         is_in_use: !gateways.is_empty() || !ingresses.is_empty(),
-        findings: RouteStatuses { gateways, routes, ingresses, hosts },
+        statuses: RouteStatuses { gateways, routes, ingresses, hosts },
     }
 }

@@ -11,7 +11,7 @@ use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
-use crate::builder::{RouteProblem, TableBuilder, items, shortened};
+use crate::builder::{RouteProblem, TableBuilder, items, truncate_message};
 use crate::gateway::Gateway;
 use crate::host_ownership::{HostClaim, intersection};
 use crate::quota;
@@ -44,18 +44,18 @@ pub(crate) struct Parent {
 /// One of `spec.rules`: the action and its request matches.
 type Rule = (Action, Vec<(Vec<Condition>, Specificity)>);
 
-pub(crate) fn read_all(draft: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
     let mut all = Vec::new();
     for (kind, resource) in
         [("HTTPRoute", HTTP_ROUTES), ("GRPCRoute", GRPC_ROUTES), ("TLSRoute", TLS_ROUTES)]
     {
-        for object in draft.by_age(&resource) {
+        for object in builder.by_age(&resource) {
             let references = items(&object["spec"], "parentRefs").iter();
-            let parents = references.filter_map(|it| parent(draft, gateways, kind, &object, it));
+            let parents = references.filter_map(|it| parent(builder, gateways, kind, &object, it));
             let (parents, resource) = (parents.collect(), resource.clone());
             let mut route = Route { resource, object, parents, unresolved: None };
             if !route.parents.is_empty() {
-                route.read(draft, gateways, kind);
+                route.read(builder, gateways, kind);
             }
             all.push(route);
         }
@@ -64,25 +64,27 @@ pub(crate) fn read_all(draft: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -
 }
 
 fn parent(
-    draft: &TableBuilder<'_>,
+    builder: &TableBuilder<'_>,
     gateways: &[Gateway],
     kind: &str,
     route: &Value,
     reference: &Value,
 ) -> Option<Parent> {
-    let said = |field: &str, otherwise| reference[field].as_str().unwrap_or(otherwise);
-    let (namespace, own) = (said("namespace", object::namespace(route)), object::namespace(route));
+    let field_or = |field: &str, otherwise| reference[field].as_str().unwrap_or(otherwise);
+    let (namespace, own) =
+        (field_or("namespace", object::namespace(route)), object::namespace(route));
     let is_named =
         |it: &Value| object::namespace(it) == namespace && reference["name"] == object::name(it);
-    let is_gateway = said("group", GROUP) == GROUP && said("kind", "Gateway") == "Gateway";
-    let place = gateways.iter().position(|gateway| is_gateway && is_named(&gateway.object))?;
-    let mut listeners: Vec<_> = gateways[place].listeners.iter().enumerate().collect();
+    let is_gateway = field_or("group", GROUP) == GROUP && field_or("kind", "Gateway") == "Gateway";
+    let gateway_index =
+        gateways.iter().position(|gateway| is_gateway && is_named(&gateway.object))?;
+    let mut listeners: Vec<_> = gateways[gateway_index].listeners.iter().enumerate().collect();
     listeners.retain(|(_, it)| {
         reference["sectionName"].as_str().is_none_or(|name| name == it.name)
             && reference["port"].as_u64().is_none_or(|port| port == u64::from(it.port))
     });
     let is_there = !listeners.is_empty();
-    listeners.retain(|(_, listener)| listener.takes(kind, own, namespace, draft.cluster));
+    listeners.retain(|(_, listener)| listener.allows_route(kind, own, namespace, builder.cluster));
     let hosts = items(&route["spec"], "hostnames").iter().filter_map(Value::as_str);
     let mut hosts: Vec<&str> = hosts.collect();
     hosts.extend(hosts.is_empty().then_some(""));
@@ -103,36 +105,42 @@ fn parent(
         _ => Ok(attached),
     };
     let attached = attached.map_err(|(reason, why)| (reason, why.to_owned()));
-    Some(Parent { reference: reference.clone(), gateway: place, attached })
+    Some(Parent { reference: reference.clone(), gateway: gateway_index, attached })
 }
 
 impl Route {
-    fn read(&mut self, draft: &mut TableBuilder<'_>, gateways: &mut [Gateway], kind: &'static str) {
-        let taken = draft.room.take(object::namespace(&self.object), self.points());
-        let rules = match taken.and_then(|()| self.rules(draft, kind)) {
+    fn read(
+        &mut self,
+        builder: &mut TableBuilder<'_>,
+        gateways: &mut [Gateway],
+        kind: &'static str,
+    ) {
+        let taken = builder.table_quota.take(object::namespace(&self.object), self.points());
+        let rules = match taken.and_then(|()| self.rules(builder, kind)) {
             Ok(rules) => rules,
-            Err(flaw) => {
-                return self.parents.iter_mut().for_each(|it| it.attached = Err(flaw.clone()));
+            Err(problem) => {
+                return self.parents.iter_mut().for_each(|it| it.attached = Err(problem.clone()));
             }
         };
-        let mut places = BTreeSet::new();
+        let mut attachments = BTreeSet::new();
         for parent in &self.parents {
             let attached = parent.attached.iter().flatten();
-            places.extend(attached.map(|(listener, host)| (parent.gateway, *listener, host)));
+            attachments.extend(attached.map(|(listener, host)| (parent.gateway, *listener, host)));
         }
         let listeners: BTreeSet<_> =
-            places.iter().map(|(gateway, at, _)| (*gateway, *at)).collect();
+            attachments.iter().map(|(gateway, at, _)| (*gateway, *at)).collect();
         for (gateway, listener) in listeners {
             gateways[gateway].listeners[listener].attached += 1;
         }
-        let ranks = if places.is_empty() { Vec::new() } else { self.add(draft, rules) };
-        for (gateway, listener, host) in places {
+        let ranks = if attachments.is_empty() { Vec::new() } else { self.add(builder, rules) };
+        for (gateway, listener, host) in attachments {
             let (gateway, listener) = (&gateways[gateway], &gateways[gateway].listeners[listener]);
             // Claim the host even while a certificate is missing, or another namespace could take it.
-            if *host != listener.host && gateway.refusal.is_none() && listener.refusal.is_none() {
-                draft.wishes.push(HostClaim::new(&gateway.object, &self.object, host));
+            if *host != listener.host && gateway.rejection.is_none() && listener.rejection.is_none()
+            {
+                builder.host_claims.push(HostClaim::new(&gateway.object, &self.object, host));
             }
-            draft.entries.extend(ranks.iter().filter(|_| listener.is_served).map(|rank| Entry {
+            builder.entries.extend(ranks.iter().filter(|_| listener.is_served).map(|rank| Entry {
                 owner: gateway.owner(),
                 port: listener.port,
                 listener: Some(listener.host.clone()),
@@ -146,41 +154,41 @@ impl Route {
     fn points(&self) -> usize {
         let rules = items(&self.object["spec"], "rules").iter();
         let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();
-        let places = self.parents.iter().flat_map(|parent| parent.attached.iter().flatten());
-        places.map(|(_, host)| quota::HOST + matches * quota::rule(host)).sum()
+        let attachments = self.parents.iter().flat_map(|parent| parent.attached.iter().flatten());
+        attachments.map(|(_, host)| quota::HOST + matches * quota::rule(host)).sum()
     }
 
     /// Translates all rules, or returns the error of the first unsupported rule.
     fn rules(
         &mut self,
-        draft: &mut TableBuilder<'_>,
+        builder: &mut TableBuilder<'_>,
         kind: &'static str,
     ) -> Result<Vec<Rule>, RouteProblem> {
         let namespace = object::namespace(&self.object);
-        let used = draft.expressions.get(namespace).copied().unwrap_or_default();
+        let used = builder.expressions.get(namespace).copied().unwrap_or_default();
         let (mut rules, mut left) = (Vec::new(), EXPRESSIONS_MAX - used);
         for (index, rule) in items(&self.object["spec"], "rules").iter().enumerate() {
             let at = |(reason, why): RouteProblem| {
-                (reason, shortened(&format!("spec.rules[{index}].{why}")))
+                (reason, truncate_message(&format!("spec.rules[{index}].{why}")))
             };
             let matches = matches::read(kind, rule, &mut left);
             // The expressions of a rejected route count too, because compiling them took time.
-            draft.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
+            builder.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
             let matches = matches.map_err(at)?;
             let unresolved = &mut self.unresolved;
-            let mut reader = actions::Reader { draft, kind, route: &self.object, unresolved };
+            let mut reader = actions::Reader { builder, kind, route: &self.object, unresolved };
             rules.push((reader.action(rule).map_err(at)?, matches));
         }
         Ok(rules)
     }
 
-    fn add(&self, draft: &mut TableBuilder<'_>, rules: Vec<Rule>) -> Vec<Rank> {
+    fn add(&self, builder: &mut TableBuilder<'_>, rules: Vec<Rule>) -> Vec<Rank> {
         let (mut ranks, made) = (Vec::new(), object::creation_timestamp(&self.object));
         for (action, matches) in rules {
-            let action = draft.add_action(action);
+            let action = builder.add_action(action);
             for (conditions, precision) in matches {
-                let rule = draft.add_rule(conditions, action);
-                ranks.push(Rank { precision: Reverse(precision), made, rule });
+                let rule = builder.add_rule(conditions, action);
+                ranks.push(Rank { specificity: Reverse(precision), created: made, rule });
             }
         }
         ranks

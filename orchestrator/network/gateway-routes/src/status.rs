@@ -8,9 +8,9 @@ use podium_types::kind::resources::INGRESSES;
 use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
 use serde_json::{Value, json};
 
-use crate::builder::{RouteProblem, items, shortened};
-use crate::gateway::{Gateway, Listener, class_refusal};
-use crate::host_ownership::taken;
+use crate::builder::{RouteProblem, items, truncate_message};
+use crate::gateway::{Gateway, Listener, class_rejection};
+use crate::host_ownership::conflict_message;
 use crate::ingress::Ingress;
 use crate::route::{Parent, Route};
 use crate::{Cluster, Plan, RouteStatuses, addresses};
@@ -24,14 +24,14 @@ const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPo
     HTTPRouteSchemeRedirect ReferenceGrant TLSRoute";
 
 /// Maximum number of Events per category for one Ingress. Writing Events delays all status updates.
-const NOTICES_MAX: usize = 16;
+const EVENTS_MAX: usize = 16;
 
 /// A condition's type, status, and reason with message.
 type Condition = (&'static str, bool, RouteProblem);
 
 /// Builds a condition that is True, with its type as the reason, unless there is a problem.
-fn unless(kind: &'static str, flaw: Option<RouteProblem>) -> Condition {
-    (kind, flaw.is_none(), flaw.unwrap_or((kind, String::new())))
+fn unless(kind: &'static str, problem: Option<RouteProblem>) -> Condition {
+    (kind, problem.is_none(), problem.unwrap_or((kind, String::new())))
 }
 
 /// Serializes conditions. `before` is the previous status or part of it, and supplies the unchanged transition times.
@@ -42,7 +42,7 @@ fn stamp(conditions: Vec<Condition>, before: &Value, object: &Value, now: Timest
         let mut known = items(before, "conditions").iter();
         let known = known.find(|it| it["type"] == kind && it["status"] == status);
         json!({
-            "type": kind, "status": status, "reason": reason, "message": shortened(&message),
+            "type": kind, "status": status, "reason": reason, "message": truncate_message(&message),
             "observedGeneration": object::generation(object),
             "lastTransitionTime": known.map_or(&now, |it| &it["lastTransitionTime"]),
         })
@@ -71,10 +71,10 @@ impl RouteStatuses {
     /// Plans the status updates and Events. `cluster` must be the state that was translated.
     #[must_use]
     pub fn plan(&self, cluster: &dyn Cluster, now: Timestamp) -> Plan {
-        let Plan { mut steps, mut notices } = Plan::default();
+        let Plan { mut steps, events: mut notices } = Plan::default();
         let classes = cluster.list(&GATEWAY_CLASSES, None);
         for class in classes.iter().filter(|it| it["spec"]["controllerName"] == CONTROLLER) {
-            let conditions = vec![unless("Accepted", class_refusal(class))];
+            let conditions = vec![unless("Accepted", class_rejection(class))];
             let features: Vec<_> = FEATURES.split(' ').map(|name| json!({"name": name})).collect();
             let conditions = stamp(conditions, &class["status"], class, now);
             let status = json!({"conditions": conditions, "supportedFeatures": features});
@@ -86,38 +86,42 @@ impl RouteStatuses {
             steps.extend(write(
                 GATEWAYS,
                 &gateway.object,
-                self.of_gateway(gateway, &addresses, now),
+                self.gateway_status(gateway, &addresses, now),
             ));
         }
         for route in &self.routes {
-            steps.extend(write(route.resource.clone(), &route.object, self.of_route(route, now)));
+            steps.extend(write(
+                route.resource.clone(),
+                &route.object,
+                self.route_status(route, now),
+            ));
         }
         let point = |it: &String| json!({if is_address(it) { "ip" } else { "hostname" }: it});
         let status =
             json!({"loadBalancer": {"ingress": addresses.iter().map(point).collect::<Value>()}});
         for ingress in &self.ingresses {
             steps.extend(write(INGRESSES, &ingress.object, status.clone()));
-            notices.extend(self.of_ingress(ingress));
+            notices.extend(self.ingress_events(ingress));
         }
-        Plan { steps, notices }
+        Plan { steps, events: notices }
     }
 
     fn refusal(&self, gateway: &Gateway, listener: &Listener) -> Option<RouteProblem> {
         let has_host = self.hosts.has(object::namespace(&gateway.object), &listener.host);
-        let lost = || (!has_host).then(|| ("HostnameConflict", taken(&listener.host)));
-        listener.refusal.clone().or_else(lost)
+        let lost = || (!has_host).then(|| ("HostnameConflict", conflict_message(&listener.host)));
+        listener.rejection.clone().or_else(lost)
     }
 
     fn is_served(&self, gateway: &Gateway, listener: &Listener) -> bool {
         listener.is_served && self.refusal(gateway, listener).is_none()
     }
 
-    fn of_gateway(&self, gateway: &Gateway, addresses: &[String], now: Timestamp) -> Value {
+    fn gateway_status(&self, gateway: &Gateway, addresses: &[String], now: Timestamp) -> Value {
         let (object, all) = (&gateway.object, &gateway.listeners);
         let unserved = all.iter().filter(|it| !self.is_served(gateway, it));
         let unserved: Vec<&str> = unserved.map(|it| it.name.as_str()).collect();
         let which = format!("these listeners are not served: {}", unserved.join(", "));
-        let accepted = match &gateway.refusal {
+        let accepted = match &gateway.rejection {
             None if !unserved.is_empty() => {
                 let has_one = all.iter().any(|it| self.refusal(gateway, it).is_none());
                 ("Accepted", has_one, ("ListenersNotValid", which.clone()))
@@ -132,14 +136,14 @@ impl RouteStatuses {
         json!({
             "addresses": addresses.iter().map(address).collect::<Value>(),
             "conditions": stamp(vec![accepted, programmed], &object["status"], object, now),
-            "listeners": all.iter().map(|it| self.of_listener(gateway, it, now)).collect::<Value>(),
+            "listeners": all.iter().map(|it| self.listener_status(gateway, it, now)).collect::<Value>(),
         })
     }
 
-    fn of_listener(&self, gateway: &Gateway, listener: &Listener, now: Timestamp) -> Value {
+    fn listener_status(&self, gateway: &Gateway, listener: &Listener, now: Timestamp) -> Value {
         let refusal = self.refusal(gateway, listener);
         let conflict = refusal.clone().filter(|(reason, _)| reason.ends_with("Conflict"));
-        let why = [&gateway.refusal, &refusal, &listener.unresolved].into_iter().flatten().next();
+        let why = [&gateway.rejection, &refusal, &listener.unresolved].into_iter().flatten().next();
         let unserved = why.filter(|_| !self.is_served(gateway, listener));
         let conditions = vec![
             unless("Accepted", refusal.clone()),
@@ -156,7 +160,7 @@ impl RouteStatuses {
         })
     }
 
-    fn of_route(&self, route: &Route, now: Timestamp) -> Value {
+    fn route_status(&self, route: &Route, now: Timestamp) -> Value {
         let before = items(&route.object["status"], "parents");
         let of_parent = |parent: &Parent| {
             let is_this = |it: &&Value| {
@@ -182,18 +186,18 @@ impl RouteStatuses {
     fn acceptance(&self, parent: &Parent) -> Condition {
         let attached = match &parent.attached {
             Ok(attached) => attached,
-            Err(flaw) => return unless("Accepted", Some(flaw.clone())),
+            Err(problem) => return unless("Accepted", Some(problem.clone())),
         };
         let namespace = object::namespace(&self.gateways[parent.gateway].object);
         let has = |(_, host): &(usize, String)| self.hosts.has(namespace, host);
-        let lost = attached.iter().find(|it| !has(it)).map(|(_, host)| taken(host));
+        let lost = attached.iter().find(|it| !has(it)).map(|(_, host)| conflict_message(host));
         match attached.iter().any(has) {
             true => ("Accepted", true, ("Accepted", lost.unwrap_or_default())),
             false => unless("Accepted", lost.map(|why| ("HostnameConflict", why))),
         }
     }
 
-    fn of_ingress(&self, ingress: &Ingress) -> Vec<EventRecord> {
+    fn ingress_events(&self, ingress: &Ingress) -> Vec<EventRecord> {
         let regarding = Regarding {
             key: object::key_of(INGRESSES, &ingress.object),
             api_version: "networking.k8s.io/v1".to_owned(),
@@ -203,7 +207,7 @@ impl RouteStatuses {
             field_path: String::new(),
         };
         let lost = ingress.hosts.iter().filter(|it| !self.hosts.has(&regarding.key.namespace, it));
-        let lost = lost.map(|host| ("HostnameConflict", taken(host)));
+        let lost = lost.map(|host| ("HostnameConflict", conflict_message(host)));
         let notice = |(reason, message): RouteProblem| EventRecord {
             regarding: regarding.clone(),
             severity: Severity::Warning,
@@ -213,11 +217,11 @@ impl RouteStatuses {
             component: "gateway",
         };
         ingress
-            .flaws
+            .problems
             .iter()
-            .take(NOTICES_MAX)
+            .take(EVENTS_MAX)
             .cloned()
-            .chain(lost.take(NOTICES_MAX))
+            .chain(lost.take(EVENTS_MAX))
             .map(notice)
             .collect()
     }

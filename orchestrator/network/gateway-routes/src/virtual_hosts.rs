@@ -21,8 +21,8 @@ pub(crate) struct Listener {
     pub(crate) owner: Owner,
     pub(crate) port: u16,
     pub(crate) host: String,
-    pub(crate) door: TlsMode,
-    pub(crate) made: Option<Timestamp>,
+    pub(crate) tls_mode: TlsMode,
+    pub(crate) created: Option<Timestamp>,
 }
 
 /// A rule for a host.
@@ -40,8 +40,8 @@ pub(crate) struct Entry {
 /// Sort key for rule precedence; smaller values come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
-    pub(crate) precision: Reverse<Specificity>,
-    pub(crate) made: Option<Timestamp>,
+    pub(crate) specificity: Reverse<Specificity>,
+    pub(crate) created: Option<Timestamp>,
     /// The rule index. Rules are added by object name, then by position in the object.
     pub(crate) rule: usize,
 }
@@ -82,7 +82,7 @@ pub(crate) fn of(
     mut entries: Vec<Entry>,
     hosts: &HostOwners,
 ) -> BTreeMap<u16, Port> {
-    listeners.sort_by_key(|listener| listener.made);
+    listeners.sort_by_key(|listener| listener.created);
     entries.sort_by_key(|entry| entry.rank);
     let mut named = BTreeMap::<u16, BTreeMap<String, HostEntries>>::new();
     for it in listeners.into_iter().filter(|it| hosts.has(&it.owner.0, &it.host)) {
@@ -100,10 +100,11 @@ pub(crate) fn of(
         }
     }
     let port = |named: &BTreeMap<String, HostEntries>| {
-        let sites = named.keys().filter_map(|host| Some((host.clone(), site(named, host)?)));
+        let sites =
+            named.keys().filter_map(|host| Some((host.clone(), virtual_host(named, host)?)));
         let sites: BTreeMap<String, VirtualHost> = sites.collect();
         let mut listeners = named.values().flat_map(|it| &it.listeners);
-        Port { is_secure: listeners.any(|it| it.door != TlsMode::Plain), sites }
+        Port { is_secure: listeners.any(|it| it.tls_mode != TlsMode::Plain), sites }
     };
     let mut ports: BTreeMap<_, _> = named.iter().map(|(number, it)| (*number, port(it))).collect();
     let has_rules = ports.values().flat_map(|it| it.sites.values()).any(|it| !it.rules.is_empty());
@@ -111,7 +112,7 @@ pub(crate) fn of(
     ports
 }
 
-fn site(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost> {
+fn virtual_host(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost> {
     let own = named.get(host)?;
     let mut namespaces: BTreeSet<&String> = own.entries.iter().map(|it| &it.owner.0).collect();
     if !host.is_empty() || namespaces.is_empty() {
@@ -127,15 +128,18 @@ fn site(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost
         return is_covered.then(|| VirtualHost { door: TlsMode::Plain, rules: Vec::new() });
     };
     // The catch-all host has no owner, but its certificate belongs to one namespace.
-    if host.is_empty() && first.door != TlsMode::Plain {
+    if host.is_empty() && first.tls_mode != TlsMode::Plain {
         listeners.retain(|listener| listener.owner.0 == first.owner.0);
     }
     let counts = |entry: &&Entry| {
         listeners.iter().find(|listener| listener.owner == entry.owner).is_some_and(|narrowest| {
             entry.listener.as_ref().is_none_or(|host| *host == narrowest.host)
-                && discriminant(&narrowest.door) == discriminant(&first.door)
+                && discriminant(&narrowest.tls_mode) == discriminant(&first.tls_mode)
         })
     };
     let entries = wider.iter().flat_map(|named| &named.entries).filter(counts);
-    Some(VirtualHost { door: first.door.clone(), rules: entries.map(|it| it.rank.rule).collect() })
+    Some(VirtualHost {
+        door: first.tls_mode.clone(),
+        rules: entries.map(|it| it.rank.rule).collect(),
+    })
 }

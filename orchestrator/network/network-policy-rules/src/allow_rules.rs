@@ -7,7 +7,7 @@ use std::sync::Arc;
 use podium_dataplane::network_policy::{AllowList, AllowRule, Peers, Ports};
 use podium_network_policy::{Direction, Identity, NamedPort, Peer, Port, Protocol, Rule};
 
-use crate::pod_groups::{GroupSelector, Groups, in_packets};
+use crate::pod_groups::{GroupSelector, Groups, dataplane_protocol};
 use crate::{Cluster, Node, ip_blocks};
 
 /// Maximum number of kernel rules per pod and direction. A policy rule yields one or two per port. A tenant must not be able to make the
@@ -28,17 +28,17 @@ type RuleKey = (Direction, Vec<Arc<str>>, Vec<NamedPort>);
 /// The kernel rules and sets used by one namespace's pods.
 #[derive(Default)]
 pub(crate) struct NamespaceUsage {
-    given: BTreeMap<RuleKey, AllowList>,
+    allow_lists: BTreeMap<RuleKey, AllowList>,
     rules: usize,
     sets: BTreeSet<Peers>,
 }
 
 impl NamespaceUsage {
     /// Counts a kernel rule and returns whether it fits the namespace's limits.
-    fn takes(&mut self, allow: &AllowRule) -> bool {
+    fn try_add(&mut self, allow: &AllowRule) -> bool {
         self.rules += 1;
         let set = match allow {
-            AllowRule::Peers(Peers::Anybody, _) | AllowRule::Names(_) => None,
+            AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) => None,
             AllowRule::Peers(peers, _) => Some(peers.clone()),
             AllowRule::Listeners(group) => Some(Peers::Group(*group)),
         };
@@ -46,10 +46,10 @@ impl NamespaceUsage {
             self.rules += ranges.len() / RANGES_PER_RULE;
         }
         self.sets.extend(set);
-        !self.is_spent()
+        !self.is_exhausted()
     }
 
-    fn is_spent(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.rules > NAMESPACE_RULES_MAX || self.sets.len() > NAMESPACE_SETS_MAX
     }
 }
@@ -59,9 +59,9 @@ pub(crate) struct RuleBuilder<'a> {
     pub(crate) cluster: Cluster<'a>,
     pub(crate) node: Node<'a>,
     pub(crate) groups: &'a mut Groups,
-    pub(crate) cut: &'a mut BTreeSet<String>,
+    pub(crate) truncated: &'a mut BTreeSet<String>,
     /// Usage by namespace.
-    pub(crate) shares: BTreeMap<String, NamespaceUsage>,
+    pub(crate) usage_by_namespace: BTreeMap<String, NamespaceUsage>,
 }
 
 impl RuleBuilder<'_> {
@@ -76,13 +76,13 @@ impl RuleBuilder<'_> {
         if lists.is_empty() {
             return None;
         }
-        let likeness = (direction, names, pod.ports.clone());
-        let mut share = self.shares.remove(&pod.namespace).unwrap_or_default();
-        let known = share.given.get(&likeness).cloned();
+        let rule_key = (direction, names, pod.ports.clone());
+        let mut usage = self.usage_by_namespace.remove(&pod.namespace).unwrap_or_default();
+        let known = usage.allow_lists.get(&rule_key).cloned();
         let allowed =
-            known.unwrap_or_else(|| Arc::new(self.of_lists(&lists, pod, direction, &mut share)));
-        share.given.insert(likeness, Arc::clone(&allowed));
-        self.shares.insert(pod.namespace.clone(), share);
+            known.unwrap_or_else(|| Arc::new(self.of_lists(&lists, pod, direction, &mut usage)));
+        usage.allow_lists.insert(rule_key, Arc::clone(&allowed));
+        self.usage_by_namespace.insert(pod.namespace.clone(), usage);
         Some(allowed)
     }
 
@@ -92,12 +92,12 @@ impl RuleBuilder<'_> {
         lists: &[&[Rule]],
         pod: &Identity,
         direction: Direction,
-        share: &mut NamespaceUsage,
+        usage: &mut NamespaceUsage,
     ) -> BTreeSet<AllowRule> {
         let mut allowed = BTreeSet::new();
         for rule in lists.iter().copied().flatten() {
-            if share.is_spent() {
-                self.cut.insert(pod.namespace.clone());
+            if usage.is_exhausted() {
+                self.truncated.insert(pod.namespace.clone());
                 return allowed;
             }
             let mut allows = self.of_rule(rule, pod, direction);
@@ -106,8 +106,8 @@ impl RuleBuilder<'_> {
             }
             for allow in allows {
                 let is_full = allowed.len() == RULES_MAX && !allowed.contains(&allow);
-                if is_full || !share.takes(&allow) {
-                    self.cut.insert(pod.namespace.clone());
+                if is_full || !usage.try_add(&allow) {
+                    self.truncated.insert(pod.namespace.clone());
                     return allowed;
                 }
                 allowed.insert(allow);
@@ -119,8 +119,9 @@ impl RuleBuilder<'_> {
     fn of_rule(&mut self, rule: &Rule, pod: &Identity, direction: Direction) -> Vec<AllowRule> {
         let mut ports = if rule.ports.is_none() { vec![None] } else { Vec::new() };
         let mut named = Vec::new();
-        let range =
-            |protocol, first, last| Some(Ports { protocol: in_packets(protocol), first, last });
+        let range = |protocol, first, last| {
+            Some(Ports { protocol: dataplane_protocol(protocol), first, last })
+        };
         for port in rule.ports.iter().flatten() {
             match (port, direction) {
                 (Port::Numbers(protocol, all), _) => {
@@ -151,7 +152,7 @@ impl RuleBuilder<'_> {
 
     /// Merges a rule's peers into at most one pod group and one set of address ranges.
     fn peers(&mut self, rule: &Rule, direction: Direction) -> Vec<Peers> {
-        let Some(peers) = &rule.peers else { return vec![Peers::Anybody] };
+        let Some(peers) = &rule.peers else { return vec![Peers::Any] };
         let (mut selections, mut blocks) = (Vec::new(), Vec::new());
         for peer in peers {
             match peer {
@@ -176,7 +177,7 @@ impl RuleBuilder<'_> {
         let is_peer = rule.has_peer(self.node.dns, labels.map(|labels| (&server, &**labels)));
         let allows = |protocol| {
             (is_peer && rule.has_port(protocol, DNS_PORT, Some(&server)))
-                .then(|| AllowRule::Names(in_packets(protocol)))
+                .then(|| AllowRule::Dns(dataplane_protocol(protocol)))
         };
         [Protocol::Udp, Protocol::Tcp].map(allows).into_iter().flatten()
     }
@@ -193,7 +194,7 @@ impl RuleBuilder<'_> {
             let own: IpAddr =
                 *self.node.addresses.iter().find(|own| own.is_ipv4() == endpoint.is_ipv4())?;
             let ports = Ports {
-                protocol: in_packets(Protocol::Tcp),
+                protocol: dataplane_protocol(Protocol::Tcp),
                 first: endpoint.port(),
                 last: endpoint.port(),
             };

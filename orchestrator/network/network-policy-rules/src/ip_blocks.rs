@@ -7,7 +7,7 @@ use podium_network_policy::IpBlock;
 
 /// Returns the blocks' addresses as sorted, inclusive ranges that neither overlap nor touch.
 pub(crate) fn of(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
-    let mut all: Vec<_> = blocks.iter().copied().flat_map(remains).collect();
+    let mut all: Vec<_> = blocks.iter().copied().flat_map(remaining_ranges).collect();
     all.sort_unstable();
     let mut joined: Vec<(IpAddr, IpAddr)> = Vec::new();
     for (first, last) in all {
@@ -21,20 +21,21 @@ pub(crate) fn of(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
     joined
 }
 
-fn remains(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
+fn remaining_ranges(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
     let mut except: Vec<_> = block.except.iter().map(|it| (*it.start(), *it.end())).collect();
     except.sort_unstable();
-    let (mut remains, mut next, end) = (Vec::new(), *block.whole.start(), *block.whole.end());
+    let (mut remaining_ranges, mut next, end) =
+        (Vec::new(), *block.whole.start(), *block.whole.end());
     for (first, last) in except.into_iter().filter(|(first, _)| *first <= end) {
-        remains
+        remaining_ranges
             .extend(step(first, -1).filter(|before| next <= *before).map(|before| (next, before)));
         if last >= end {
-            return remains;
+            return remaining_ranges;
         }
         next = step(last, 1).map_or(next, |behind| behind.max(next));
     }
-    remains.push((next, end));
-    remains
+    remaining_ranges.push((next, end));
+    remaining_ranges
 }
 
 /// Adds an offset to an address. Returns `None` on overflow.

@@ -82,7 +82,7 @@ pub struct CompiledRules {
     /// The interfaces of pods that are omitted from the rules and therefore blocked, with the reason.
     pub closed: BTreeMap<String, DenyReason>,
     /// Namespaces in which a pod's rules were truncated, because the pod exceeds [`RULES_MAX`] or the namespace exceeds its total limit.
-    pub cut: BTreeSet<String>,
+    pub truncated: BTreeSet<String>,
 }
 
 /// The reason all of a pod's traffic is denied.
@@ -108,12 +108,12 @@ impl Compiler {
     pub fn compile(&mut self, cluster: Cluster<'_>, node: Node<'_>) -> CompiledRules {
         let mut compiled = CompiledRules::default();
         let before = self.groups.begin();
-        let mut allowing = RuleBuilder {
+        let mut builder = RuleBuilder {
             cluster,
             node,
             groups: &mut self.groups,
-            cut: &mut compiled.cut,
-            shares: BTreeMap::new(),
+            truncated: &mut compiled.truncated,
+            usage_by_namespace: BTreeMap::new(),
         };
         let inherited = inherited(cluster, node);
         let mut open = Vec::new();
@@ -129,8 +129,8 @@ impl Compiler {
             let labels = identity.and_then(|it| cluster.namespaces.get(it.namespace.as_str()));
             let guard = PodRules {
                 link: pod.link.clone(),
-                ingress: identity.and_then(|it| allowing.of(it, Direction::Ingress)),
-                egress: identity.and_then(|it| allowing.of(it, Direction::Egress)),
+                ingress: identity.and_then(|it| builder.of(it, Direction::Ingress)),
+                egress: identity.and_then(|it| builder.of(it, Direction::Egress)),
                 metadata: labels
                     .and_then(|it| it.get(METADATA_LABEL))
                     .is_some_and(|it| it == "allow"),
@@ -143,7 +143,7 @@ impl Compiler {
             self.namespaces.clone_from(cluster.namespaces);
         }
         compiled.rules.nodes = Arc::clone(cluster.machines);
-        compiled.rules.members = self.of_others(cluster, node.name);
+        compiled.rules.members = self.remote_members(cluster, node.name);
         let mut own = BTreeSet::new();
         for (identity, addresses) in open {
             self.groups.add(&mut own, &self.namespaces, identity, addresses.iter().copied());
@@ -154,7 +154,7 @@ impl Compiler {
         compiled
     }
 
-    fn of_others(&mut self, cluster: Cluster<'_>, own: &str) -> BTreeMap<Arc<str>, Members> {
+    fn remote_members(&mut self, cluster: Cluster<'_>, own: &str) -> BTreeMap<Arc<str>, Members> {
         let is_present = |node: &Arc<str>, roster: &Arc<PodRoster>| {
             cluster.rosters.get(node).is_some_and(|it| Arc::ptr_eq(it, roster))
         };

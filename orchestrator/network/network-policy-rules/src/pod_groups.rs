@@ -24,30 +24,30 @@ pub(crate) struct Groups {
     /// Keyed by the selector's debug representation, because selectors cannot be ordered.
     wanted: BTreeMap<String, (Group, GroupSelector)>,
     /// The groups referenced by the current compilation.
-    asked: BTreeSet<Group>,
+    referenced: BTreeSet<Group>,
     /// The last allocated group ID. IDs are never reused.
-    given: u64,
+    last_id: u64,
 }
 
 impl Groups {
     /// Starts a compilation and returns the groups of the previous one.
     pub(crate) fn begin(&mut self) -> BTreeSet<Group> {
-        std::mem::take(&mut self.asked)
+        std::mem::take(&mut self.referenced)
     }
 
     pub(crate) fn of(&mut self, wanted: GroupSelector) -> Group {
         let (group, _) = self.wanted.entry(format!("{wanted:?}")).or_insert_with(|| {
-            self.given = self.given.saturating_add(1);
-            (Group(self.given), wanted)
+            self.last_id = self.last_id.saturating_add(1);
+            (Group(self.last_id), wanted)
         });
-        self.asked.insert(*group);
+        self.referenced.insert(*group);
         *group
     }
 
     /// Drops unreferenced groups and returns the rest.
     pub(crate) fn end(&mut self) -> BTreeSet<Group> {
-        self.wanted.retain(|_, (group, _)| self.asked.contains(group));
-        self.asked.clone()
+        self.wanted.retain(|_, (group, _)| self.referenced.contains(group));
+        self.referenced.clone()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -100,11 +100,9 @@ impl Groups {
                     {
                         for (protocol, name) in names {
                             let ports = pod.ports_named(name, *protocol);
-                            members.extend(
-                                ports.map(|port| {
-                                    member(address, Some((in_packets(*protocol), port)))
-                                }),
-                            );
+                            members.extend(ports.map(|port| {
+                                member(address, Some((dataplane_protocol(*protocol), port)))
+                            }));
                         }
                     }
                 }
@@ -136,7 +134,7 @@ impl Groups {
 }
 
 /// Converts a protocol to the data plane's type.
-pub(crate) fn in_packets(protocol: Protocol) -> podium_dataplane::Protocol {
+pub(crate) fn dataplane_protocol(protocol: Protocol) -> podium_dataplane::Protocol {
     match protocol {
         Protocol::Tcp => podium_dataplane::Protocol::Tcp,
         Protocol::Udp => podium_dataplane::Protocol::Udp,

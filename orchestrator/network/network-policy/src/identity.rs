@@ -93,7 +93,7 @@ impl Identity {
     /// The identity that ingress rules see for a node's gateway.
     #[must_use]
     pub fn gateway() -> Self {
-        Self::of_the_system("app.kubernetes.io/name", "podium-gateway")
+        Self::system_pod("app.kubernetes.io/name", "podium-gateway")
     }
 
     /// The identity that egress rules see at the cluster DNS address: that of kube-dns (CoreDNS) pods in a standard cluster.
@@ -101,10 +101,10 @@ impl Identity {
     pub fn names() -> Self {
         let port = |name: &str, protocol| NamedPort { name: name.to_owned(), protocol, port: 53 };
         let ports = vec![port("dns", Protocol::Udp), port("dns-tcp", Protocol::Tcp)];
-        Self { ports, ..Self::of_the_system("k8s-app", "kube-dns") }
+        Self { ports, ..Self::system_pod("k8s-app", "kube-dns") }
     }
 
-    fn of_the_system(key: &str, value: &str) -> Self {
+    fn system_pod(key: &str, value: &str) -> Self {
         let labels = Labels::from([(key.to_owned(), value.to_owned())]);
         Self { namespace: namespace::SYSTEM.to_owned(), labels, ..Self::default() }
     }
@@ -122,7 +122,7 @@ impl Identity {
     }
 
     /// Returns whether the pod's labels are known to match a selector.
-    pub(crate) fn meets(&self, selector: &LabelSelector) -> bool {
+    pub(crate) fn matches_selector(&self, selector: &LabelSelector) -> bool {
         let known = |key: &str| self.labels.get(key).map(String::as_str);
         let is_open = |it: &Requirement| {
             self.other_labels.contains(&it.key) && it.operator != Operator::Exists
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn label_with_unknown_value_matches_only_exists() {
         let pod = Identity { other_labels: ["tier".to_owned()].into(), ..Identity::default() };
-        for (selector, meets) in [
+        for (selector, matches_selector) in [
             ("tier", true),
             ("!tier", false),
             ("tier=", false),
@@ -149,7 +149,7 @@ mod tests {
             ("!zone", true),
         ] {
             let parsed = LabelSelector::parse(selector).expect(selector);
-            assert_eq!(pod.meets(&parsed), meets, "{selector}");
+            assert_eq!(pod.matches_selector(&parsed), matches_selector, "{selector}");
         }
     }
 }

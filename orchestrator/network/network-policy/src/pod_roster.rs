@@ -60,7 +60,7 @@ pub struct ReferencedFields<'a> {
 impl<'a> ReferencedFields<'a> {
     /// Collects the fields that these policies refer to.
     pub fn by(policies: impl IntoIterator<Item = &'a NetworkPolicy>) -> Self {
-        let mut asked = Self::default();
+        let mut referenced = Self::default();
         for spec in policies.into_iter().filter_map(|policy| policy.spec.as_ref()) {
             let egress = spec.egress.iter().flatten();
             let from = spec.ingress.iter().flatten().flat_map(|rule| rule.from.iter().flatten());
@@ -68,15 +68,15 @@ impl<'a> ReferencedFields<'a> {
             for selector in peers.filter_map(|peer| peer.pod_selector.as_ref()) {
                 let equal = selector.match_labels.iter().flatten().map(|(key, _)| key.as_str());
                 let others = selector.match_expressions.iter().flatten().map(|it| it.key.as_str());
-                asked.labels.extend(equal.chain(others));
+                referenced.labels.extend(equal.chain(others));
             }
             for port in egress.flat_map(|rule| rule.ports.iter().flatten()) {
                 if let Some(IntOrString::String(name)) = &port.port {
-                    asked.ports.insert(name);
+                    referenced.ports.insert(name);
                 }
             }
         }
-        asked
+        referenced
     }
 
     /// Builds the identity that is published to other nodes.
@@ -86,8 +86,9 @@ impl<'a> ReferencedFields<'a> {
         labels: &Labels,
         ports: impl Iterator<Item = NamedPort>,
     ) -> Identity {
-        let is_asked = |(key, _): &(String, String)| self.labels.contains(key.as_str());
-        let (labels, others): (Labels, Labels) = labels.clone().into_iter().partition(is_asked);
+        let is_referenced = |(key, _): &(String, String)| self.labels.contains(key.as_str());
+        let (labels, others): (Labels, Labels) =
+            labels.clone().into_iter().partition(is_referenced);
         Identity {
             namespace: namespace.to_owned(),
             labels,
@@ -107,16 +108,16 @@ pub fn identities(
     let own = ranges.iter().map(|range| *range.start()).collect();
     let gateway = RosterPod { uid: String::new(), addresses: own };
     let mut taken: BTreeSet<IpAddr> = gateway.addresses.iter().copied().collect();
-    let mut alike = BTreeMap::from([(Identity::gateway(), vec![gateway])]);
+    let mut groups = BTreeMap::from([(Identity::gateway(), vec![gateway])]);
     for (identity, mut pod) in pods {
         pod.addresses
             .retain(|it| ranges.iter().any(|range| range.contains(it)) && taken.insert(*it));
         if !pod.addresses.is_empty() {
-            alike.entry(identity).or_default().push(pod);
+            groups.entry(identity).or_default().push(pod);
         }
     }
     let fits =
         |it: &Identity| serde_json::to_vec(it).is_ok_and(|it| it.len() <= IDENTITY_BYTES_MAX);
-    let alike = alike.into_iter().filter(|(identity, _)| fits(identity));
-    alike.map(|(identity, pods)| IdentityGroup { identity, pods }).collect()
+    let groups = groups.into_iter().filter(|(identity, _)| fits(identity));
+    groups.map(|(identity, pods)| IdentityGroup { identity, pods }).collect()
 }

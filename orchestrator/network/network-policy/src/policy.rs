@@ -85,8 +85,8 @@ impl Policy {
         let (spec, namespace) = (&object["spec"], object::namespace(object));
         let rules = |kind: &str, list: &str, peers: &str| {
             let rule = |rule: &Value| Rule {
-                peers: some(rule, peers, |peer| Peer::of(peer, namespace)),
-                ports: some(rule, "ports", Port::of),
+                peers: parse_list(rule, peers, |peer| Peer::of(peer, namespace)),
+                ports: parse_list(rule, "ports", Port::of),
             };
             let is_meant = list_at(spec, &["policyTypes"]).iter().any(|it| it == kind);
             is_meant.then(|| list_at(spec, &[list]).iter().map(rule).collect())
@@ -107,12 +107,12 @@ impl Policy {
             Direction::Ingress => self.ingress.as_deref(),
             Direction::Egress => self.egress.as_deref(),
         };
-        rules.filter(|_| pod.namespace == self.namespace && pod.meets(&self.pods))
+        rules.filter(|_| pod.namespace == self.namespace && pod.matches_selector(&self.pods))
     }
 }
 
 /// Returns the valid entries of a list field, or `None` if the list is empty.
-fn some<T>(rule: &Value, field: &str, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+fn parse_list<T>(rule: &Value, field: &str, read: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
     let list = list_at(rule, &[field]);
     (!list.is_empty()).then(|| list.iter().filter_map(read).collect())
 }
@@ -177,7 +177,7 @@ impl Selection {
                 selector.matches_labels(|key| namespace.get(key).map(String::as_str))
             }
         };
-        is_within && pod.meets(&self.pods)
+        is_within && pod.matches_selector(&self.pods)
     }
 }
 

@@ -80,7 +80,7 @@ pub fn judge(
     protocol: Protocol,
     port: u16,
 ) -> Verdict {
-    let ruling = |own: &ConnectionEnd, other: &ConnectionEnd, direction| {
+    let decide = |own: &ConnectionEnd, other: &ConnectionEnd, direction| {
         // A pod can always reach itself.
         let Some(pod) = own.identity().filter(|_| own.is_subject && own.address != other.address)
         else {
@@ -103,8 +103,8 @@ pub fn judge(
         if isolating.is_empty() { PolicyDecision::Open } else { PolicyDecision::Denied(isolating) }
     };
     Verdict {
-        egress: ruling(client, server, Direction::Egress),
-        ingress: ruling(server, client, Direction::Ingress),
+        egress: decide(client, server, Direction::Egress),
+        ingress: decide(server, client, Direction::Ingress),
     }
 }
 

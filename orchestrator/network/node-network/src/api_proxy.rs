@@ -19,13 +19,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// A voter that does not accept the connection within this time is skipped.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connection limits. Each connection costs two file descriptors and about 20 kB for sockets and buffers.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// Delay after an accept error, so that the evicted connection can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Minimum interval between logged accept errors, which arrive by the thousand.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Forwards connections forever. `voters` returns the voters' current API addresses.
 pub async fn run(
@@ -33,28 +33,28 @@ pub async fn run(
     voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
 ) -> ! {
     let voters = Arc::new(voters);
-    let turn = Arc::new(AtomicUsize::new(0));
+    let next_voter = Arc::new(AtomicUsize::new(0));
     let clients = UnauthenticatedPool::new(CONNECTIONS);
-    let mut complained: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     loop {
         let (mut client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 clients.close_one();
-                if complained.is_none_or(|at| at.elapsed() > COMPLAINT_INTERVAL) {
+                if last_warning.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
                     tracing::warn!(%error, "API proxy cannot accept a connection");
-                    complained = Some(Instant::now());
+                    last_warning = Some(Instant::now());
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
         let (closer, displaced) = oneshot::channel::<Infallible>();
-        let place = clients.enter(from.ip(), closer);
-        let (voters, turn) = (Arc::clone(&voters), Arc::clone(&turn));
+        let slot = clients.enter(from.ip(), closer);
+        let (voters, next_voter) = (Arc::clone(&voters), Arc::clone(&next_voter));
         tokio::spawn(async move {
-            let _place = place;
-            let first = turn.fetch_add(1, Ordering::Relaxed);
+            let _place = slot;
+            let first = next_voter.fetch_add(1, Ordering::Relaxed);
             let Some(mut voter) = connect(&voters(), first).await else {
                 return tracing::warn!("API proxy closed a connection: no voter is reachable");
             };
@@ -74,7 +74,7 @@ pub async fn run(
 async fn connect(voters: &[SocketAddr], first: usize) -> Option<TcpStream> {
     let start = first.checked_rem(voters.len())?;
     for voter in voters.iter().cycle().skip(start).take(voters.len()) {
-        match timeout(CONNECT, TcpStream::connect(voter)).await {
+        match timeout(CONNECT_TIMEOUT, TcpStream::connect(voter)).await {
             Ok(Ok(stream)) => return Some(stream),
             Ok(Err(error)) => tracing::debug!(%voter, %error, "cannot connect to voter"),
             Err(_) => tracing::debug!(%voter, "timed out connecting to voter"),
@@ -114,13 +114,13 @@ mod tests {
     }
 
     /// Sends `word` through the proxy and returns the response.
-    async fn say(node: SocketAddr, word: &str) -> String {
+    async fn exchange(node: SocketAddr, word: &str) -> String {
         let mut stream = TcpStream::connect(node).await.expect("connected");
         stream.write_all(word.as_bytes()).await.expect("written");
         stream.shutdown().await.expect("closed");
-        let mut heard = String::new();
-        stream.read_to_string(&mut heard).await.expect("read");
-        heard
+        let mut received = String::new();
+        stream.read_to_string(&mut received).await.expect("read");
+        received
     }
 
     #[tokio::test]
@@ -129,38 +129,38 @@ mod tests {
         drop(dead);
         let voters = vec![voter("a:").await, dead_address, voter("c:").await];
         let (listener, node) = listen().await;
-        let door = tokio::spawn(run(listener, move || voters.clone()));
-        let mut heard = Vec::new();
+        let proxy = tokio::spawn(run(listener, move || voters.clone()));
+        let mut received = Vec::new();
         for word in ["one", "two", "three", "four"] {
-            heard.push(say(node, word).await);
+            received.push(exchange(node, word).await);
         }
-        assert_eq!(heard, ["a:one", "c:two", "c:three", "a:four"]);
-        door.abort();
+        assert_eq!(received, ["a:one", "c:two", "c:three", "a:four"]);
+        proxy.abort();
     }
 
     #[tokio::test]
     async fn idle_clients_cannot_starve_api_proxy() {
         let voters = vec![voter("a:").await];
         let (listener, node) = listen().await;
-        let door = tokio::spawn(run(listener, move || voters.clone()));
+        let proxy = tokio::spawn(run(listener, move || voters.clone()));
         let mut silent = Vec::new();
         for _ in 0..=CONNECTIONS.each {
             silent.push(TcpStream::connect(node).await.expect("connected"));
         }
-        assert_eq!(say(node, "one").await, "a:one");
-        let mut heard = Vec::new();
+        assert_eq!(exchange(node, "one").await, "a:one");
+        let mut received = Vec::new();
         // The client may have received the greeting before its eviction.
-        let _ = silent[0].read_to_end(&mut heard).await;
-        door.abort();
+        let _ = silent[0].read_to_end(&mut received).await;
+        proxy.abort();
     }
 
     #[tokio::test]
     async fn api_proxy_closes_connection_when_no_voter_is_available() {
         let (listener, node) = listen().await;
-        let door = tokio::spawn(run(listener, Vec::new));
+        let proxy = tokio::spawn(run(listener, Vec::new));
         let mut stream = TcpStream::connect(node).await.expect("connected");
-        let mut heard = Vec::new();
-        assert!(matches!(stream.read_to_end(&mut heard).await, Ok(0) | Err(_)));
-        door.abort();
+        let mut received = Vec::new();
+        assert!(matches!(stream.read_to_end(&mut received).await, Ok(0) | Err(_)));
+        proxy.abort();
     }
 }

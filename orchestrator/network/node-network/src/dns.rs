@@ -40,12 +40,12 @@ pub fn start(
     observed: Arc<DnsStats>,
 ) {
     let names = DnsResolver::new(Zone::new(DOMAIN, &[address.into()]), observed);
-    tokio::spawn(keep(store, names.clone(), pods, nameservers));
+    tokio::spawn(sync_zone(store, names.clone(), pods, nameservers));
     tokio::spawn(serve(SocketAddr::from((address, PORT)), names));
 }
 
 /// Keeps the zone and the upstream servers in sync with the store and the machine's nameservers.
-async fn keep(
+async fn sync_zone(
     store: Arc<dyn StoreHandle>,
     names: DnsResolver,
     pods: Cidr,
@@ -57,14 +57,14 @@ async fn keep(
     let mut ranges = follow(resources::SERVICE_CIDRS);
     let mut networks_of_pods = follow(resources::POD_NETWORKS);
     let mut stubs = follow(resources::STUB_DOMAINS);
-    let (mut catalogue, mut known_ranges, mut known_stubs) =
+    let (mut dns_index, mut known_ranges, mut known_stubs) =
         (DnsIndex::default(), BTreeMap::new(), BTreeMap::new());
     names.forward_to(&upstreams(&nameservers.borrow_and_update(), &known_stubs));
-    let (mut first, mut is_whole) = (Revision::ZERO, false);
+    let (mut first, mut is_synced) = (Revision::ZERO, false);
     loop {
         tokio::select! {
-            news = services.next() => rename(&catalogue.take_services(&news), &catalogue, &names),
-            news = slices.next() => rename(&catalogue.take_slices(&news), &catalogue, &names),
+            news = services.next() => update_records(&dns_index.take_services(&news), &dns_index, &names),
+            news = slices.next() => update_records(&dns_index.take_slices(&news), &dns_index, &names),
             news = ranges.next() => {
                 take(&mut known_ranges, &news, |it: Value| networks(&it));
                 claim_ranges(&known_ranges, ip_families::network(&store.local(), pods), &names);
@@ -79,18 +79,18 @@ async fn keep(
             Ok(()) = nameservers.changed() => {
                 names.forward_to(&upstreams(&nameservers.borrow_and_update(), &known_stubs));
             }
-            () = tokio::time::sleep(RETRY), if !is_whole => {}
+            () = tokio::time::sleep(RETRY), if !is_synced => {}
         }
         // A worker's cache is empty until its initial sync from a voter.
         if first == Revision::ZERO {
             first = store.local().revision();
         }
-        if !is_whole
+        if !is_synced
             && first > Revision::ZERO
             && services.progress().min(slices.progress()) >= first
         {
-            names.zone().set_whole();
-            is_whole = true;
+            names.zone().set_synced();
+            is_synced = true;
         }
     }
 }
@@ -101,10 +101,10 @@ fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &DnsResolver
     names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());
 }
 
-fn rename(touched: &BTreeSet<Id>, catalogue: &DnsIndex, names: &DnsResolver) {
+fn update_records(touched: &BTreeSet<Id>, dns_index: &DnsIndex, names: &DnsResolver) {
     for id in touched {
         let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
-        match quarantine::attempt("dns", key, || catalogue.names(id)).flatten() {
+        match quarantine::attempt("dns", key, || dns_index.names(id)).flatten() {
             Some(service) => names.zone().replace(service),
             None => names.zone().remove(&id.0, &id.1),
         }

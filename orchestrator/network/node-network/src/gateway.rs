@@ -64,7 +64,7 @@ impl Gateway {
             self.progress.first_programmed().await;
             self.process.adopt().await;
             loop {
-                self.rest().await;
+                self.wait_until_needed().await;
                 self.progress.routed(0);
                 self.serve().await;
             }
@@ -72,13 +72,13 @@ impl Gateway {
     }
 
     /// Waits until there is an Ingress or Gateway to serve.
-    async fn rest(&mut self) {
+    async fn wait_until_needed(&mut self) {
         let follow = |of| Informer::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
         let kinds = (WITH_SECRETS, CHARTERING);
         let mut kinds: Vec<Informer> = kinds.0.iter().chain(&kinds.1).map(follow).collect();
         loop {
-            let standing = self.store.standing();
-            let (served, _) = self.translate(CertificateCache::default(), standing).await;
+            let leader_state = self.store.standing();
+            let (served, _) = self.translate(CertificateCache::default(), leader_state).await;
             if served.is_in_use {
                 return;
             }
@@ -86,7 +86,7 @@ impl Gateway {
             self.progress.routed(u64::MAX);
             tokio::select! {
                 _ = select_all(kinds.iter_mut().map(|kind| kind.next().boxed())) => {}
-                () = is_due(&*self.store, self.leader.as_ref(), standing) => {}
+                () = replan_needed(&*self.store, self.leader.as_ref(), leader_state) => {}
             }
         }
     }
@@ -95,20 +95,20 @@ impl Gateway {
     async fn serve(&mut self) {
         let mut all = Informer::new(Arc::clone(&self.store), ROOT.to_owned());
         let (mut served, mut slices) = (AppliedRoutes::default(), Slices::default());
-        let (mut news, mut standing) = (Some(all.next().await), self.store.standing());
+        let (mut event, mut leader_state) = (Some(all.next().await), self.store.standing());
         loop {
             let revision = all.progress();
-            let touched = news.as_ref().map(|news| slices.observe(news)).unwrap_or_default();
-            let is_stale = match &news {
+            let touched = event.as_ref().map(|event| slices.observe(event)).unwrap_or_default();
+            let is_stale = match &event {
                 Some(InformerEvent::Changes(events)) => {
                     events.iter().any(|it| served.read.includes(&it.key))
                 }
                 Some(InformerEvent::All(_)) | None => true,
             };
             if is_stale {
-                standing = self.store.standing();
+                leader_state = self.store.standing();
                 let table;
-                (served, table) = self.translate(served.checked, standing).await;
+                (served, table) = self.translate(served.checked, leader_state).await;
                 if !served.is_in_use {
                     return;
                 }
@@ -116,16 +116,16 @@ impl Gateway {
                 self.process.serve(table, endpoints).await;
             } else if !touched.is_empty() {
                 let endpoints = self.endpoints(&served, &slices, |it| touched.contains(it));
-                self.process.place(endpoints).await;
+                self.process.update_endpoints(endpoints).await;
             }
             self.progress.routed(revision.0);
-            news = loop {
+            event = loop {
                 tokio::select! {
-                    news = all.next() => break Some(news),
-                    () = is_due(&*self.store, self.leader.as_ref(), standing) => break None,
+                    event = all.next() => break Some(event),
+                    () = replan_needed(&*self.store, self.leader.as_ref(), leader_state) => break None,
                     () = self.process.is_missing() => {}
                 }
-                self.process.revive().await;
+                self.process.restart().await;
             };
         }
     }
@@ -135,31 +135,26 @@ impl Gateway {
     async fn translate(
         &self,
         mut checked: CertificateCache,
-        standing: LeaderState,
+        leader_state: LeaderState,
     ) -> (AppliedRoutes, Table) {
         let (view, now) = (self.store.local(), self.clock.now().wall);
-        let leader = self.leader.clone().filter(|_| standing.leads);
+        let leader = self.leader.clone().filter(|_| leader_state.leads);
         let work = move || {
             let (served, table, plan) = panic_containment::isolate(&view, |hidden| {
-                let reading = TrackingReader::new(&view, None).without(hidden);
+                let reader = TrackingReader::new(&view, None).without(hidden);
                 // A panic drops the cache, which may be half updated.
                 let mut cache = std::mem::take(&mut checked);
-                let Translation { table, backends, is_in_use, findings } =
-                    translate(&reading, &mut cache);
-                let plan = leader.is_some().then(|| findings.plan(&reading, now));
+                let Translation { table, backends, is_in_use, statuses: findings } =
+                    translate(&reader, &mut cache);
+                let plan = leader.is_some().then(|| findings.plan(&reader, now));
                 (
-                    AppliedRoutes {
-                        is_in_use,
-                        backends,
-                        read: reading.into_read(),
-                        checked: cache,
-                    },
+                    AppliedRoutes { is_in_use, backends, read: reader.into_read(), checked: cache },
                     table,
                     plan,
                 )
             });
             if let Some((leader, plan)) = leader.zip(plan) {
-                leader.carry_out(plan);
+                leader.submit(plan);
             }
             (served, table)
         };
@@ -177,11 +172,11 @@ impl Gateway {
         of: impl Fn(&ObjectKey) -> bool,
     ) -> Endpoints {
         let view = self.store.local();
-        let reading = TrackingReader::new(&view, Some(slices));
+        let reader = TrackingReader::new(&view, Some(slices));
         let chosen = served.backends.iter().filter(|(_, port)| of(&port.service));
         let endpoints = |port: &ServicePort| {
             quarantine::attempt(panic_containment::COMPONENT, port.service.clone(), || {
-                port.endpoints(&reading)
+                port.endpoints(&reader)
             })
         };
         chosen.map(|(name, port)| (name.clone(), endpoints(port).unwrap_or_default())).collect()
@@ -189,10 +184,14 @@ impl Gateway {
 }
 
 /// Waits until statuses must be planned again without an object change: after a leadership change or a failed write.
-async fn is_due(store: &dyn StoreHandle, leader: Option<&Leader>, standing: LeaderState) {
+async fn replan_needed(
+    store: &dyn StoreHandle,
+    leader: Option<&Leader>,
+    leader_state: LeaderState,
+) {
     let Some(leader) = leader else { return std::future::pending().await };
     tokio::select! {
-        _ = store.standing_other_than(standing) => {}
+        _ = store.standing_other_than(leader_state) => {}
         () = leader.has_failed() => {}
     }
 }

@@ -27,7 +27,7 @@ pub struct ClusterCidrs {
 
 impl ClusterCidrs {
     /// Returns whether these ranges cover every IP family and the entire pod network in this view.
-    pub(crate) fn have_all_of(&self, view: &View) -> bool {
+    pub(crate) fn covers(&self, view: &View) -> bool {
         let has_families = match self.node_pods[..] {
             [ipv4] => ipv6(view, ipv4).is_none(),
             _ => true,
@@ -76,7 +76,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receive
 /// Returns the effective IPv4 pod CIDR, given an already known one. For callers that must not lag behind the store.
 pub(crate) fn network(view: &View, known: Cidr) -> Cidr {
     let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
-    as_link(pod_network::in_force(cidr::Cidr::new(known.address, known.prefix_length), stored))
+    as_link(pod_network::effective(cidr::Cidr::new(known.address, known.prefix_length), stored))
 }
 
 /// Returns the IPv6 configuration of the node with this IPv4 pod CIDR, if the cluster has IPv6. Unlike a receiver from [`follow`], it never
@@ -89,7 +89,7 @@ fn ipv6_of(objects: &[Value], node_pods: Cidr) -> Option<FamilyConfig> {
     objects.iter().find_map(|object| {
         let cluster_pods = as_link(service_cidr::pod_range(object)?);
         let services = as_link(service_cidr::ranges(object).find(|range| range.is_ipv6())?);
-        let node_pods = cluster_pods.twin(node_pods)?;
+        let node_pods = cluster_pods.embed_ipv4(node_pods)?;
         Some(FamilyConfig { node_pods, cluster_pods, services, dns: None })
     })
 }

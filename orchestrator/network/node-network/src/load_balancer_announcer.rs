@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Fuse, FusedFuture as _};
-use podium_announce::layer2::{AnnouncedAddresses, LOOK, LinkError, Responder};
-use podium_announce::quorum_contact::{QuorumContact, silence_of_most};
+use podium_announce::layer2::{AnnouncedAddresses, LinkError, RECONCILE_INTERVAL, Responder};
+use podium_announce::quorum_contact::{QuorumContact, majority_silence};
 use podium_api::client::SharedClient;
 use podium_link::netlink::Link;
 use podium_store::StoreHandle;
@@ -47,12 +47,12 @@ pub struct Announcer {
     pub store: Arc<dyn StoreHandle>,
     pub client: SharedClient,
     /// Provides the node's name and the heartbeats it has received.
-    pub board: Arc<HeartbeatTable>,
+    pub heartbeats: Arc<HeartbeatTable>,
     pub directory: watch::Receiver<MachineDirectory>,
     /// The machine's own addresses.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// Set during shutdown, when the machine stops offering to announce.
-    pub ending: watch::Receiver<Option<Duration>>,
+    pub shutdown: watch::Receiver<Option<Duration>>,
     /// Publishes whether any address is assigned to this node.
     pub chosen: watch::Sender<bool>,
 }
@@ -71,11 +71,11 @@ struct AnnounceState {
 struct Kernel {
     responder: Option<Responder>,
     /// The last applied state, and when it was applied.
-    told: Option<(AnnouncedAddresses, QuorumContact, Duration)>,
+    applied: Option<(AnnouncedAddresses, QuorumContact, Duration)>,
     /// The attached networks; `None` until the interfaces have been read.
     networks: Option<Vec<String>>,
     /// The last kernel error, kept so that it is logged only once.
-    refusal: Option<String>,
+    last_error: Option<String>,
 }
 
 impl Announcer {
@@ -86,58 +86,58 @@ impl Announcer {
             let mut given = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
             let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
             let mut nodes = follow(self.key().storage_key());
-            let (began, timings) = (Instant::now(), self.board.timings());
+            let (began, timings) = (Instant::now(), self.heartbeats.timings());
             let (mut known, mut kernel) = (AnnounceState::default(), Kernel::default());
-            let (mut belief, mut routers) = (QuorumTracker::new(timings), Routers::default());
+            let (mut quorum, mut routers) = (QuorumTracker::new(timings), Routers::default());
             let (mut confirming, mut offering) = (Fuse::terminated(), Fuse::terminated());
             loop {
-                let (mine, now) = (known.mine(self.board.name()), began.elapsed());
-                let standing = belief.standing(self.silence(), now);
-                if belief.may_ask() && known.given.is_some() && confirming.is_terminated() {
-                    confirming = self.confirm(&mine).fuse();
+                let (assigned, now) = (known.assigned(self.heartbeats.name()), began.elapsed());
+                let standing = quorum.contact(self.silence(), now);
+                if quorum.should_confirm() && known.given.is_some() && confirming.is_terminated() {
+                    confirming = self.confirm(&assigned).fuse();
                 }
-                self.chosen.send_replace(!mine.is_empty());
+                self.chosen.send_replace(!assigned.is_empty());
                 if let Some(standing) = standing {
-                    kernel.follow(drawn(&mine), standing, now).await;
+                    kernel.follow(announced(&assigned), standing, now).await;
                 }
-                routers.tell(&mine, standing != Some(QuorumContact::Sure));
+                routers.advertise(&assigned, standing != Some(QuorumContact::Sure));
                 routers.follow(&known.peers, &known.node, &self.addresses.borrow());
                 let offer = self.offer(&known, &kernel, &routers);
                 let is_offered = offer == AnnounceCapabilities::of(&known.node.metadata);
                 if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
                     offering = self.write(&known.node, offer).fuse();
                 }
-                let rests = !known.is_in_use() && kernel.rests();
+                let is_idle = !known.is_in_use() && kernel.is_idle();
                 tokio::select! {
                     news = given.next() => take(known.given.get_or_insert_default(), &news, identity),
                     news = peers.next() => take(&mut known.peers, &news, identity),
-                    news = nodes.next() => known.take_node(self.board.name(), &news),
-                    holds = &mut confirming, if !confirming.is_terminated() => belief.answered(holds),
+                    news = nodes.next() => known.take_node(self.heartbeats.name(), &news),
+                    holds = &mut confirming, if !confirming.is_terminated() => quorum.record_confirmation(holds),
                     () = &mut offering, if !offering.is_terminated() => {}
                     () = routers.changed() => {}
-                    Ok(()) = self.ending.changed() => {}
-                    () = tokio::time::sleep(timings.beat), if !rests => {}
+                    Ok(()) = self.shutdown.changed() => {}
+                    () = tokio::time::sleep(timings.beat), if !is_idle => {}
                 }
             }
         })
     }
 
     fn key(&self) -> ObjectKey {
-        ObjectKey::new(resources::NODES, "", self.board.name())
+        ObjectKey::new(resources::NODES, "", self.heartbeats.name())
     }
 
     /// The time since the last contact with a majority of voters.
     fn silence(&self) -> Duration {
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
-        silence_of_most(voters.map(|(name, _)| self.board.silence_of(name)).collect())
+        majority_silence(voters.map(|(name, _)| self.heartbeats.time_since_contact(name)).collect())
     }
 
     /// Confirms with the voters that these addresses are still assigned to this node. A negative result is delayed to rate-limit retries.
-    fn confirm(&self, mine: &AssignedAddresses) -> BoxFuture<'static, bool> {
+    fn confirm(&self, assigned: &AssignedAddresses) -> BoxFuture<'static, bool> {
         let (store, client) = (Arc::clone(&self.store), Arc::clone(&self.client));
-        let (name, pause) = (json!(self.board.name()), self.board.timings().beat);
-        let keys: Vec<ObjectKey> = mine.keys().copied().map(Announcement::key).collect();
+        let (name, pause) = (json!(self.heartbeats.name()), self.heartbeats.timings().beat);
+        let keys: Vec<ObjectKey> = assigned.keys().copied().map(Announcement::key).collect();
         Box::pin(async move {
             // This read makes a replica catch up. A worker's cache rejects it, but resyncs fully whenever it connects to a voter.
             let _ = store.read().await;
@@ -159,7 +159,7 @@ impl Announcer {
         routers: &Routers,
     ) -> Option<AnnounceCapabilities> {
         let networks = kernel.networks.clone().unwrap_or_default();
-        (known.is_in_use() && self.ending.borrow().is_none())
+        (known.is_in_use() && self.shutdown.borrow().is_none())
             .then(|| AnnounceCapabilities { networks, sessions: routers.sessions() })
     }
 
@@ -168,7 +168,7 @@ impl Announcer {
         let annotations = json!({OFFER: offer.map(|offer| json!(offer).to_string())});
         let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
         let step = Step::Patch { key: self.key(), subresource: None, patch };
-        let (client, pause) = (Arc::clone(&self.client), self.board.timings().beat);
+        let (client, pause) = (Arc::clone(&self.client), self.heartbeats.timings().beat);
         let is_known = node.metadata.uid.is_some();
         Box::pin(async move {
             if is_known && let Err(refusal) = client.call(step).await {
@@ -184,15 +184,15 @@ impl AnnounceState {
         !self.peers.is_empty() || self.given.as_ref().is_some_and(|given| !given.is_empty())
     }
 
-    fn mine(&self, name: &str) -> AssignedAddresses {
+    fn assigned(&self, name: &str) -> AssignedAddresses {
         let all = self.given.iter().flat_map(BTreeMap::values);
-        let mine = all.filter(|given| given.spec.nodes.iter().any(|node| node == name));
-        mine.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
+        let assigned = all.filter(|given| given.spec.nodes.iter().any(|node| node == name));
+        assigned.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
     }
 
     /// The watch is by prefix, so events may include other nodes whose names start with this node's name.
-    fn take_node(&mut self, name: &str, news: &InformerEvent) {
-        for (_, node) in objects::<Node>(news).into_iter().filter(|(id, _)| id.1 == name) {
+    fn take_node(&mut self, name: &str, event: &InformerEvent) {
+        for (_, node) in objects::<Node>(event).into_iter().filter(|(id, _)| id.1 == name) {
             self.node = node.unwrap_or_default();
         }
     }
@@ -200,39 +200,46 @@ impl AnnounceState {
 
 impl Kernel {
     /// Applies changes to the kernel, and periodically reapplies unchanged state.
-    async fn follow(&mut self, drawn: AnnouncedAddresses, standing: QuorumContact, now: Duration) {
-        let is_told = |(known, of, at): &(AnnouncedAddresses, QuorumContact, Duration)| {
-            *known == drawn && *of == standing && now < at.saturating_add(LOOK)
+    async fn follow(
+        &mut self,
+        announced: AnnouncedAddresses,
+        standing: QuorumContact,
+        now: Duration,
+    ) {
+        let is_applied = |(known, of, at): &(AnnouncedAddresses, QuorumContact, Duration)| {
+            *known == announced && *of == standing && now < at.saturating_add(RECONCILE_INTERVAL)
         };
-        if self.told.as_ref().is_some_and(is_told) {
+        if self.applied.as_ref().is_some_and(is_applied) {
             return;
         }
-        self.told = Some((drawn.clone(), standing, now));
+        self.applied = Some((announced.clone(), standing, now));
         let responder = self.responder.take();
-        let looked = tokio::task::spawn_blocking(move || {
+        let outcome = tokio::task::spawn_blocking(move || {
             let mut responder = responder.map_or_else(|| Responder::open(is_port), Ok)?;
-            let networks = responder.look(&drawn, standing, now);
+            let networks = responder.reconcile(&announced, standing, now);
             Ok::<_, LinkError>((responder, networks))
         });
-        let looked = async {
-            let (responder, networks) = looked.await??;
+        let outcome = async {
+            let (responder, networks) = outcome.await??;
             self.responder = Some(responder);
             self.networks = Some(networks?.iter().map(ToString::to_string).collect());
             anyhow::Ok(())
         };
-        let refusal = looked.await.err().map(|error| format!("{error:#}"));
-        if let Some(refusal) = refusal.as_ref().filter(|it| self.refusal.as_ref() != Some(*it)) {
-            tracing::error!("cannot announce load balancer addresses: {refusal}");
+        let last_error = outcome.await.err().map(|error| format!("{error:#}"));
+        if let Some(last_error) =
+            last_error.as_ref().filter(|it| self.last_error.as_ref() != Some(*it))
+        {
+            tracing::error!("cannot announce load balancer addresses: {last_error}");
         }
-        self.refusal = refusal;
+        self.last_error = last_error;
     }
 
     /// Returns whether it is certain that no address is being announced.
-    fn rests(&self) -> bool {
-        let is_empty = |(drawn, ..): &(AnnouncedAddresses, QuorumContact, Duration)| {
-            *drawn == AnnouncedAddresses::default()
+    fn is_idle(&self) -> bool {
+        let is_empty = |(announced, ..): &(AnnouncedAddresses, QuorumContact, Duration)| {
+            *announced == AnnouncedAddresses::default()
         };
-        self.refusal.is_none() && self.told.as_ref().is_some_and(is_empty)
+        self.last_error.is_none() && self.applied.as_ref().is_some_and(is_empty)
     }
 }
 
@@ -252,8 +259,8 @@ pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<Ip
     receiver
 }
 
-fn drawn(mine: &AssignedAddresses) -> AnnouncedAddresses {
-    let by = |way| mine.iter().filter(move |(_, it)| it.announce == way).map(|(it, _)| *it);
+fn announced(assigned: &AssignedAddresses) -> AnnouncedAddresses {
+    let by = |mode| assigned.iter().filter(move |(_, it)| it.announce == mode).map(|(it, _)| *it);
     AnnouncedAddresses {
         answered: by(AnnounceMode::Link).collect(),
         routed: by(AnnounceMode::Bgp).collect(),

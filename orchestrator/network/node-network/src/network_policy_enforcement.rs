@@ -71,11 +71,11 @@ pub struct PolicyContext {
 
 /// Keeps the kernel firewall in sync with the store. Never returns.
 async fn run(
-    mut following: PolicyContext,
+    mut context: PolicyContext,
     mut links: watch::Receiver<Links>,
-    standing: watch::Sender<EnforcementState>,
+    state: watch::Sender<EnforcementState>,
 ) -> ! {
-    let store = Arc::clone(&following.store);
+    let store = Arc::clone(&context.store);
     let finds_pods = !links.borrow().is_empty();
     if finds_pods {
         caught_up(&*store).await;
@@ -89,37 +89,37 @@ async fn run(
     // Wait for the initial sync, so that a worker's empty cache is not mistaken for a cluster without policies.
     policies.next().await;
     // Likewise, wait for the IPv6 ranges. The CIDR watch runs as long as the node does.
-    let _ = following.families.wait_for(|known| known.have_all_of(&store.local())).await;
-    let mut keeper = PolicyReconciler::default();
+    let _ = context.families.wait_for(|known| known.covers(&store.local())).await;
+    let mut reconciler = PolicyReconciler::default();
     loop {
         let look = ReconcileInputs {
-            surroundings: following.surroundings(),
-            name: following.name.clone(),
+            ranges: context.ranges(),
+            name: context.name.clone(),
             links: links.borrow_and_update().clone(),
-            addresses: following.addresses.borrow_and_update().clone(),
-            api_port: following.api_port,
+            addresses: context.addresses.borrow_and_update().clone(),
+            api_port: context.api_port,
             // Take the snapshot last, so that it is no older than any attached pod.
             view: store.local(),
         };
-        let looked = tokio::task::spawn_blocking(move || {
-            let standing = keeper.look_contained(&look);
-            (keeper, standing)
+        let task = tokio::task::spawn_blocking(move || {
+            let state = reconciler.reconcile_contained(&look);
+            (reconciler, state)
         });
         let found;
-        (keeper, found) =
-            looked.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
-        standing.send_replace(found);
+        (reconciler, found) =
+            task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        state.send_replace(found);
         loop {
             tokio::select! {
-                news = pods.next() => if !keeper.sight.minds(&news) { continue },
+                news = pods.next() => if !reconciler.policy_cache.is_relevant(&news) { continue },
                 _ = policies.next() => {}
                 _ = rosters.next() => {}
                 _ = namespaces.next() => {}
                 _ = machines.next() => {}
                 Ok(()) = links.changed() => {}
-                Ok(()) = following.families.changed() => {}
-                Ok(()) = following.addresses.changed() => {}
-                () = tokio::time::sleep(RETRY), if keeper.refusal.is_some() => {}
+                Ok(()) = context.families.changed() => {}
+                Ok(()) = context.addresses.changed() => {}
+                () = tokio::time::sleep(RETRY), if reconciler.last_error.is_some() => {}
             }
             break;
         }
@@ -127,7 +127,7 @@ async fn run(
 }
 
 impl PolicyContext {
-    fn surroundings(&mut self) -> NetworkRanges {
+    fn ranges(&mut self) -> NetworkRanges {
         let ClusterCidrs { cluster_pods, node_pods, services } =
             self.families.borrow_and_update().clone();
         let (dns, overlay) = (self.dns, self.overlay.clone());
@@ -150,59 +150,57 @@ struct ReconcileInputs {
     name: String,
     links: Links,
     addresses: Vec<IpAddr>,
-    surroundings: NetworkRanges,
+    ranges: NetworkRanges,
     api_port: u16,
 }
 
 /// The state kept between reconcile passes.
 #[derive(Default)]
 struct PolicyReconciler {
-    sight: PolicyCache,
+    policy_cache: PolicyCache,
     compiler: Compiler,
     filter: Option<PolicyFilter>,
     /// The error from the last attempt to program the kernel.
-    refusal: Option<String>,
+    last_error: Option<String>,
     /// The namespaces that are known to have too many rules.
     cut: Vec<String>,
 }
 
 impl PolicyReconciler {
     /// After a panic the kernel keeps its rules, the caches are dropped, and no new pod starts until a pass succeeds.
-    fn look_contained(&mut self, look: &ReconcileInputs) -> EnforcementState {
+    fn reconcile_contained(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let all = ObjectKey::new(resources::NETWORK_POLICIES, "", "");
         quarantine::attempt(COMPONENT, all, || self.look(look)).unwrap_or_else(|| {
             let why = "NetworkPolicy enforcement panicked".to_owned();
-            *self = Self { refusal: Some(why.clone()), ..Self::default() };
+            *self = Self { last_error: Some(why.clone()), ..Self::default() };
             look.links.keys().map(|link| (link.clone(), Err(why.clone()))).collect()
         })
     }
 
     /// Runs one reconcile pass. Blocks the thread.
     fn look(&mut self, look: &ReconcileInputs) -> EnforcementState {
-        let pods = self.sight.refresh(look);
-        let own: Vec<IpAddr> =
-            look.surroundings.node_pods.iter().copied().map(node_address).collect();
-        let node =
-            Node { name: &look.name, addresses: &own, dns: look.surroundings.dns, pods: &pods };
-        let compiled = self.compiler.compile(self.sight.cluster(), node);
-        for namespace in compiled.cut.iter().filter(|it| !self.cut.contains(it)) {
+        let pods = self.policy_cache.refresh(look);
+        let own: Vec<IpAddr> = look.ranges.node_pods.iter().copied().map(node_address).collect();
+        let node = Node { name: &look.name, addresses: &own, dns: look.ranges.dns, pods: &pods };
+        let compiled = self.compiler.compile(self.policy_cache.cluster(), node);
+        for namespace in compiled.truncated.iter().filter(|it| !self.cut.contains(it)) {
             tracing::warn!(%namespace, "NetworkPolicy rules exceed the limit of {RULES_MAX} per pod or the namespace limit; the excess rules \
              allow no traffic");
         }
-        self.cut = compiled.cut.iter().cloned().collect();
-        let refusal =
-            self.apply(&look.surroundings, &compiled).err().map(|error| format!("{error:#}"));
-        match &refusal {
-            _ if refusal == self.refusal => {}
+        self.cut = compiled.truncated.iter().cloned().collect();
+        let last_error =
+            self.apply(&look.ranges, &compiled).err().map(|error| format!("{error:#}"));
+        match &last_error {
+            _ if last_error == self.last_error => {}
             Some(why) => tracing::warn!("cannot program the node firewall: {why}"),
             None => tracing::info!("node firewall is in sync"),
         }
-        self.refusal = refusal;
-        let standing = |link: &String, attached: &AttachedPod| match (
-            &self.refusal,
+        self.last_error = last_error;
+        let state = |link: &String, attached: &AttachedPod| match (
+            &self.last_error,
             compiled.closed.get(link),
         ) {
-            (Some(refusal), _) => Err(refusal.clone()),
+            (Some(last_error), _) => Err(last_error.clone()),
             (None, Some(DenyReason::Unknown)) => {
                 Err("the node does not know the pod's identity".to_owned())
             }
@@ -211,17 +209,13 @@ impl PolicyReconciler {
             }
             (None, None) => Ok(attached.addresses.clone()),
         };
-        look.links.iter().map(|(link, attached)| (link.clone(), standing(link, attached))).collect()
+        look.links.iter().map(|(link, attached)| (link.clone(), state(link, attached))).collect()
     }
 
-    fn apply(
-        &mut self,
-        surroundings: &NetworkRanges,
-        compiled: &CompiledRules,
-    ) -> anyhow::Result<()> {
+    fn apply(&mut self, ranges: &NetworkRanges, compiled: &CompiledRules) -> anyhow::Result<()> {
         // After startup, the IPv6 ranges become known slightly later than the pods that use them.
         let has_range = |it: &IpAddr| {
-            surroundings.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*it))
+            ranges.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*it))
         };
         anyhow::ensure!(
             compiled.rules.pods.keys().all(has_range),
@@ -231,6 +225,6 @@ impl PolicyReconciler {
             Some(filter) => filter,
             none => none.insert(PolicyFilter::open()?),
         };
-        Ok(filter.apply(surroundings, &compiled.rules)?)
+        Ok(filter.apply(ranges, &compiled.rules)?)
     }
 }

@@ -47,7 +47,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Failed attempts before a warning is logged. By then kernel modules have loaded, even on an emulated machine.
 const QUIET_TRIES: u32 = 10;
 /// Debounce for interface changes, which come in bursts when a pod is added or removed.
-const SETTLE: Duration = Duration::from_millis(200);
+const DEBOUNCE: Duration = Duration::from_millis(200);
 /// The key's file name in the machine identity directory.
 const KEY_FILE: &str = "overlay.key";
 
@@ -132,21 +132,21 @@ pub struct OverlayContext {
 }
 
 /// Keeps the kernel's tunnels and routes in sync with the store. Never returns.
-pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
+pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let (overlay, mut links) = open(&following.config).await;
-        caught_up(&*following.store).await;
+        let (overlay, mut links) = open(&context.config).await;
+        caught_up(&*context.store).await;
         let follow = |resource| {
-            Informer::new(Arc::clone(&following.store), ObjectKey::prefix(&resource, None))
+            Informer::new(Arc::clone(&context.store), ObjectKey::prefix(&resource, None))
         };
         let (mut machines, mut nodes) = (follow(resources::MACHINES), follow(resources::NODES));
         let (mut has_machines, mut has_nodes) = (false, false);
-        let mut peers = Peers::new(following.name.clone(), &following.config);
-        let mut complaint = "not programmed yet".to_owned();
-        let mut refusals = 0_u32;
+        let mut peers = Peers::new(context.name.clone(), &context.config);
+        let mut last_problem = "not programmed yet".to_owned();
+        let mut failures = 0_u32;
         loop {
             let mut has_other_links = false;
-            let is_news = tokio::select! {
+            let needs_sync = tokio::select! {
                 news = machines.next() => {
                     has_machines = true;
                     peers.machines(&news)
@@ -155,41 +155,41 @@ pub fn run(mut following: OverlayContext) -> BoxFuture<'static, ()> {
                     has_nodes = true;
                     peers.nodes(&news)
                 }
-                Ok(()) = following.addresses.changed() => true,
-                Ok(()) = following.families.changed() => true,
+                Ok(()) = context.addresses.changed() => true,
+                Ok(()) = context.families.changed() => true,
                 () = changed(&mut links, &mut has_other_links) => true,
-                () = tokio::time::sleep(RETRY), if refusals > 0 => true,
+                () = tokio::time::sleep(RETRY), if failures > 0 => true,
             };
-            if !is_news && !has_other_links && refusals == 0 {
+            if !needs_sync && !has_other_links && failures == 0 {
                 continue;
             }
-            let addresses = following.addresses.borrow_and_update().clone();
+            let addresses = context.addresses.borrow_and_update().clone();
             let (true, true, Some(&own)) = (has_machines, has_nodes, addresses.first()) else {
                 continue;
             };
             // The table reflects both kinds up to this revision.
             let revision = machines.progress().min(nodes.progress());
-            let view = following.store.local();
-            let ipv6 = ip_families::ipv6(&view, following.config.node_pods);
-            let network = ip_families::network(&view, following.config.cluster_pods);
+            let view = context.store.local();
+            let ipv6 = ip_families::ipv6(&view, context.config.node_pods);
+            let network = ip_families::network(&view, context.config.cluster_pods);
             drop(view);
             peers.cluster_pods = network;
             let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
-            following.machines.set_detours(std::mem::take(&mut table.detours));
+            context.machines.set_fallback_addresses(std::mem::take(&mut table.detours));
             let programmed =
-                program(&overlay, &following.dataplane, (own, network, ipv6), table).await;
-            following.works.send_replace(programmed.is_ok());
+                program(&overlay, &context.dataplane, (own, network, ipv6), table).await;
+            context.works.send_replace(programmed.is_ok());
             let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
-            refusals = if found.is_empty() { 0 } else { refusals.saturating_add(1) };
-            if found != complaint || refusals == QUIET_TRIES {
-                match refusals {
+            failures = if found.is_empty() { 0 } else { failures.saturating_add(1) };
+            if found != last_problem || failures == QUIET_TRIES {
+                match failures {
                     0 => tracing::info!(%revision, "overlay network is in sync"),
                     1..QUIET_TRIES => {
                         tracing::debug!(%found, "overlay network is incomplete");
                     }
                     _ => tracing::warn!("overlay network is incomplete: {found}"),
                 }
-                complaint = found;
+                last_problem = found;
             }
             tracing::debug!(%revision, "overlay network programmed");
         }
@@ -250,7 +250,7 @@ async fn changed(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
     match links.changed().await {
         Ok(()) => {
             *has_changed = true;
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(DEBOUNCE).await;
             links.borrow_and_update();
         }
         // The watcher thread has exited.
@@ -280,7 +280,7 @@ async fn program(
         overlay.set_network(network);
         overlay.set_underlay(table.underlay);
         let applied = overlay.apply(own, &table.peers).map_err(anyhow::Error::from)?;
-        problems.extend(applied.refused.into_iter().map(|it| format!("{:#}", anyhow!(it))));
+        problems.extend(applied.errors.into_iter().map(|it| format!("{:#}", anyhow!(it))));
         if applied.changed > 0 {
             let (peers, changed, mtu) = (table.peers.len(), applied.changed, applied.mtu_bytes);
             tracing::info!(peers, changed, mtu, "overlay network updated");
@@ -303,22 +303,22 @@ mod tests {
 
     #[test]
     fn wireguard_key_is_generated_once() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let made = mode(ConfiguredOverlay::WireGuard, folder.path()).expect("made");
-        assert_eq!(mode(ConfiguredOverlay::WireGuard, folder.path()).expect("read"), made);
-        std::fs::write(folder.path().join(KEY_FILE), "nonsense").expect("write");
-        let error = mode(ConfiguredOverlay::WireGuard, folder.path()).expect_err("no key");
+        let directory = tempfile::tempdir().expect("a folder");
+        let made = mode(ConfiguredOverlay::WireGuard, directory.path()).expect("made");
+        assert_eq!(mode(ConfiguredOverlay::WireGuard, directory.path()).expect("read"), made);
+        std::fs::write(directory.path().join(KEY_FILE), "nonsense").expect("write");
+        let error = mode(ConfiguredOverlay::WireGuard, directory.path()).expect_err("no key");
         assert!(format!("{error:#}").contains(KEY_FILE), "{error:#}");
     }
 
     #[test]
     fn unencrypted_overlay_generates_no_key() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a folder");
         assert_eq!(
-            mode(ConfiguredOverlay::Vxlan, folder.path()).expect("a mode"),
+            mode(ConfiguredOverlay::Vxlan, directory.path()).expect("a mode"),
             OverlayMode::Vxlan
         );
-        assert_eq!(std::fs::read_dir(folder.path()).expect("the folder").count(), 0);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("the folder").count(), 0);
     }
 
     #[test]

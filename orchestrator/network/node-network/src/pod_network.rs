@@ -58,7 +58,7 @@ impl Addresses {
     }
 
     /// Records the addresses in the kernel that have no allocation.
-    fn explain(&mut self, attached: BTreeMap<String, Vec<IpAddr>>) {
+    fn record_attached(&mut self, attached: BTreeMap<String, Vec<IpAddr>>) {
         let is_known = |link: &String| self.taken.keys().any(|pod| link_name(pod) == *link);
         let of_ipv4 = |address: IpAddr| match address {
             IpAddr::V4(address) => Some(address),
@@ -115,8 +115,8 @@ fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
 }
 
 /// Returns a pod's IPv4 address and, in a dual-stack cluster, the derived IPv6 address.
-fn both(address: Ipv4Addr, ipv6: Option<FamilyConfig>) -> Vec<IpAddr> {
-    let twin = ipv6.and_then(|ipv6| ipv6.cluster_pods.twin(Cidr::v4(address, 32)));
+fn dual_stack_addresses(address: Ipv4Addr, ipv6: Option<FamilyConfig>) -> Vec<IpAddr> {
+    let twin = ipv6.and_then(|ipv6| ipv6.cluster_pods.embed_ipv4(Cidr::v4(address, 32)));
     std::iter::once(address.into()).chain(twin.map(|twin| twin.address)).collect()
 }
 
@@ -142,7 +142,7 @@ impl Network {
         bounds(range)?;
         let mut addresses = Addresses::read(&file);
         let attached = dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
-        addresses.explain(attached.context("list pod network interfaces")?);
+        addresses.record_attached(attached.context("list pod network interfaces")?);
         let addresses = Arc::new(Mutex::new(addresses));
         Ok(Self { dataplane, range, file, addresses, store, progress })
     }
@@ -197,7 +197,7 @@ fn disconnect(
 ) -> anyhow::Result<()> {
     // A previous node process may have given the pod an IPv6 address, while this one has not enabled IPv6 yet.
     ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
-    Ok(dataplane.detach_pod(link, &both(address, ipv6))?)
+    Ok(dataplane.detach_pod(link, &dual_stack_addresses(address, ipv6))?)
 }
 
 impl PodNetwork for Network {
@@ -213,7 +213,7 @@ impl PodNetwork for Network {
             let opened = File::open(&namespace).with_context(|| namespace.display().to_string())?;
             let name = link_name(&uid);
             ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
-            let given = both(address, ipv6);
+            let given = dual_stack_addresses(address, ipv6);
             let link = PodLink { name: &name, namespace: opened.as_fd(), addresses: &given };
             if dataplane.attach_pod(&link).is_err() {
                 // If the pod sandbox was recreated, an interface with this name may still lead to the old network namespace.
@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn pods_keep_addresses_when_allocation_file_is_corrupt() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("addresses.json");
+        let directory = tempfile::tempdir().expect("a folder");
+        let file = directory.path().join("addresses.json");
         std::fs::write(&file, "{\"taken\": {\"one").expect("half a file");
         let mut addresses = Addresses::read(&file);
         assert_eq!(addresses, Addresses::default());
@@ -305,7 +305,7 @@ mod tests {
         let range = range("10.244.0.0/24");
         let (one, two) = (Ipv4Addr::new(10, 244, 0, 2), Ipv4Addr::new(10, 244, 0, 3));
         let attached = |pod, address: Ipv4Addr| (link_name(pod), vec![address.into()]);
-        addresses.explain([attached("one", one), attached("two", two)].into());
+        addresses.record_attached([attached("one", one), attached("two", two)].into());
         let new = addresses.take("new", range).expect("an address");
         assert!(new != one && new != two, "{new}");
         assert_eq!(addresses.take("two", range).expect("its address"), two);

@@ -30,7 +30,7 @@ use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_uplink::endpoint_draining::DrainProgress;
-use podium_uplink::informer::{Informer, first_known};
+use podium_uplink::informer::{Informer, wait_for_sync};
 use tokio::sync::watch;
 
 pub use self::entries::ThisNode;
@@ -49,7 +49,7 @@ pub type NodeNetwork = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCid
 /// Returns a revision no older than what a previous node process programmed and reported to the voters. A worker's cache is empty until its
 /// initial sync, and a replica may lag. Without a leader the local state is used as is.
 async fn catch_up(store: &dyn StoreHandle) -> Revision {
-    first_known(store).await;
+    wait_for_sync(store).await;
     let _ = store.read().await;
     store.local().revision()
 }
@@ -64,8 +64,8 @@ pub fn run(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (mut sctp, mut health) = (Sctp::new(&here.name), HealthPorts::new());
-        let mut catalogue = ServiceIndex::new(here);
-        catalogue.change_here(|here| {
+        let mut service_index = ServiceIndex::new(here);
+        service_index.update_local_node(|here| {
             here.addresses.clone_from(&addresses.borrow_and_update());
             here.set_ranges(&families.borrow_and_update());
         });
@@ -74,45 +74,45 @@ pub fn run(
         let (mut services, mut slices) =
             (follow(resources::SERVICES), follow(resources::ENDPOINT_SLICES));
         let (mut pods, mut nodes) = (follow(resources::PODS), follow(resources::NODES));
-        let mut given = follow(resources::ANNOUNCEMENTS);
+        let mut announcements = follow(resources::ANNOUNCEMENTS);
         // The kernel still has the previous node process's rules. Change them only once all informers have synced and caught up.
         let (mut caught_up, mut first) = (pin!(catch_up(&*store)), None);
         let mut due = true;
         loop {
             tokio::select! {
                 news = services.next() => {
-                    sctp.notice_services(&news);
-                    catalogue.take_services(&news);
+                    sctp.observe_services(&news);
+                    service_index.take_services(&news);
                 }
-                news = slices.next() => catalogue.take_slices(&news),
-                news = nodes.next() => catalogue.take_nodes(&news),
-                news = given.next() => catalogue.take_announcements(&news),
+                news = slices.next() => service_index.take_slices(&news),
+                news = nodes.next() => service_index.take_nodes(&news),
+                news = announcements.next() => service_index.take_announcements(&news),
                 news = pods.next() => {
-                    sctp.notice_pods(&news);
-                    catalogue.take_pods(&news);
+                    sctp.observe_pods(&news);
+                    service_index.take_pods(&news);
                 }
                 Ok(()) = addresses.changed() => {
-                    catalogue.change_here(|here| here.addresses.clone_from(&addresses.borrow_and_update()));
+                    service_index.update_local_node(|here| here.addresses.clone_from(&addresses.borrow_and_update()));
                 }
                 Ok(()) = families.changed() => {
-                    catalogue.change_here(|here| here.set_ranges(&families.borrow_and_update()));
+                    service_index.update_local_node(|here| here.set_ranges(&families.borrow_and_update()));
                 }
                 revision = &mut caught_up, if first.is_none() => first = Some(revision),
                 () = tokio::time::sleep(RETRY), if due => {}
             }
             // The index reflects both kinds up to this revision.
             let revision = services.progress().min(slices.progress());
-            let others = pods.progress().min(nodes.progress()).min(given.progress());
+            let others = pods.progress().min(nodes.progress()).min(announcements.progress());
             if first.is_none_or(|first| revision.min(others) < first) {
                 continue;
             }
-            let changes = catalogue.changes();
+            let changes = service_index.changes();
             if due || !changes.is_empty() {
                 due = !program(&dataplane, "program services", |it| it.change_services(changes))
                     .await;
             }
             if !due {
-                health.apply(catalogue.checks());
+                health.apply(service_index.checks());
                 progress.programmed(revision.0);
             }
         }

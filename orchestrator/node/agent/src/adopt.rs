@@ -36,7 +36,7 @@ pub(crate) struct RecoveredPod {
 /// Scans for leftover pod records and shims.
 pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, RecoveredPod>> {
     let mut records: BTreeMap<_, _> = records::scan(&config.state_dir)?.into_iter().collect();
-    let shims = folders(&config.run_dir)?;
+    let shims = directory_names(&config.run_dir)?;
     let uids: BTreeSet<String> = records.keys().chain(&shims).cloned().collect();
     let mut found = BTreeMap::new();
     for uid in uids {
@@ -45,7 +45,7 @@ pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Re
         let shim = match Shim::at(&dir).subscribe().await {
             Ok(answer) if answer.0.uid == uid => Some(answer),
             Ok(_) | Err(_) => {
-                kill_remains(config, &uid);
+                kill_leftover_processes(config, &uid);
                 None
             }
         };
@@ -55,7 +55,7 @@ pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Re
     Ok(found)
 }
 
-fn kill_remains(config: &AgentConfig, uid: &str) {
+fn kill_leftover_processes(config: &AgentConfig, uid: &str) {
     if let Err(error) = cgroup::kill(&config.pod_cgroup_path(uid)) {
         tracing::warn!(
             pod = uid,
@@ -127,7 +127,7 @@ fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     })
 }
 
-fn folders(path: &Path) -> io::Result<BTreeSet<String>> {
+fn directory_names(path: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),

@@ -59,7 +59,7 @@ pub enum AgentError {
 pub struct Agent {
     host: Arc<Host>,
     pods: Arc<Pods>,
-    gauge: Arc<StatsCollector>,
+    stats_collector: Arc<StatsCollector>,
     /// Result of the startup scan. Consumed by the first pod list.
     found: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
 }
@@ -86,8 +86,8 @@ impl Agent {
             path: config.state_dir.clone(),
             source,
         })?;
-        let (tell, news) = mpsc::unbounded_channel();
-        let host = Arc::new(Host::new(config, env, capacity, tell));
+        let (refresh_tx, refresh_rx) = mpsc::unbounded_channel();
+        let host = Arc::new(Host::new(config, env, capacity, refresh_tx));
         host.claims.open().map_err(|source| AgentError::Folder {
             action: "watch for CSI drivers in",
             path: host.config.kubelet_dir.clone(),
@@ -96,9 +96,9 @@ impl Agent {
         let pods = Pods::start(Arc::clone(&host));
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
-        tokio::spawn(certificates::watch(news, Arc::downgrade(&pods)));
-        let gauge = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
-        Ok(Self { host, pods, gauge, found: Arc::new(Mutex::new(Some(found))) })
+        tokio::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
+        let stats_collector = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
+        Ok(Self { host, pods, stats_collector, found: Arc::new(Mutex::new(Some(found))) })
     }
 
     /// Handles changes until the channel closes. The first change must be [`Change::AllPods`].
@@ -111,7 +111,7 @@ impl Agent {
     /// Handles one change.
     pub async fn take(&self, change: Change) {
         match change {
-            Change::AllPods(pods) => self.take_all(pods).await,
+            Change::AllPods(pods) => self.apply_pod_list(pods).await,
             Change::Pod(pod) => self.pods.desire(pod),
             Change::PodRemoved { namespace, name } => {
                 self.pods.decide(|node, now, out| node.remove(now, &namespace, &name, out));
@@ -130,13 +130,13 @@ impl Agent {
         }
     }
 
-    async fn take_all(&self, pods: Vec<Arc<Pod>>) {
+    async fn apply_pod_list(&self, pods: Vec<Arc<Pod>>) {
         // Poisoning is harmless: no lock holder leaves partial updates.
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(found) = &found {
             self.reconcile_network(&pods, found).await;
             // A pod's directory exists from before it requests a volume until it has released all of them.
-            self.host.claims.take_over(|uid| found.contains_key(uid));
+            self.host.claims.recover(|uid| found.contains_key(uid));
         }
         self.pods.list(pods, found.unwrap_or_default());
     }
@@ -156,11 +156,11 @@ impl Agent {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
         self.host.claims.stop();
-        let restless = self.pods.rest(limit.saturating_add(SLACK)).await;
-        for pod in &restless {
+        let still_running = self.pods.wait_until_stopped(limit.saturating_add(SLACK)).await;
+        for pod in &still_running {
             tracing::warn!(%pod, "the pod did not stop in time");
         }
-        restless.len()
+        still_running.len()
     }
 
     /// Fences a volume: permanently terminates all pods that use it and releases it from them. On success, all their processes have been
@@ -182,19 +182,19 @@ impl Agent {
     pub async fn node_facts(&self) -> NodeFacts {
         let host = &self.host;
         let images = host.env.images.list().await;
-        node::facts(&host.capacity, &host.config, images, host.disk_is_short())
+        node::facts(&host.capacity, &host.config, images, host.has_disk_pressure())
     }
 
     /// Whether the node has disk pressure. Costs one system call, unlike the full [`Agent::node_facts`].
     #[must_use]
     pub fn disk_is_short(&self) -> bool {
-        self.host.disk_is_short()
+        self.host.has_disk_pressure()
     }
 
     /// Updates the node's addresses: at most one per IP family, the primary first.
     pub fn move_to(&self, addresses: Vec<std::net::IpAddr>) {
         if self.host.addresses.send_replace(addresses.clone()) != addresses {
-            self.pods.decide(|node, now, out| node.move_to(now, addresses, out));
+            self.pods.decide(|node, now, out| node.set_addresses(now, addresses, out));
         }
     }
 
@@ -203,7 +203,7 @@ impl Agent {
     /// # Errors
     /// Fails if the process is shutting down.
     pub async fn usage(&self, depth: StatsDetail) -> io::Result<Summary> {
-        Ok(Arc::clone(&self.gauge).summary(depth).await?)
+        Ok(Arc::clone(&self.stats_collector).summary(depth).await?)
     }
 
     /// The pods that hold node resources.
@@ -220,7 +220,7 @@ impl Agent {
     /// Pod inventory for metrics. Blocks for microseconds per pod, and for at most one second on volume drivers.
     #[must_use]
     pub fn census(&self) -> PodInventory {
-        self.gauge.census()
+        self.stats_collector.inventory()
     }
 
     /// References of the images that this node's pods use or are about to use. `None` until all pods are known, because no image can be
@@ -257,7 +257,7 @@ impl Agent {
         if options.previous && !log.exists() {
             return Err(gone());
         }
-        Ok(logs::open(log, options, self.watch_end(&runtime.name, instance)))
+        Ok(logs::open(log, options, self.exit_check(&runtime.name, instance)))
     }
 
     /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained one.
@@ -271,10 +271,10 @@ impl Agent {
         container: &str,
         options: LogOptions,
     ) -> Result<LogStream, LogError> {
-        let (shelf, wanted) = (self.host.config.kept_log_dir(), options.clone());
+        let (archive_dir, wanted) = (self.host.config.kept_log_dir(), options.clone());
         let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
         let find =
-            move || logs::deleted_pods::find(&shelf, (&namespace, &pod), &container, &wanted);
+            move || logs::deleted_pods::find(&archive_dir, (&namespace, &pod), &container, &wanted);
         let found = tokio::task::spawn_blocking(find).await.map_err(|error| LogError::Io {
             path: self.host.config.kept_log_dir(),
             source: error.into(),
@@ -365,7 +365,7 @@ impl Agent {
     }
 
     /// Returns a closure that checks whether the container instance has exited.
-    fn watch_end(&self, pod: &PodRef, instance: Instance) -> Arc<dyn Fn() -> bool + Send + Sync> {
+    fn exit_check(&self, pod: &PodRef, instance: Instance) -> Arc<dyn Fn() -> bool + Send + Sync> {
         let (pods, pod) = (Arc::clone(&self.pods), pod.clone());
         Arc::new(move || {
             pods.running_instance(&pod, &instance.container).as_ref() != Some(&instance)

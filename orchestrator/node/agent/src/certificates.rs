@@ -27,11 +27,11 @@ use crate::interface::{
 use crate::pods::Pods;
 
 /// Initial and maximum polling interval for a request. Starts short because most signers respond immediately and a pod is waiting.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 /// Initial and maximum backoff for requests that did not reach a signer.
-const TRIES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// Retry delay after a signer rejects a request. Renewal starts at least ten minutes before the certificate expires.
-const AFTER_REFUSAL: Duration = Duration::from_secs(300);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// A private key and its certificate chain, in PEM.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ pub(crate) struct Certificates {
     source: Arc<dyn CertificateSource>,
     events: Arc<dyn EventSink>,
     /// Channel for the UIDs of pods whose volumes need a refresh.
-    news: mpsc::UnboundedSender<String>,
+    refreshes: mpsc::UnboundedSender<String>,
     /// Keyed by pod UID.
     held: Mutex<BTreeMap<String, Sources>>,
 }
@@ -62,24 +62,24 @@ impl Certificates {
     pub(crate) fn new(
         source: Arc<dyn CertificateSource>,
         events: Arc<dyn EventSink>,
-        news: mpsc::UnboundedSender<String>,
+        refreshes: mpsc::UnboundedSender<String>,
     ) -> Self {
-        Self { source, events, news, held: Mutex::default() }
+        Self { source, events, refreshes, held: Mutex::default() }
     }
 
     /// Returns the latest credential for a pod's source. The first call starts the renewal task.
     pub(crate) fn get(
         &self,
         pod: &PodRef,
-        place: SourceKey,
-        wish: PodCertificateParams,
+        source_key: SourceKey,
+        params: PodCertificateParams,
     ) -> LatestCredential {
         let begin = || {
             let (latest, receiver) =
                 watch::channel(Err("the signer has not responded yet".to_owned()));
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
-            let (pod, news) = (pod.clone(), self.news.clone());
-            let renewal = Renewal { pod, wish, source, events, news, latest };
+            let (pod, refreshes) = (pod.clone(), self.refreshes.clone());
+            let renewal = Renewal { pod, params, source, events, refreshes, latest };
             tokio::spawn(async move {
                 tokio::select! {
                     () = renewal.latest.closed() => {}
@@ -90,7 +90,7 @@ impl Certificates {
         };
         let mut held = self.held();
         let sources = held.entry(pod.uid.clone()).or_default();
-        sources.entry(place).or_insert_with(begin).borrow().clone()
+        sources.entry(source_key).or_insert_with(begin).borrow().clone()
     }
 
     /// Drops the keys of a removed pod and stops their renewal.
@@ -105,21 +105,21 @@ impl Certificates {
 }
 
 /// Refreshes the volumes of pods whose certificates changed, until `pods` is dropped.
-pub(crate) async fn watch(mut news: mpsc::UnboundedReceiver<String>, pods: Weak<Pods>) {
-    while let Some(uid) = news.recv().await {
+pub(crate) async fn watch(mut refreshes: mpsc::UnboundedReceiver<String>, pods: Weak<Pods>) {
+    while let Some(uid) = refreshes.recv().await {
         let Some(pods) = pods.upgrade() else { return };
         let event = CommandResult::Event(PodEvent::ReferencesChanged);
-        pods.decide(|node, now, out| node.hear(now, &uid, event, out));
+        pods.decide(|node, now, out| node.handle_result(now, &uid, event, out));
     }
 }
 
 /// The renewal task of one certificate source.
 struct Renewal {
     pod: PodRef,
-    wish: PodCertificateParams,
+    params: PodCertificateParams,
     source: Arc<dyn CertificateSource>,
     events: Arc<dyn EventSink>,
-    news: mpsc::UnboundedSender<String>,
+    refreshes: mpsc::UnboundedSender<String>,
     latest: watch::Sender<LatestCredential>,
 }
 
@@ -131,22 +131,22 @@ enum RequestFailure {
 
 impl Renewal {
     async fn run(&self) {
-        let mut pause = TRIES.0;
+        let mut pause = RETRY_BACKOFF.0;
         loop {
             match self.obtain().await {
                 Ok((credential, due)) => {
                     self.publish(Ok(credential));
-                    pause = TRIES.0;
+                    pause = RETRY_BACKOFF.0;
                     due.wait().await;
                 }
                 Err(RequestFailure::Refused { verdict, message }) => {
-                    self.complain(verdict, message);
-                    sleep(AFTER_REFUSAL).await;
+                    self.report_failure(verdict, message);
+                    sleep(DENIED_RETRY_DELAY).await;
                 }
                 Err(RequestFailure::Unanswered(message)) => {
-                    self.complain("CertificateNotIssued".to_owned(), message);
+                    self.report_failure("CertificateNotIssued".to_owned(), message);
                     sleep(pause).await;
-                    pause = TRIES.1.min(pause.saturating_mul(2));
+                    pause = RETRY_BACKOFF.1.min(pause.saturating_mul(2));
                 }
             }
         }
@@ -154,15 +154,15 @@ impl Renewal {
 
     /// Obtains a new credential and its renewal deadline.
     async fn obtain(&self) -> Result<(Credential, Deadline), RequestFailure> {
-        let filed = self.source.request(&self.pod, &self.wish).await;
+        let filed = self.source.request(&self.pod, &self.params).await;
         let SubmittedRequest { name, key } = filed.map_err(|error| {
             RequestFailure::Unanswered(format!("cannot submit the request: {error}"))
         })?;
-        let (filed_at, mut pause) = (Deadline::now(), LOOKS.0);
+        let (filed_at, mut pause) = (Deadline::now(), POLL_INTERVALS.0);
         loop {
             sleep(pause).await;
-            pause = LOOKS.1.min(pause.saturating_mul(2));
-            match self.source.answer(&self.pod, &name).await {
+            pause = POLL_INTERVALS.1.min(pause.saturating_mul(2));
+            match self.source.response(&self.pod, &name).await {
                 Ok(SignerResponse::Pending) => {}
                 Ok(SignerResponse::Issued { chain, refresh_after }) => {
                     return Ok((Credential { key, chain }, filed_at.after(refresh_after)));
@@ -185,11 +185,11 @@ impl Renewal {
     fn publish(&self, latest: LatestCredential) {
         drop(self.latest.send_replace(latest));
         // The receiver is only dropped when the agent shuts down.
-        let _ = self.news.send(self.pod.uid.clone());
+        let _ = self.refreshes.send(self.pod.uid.clone());
     }
 
-    fn complain(&self, reason: String, why: String) {
-        let signer = &self.wish.source.signer_name;
+    fn report_failure(&self, reason: String, why: String) {
+        let signer = &self.params.source.signer_name;
         let message = format!("No certificate from the signer {signer:?}: {why}");
         let occurrence =
             LifecycleEvent { severity: Severity::Warning, reason, message, field_path: None };

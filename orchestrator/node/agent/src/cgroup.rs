@@ -27,7 +27,7 @@ pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, C
     let parent = Path::new(parent);
     let mut group = root.to_owned();
     let offered = read(&group.join("cgroup.controllers"))?;
-    let (has, lacks): (Vec<_>, Vec<_>) = CONTROLLERS
+    let (has, missing): (Vec<_>, Vec<_>) = CONTROLLERS
         .into_iter()
         .partition(|name| offered.split_whitespace().any(|offered| offered == *name));
     let wanted: Vec<_> = has.iter().map(|name| format!("+{name}")).collect();
@@ -38,7 +38,7 @@ pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, C
         fs::create_dir_all(&group).map_err(error("create", &group))?;
         write(&group.join("cgroup.subtree_control"), &wanted)?;
     }
-    Ok(lacks)
+    Ok(missing)
 }
 
 /// Limits on all pods combined, independent of per-pod limits. Zero means unknown and sets no limit.
@@ -53,15 +53,15 @@ pub(crate) struct PodCgroupLimits {
 pub(crate) fn limit(
     root: &Path,
     parent: &str,
-    ceiling: PodCgroupLimits,
-    lacks: &[&str],
+    limits: PodCgroupLimits,
+    missing: &[&str],
 ) -> Result<(), CgroupError> {
     let group = root.join(parent.trim_start_matches('/'));
-    for (controller, file, most) in
-        [("memory", "memory.max", ceiling.memory_bytes), ("pids", "pids.max", ceiling.pids)]
+    for (controller, file, max) in
+        [("memory", "memory.max", limits.memory_bytes), ("pids", "pids.max", limits.pids)]
     {
-        if most > 0 && !lacks.contains(&controller) {
-            write(&group.join(file), &most.to_string())?;
+        if max > 0 && !missing.contains(&controller) {
+            write(&group.join(file), &max.to_string())?;
         }
     }
     Ok(())
@@ -123,8 +123,8 @@ mod tests {
         let root = tempfile::tempdir().expect("a folder");
         fs::write(root.path().join("cgroup.controllers"), "cpuset cpu io memory\n")
             .expect("a file");
-        let lacks = delegate(root.path(), "/podium/pods").expect("delegation");
-        assert_eq!(lacks, ["pids"]);
+        let missing = delegate(root.path(), "/podium/pods").expect("delegation");
+        assert_eq!(missing, ["pids"]);
         for group in ["", "podium", "podium/pods"] {
             let written =
                 fs::read_to_string(root.path().join(group).join("cgroup.subtree_control"))
@@ -138,11 +138,11 @@ mod tests {
         let root = tempfile::tempdir().expect("a folder");
         let group = root.path().join("podium/pods");
         fs::create_dir_all(&group).expect("a group");
-        let ceiling = PodCgroupLimits { memory_bytes: 1 << 30, pids: 5000 };
-        limit(root.path(), "/podium/pods", ceiling, &["pids"]).expect("a limit");
+        let limits = PodCgroupLimits { memory_bytes: 1 << 30, pids: 5000 };
+        limit(root.path(), "/podium/pods", limits, &["pids"]).expect("a limit");
         let file = |name: &str| fs::read_to_string(group.join(name)).ok();
         assert_eq!((file("memory.max").as_deref(), file("pids.max")), (Some("1073741824"), None));
-        limit(root.path(), "/podium/pods", ceiling, &[]).expect("a limit");
+        limit(root.path(), "/podium/pods", limits, &[]).expect("a limit");
         assert_eq!(file("pids.max").as_deref(), Some("5000"));
     }
 

@@ -54,17 +54,17 @@ pub struct AgentConfig {
     /// Maximum number of pods on this node.
     pub pods_max: u32,
     /// Maximum concurrent container and sandbox starts. Starts are CPU- and disk-bound, so more concurrency only slows each one.
-    pub starts_at_once: usize,
+    pub max_concurrent_starts: usize,
     /// Maximum concurrent image pulls.
-    pub pulls_at_once: usize,
+    pub max_concurrent_pulls: usize,
     /// Maximum time that a terminating pod waits for all nodes to stop sending it new connections.
-    pub withdraw_limit: Duration,
+    pub drain_timeout: Duration,
 }
 
 impl AgentConfig {
     /// The configuration used in the production image.
     #[must_use]
-    pub fn shipped(
+    pub fn production(
         node_name: String,
         host_addresses: Vec<IpAddr>,
         cluster_dns: Vec<IpAddr>,
@@ -84,9 +84,9 @@ impl AgentConfig {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             reserved: Reserved::default(),
             pods_max: 110,
-            starts_at_once: 8,
-            pulls_at_once: 4,
-            withdraw_limit: WITHDRAW_LIMIT,
+            max_concurrent_starts: 8,
+            max_concurrent_pulls: 4,
+            drain_timeout: WITHDRAW_LIMIT,
         }
     }
 

@@ -447,7 +447,7 @@ mod tests {
     }
 
     fn config() -> AgentConfig {
-        AgentConfig::shipped("n1".to_owned(), Vec::new(), Vec::new())
+        AgentConfig::production("n1".to_owned(), Vec::new(), Vec::new())
     }
 
     fn made(spec: Value) -> Result<ContainerConfig, String> {

@@ -8,7 +8,7 @@ use podium_types::time::{FAR_FUTURE, InstantExt as _};
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum delay before a wall-clock jump is detected.
-pub(crate) const LOOK: Duration = Duration::from_secs(10);
+pub(crate) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A point in time on both the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
@@ -34,14 +34,14 @@ impl Deadline {
     }
 
     /// Whether the deadline has passed at `now`.
-    pub(crate) fn has_come(self, now: Self) -> bool {
+    pub(crate) fn has_passed(self, now: Self) -> bool {
         self.at <= now.at || self.wall <= now.wall
     }
 
     /// Waits until the deadline has passed.
     pub(crate) async fn wait(self) {
-        while !self.has_come(Self::now()) {
-            sleep_until(self.at.min(Instant::now().saturating_add(LOOK))).await;
+        while !self.has_passed(Self::now()) {
+            sleep_until(self.at.min(Instant::now().saturating_add(CLOCK_CHECK_INTERVAL))).await;
         }
     }
 }
@@ -54,8 +54,8 @@ mod tests {
     fn deadline_follows_forward_clock_jumps_but_not_backward_ones() {
         let (now, hour) = (Deadline::now(), Duration::from_secs(3600));
         let end = now.after(hour);
-        assert!(!end.has_come(now.after(hour / 2)));
-        assert!(end.has_come(Deadline { wall: now.wall + hour, ..now }));
-        assert!(end.has_come(Deadline { wall: now.wall - hour, ..end }));
+        assert!(!end.has_passed(now.after(hour / 2)));
+        assert!(end.has_passed(Deadline { wall: now.wall + hour, ..now }));
+        assert!(end.has_passed(Deadline { wall: now.wall - hour, ..end }));
     }
 }

@@ -119,8 +119,8 @@ impl UsageScan {
 
     fn count(&mut self, stat: &Stat) -> u64 {
         self.files = self.files.saturating_add(1);
-        let is_folder = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-        if !is_folder && stat.st_nlink > 1 && !self.linked.insert((stat.st_dev, stat.st_ino)) {
+        let is_dir = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
+        if !is_dir && stat.st_nlink > 1 && !self.linked.insert((stat.st_dev, stat.st_ino)) {
             return 0;
         }
         // Blocks of 512 bytes, whatever the file system's are (stat(2)).
@@ -129,10 +129,10 @@ impl UsageScan {
 }
 
 /// Opens a directory unless it is a mount point.
-fn enter(above: &Dir, name: &std::ffi::CStr) -> Result<Dir, Errno> {
+fn enter(parent: &Dir, name: &std::ffi::CStr) -> Result<Dir, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-    Dir::new(openat2(above.fd()?, name, flags, Mode::empty(), resolve)?)
+    Dir::new(openat2(parent.fd()?, name, flags, Mode::empty(), resolve)?)
 }
 
 #[cfg(test)]
@@ -143,15 +143,15 @@ mod tests {
     use super::{DEPTH_MAX, usage_of};
     use crate::config::AgentConfig;
     use crate::interface::PodRef;
-    use crate::mounts::testing::in_own_mounts;
+    use crate::mounts::testing::in_mount_namespace;
 
     const MIB: usize = 1 << 20;
 
     #[test]
     fn disk_usage_is_attributed_to_its_writer_once() {
-        in_own_mounts(|| {
+        in_mount_namespace(|| {
             let dir = tempfile::tempdir().expect("a folder");
-            let mut config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
+            let mut config = AgentConfig::production("n".to_owned(), Vec::new(), Vec::new());
             (config.state_dir, config.log_dir) =
                 (dir.path().join("state"), dir.path().join("logs"));
             let name = |it: &str| it.to_owned();

@@ -34,13 +34,13 @@ impl Environment {
 
     /// Replaces `$(NAME)`.
     pub(crate) fn expand(&self, text: &str) -> String {
-        self.expand_and_tell(text, |_| {})
+        self.expand_with(text, |_| {})
     }
 
     /// Expands `$(NAME)` and fails on unset or empty variables, because an empty subPath would expose the entire volume.
     pub(crate) fn expand_all(&self, text: &str) -> Result<String, String> {
         let mut missing = Vec::new();
-        let expanded = self.expand_and_tell(text, |name| {
+        let expanded = self.expand_with(text, |name| {
             if self.get(name).is_none_or(str::is_empty) {
                 missing.push(name.to_owned());
             }
@@ -52,7 +52,7 @@ impl Environment {
         }
     }
 
-    fn expand_and_tell(&self, text: &str, mut named: impl FnMut(&str)) -> String {
+    fn expand_with(&self, text: &str, mut named: impl FnMut(&str)) -> String {
         let mut out = String::with_capacity(text.len());
         let mut rest = text;
         while let Some(at) = rest.find('$') {

@@ -15,30 +15,31 @@ use crate::logs::symlinks;
 use crate::pods::Pods;
 
 /// Interval between disk checks, as in the kubelet.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pause between checks is at least this multiple of a check's duration. This bounds the CPU and disk load regardless of the number of
 /// files.
-const REST: u32 = 10;
+const IDLE_FACTOR: u32 = 10;
 
 /// Runs the eviction loop until `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
-    let mut wait = LOOK;
+    let mut wait = CHECK_INTERVAL;
     let mut kept = Inventory::default();
     loop {
         tokio::time::sleep(wait).await;
         let Some(pods) = pods.upgrade() else { return };
         let began = tokio::time::Instant::now();
         let known = pods.residents();
-        let looking = Arc::clone(&host);
-        let looked = tokio::task::spawn_blocking(move || {
-            let room_bytes = if looking.disk_is_short() { 0 } else { deleted_pods::MOST_BYTES };
-            symlinks::sweep(&looking.config.log_dir);
-            kept.sweep(&looking.config.kept_log_dir(), SystemTime::now(), room_bytes);
-            (kept, look(&looking, known))
+        let task_host = Arc::clone(&host);
+        let checked = tokio::task::spawn_blocking(move || {
+            let budget_bytes =
+                if task_host.has_disk_pressure() { 0 } else { deleted_pods::BUDGET_BYTES };
+            symlinks::sweep(&task_host.config.log_dir);
+            kept.sweep(&task_host.config.kept_log_dir(), SystemTime::now(), budget_bytes);
+            (kept, select_evictions(&task_host, known))
         });
         // An aborted check is repeated in the next round.
-        let (swept, evictions) = looked.await.unwrap_or_default();
+        let (swept, evictions) = checked.await.unwrap_or_default();
         kept = swept;
         for Eviction { uid, verdict } in evictions {
             tracing::warn!(
@@ -48,12 +49,12 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
             );
             pods.evict(&uid, verdict);
         }
-        wait = LOOK.max(began.elapsed().saturating_mul(REST));
+        wait = CHECK_INTERVAL.max(began.elapsed().saturating_mul(IDLE_FACTOR));
     }
 }
 
 /// Measures disk usage and selects the pods to evict. Blocks.
-fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
+fn select_evictions(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
     let disk = match disk_usage::observe(&host.config.state_dir) {
         Ok(disk) => disk,
         Err(error) => {
@@ -64,7 +65,7 @@ fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
     let measured: Vec<(Arc<Pod>, DiskUsage)> = pods
         .into_iter()
         .map(|(name, pod)| {
-            let wanted = disk.is_short() || is_limited(&pod);
+            let wanted = disk.has_pressure() || is_limited(&pod);
             let usage = if wanted {
                 disk_usage::usage_of(&host.config, &name)
             } else {
@@ -80,10 +81,10 @@ fn look(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction> {
 
 impl Host {
     /// Whether the node has disk pressure.
-    pub(crate) fn disk_is_short(&self) -> bool {
+    pub(crate) fn has_disk_pressure(&self) -> bool {
         let now = self.now().monotonic;
-        disk_usage::observe(&self.config.state_dir).is_ok_and(|disk| disk.is_short())
-            || self.evictions(|evictions| evictions.is_pressed(now))
+        disk_usage::observe(&self.config.state_dir).is_ok_and(|disk| disk.has_pressure())
+            || self.evictions(|evictions| evictions.in_transition_period(now))
     }
 
     fn evictions<T>(&self, use_them: impl FnOnce(&mut Evictions) -> T) -> T {

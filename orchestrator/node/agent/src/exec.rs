@@ -60,8 +60,8 @@ async fn read_start(mut output: pipe::Receiver) -> Vec<u8> {
         if count == 0 {
             break;
         }
-        let room = OUTPUT_BYTES_MAX.saturating_sub(kept.len());
-        kept.extend_from_slice(buffer.get(..count.min(room)).unwrap_or_default());
+        let remaining = OUTPUT_BYTES_MAX.saturating_sub(kept.len());
+        kept.extend_from_slice(buffer.get(..count.min(remaining)).unwrap_or_default());
     }
     kept
 }

@@ -34,7 +34,7 @@ const STATUSES: [&str; 17] = [
 ];
 
 /// Maximum length kept of a server's error message, which is copied into Events and statuses.
-const WORDS_BYTES_MAX: usize = 700;
+const MESSAGE_BYTES_MAX: usize = 700;
 
 /// Size of the message prefix: compression flag and length.
 const HEAD_BYTES: usize = 5;
@@ -47,7 +47,7 @@ pub(crate) enum GrpcError {
     Status { code: u8, words: String },
     /// The response is not gRPC.
     #[error("response is not gRPC (HTTP status {0})")]
-    Foreign(StatusCode),
+    NotGrpc(StatusCode),
     /// The connection failed or the response is too large.
     #[error("{0}")]
     Transport(Box<dyn Error + Send + Sync>),
@@ -62,7 +62,7 @@ pub(crate) async fn call(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     url: &str,
     request: Message,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
 ) -> Result<Bytes, GrpcError> {
     let handshake =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -77,30 +77,31 @@ pub(crate) async fn call(
         .body(Full::new(Bytes::from(framed)))
         .map_err(transport)?;
     let (head, body) = sender.send_request(request).await.map_err(transport)?.into_parts();
-    let body = Limited::new(body, answer_bytes_max).collect().await.map_err(transport)?;
+    let body = Limited::new(body, response_bytes_max).collect().await.map_err(transport)?;
     match status(body.trailers().unwrap_or(&head.headers)) {
         Some((0, _)) => {}
-        Some((code, words)) => return Err(GrpcError::Status { code, words }),
-        None => return Err(GrpcError::Foreign(head.status)),
+        Some((code, description)) => return Err(GrpcError::Status { code, words: description }),
+        None => return Err(GrpcError::NotGrpc(head.status)),
     }
     let mut framed = body.to_bytes();
     if framed.len() < HEAD_BYTES || framed.first() != Some(&0) {
-        return Err(GrpcError::Foreign(head.status));
+        return Err(GrpcError::NotGrpc(head.status));
     }
     Ok(framed.split_off(HEAD_BYTES))
 }
 
 fn status(headers: &HeaderMap) -> Option<(u8, String)> {
     let code = headers.get("grpc-status")?.to_str().ok()?.parse().ok()?;
-    let words = headers.get("grpc-message").map(|words| unescape(words.as_bytes()));
-    Some((code, words.unwrap_or_default()))
+    let description =
+        headers.get("grpc-message").map(|description| unescape(description.as_bytes()));
+    Some((code, description.unwrap_or_default()))
 }
 
 /// Percent-decodes and truncates a `grpc-message` value.
 fn unescape(mut text: &[u8]) -> String {
     let byte = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok();
     let mut plain = Vec::new();
-    while let Some((first, rest)) = text.split_first().filter(|_| plain.len() < WORDS_BYTES_MAX) {
+    while let Some((first, rest)) = text.split_first().filter(|_| plain.len() < MESSAGE_BYTES_MAX) {
         let escaped = rest.split_at_checked(2).filter(|_| *first == b'%');
         let (next, rest) = escaped
             .and_then(|(digits, rest)| Some((byte(digits)?, rest)))
@@ -113,11 +114,11 @@ fn unescape(mut text: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{WORDS_BYTES_MAX, unescape};
+    use super::{MESSAGE_BYTES_MAX, unescape};
 
     #[test]
     fn grpc_error_message_is_decoded_and_truncated() {
         assert_eq!(unescape(b"disk%20%C3%A4%0A100%25 %zz %"), "disk ä\n100% %zz %");
-        assert_eq!(unescape(&[b'x'; 4000]).len(), WORDS_BYTES_MAX);
+        assert_eq!(unescape(&[b'x'; 4000]).len(), MESSAGE_BYTES_MAX);
     }
 }

@@ -9,7 +9,7 @@ use crate::http;
 use crate::probes::Target;
 
 /// Timeout for HTTP hooks, for which the API defines none. A later response is no longer useful.
-const HTTP_LIMIT: Duration = Duration::from_secs(60);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a hook to completion. The pod state machine decides how long to wait for it.
 pub(crate) async fn run(handler: &LifecycleHandler, target: &Target<'_>) -> Result<(), String> {
@@ -25,7 +25,7 @@ pub(crate) async fn run(handler: &LifecycleHandler, target: &Target<'_>) -> Resu
     }
     if let Some(action) = &handler.http_get {
         let request = http::Request::from_action(action, target.container, target.address)?;
-        return match http::get(&request, HTTP_LIMIT).await? {
+        return match http::get(&request, HTTP_TIMEOUT).await? {
             200..=399 => Ok(()),
             status => Err(format!("HTTP status {status}")),
         };

@@ -70,15 +70,15 @@ impl Host {
         config: AgentConfig,
         env: AgentEnv,
         capacity: Capacity,
-        news: mpsc::UnboundedSender<String>,
+        refreshes: mpsc::UnboundedSender<String>,
     ) -> Self {
-        let claims = VolumeManager::new(&config, env.clone(), news.clone());
+        let claims = VolumeManager::new(&config, env.clone(), refreshes.clone());
         let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
-        let certificates = Arc::new(Certificates::new(source, events, news));
+        let certificates = Arc::new(Certificates::new(source, events, refreshes));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
         Self {
-            starts: Semaphore::new(config.starts_at_once.max(1)),
-            pulls: Semaphore::new(config.pulls_at_once.max(1)),
+            starts: Semaphore::new(config.max_concurrent_starts.max(1)),
+            pulls: Semaphore::new(config.max_concurrent_pulls.max(1)),
             volumes: Volumes::new(&env.objects, &tokens, &certificates),
             claims,
             tokens,
@@ -104,7 +104,7 @@ impl Host {
     }
 
     /// The node's inputs to the downward API.
-    pub(crate) fn field_facts(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldInputs {
+    pub(crate) fn field_inputs(&self, pod_addresses: Vec<std::net::IpAddr>) -> FieldInputs {
         FieldInputs {
             node_name: self.config.node_name.clone(),
             host_addresses: self.addresses.borrow().clone(),

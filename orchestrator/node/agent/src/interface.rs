@@ -223,7 +223,7 @@ pub struct PodToken {
     /// The encoded bearer token.
     pub text: String,
     /// The time from now for which the token is valid or should be used.
-    pub life: Duration,
+    pub lifetime: Duration,
 }
 
 /// A failed token request.
@@ -237,11 +237,11 @@ pub trait TokenSource: Send + Sync + 'static {
     fn fetch<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a PodTokenRequest,
+        params: &'a PodTokenRequest,
     ) -> BoxFuture<'a, Result<PodToken, TokenError>>;
 
     /// Whether a token was invalidated early because its signing key was retired. Does not block.
-    fn is_void(&self, _token: &str) -> bool {
+    fn is_revoked(&self, _token: &str) -> bool {
         false
     }
 }
@@ -297,11 +297,11 @@ pub trait CertificateSource: Send + Sync + 'static {
     fn request<'a>(
         &'a self,
         pod: &'a PodRef,
-        wish: &'a PodCertificateParams,
+        params: &'a PodCertificateParams,
     ) -> BoxFuture<'a, Result<SubmittedRequest, CertificateError>>;
 
     /// Reads the current state of the named request.
-    fn answer<'a>(
+    fn response<'a>(
         &'a self,
         pod: &'a PodRef,
         name: &'a str,

@@ -28,7 +28,7 @@ use files::LogPosition;
 use format::{Format, Progress};
 
 /// Polling interval when following a log. 100 ms is imperceptible at a terminal and costs one empty `read`.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Log selection and formatting options (`PodLogOptions`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -131,22 +131,23 @@ struct Reader {
 
 /// Whether to continue reading.
 enum Flow {
-    On,
-    Over,
+    Continue,
+    Stop,
 }
 
 impl Reader {
     async fn run(&mut self, tail: Option<u64>) -> Result<(), LogError> {
         let log = self.log.clone();
-        let place = blocking(move || files::begin(&log, tail)).await.map_err(failed(&self.log))?;
-        let Some(LogPosition { mut path, mut offset }) = place else {
-            return self.wait_for_the_first().await;
+        let position =
+            blocking(move || files::begin(&log, tail)).await.map_err(failed(&self.log))?;
+        let Some(LogPosition { mut path, mut offset }) = position else {
+            return self.wait_for_first_file().await;
         };
         loop {
             let mut file = File::open(&path).await.map_err(failed(&path))?;
             file.seek(SeekFrom::Start(offset)).await.map_err(failed(&path))?;
             let identity = files::identity(&file.metadata().await.map_err(failed(&path))?);
-            if let Flow::Over = self.copy(&mut file, identity).await? {
+            if let Flow::Stop = self.copy(&mut file, identity).await? {
                 return Ok(());
             }
             let log = self.log.clone();
@@ -158,7 +159,7 @@ impl Reader {
     }
 
     /// Waits for the first log file, which is missing if the container has not written anything yet.
-    async fn wait_for_the_first(&mut self) -> Result<(), LogError> {
+    async fn wait_for_first_file(&mut self) -> Result<(), LogError> {
         while self.follow {
             if self.log.exists() {
                 return Box::pin(self.run(None)).await;
@@ -166,7 +167,7 @@ impl Reader {
             if (self.ended)() {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -186,34 +187,34 @@ impl Reader {
             let count = file.read(&mut buffer).await.map_err(failed(&self.log))?;
             if count > 0 {
                 kept.extend_from_slice(buffer.get(..count).unwrap_or_default());
-                if let Flow::Over = self.pass_on(&mut kept).await {
-                    return Ok(Flow::Over);
+                if let Flow::Stop = self.send_entries(&mut kept).await {
+                    return Ok(Flow::Stop);
                 }
             } else if replaced {
-                return Ok(Flow::On);
+                return Ok(Flow::Continue);
             } else if !self.follow || ended {
-                return Ok(Flow::Over);
+                return Ok(Flow::Stop);
             } else {
                 tokio::select! {
-                    () = self.sender.closed() => return Ok(Flow::Over),
-                    () = tokio::time::sleep(LOOK_AGAIN) => {}
+                    () = self.sender.closed() => return Ok(Flow::Stop),
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                 }
             }
         }
     }
 
     /// Sends the complete entries in the buffer and keeps the remainder.
-    async fn pass_on(&mut self, kept: &mut Vec<u8>) -> Flow {
-        let Some(end) = kept.iter().rposition(|byte| *byte == b'\n') else { return Flow::On };
+    async fn send_entries(&mut self, kept: &mut Vec<u8>) -> Flow {
+        let Some(end) = kept.iter().rposition(|byte| *byte == b'\n') else { return Flow::Continue };
         let whole: Vec<u8> = kept.drain(..=end).collect();
         let mut out = Vec::with_capacity(whole.len());
         let progress = self.format.write(&whole, &mut out);
         if !out.is_empty() && self.sender.send(Ok(Bytes::from(out))).await.is_err() {
-            return Flow::Over;
+            return Flow::Stop;
         }
         match progress {
-            Progress::More => Flow::On,
-            Progress::LimitReached => Flow::Over,
+            Progress::More => Flow::Continue,
+            Progress::LimitReached => Flow::Stop,
         }
     }
 }

@@ -123,7 +123,7 @@ pub(crate) mod testing {
     use rustix::mount::{MountPropagationFlags, mount_change};
 
     /// Runs `work` on a thread with a private mount namespace. Requires root.
-    pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
+    pub(crate) fn in_mount_namespace(work: impl FnOnce() + Send) {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root is needed");

@@ -75,18 +75,18 @@ impl Capacity {
     /// Sets up the parent cgroup of all pods and applies its limits.
     pub(crate) fn limit_pods(&mut self, config: &AgentConfig) -> Result<(), CgroupError> {
         let (root, parent) = (&config.cgroup_root, &config.cgroup_parent);
-        let lacks = cgroup::delegate(root, parent)?;
-        if !lacks.is_empty() {
-            tracing::warn!(controllers = ?lacks, "the kernel lacks cgroup controllers; their limits are not enforced");
+        let missing = cgroup::delegate(root, parent)?;
+        if !missing.is_empty() {
+            tracing::warn!(controllers = ?missing, "the kernel lacks cgroup controllers; their limits are not enforced");
         }
-        if lacks.contains(&"pids") {
+        if missing.contains(&"pids") {
             self.pids = 0;
         }
-        cgroup::limit(root, parent, self.ceiling(config), &lacks)
+        cgroup::limit(root, parent, self.pod_cgroup_limits(config), &missing)
     }
 
     /// The limits for all pods combined. 10% of the PIDs are reserved for the system.
-    fn ceiling(&self, config: &AgentConfig) -> PodCgroupLimits {
+    fn pod_cgroup_limits(&self, config: &AgentConfig) -> PodCgroupLimits {
         let memory_bytes = self.allocatable_memory_bytes(config);
         PodCgroupLimits { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
     }
@@ -140,7 +140,7 @@ pub(crate) fn facts(
     capacity: &Capacity,
     config: &AgentConfig,
     images: Vec<(Vec<String>, u64)>,
-    disk_is_short: bool,
+    has_disk_pressure: bool,
 ) -> NodeFacts {
     let [all, allocatable] = capacity.lists(config);
     let line = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -154,11 +154,11 @@ pub(crate) fn facts(
         uptime: Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default(),
         architecture: architecture().to_owned(),
         images,
-        pressure: pressure(capacity, disk_is_short),
+        pressure: pressure(capacity, has_disk_pressure),
     }
 }
 
-fn pressure(capacity: &Capacity, disk_is_short: bool) -> NodePressure {
+fn pressure(capacity: &Capacity, has_disk_pressure: bool) -> NodePressure {
     let low = MEMORY_LOW_BYTES.min(capacity.memory_bytes / 20);
     let pids = || -> Option<bool> {
         let load = fs::read_to_string("/proc/loadavg").ok()?;
@@ -167,7 +167,7 @@ fn pressure(capacity: &Capacity, disk_is_short: bool) -> NodePressure {
     };
     NodePressure {
         memory: memory_field("MemAvailable:").is_some_and(|available| available < low),
-        disk: disk_is_short,
+        disk: has_disk_pressure,
         pids: pids().unwrap_or(false),
     }
 }
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn allocatable_is_capacity_minus_reserved() {
-        let config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
+        let config = AgentConfig::production("n".to_owned(), Vec::new(), Vec::new());
         let capacity =
             Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids: 10_000 };
         let [all, allocatable] = capacity.lists(&config);
@@ -223,11 +223,14 @@ mod tests {
 
     #[test]
     fn pod_cgroup_limits_match_allocatable_and_reserve_pids() {
-        let config = AgentConfig::shipped("n".to_owned(), Vec::new(), Vec::new());
+        let config = AgentConfig::production("n".to_owned(), Vec::new(), Vec::new());
         let machine =
             |pids| Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids };
-        let ceiling = machine(10_000).ceiling(&config);
-        assert_eq!((ceiling.memory_bytes, ceiling.pids), ((1 << 30) - (96 << 20), 9_000));
+        let pod_cgroup_limits = machine(10_000).pod_cgroup_limits(&config);
+        assert_eq!(
+            (pod_cgroup_limits.memory_bytes, pod_cgroup_limits.pids),
+            ((1 << 30) - (96 << 20), 9_000)
+        );
         let of_one: Vec<_> = [0, 4_000, 100_000].map(|pids| machine(pids).pod_pids()).into();
         assert_eq!(of_one, [None, Some(1_800), Some(4_096)]);
     }

@@ -55,18 +55,18 @@ pub(crate) struct PodEffects {
     pub(crate) runtime: Arc<PodRuntime>,
     reporter: StatusReporter,
     start: PendingSince,
-    answers: ResultSender,
+    results: ResultSender,
     /// Task that forwards shim events. Only the sandbox start and stop commands replace it, and they never run concurrently.
     listener: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl PodEffects {
-    pub(crate) fn new(runtime: Arc<PodRuntime>, answers: ResultSender) -> Self {
-        let gone = answers.clone();
+    pub(crate) fn new(runtime: Arc<PodRuntime>, results: ResultSender) -> Self {
+        let gone = results.clone();
         let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
         let reporter = StatusReporter::start(host, name, move || gone.event(PodEvent::Removed));
         let start = PendingSince::of(&runtime.pod());
-        Self { runtime, reporter, start, answers, listener: Mutex::default() }
+        Self { runtime, reporter, start, results, listener: Mutex::default() }
     }
 
     /// Starts a command. Status reports and Events are forwarded synchronously to preserve their order.
@@ -74,7 +74,8 @@ impl PodEffects {
         match command {
             PodCommand::ReportStatus(status) => {
                 // A panic here costs one sample of a metric.
-                let _logged = contain(COMPONENT, || self.start.see(&status, &self.runtime.host));
+                let _logged =
+                    contain(COMPONENT, || self.start.observe(&status, &self.runtime.host));
                 self.reporter.report(self.runtime.with_users(*status));
             }
             PodCommand::DeleteObject => self.reporter.delete(),
@@ -86,15 +87,15 @@ impl PodEffects {
                 tokio::spawn(async move {
                     let work = std::pin::pin!(effects.carry_out(command.clone()));
                     match contain_future(COMPONENT, work).await {
-                        Ok(Some(event)) => effects.answers.event(event),
+                        Ok(Some(event)) => effects.results.event(event),
                         Ok(None) => {}
                         Err(panic) => {
                             return effects
-                                .answers
+                                .results
                                 .send(CommandResult::Panicked(Box::new(command), panic));
                         }
                     }
-                    effects.answers.send(CommandResult::Done(dispatch));
+                    effects.results.send(CommandResult::Done(dispatch));
                 });
             }
         }
@@ -105,7 +106,7 @@ impl PodEffects {
             PodCommand::Persist(record) => self.persist(record).await,
             PodCommand::StartSandbox => Some(self.start_sandbox().await),
             PodCommand::StopSandbox => Some(self.stop_sandbox().await),
-            command => self.runtime.carry_out(command).await,
+            command => self.runtime.execute(command).await,
         }
     }
 
@@ -148,23 +149,23 @@ impl PodEffects {
     /// Forwards the container states of a shim that was already running.
     async fn announce(&self, status: &protocol::PodStatus) {
         for container in &status.containers {
-            self.answers.event(self.runtime.event_of(container).await);
+            self.results.event(self.runtime.event_of(container).await);
         }
     }
 
     /// Forwards shim events until the shim exits.
     pub(crate) fn listen(&self, mut subscription: Subscription) {
-        let (runtime, answers) = (Arc::clone(&self.runtime), self.answers.clone());
+        let (runtime, results) = (Arc::clone(&self.runtime), self.results.clone());
         let listener = tokio::spawn(async move {
             loop {
                 match subscription.next_event().await {
                     Ok(protocol::Event::Changed(status)) => {
-                        answers.event(runtime.event_of(&status).await);
+                        results.event(runtime.event_of(&status).await);
                     }
                     Ok(protocol::Event::Removed { .. }) => {}
                     Err(error) => {
                         tracing::info!(pod = %runtime.name, error = describe(&error), "the pod's shim exited");
-                        answers.event(PodEvent::SandboxLost);
+                        results.event(PodEvent::SandboxLost);
                         return;
                     }
                 }

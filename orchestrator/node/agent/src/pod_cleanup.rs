@@ -13,17 +13,17 @@ use crate::remove_dir;
 use crate::volumes::VolumeDirs;
 
 /// Initial and maximum retry backoff. Most failures clear quickly, and persistent ones need an operator.
-const AGAIN_FIRST: Duration = Duration::from_secs(1);
-const AGAIN_LONGEST: Duration = Duration::from_secs(300);
+const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Cleans up a deleted pod in the background, retrying until it succeeds.
 pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
     tokio::spawn(async move {
-        let mut wait = AGAIN_FIRST;
+        let mut wait = BACKOFF_INITIAL;
         while let Err(error) = clear_once(&host, &pod).await {
             tracing::warn!(%pod, error, "cannot clean up a deleted pod; will retry");
             tokio::time::sleep(wait).await;
-            wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
+            wait = BACKOFF_MAX.min(wait.saturating_mul(2));
         }
     });
 }
@@ -33,7 +33,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
     let (host, pod) = (Arc::clone(host), pod.clone());
     let removed = tokio::task::spawn_blocking(move || {
         remove_data(&host, &pod.uid)?;
-        remove_traces(&host, &pod)
+        remove_logs_and_record(&host, &pod)
     });
     removed.await.unwrap_or_else(|error| Err(error.to_string()))
 }
@@ -43,7 +43,7 @@ pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
     let folders = VolumeDirs::of(&host.config, uid);
     host.tokens.forget(uid);
     host.certificates.forget(uid);
-    host.volumes.take_down(&folders).map_err(|error| error.to_string())?;
+    host.volumes.tear_down(&folders).map_err(|error| error.to_string())?;
     for folder in ["containers", "etc"] {
         remove(&folders.pod.join(folder))?;
     }
@@ -51,7 +51,7 @@ pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
 }
 
 /// Archives a pod's logs and removes its record. Blocks.
-pub(crate) fn remove_traces(host: &Host, pod: &PodRef) -> Result<(), String> {
+pub(crate) fn remove_logs_and_record(host: &Host, pod: &PodRef) -> Result<(), String> {
     let logs = host.config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid);
     if let Err(error) = deleted_pods::keep(&logs, &host.config.kept_log_dir(), SystemTime::now()) {
         tracing::warn!(%pod, %error, "cannot archive the logs of a deleted pod");

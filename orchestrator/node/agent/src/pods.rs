@@ -24,7 +24,7 @@ use crate::pod::{PodEffects, ResultSender};
 pub(crate) struct Pods {
     host: Arc<Host>,
     table: Mutex<Table>,
-    answers: mpsc::UnboundedSender<(String, CommandResult)>,
+    results: mpsc::UnboundedSender<(String, CommandResult)>,
     /// Signalled after every state machine step.
     decided: watch::Sender<()>,
 }
@@ -37,7 +37,7 @@ struct Table {
 
 impl Table {
     /// Gives the executor the state machine's version of the Pod. The API's version may contain a resize that does not fit.
-    fn tell(&self, uid: &str) {
+    fn sync_pod(&self, uid: &str) {
         if let (Some(effects), Some(lifecycle)) = (self.effects.get(uid), self.node.get(uid)) {
             effects.runtime.set_pod(Arc::clone(lifecycle.pod()));
         }
@@ -49,12 +49,12 @@ impl Pods {
     pub(crate) fn start(host: Arc<Host>) -> Arc<Self> {
         let settings = Settings {
             host_addresses: host.config.host_addresses.clone(),
-            withdraw_limit: host.config.withdraw_limit,
+            drain_timeout: host.config.drain_timeout,
         };
         let node = NodePods::new(settings, host.capacity.allocatable(&host.config));
         let table = Mutex::new(Table { node, effects: BTreeMap::new() });
-        let (answers, receiver) = mpsc::unbounded_channel();
-        let pods = Arc::new(Self { host, table, answers, decided: watch::Sender::new(()) });
+        let (results, receiver) = mpsc::unbounded_channel();
+        let pods = Arc::new(Self { host, table, results, decided: watch::Sender::new(()) });
         tokio::spawn(run(Arc::clone(&pods), receiver));
         pods
     }
@@ -72,8 +72,8 @@ impl Pods {
                 wanted = pod.is_some(),
                 "recovered pod"
             );
-            let (runtime, remains, subscription) = adopt::take_over(&self.host, &uid, pod, found);
-            left.insert(uid.clone(), remains);
+            let (runtime, recovered, subscription) = adopt::take_over(&self.host, &uid, pod, found);
+            left.insert(uid.clone(), recovered);
             adopted.push((uid, self.effects(runtime), subscription));
         }
         self.locked(|table, now, out| {
@@ -85,20 +85,20 @@ impl Pods {
                 table.effects.insert(uid, effects);
             }
             for pod in &pods {
-                self.know(table, pod);
+                self.ensure_executor(table, pod);
             }
             table.node.list(now, pods, left, out);
-            table.effects.keys().for_each(|uid| table.tell(uid));
+            table.effects.keys().for_each(|uid| table.sync_pod(uid));
         });
     }
 
     /// Applies the current version of a Pod bound to this node.
     pub(crate) fn desire(&self, pod: Arc<Pod>) {
         self.locked(|table, now, out| {
-            self.know(table, &pod);
+            self.ensure_executor(table, &pod);
             let uid = PodRef::of(&pod).uid;
             table.node.desire(now, pod, out);
-            table.tell(&uid);
+            table.sync_pod(&uid);
         });
     }
 
@@ -137,7 +137,7 @@ impl Pods {
     /// Evicts a pod.
     pub(crate) fn evict(&self, uid: &str, verdict: Rejection) {
         let event = CommandResult::Event(PodEvent::Evicted(verdict));
-        self.decide(|node, now, out| node.hear(now, uid, event, out));
+        self.decide(|node, now, out| node.handle_result(now, uid, event, out));
     }
 
     /// References of the images that pods use or are about to; `None` until all pods are known.
@@ -148,9 +148,10 @@ impl Pods {
     }
 
     /// Waits until all pods have stopped for node shutdown. Returns those still running after `limit`.
-    pub(crate) async fn rest(&self, limit: Duration) -> Vec<PodRef> {
-        let restless =
-            || -> Vec<PodRef> { self.table().node.restless().map(|pod| PodRef::of(pod)).collect() };
+    pub(crate) async fn wait_until_stopped(&self, limit: Duration) -> Vec<PodRef> {
+        let restless = || -> Vec<PodRef> {
+            self.table().node.unstopped().map(|pod| PodRef::of(pod)).collect()
+        };
         let mut decided = self.decided.subscribe();
         let resting = decided.wait_for(|()| restless().is_empty());
         // `self` owns the sender, so only the timeout can end the wait early.
@@ -159,7 +160,7 @@ impl Pods {
     }
 
     /// Creates the pod's executor if it has none.
-    fn know(&self, table: &mut Table, pod: &Arc<Pod>) {
+    fn ensure_executor(&self, table: &mut Table, pod: &Arc<Pod>) {
         let uid = PodRef::of(pod).uid;
         table.effects.entry(uid).or_insert_with(|| {
             let runtime =
@@ -169,8 +170,8 @@ impl Pods {
     }
 
     fn effects(&self, runtime: Arc<PodRuntime>) -> Arc<PodEffects> {
-        let answers = ResultSender::new(&runtime.name, self.answers.clone());
-        Arc::new(PodEffects::new(runtime, answers))
+        let results = ResultSender::new(&runtime.name, self.results.clone());
+        Arc::new(PodEffects::new(runtime, results))
     }
 
     fn locked(&self, decide: impl FnOnce(&mut Table, Now, &mut Vec<NodeCommand>)) {
@@ -179,11 +180,11 @@ impl Pods {
         decide(&mut table, now, &mut commands);
         for pod in table.node.returned() {
             table.effects.remove(&PodRef::of(&pod).uid);
-            self.know(&mut table, &pod);
+            self.ensure_executor(&mut table, &pod);
             table.node.desire(now, pod, &mut commands);
         }
         for NodeCommand { uid, command } in commands {
-            table.tell(&uid);
+            table.sync_pod(&uid);
             if let Some(effects) = table.effects.get(&uid) {
                 effects.begin(command);
             }
@@ -203,7 +204,7 @@ impl Pods {
 }
 
 /// Feeds command results and timer expirations to the state machine.
-async fn run(pods: Arc<Pods>, mut answers: mpsc::UnboundedReceiver<(String, CommandResult)>) {
+async fn run(pods: Arc<Pods>, mut results: mpsc::UnboundedReceiver<(String, CommandResult)>) {
     let mut decided = pods.decided.subscribe();
     loop {
         decided.mark_unchanged();
@@ -215,9 +216,9 @@ async fn run(pods: Arc<Pods>, mut answers: mpsc::UnboundedReceiver<(String, Comm
             }
         };
         tokio::select! {
-            answer = answers.recv() => {
+            answer = results.recv() => {
                 let Some((uid, answer)) = answer else { return };
-                pods.decide(|node, now, out| node.hear(now, &uid, answer, out));
+                pods.decide(|node, now, out| node.handle_result(now, &uid, answer, out));
             }
             () = asleep => pods.decide(NodePods::tick),
             _ = decided.changed() => {}

@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
 /// Connect timeout. The local kernel accepts immediately unless the listener has stopped accepting.
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to a port in a network namespace (`/proc/<pid>/ns/net`).
 pub(crate) async fn connect(namespace: &Path, port: u16) -> io::Result<TcpStream> {
@@ -35,7 +35,7 @@ pub(crate) async fn connect_at(namespace: &Path, address: SocketAddr) -> io::Res
 
 async fn connect_to(socket: TcpSocket, address: IpAddr, port: u16) -> io::Result<TcpStream> {
     let connected = socket.connect(SocketAddr::new(address, port));
-    tokio::time::timeout(CONNECT_LIMIT, connected).await?
+    tokio::time::timeout(CONNECT_TIMEOUT, connected).await?
 }
 
 /// Creates an IPv4 and an IPv6 socket in a network namespace. A socket stays in the namespace where it was created, so only creation needs
@@ -73,15 +73,15 @@ mod tests {
         assert_eq!(stream.read(&mut [0]).await.expect("an end"), 0);
 
         // A namespace lives as long as the thread that made it, or its file.
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let (leave, left) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (root is needed)");
             let path = format!("/proc/self/task/{}/ns/net", nix::unistd::gettid());
-            tell.send(PathBuf::from(path)).expect("told");
+            sender.send(PathBuf::from(path)).expect("told");
             let _ = left.recv();
         });
-        let elsewhere = told.await.expect("a namespace");
+        let elsewhere = receiver.await.expect("a namespace");
         connect(&elsewhere, port).await.expect_err("nobody listens there");
         drop(leave);
         thread.join().expect("no panic");

@@ -29,7 +29,7 @@ use thiserror::Error;
 use crate::mounts::{self, Mount};
 
 /// Maximum subdirectories buffered per directory. A container may have created millions.
-const FOLDERS_AT_ONCE: usize = 1024;
+const DIR_BATCH_SIZE: usize = 1024;
 
 /// Maximum traversal depth. A 4,096-byte path has at most this many components, so deeper nesting is malicious. A 10 GB disk fits half a
 /// million levels, whose names alone would fill a small machine's memory.
@@ -65,18 +65,18 @@ pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> 
     })?;
     let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let here = match openat(CWD, parent.unwrap_or(Path::new(".")), flags, Mode::empty()) {
+    let current = match openat(CWD, parent.unwrap_or(Path::new(".")), flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
-        here => here.map_err(failed("open the parent directory of", folder))?,
+        current => current.map_err(failed("open the parent directory of", folder))?,
     };
     let name = folder.file_name().and_then(|name| CString::new(name.as_bytes()).ok());
     let name = name.ok_or(Errno::INVAL).map_err(failed("remove", folder))?;
     let path = parent.map(Path::to_owned).unwrap_or_default();
     let mut removal =
-        Removal { here, path, levels: Vec::new(), top: None, moved: 0, failure: None };
+        Removal { current, path, levels: Vec::new(), top: None, moved: 0, failure: None };
     removal.enter(name);
     if !removal.levels.is_empty() {
-        let top = openat(&removal.here, c".", flags, Mode::empty());
+        let top = openat(&removal.current, c".", flags, Mode::empty());
         removal.top = Some(top.map_err(failed("open", folder))?);
     }
     removal.run()?;
@@ -90,7 +90,7 @@ struct Level {
     /// The parent's identity, verified when ascending.
     above: DirectoryId,
     /// Subdirectories still to be removed.
-    folders: Vec<CString>,
+    subdirs: Vec<CString>,
     /// Entries that cannot be removed.
     left: BTreeSet<CString>,
 }
@@ -100,7 +100,7 @@ type DirectoryId = (u64, u64);
 
 struct Removal {
     /// The current directory.
-    here: OwnedFd,
+    current: OwnedFd,
     /// The current directory's path, for messages.
     path: PathBuf,
     levels: Vec<Level>,
@@ -114,7 +114,7 @@ struct Removal {
 impl Removal {
     fn run(&mut self) -> Result<(), RemovalError> {
         while let Some(level) = self.levels.last_mut() {
-            match level.folders.pop() {
+            match level.subdirs.pop() {
                 Some(name) if self.levels.len() < LEVELS_MAX => self.enter(name),
                 Some(name) => self.move_up(name),
                 None if self.clear_files()? => {}
@@ -128,14 +128,14 @@ impl Removal {
     fn enter(&mut self, name: CString) {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::NO_XDEV | ResolveFlags::NO_SYMLINKS;
-        let entered = openat2(&self.here, &name, flags, Mode::empty(), resolve)
-            .and_then(|folder| Ok((folder, id_of(&self.here)?)));
+        let entered = openat2(&self.current, &name, flags, Mode::empty(), resolve)
+            .and_then(|folder| Ok((folder, id_of(&self.current)?)));
         match entered {
             Ok((folder, above)) => {
-                self.here = folder;
+                self.current = folder;
                 self.path.push(os(&name));
-                let (folders, left) = (Vec::new(), BTreeSet::new());
-                self.levels.push(Level { name, above, folders, left });
+                let (subdirs, left) = (Vec::new(), BTreeSet::new());
+                self.levels.push(Level { name, above, subdirs, left });
             }
             // The entry is a file or a symlink.
             Err(Errno::NOTDIR | Errno::LOOP) => self.unlink(name, AtFlags::empty()),
@@ -150,7 +150,7 @@ impl Removal {
         let moved = loop {
             self.moved = self.moved.saturating_add(1);
             let new = format!("moved-{}", self.moved);
-            match renameat_with(&self.here, &name, top, &*new, RenameFlags::NOREPLACE) {
+            match renameat_with(&self.current, &name, top, &*new, RenameFlags::NOREPLACE) {
                 Err(Errno::EXIST) => {}
                 moved => break moved,
             }
@@ -162,8 +162,8 @@ impl Removal {
 
     /// Removes the current directory's files and queues its subdirectories. Returns false if there are no subdirectories.
     fn clear_files(&mut self) -> Result<bool, RemovalError> {
-        let listed = Dir::read_from(&self.here).map_err(failed("list", &self.path))?;
-        let mut folders = Vec::new();
+        let listed = Dir::read_from(&self.current).map_err(failed("list", &self.path))?;
+        let mut subdirs = Vec::new();
         for entry in listed {
             let entry = entry.map_err(failed("list", &self.path))?;
             let name = entry.file_name();
@@ -173,17 +173,17 @@ impl Removal {
             }
             // Entries of unknown type are tried as directories first.
             if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) {
-                folders.push(name.to_owned());
+                subdirs.push(name.to_owned());
             } else {
                 self.unlink(name.to_owned(), AtFlags::empty());
             }
-            if folders.len() == FOLDERS_AT_ONCE {
+            if subdirs.len() == DIR_BATCH_SIZE {
                 break;
             }
         }
-        let found = !folders.is_empty();
+        let found = !subdirs.is_empty();
         if let Some(level) = self.levels.last_mut() {
-            level.folders = folders;
+            level.subdirs = subdirs;
         }
         Ok(found)
     }
@@ -192,13 +192,13 @@ impl Removal {
     fn leave(&mut self) -> Result<(), RemovalError> {
         let Some(level) = self.levels.pop() else { return Ok(()) };
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let above = openat(&self.here, c"..", flags, Mode::empty());
+        let above = openat(&self.current, c"..", flags, Mode::empty());
         let above = above.map_err(failed("return from", &self.path))?;
         if id_of(&above).map_err(failed("return from", &self.path))? != level.above {
             // The directory was moved concurrently, and its new parent may be outside the tree.
             return Err(failed("return from", &self.path)(Errno::STALE));
         }
-        self.here = above;
+        self.current = above;
         self.path.pop();
         if level.left.is_empty() {
             self.unlink(level.name, AtFlags::REMOVEDIR);
@@ -209,7 +209,7 @@ impl Removal {
     }
 
     fn unlink(&mut self, name: CString, flags: AtFlags) {
-        if let Err(error) = unlinkat(&self.here, &name, flags) {
+        if let Err(error) = unlinkat(&self.current, &name, flags) {
             self.keep(name, error);
         }
     }

@@ -17,13 +17,13 @@ use crate::remove_dir;
 use crate::shim::Shim;
 
 /// Shim start timeout. The exec and mounts take seconds under emulation.
-const LAUNCH_LIMIT: Duration = Duration::from_secs(60);
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for killed processes to exit.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polling interval for conditions that have no notification.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The production launcher, which starts shims as processes.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ impl ShimLauncher for ProcessLauncher {
                 .stdout(Stdio::null())
                 .stderr(Stdio::piped());
             command.kill_on_drop(true).env_clear();
-            let output = tokio::time::timeout(LAUNCH_LIMIT, command.output())
+            let output = tokio::time::timeout(LAUNCH_TIMEOUT, command.output())
                 .await
                 .map_err(|_| LaunchError("timed out waiting for the shim to start".to_owned()))?
                 .map_err(|error| {
@@ -66,11 +66,11 @@ impl ShimLauncher for ProcessLauncher {
 }
 
 /// Terminates a pod's shim and all of its processes, in any state.
-pub(crate) async fn end(dir: &Path, group: &Path) -> Result<(), String> {
+pub(crate) async fn terminate(dir: &Path, group: &Path) -> Result<(), String> {
     let shim = Shim::at(dir);
     if shim.stop_pod().await.is_ok() {
-        wait_for(KILL_LIMIT, || async {
-            shim.status().await.is_ok_and(|status| status.containers.iter().all(is_over))
+        wait_for(KILL_TIMEOUT, || async {
+            shim.status().await.is_ok_and(|status| status.containers.iter().all(has_exited))
         })
         .await;
         // A shim that does not exit is killed with the cgroup.
@@ -82,7 +82,7 @@ pub(crate) async fn end(dir: &Path, group: &Path) -> Result<(), String> {
 /// Kills a pod's remaining processes and removes the shim's files and mounts.
 pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
     cgroup::kill(group).map_err(|error| describe(&error))?;
-    if !wait_for(KILL_LIMIT, || async { !cgroup::is_populated(group) }).await {
+    if !wait_for(KILL_TIMEOUT, || async { !cgroup::is_populated(group) }).await {
         return Err("timed out waiting for the pod's processes to exit after SIGKILL".to_owned());
     }
     cgroup::remove(group).map_err(|error| describe(&error))?;
@@ -150,7 +150,7 @@ pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn is_over(container: &podium_shim_protocol::ContainerStatus) -> bool {
+fn has_exited(container: &podium_shim_protocol::ContainerStatus) -> bool {
     matches!(container.state, podium_shim_protocol::ContainerState::Exited(_))
 }
 
@@ -158,7 +158,7 @@ fn is_over(container: &podium_shim_protocol::ContainerStatus) -> bool {
 async fn wait_for<F: Future<Output = bool>>(limit: Duration, condition: impl Fn() -> F) -> bool {
     let holds = async {
         while !condition().await {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(limit, holds).await.is_ok()

@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 
 /// Timeout after which the shim is considered hung. Most requests need a few system calls at most. Creating a container takes tens of
 /// milliseconds, or a second under emulation.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A failed shim request.
 #[derive(Debug, Error)]
@@ -29,7 +29,7 @@ pub(crate) enum ShimError {
     Unreachable(#[source] io::Error),
     /// The request timed out.
     #[error("request to the pod's shim timed out")]
-    Silent,
+    Timeout,
     /// A frame could not be encoded or decoded.
     #[error("protocol error on the connection to the pod's shim")]
     Frame(#[from] FrameError),
@@ -46,7 +46,7 @@ impl ShimError {
     pub(crate) fn kind(&self) -> Option<FailureKind> {
         match self {
             Self::Refused(failure) => Some(failure.kind),
-            Self::Unreachable(_) | Self::Silent | Self::Frame(_) | Self::Unexpected => None,
+            Self::Unreachable(_) | Self::Timeout | Self::Frame(_) | Self::Unexpected => None,
         }
     }
 }
@@ -65,7 +65,7 @@ impl Shim {
 
     /// Returns the pod's status.
     pub(crate) async fn status(&self) -> Result<PodStatus, ShimError> {
-        match self.ask(&Request::Status).await? {
+        match self.send_request(&Request::Status).await? {
             Reply::Status(status) => Ok(status),
             _ => Err(ShimError::Unexpected),
         }
@@ -74,7 +74,7 @@ impl Shim {
     /// Returns the pod's status and a subscription to later changes.
     pub(crate) async fn subscribe(&self) -> Result<(PodStatus, Subscription), ShimError> {
         let mut connection = Connection::open(&self.socket).await?;
-        match limited(connection.call(&Request::Subscribe, &[])).await? {
+        match with_timeout(connection.call(&Request::Subscribe, &[])).await? {
             Reply::Status(status) => Ok((status, Subscription(connection))),
             _ => Err(ShimError::Unexpected),
         }
@@ -82,7 +82,7 @@ impl Shim {
 
     /// Creates a container.
     pub(crate) async fn create(&self, config: ContainerConfig) -> Result<(), ShimError> {
-        match self.ask(&Request::Create(Box::new(config))).await? {
+        match self.send_request(&Request::Create(Box::new(config))).await? {
             Reply::Created { .. } => Ok(()),
             _ => Err(ShimError::Unexpected),
         }
@@ -126,7 +126,7 @@ impl Shim {
         };
         let config = ExecConfig { container: container.to_owned(), args, terminal };
         let mut connection = Connection::open(&self.socket).await?;
-        let reply = limited(connection.call(&Request::Exec(config), &fds)).await?;
+        let reply = with_timeout(connection.call(&Request::Exec(config), &fds)).await?;
         let Reply::ExecStarted { .. } = reply else { return Err(ShimError::Unexpected) };
         let master = connection.decoder.take_fd();
         if terminal.is_some() && master.is_none() {
@@ -142,7 +142,7 @@ impl Shim {
         stdio: [OwnedFd; 3],
     ) -> Result<Attachment, ShimError> {
         let mut connection = Connection::open(&self.socket).await?;
-        match limited(connection.call(&Request::Attach { id: id.to_owned() }, &stdio)).await? {
+        match with_timeout(connection.call(&Request::Attach { id: id.to_owned() }, &stdio)).await? {
             Reply::Done => Ok(Attachment(connection)),
             _ => Err(ShimError::Unexpected),
         }
@@ -153,13 +153,13 @@ impl Shim {
         self.done(&Request::Resize { id: id.to_owned(), size }).await
     }
 
-    async fn ask(&self, request: &Request) -> Result<Reply, ShimError> {
+    async fn send_request(&self, request: &Request) -> Result<Reply, ShimError> {
         let mut connection = Connection::open(&self.socket).await?;
-        limited(connection.call(request, &[])).await
+        with_timeout(connection.call(request, &[])).await
     }
 
     async fn done(&self, request: &Request) -> Result<(), ShimError> {
-        match self.ask(request).await? {
+        match self.send_request(request).await? {
             Reply::Done => Ok(()),
             _ => Err(ShimError::Unexpected),
         }
@@ -262,6 +262,8 @@ impl Connection {
     }
 }
 
-async fn limited<T>(answer: impl Future<Output = Result<T, ShimError>>) -> Result<T, ShimError> {
-    tokio::time::timeout(ANSWER_LIMIT, answer).await.unwrap_or(Err(ShimError::Silent))
+async fn with_timeout<T>(
+    answer: impl Future<Output = Result<T, ShimError>>,
+) -> Result<T, ShimError> {
+    tokio::time::timeout(REQUEST_TIMEOUT, answer).await.unwrap_or(Err(ShimError::Timeout))
 }

@@ -26,10 +26,10 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::volume_manager::usage::PodVolumeUsage;
 
-pub(crate) use cgroup::held_bytes;
+pub(crate) use cgroup::unreclaimable_bytes;
 
 /// CPU sampling interval and minimum rate window. It spans 50 CPU quota periods, so a partial period causes an error of 2%.
-const PAUSE: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sample time and cumulative CPU time of each cgroup.
 type CpuSample = BTreeMap<PathBuf, (Instant, u64)>;
@@ -38,9 +38,9 @@ pub(crate) struct StatsCollector {
     host: Arc<Host>,
     pods: Weak<Pods>,
     /// The last two CPU samples, newest first.
-    notes: Mutex<VecDeque<CpuSample>>,
+    samples: Mutex<VecDeque<CpuSample>>,
     /// Serializes disk usage scans.
-    counting: Arc<tokio::sync::Mutex<()>>,
+    scan_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// A pod and its running container instances.
@@ -54,25 +54,25 @@ struct RunningPod {
 impl StatsCollector {
     /// Starts CPU sampling, which runs until `pods` is dropped.
     pub(crate) fn start(host: Arc<Host>, pods: Weak<Pods>) -> Arc<Self> {
-        let gauge =
-            Arc::new(Self { host, pods, notes: Mutex::default(), counting: Arc::default() });
-        let noting = Arc::clone(&gauge);
+        let collector =
+            Arc::new(Self { host, pods, samples: Mutex::default(), scan_lock: Arc::default() });
+        let sampler = Arc::clone(&collector);
         tokio::spawn(async move {
-            while noting.pods.strong_count() > 0 {
-                noting.note();
-                tokio::time::sleep(PAUSE).await;
+            while sampler.pods.strong_count() > 0 {
+                sampler.sample();
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
         });
-        gauge
+        collector
     }
 
     pub(crate) async fn summary(self: Arc<Self>, depth: StatsDetail) -> Result<Summary, JoinError> {
-        let turn = match depth {
+        let scan_guard = match depth {
             StatsDetail::Load => None,
-            StatsDetail::All => Some(Arc::clone(&self.counting).lock_owned().await),
+            StatsDetail::All => Some(Arc::clone(&self.scan_lock).lock_owned().await),
         };
         let read = move || {
-            let _turn = turn;
+            let _turn = scan_guard;
             let node = self.node();
             let pods = self.residents().into_iter().filter_map(|it| self.pod(&it, depth, &node.fs));
             let mut pods: Vec<PodStats> = pods.collect();
@@ -88,7 +88,7 @@ impl StatsCollector {
     }
 
     /// Takes a CPU sample. cgroup files are in memory, so the reads do not block.
-    fn note(&self) {
+    fn sample(&self) {
         let mut groups = vec![self.host.config.cgroup_root.clone()];
         for resident in self.residents() {
             groups.extend(resident.instances.iter().map(|it| resident.group.join(it.id())));
@@ -96,10 +96,10 @@ impl StatsCollector {
         }
         let read =
             |path: PathBuf| cgroup::cpu_nanos(&path).map(|used| (path, (Instant::now(), used)));
-        let note = groups.into_iter().filter_map(read).collect();
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        notes.truncate(1);
-        notes.push_front(note);
+        let sample = groups.into_iter().filter_map(read).collect();
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.truncate(1);
+        samples.push_front(sample);
     }
 
     fn residents(&self) -> Vec<RunningPod> {
@@ -119,12 +119,12 @@ impl StatsCollector {
     fn load(&self, path: &Path) -> Option<Load> {
         let now = Instant::now();
         let mut load = cgroup::load(path, self.host.now().wall)?;
-        let notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut earlier = notes
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut earlier = samples
             .iter()
-            .filter_map(|note| note.get(path))
+            .filter_map(|sample| sample.get(path))
             .map(|(at, used)| (now.duration_since(*at), *used));
-        if let Some((window, before)) = earlier.find(|(window, _)| *window >= PAUSE) {
+        if let Some((window, before)) = earlier.find(|(window, _)| *window >= SAMPLE_INTERVAL) {
             let used = load.cpu.usage_core_nano_seconds.checked_sub(before);
             load.cpu.usage_nano_cores =
                 used.map(|used| (used as f64 / window.as_secs_f64()) as u64);

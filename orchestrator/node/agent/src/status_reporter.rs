@@ -11,7 +11,7 @@ use crate::host::Host;
 use crate::interface::{PodRef, SinkError};
 
 /// Minimum interval between writes for one pod. The first change is sent immediately, and bursts such as pod startup are coalesced.
-const BREATH: Duration = Duration::from_millis(100);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Initial and maximum backoff while the API is unavailable. A leader election takes seconds.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
@@ -92,7 +92,7 @@ async fn run(
                 continue;
             }
         }
-        tokio::time::sleep(BREATH).await;
+        tokio::time::sleep(MIN_WRITE_INTERVAL).await;
     }
 }
 

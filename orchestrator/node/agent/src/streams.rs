@@ -76,7 +76,7 @@ pub enum StreamError {
     Address(String),
     /// The client was detached for reading too slowly.
     #[error("detached because the client did not read the container's output in time")]
-    LetGo,
+    SlowClient,
     /// The node is out of file descriptors.
     #[error("cannot create a pipe")]
     Pipe(#[from] io::Error),
@@ -188,7 +188,7 @@ pub(crate) async fn attach(
             it.id == id && matches!(it.state, protocol::ContainerState::Running { .. })
         };
         if status.is_ok_and(|status| status.containers.iter().any(runs)) {
-            return Err(StreamError::LetGo);
+            return Err(StreamError::SlowClient);
         }
         Ok(ExecExit { code: 0 })
     });

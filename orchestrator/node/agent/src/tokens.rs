@@ -20,73 +20,73 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::deadline::{Deadline, LOOK};
+use crate::deadline::{CLOCK_CHECK_INTERVAL, Deadline};
 use crate::host::Host;
 use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;
 
 /// Retry interval for a failed refresh. The last 20% of the shortest token lifetime is two minutes.
-const AGAIN: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum token age before a refresh, regardless of lifetime, as in Kubernetes.
-const OLD: Duration = Duration::from_secs(24 * 3600);
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct Tokens {
     source: Arc<dyn TokenSource>,
     /// Keyed by pod UID.
     held: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
-    news: Notify,
+    changed: Notify,
 }
 
 struct CachedToken {
     text: String,
     /// The refresh deadline.
-    old_at: Deadline,
+    refresh_at: Deadline,
     /// The time of the next retry if the refresh does not succeed.
-    again_at: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Tokens {
     pub(crate) fn new(source: Arc<dyn TokenSource>) -> Self {
-        Self { source, held: Mutex::default(), news: Notify::new() }
+        Self { source, held: Mutex::default(), changed: Notify::new() }
     }
 
     /// Returns a token for a pod. Falls back to the pod's existing token if none can be fetched. Blocks.
     pub(crate) fn get(
         &self,
         pod: &PodRef,
-        wish: &PodTokenRequest,
-        has: impl FnOnce() -> Option<String>,
+        request: &PodTokenRequest,
+        existing: impl FnOnce() -> Option<String>,
     ) -> Result<String, TokenError> {
         let known = {
             let held = self.held();
-            let held = held.get(&pod.uid).and_then(|tokens| tokens.get(wish));
-            if let Some(held) = held.filter(|held| !self.is_old(held)) {
+            let held = held.get(&pod.uid).and_then(|tokens| tokens.get(request));
+            if let Some(held) = held.filter(|held| !self.is_stale(held)) {
                 return Ok(held.text.clone());
             }
             held.map(|held| held.text.clone())
         };
-        let fetched = Handle::current().block_on(self.source.fetch(pod, wish));
-        let (PodToken { text, life }, is_new) = match fetched {
+        let fetched = Handle::current().block_on(self.source.fetch(pod, request));
+        let (PodToken { text, lifetime: life }, is_new) = match fetched {
             Ok(token) => (token, true),
-            Err(error) => match known.or_else(has) {
+            Err(error) => match known.or_else(existing) {
                 None => return Err(error),
                 Some(text) => {
                     tracing::warn!(%pod, %error, "cannot refresh the ServiceAccount token; keeping the current one");
-                    (PodToken { text, life: Duration::ZERO }, false)
+                    (PodToken { text, lifetime: Duration::ZERO }, false)
                 }
             },
         };
-        let old_at = Deadline::now()
-            .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(OLD));
+        let refresh_at = Deadline::now()
+            .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(MAX_AGE));
         // This node may not have seen the new token's signing key yet.
-        let waits = !is_new || self.source.is_void(&text);
+        let waits = !is_new || self.source.is_revoked(&text);
         let held = CachedToken {
             text: text.clone(),
-            old_at,
-            again_at: waits.then(|| Instant::now().saturating_add(AGAIN)),
+            refresh_at,
+            retry_at: waits.then(|| Instant::now().saturating_add(RETRY_INTERVAL)),
         };
-        self.held().entry(pod.uid.clone()).or_default().insert(wish.clone(), held);
-        self.news.notify_one();
+        self.held().entry(pod.uid.clone()).or_default().insert(request.clone(), held);
+        self.changed.notify_one();
         Ok(text)
     }
 
@@ -99,10 +99,12 @@ impl Tokens {
     fn due(&self) -> Vec<String> {
         let (now, mut due) = (Instant::now(), Vec::new());
         for (uid, tokens) in self.held().iter_mut() {
-            let is_due =
-                |held: &CachedToken| held.again_at.is_none_or(|at| at <= now) && self.is_old(held);
+            let is_due = |held: &CachedToken| {
+                held.retry_at.is_none_or(|at| at <= now) && self.is_stale(held)
+            };
             let old = tokens.values_mut().filter(|held| is_due(held));
-            if old.map(|held| held.again_at = Some(now.saturating_add(AGAIN))).count() > 0 {
+            if old.map(|held| held.retry_at = Some(now.saturating_add(RETRY_INTERVAL))).count() > 0
+            {
                 due.push(uid.clone());
             }
         }
@@ -112,13 +114,13 @@ impl Tokens {
     fn next(&self) -> Option<Instant> {
         let now = Instant::now();
         let next = |held: &CachedToken| {
-            held.again_at.filter(|at| *at > now).unwrap_or(held.old_at.instant())
+            held.retry_at.filter(|at| *at > now).unwrap_or(held.refresh_at.instant())
         };
         self.held().values().flat_map(BTreeMap::values).map(next).min()
     }
 
-    fn is_old(&self, held: &CachedToken) -> bool {
-        held.old_at.has_come(Deadline::now()) || self.source.is_void(&held.text)
+    fn is_stale(&self, held: &CachedToken) -> bool {
+        held.refresh_at.has_passed(Deadline::now()) || self.source.is_revoked(&held.text)
     }
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
@@ -130,16 +132,16 @@ impl Tokens {
 /// Refreshes the volumes of pods with stale tokens, until `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     loop {
-        let latest = Instant::now().saturating_add(LOOK);
+        let latest = Instant::now().saturating_add(CLOCK_CHECK_INTERVAL);
         let wake = host.tokens.next().map_or(latest, |next| next.min(latest));
         // Due tokens are checked after both a timeout and a notification.
         let _ =
-            timeout(wake.saturating_duration_since(Instant::now()), host.tokens.news.notified())
+            timeout(wake.saturating_duration_since(Instant::now()), host.tokens.changed.notified())
                 .await;
         let Some(pods) = pods.upgrade() else { return };
         for uid in host.tokens.due() {
             let event = CommandResult::Event(PodEvent::ReferencesChanged);
-            pods.decide(|node, now, out| node.hear(now, &uid, event, out));
+            pods.decide(|node, now, out| node.handle_result(now, &uid, event, out));
         }
     }
 }
@@ -169,23 +171,26 @@ mod tests {
                 true => Err(TokenError("no voter answers".to_owned())),
                 false => {
                     let number = self.count.fetch_add(1, Ordering::Relaxed);
-                    Ok(PodToken { text: number.to_string(), life: Duration::from_secs(3600) })
+                    Ok(PodToken { text: number.to_string(), lifetime: Duration::from_secs(3600) })
                 }
             };
             Box::pin(std::future::ready(token))
         }
 
-        fn is_void(&self, token: &str) -> bool {
+        fn is_revoked(&self, token: &str) -> bool {
             token.parse().is_ok_and(|number: usize| number < self.first.load(Ordering::Relaxed))
         }
     }
 
     /// Gets a token. The test clock only advances explicitly.
-    async fn get(tokens: &Arc<Tokens>, has: Option<&'static str>) -> Result<String, TokenError> {
+    async fn get(
+        tokens: &Arc<Tokens>,
+        existing: Option<&'static str>,
+    ) -> Result<String, TokenError> {
         let tokens = Arc::clone(tokens);
         let work = move || {
             let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
-            tokens.get(&pod, &PodTokenRequest::default(), || has.map(str::to_owned))
+            tokens.get(&pod, &PodTokenRequest::default(), || existing.map(str::to_owned))
         };
         tokio::task::spawn_blocking(work).await.expect("it ends")
     }
@@ -204,7 +209,7 @@ mod tests {
         assert_eq!((tokens.due(), tokens.due()), (vec!["u".to_owned()], Vec::new()), "told once");
         api.is_down.store(true, Ordering::Relaxed);
         assert_eq!(get(&tokens, None).await.expect("the last one"), "0");
-        tokio::time::advance(AGAIN).await;
+        tokio::time::advance(RETRY_INTERVAL).await;
         assert_eq!(tokens.due(), ["u"], "and told again");
         api.is_down.store(false, Ordering::Relaxed);
         assert_eq!(get(&tokens, None).await.expect("another"), "1");

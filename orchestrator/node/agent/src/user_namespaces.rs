@@ -18,8 +18,8 @@ const IDS: std::ops::Range<u32> = 0x7000_0000..0x8000_0000;
 
 /// Writes a shim configuration with an ID range that no other pod in `run_dir` uses. Blocks.
 pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), String> {
-    static CHOOSING: Mutex<()> = Mutex::new(());
-    let _alone = CHOOSING.lock().unwrap_or_else(PoisonError::into_inner);
+    static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
+    let _alone = ALLOCATION_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut taken = BTreeSet::new();
     for entry in fs::read_dir(run_dir).map_err(|error| describe(&error))? {
         let path = paths::pod_config(&entry.map_err(|error| describe(&error))?.path());

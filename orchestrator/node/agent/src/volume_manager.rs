@@ -59,7 +59,7 @@ use state::{Step, VolumeState};
 pub use storage_api::{StorageApi, StorageError};
 
 /// Time that a pod waits for a pending volume operation before reporting it. The pod's other commands are blocked meanwhile.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the volume manager handles this pod volume.
 pub(crate) fn serves(volume: &Volume) -> bool {
@@ -80,7 +80,7 @@ pub(crate) struct VolumeManager {
     /// Signalled whenever a volume makes progress. True once the node is shutting down.
     progress: watch::Sender<bool>,
     /// Channel for the UIDs of pods that should retry.
-    nudges: mpsc::UnboundedSender<String>,
+    retries: mpsc::UnboundedSender<String>,
     runtime: Handle,
 }
 
@@ -88,23 +88,23 @@ pub(crate) struct VolumeManager {
 struct Table {
     volumes: BTreeMap<VolumeId, Entry>,
     /// By pod UID, the objects that were read during a failed volume lookup.
-    seekers: BTreeMap<String, BTreeSet<ObjectKey>>,
+    pending_lookups: BTreeMap<String, BTreeSet<ObjectKey>>,
 }
 
 /// A volume with a running reconciler.
 struct Entry {
-    standing: VolumeState,
+    volume_state: VolumeState,
     /// The objects that the reconciler has read.
-    looked_at: BTreeSet<ObjectKey>,
+    dependencies: BTreeSet<ObjectKey>,
     wake: Arc<Notify>,
-    gauge: Arc<usage::UsageCache>,
+    usage_cache: Arc<usage::UsageCache>,
 }
 
 impl VolumeManager {
     pub(crate) fn new(
         config: &AgentConfig,
         env: AgentEnv,
-        nudges: mpsc::UnboundedSender<String>,
+        retries: mpsc::UnboundedSender<String>,
     ) -> Arc<Self> {
         Arc::new(Self {
             node: config.node_name.clone(),
@@ -114,7 +114,7 @@ impl VolumeManager {
             plugins: csi::Registry::default(),
             table: Mutex::default(),
             progress: watch::Sender::new(false),
-            nudges,
+            retries,
             runtime: Handle::current(),
         })
     }
@@ -128,14 +128,14 @@ impl VolumeManager {
     }
 
     /// Resumes from the on-disk records, and releases the volumes of pods that are not `known`.
-    pub(crate) fn take_over(self: &Arc<Self>, known: impl Fn(&str) -> bool) {
+    pub(crate) fn recover(self: &Arc<Self>, known: impl Fn(&str) -> bool) {
         // Lock first, so that no volume is fenced between reading its record and creating its entry.
         let mut table = self.table();
         for (record, done) in self.records.scan() {
-            let strangers: Vec<String> =
+            let orphans: Vec<String> =
                 record.users.keys().filter(|uid| !known(uid)).cloned().collect();
             let entry = self.entry(&mut table, record, done);
-            strangers.iter().for_each(|uid| entry.standing.release(uid));
+            orphans.iter().for_each(|uid| entry.volume_state.release(uid));
         }
     }
 
@@ -144,36 +144,38 @@ impl VolumeManager {
         self: &Arc<Self>,
         pod: &Pod,
     ) -> Result<PublishedVolumes, BlockReason> {
-        let asker = PodContext::of(pod);
-        if asker.volumes.is_empty() {
+        let requester = PodContext::of(pod);
+        if requester.volumes.is_empty() {
             return Ok(PublishedVolumes::new());
         }
-        let uid = &asker.pod.uid;
+        let uid = &requester.pod.uid;
         let mut wanted: BTreeMap<VolumeId, (Record, Vec<Value>)> = BTreeMap::new();
-        for volume in &asker.volumes {
-            let record = self.locate(&asker, volume)?;
+        for volume in &requester.volumes {
+            let record = self.locate(&requester, volume)?;
             wanted.entry(record.id.clone()).or_insert((record, Vec::new())).1.push(volume.clone());
         }
         {
             let mut table = self.table();
-            table.seekers.remove(uid);
+            table.pending_lookups.remove(uid);
             for (record, volumes) in wanted.into_values() {
                 let entry = self.entry(&mut table, record, MountProgress::default());
-                entry.standing.want(PodContext { volumes, ..asker.clone() }, Instant::now());
+                entry
+                    .volume_state
+                    .want(PodContext { volumes, ..requester.clone() }, Instant::now());
                 entry.wake.notify_one();
             }
         }
         self.wait(&Step::Publish(uid.clone())).await?;
-        Ok(self.table().volumes.values().flat_map(|it| published(&it.standing, uid)).collect())
+        Ok(self.table().volumes.values().flat_map(|it| published(&it.volume_state, uid)).collect())
     }
 
     /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries on error.
     pub(crate) async fn release(&self, uid: &str) -> Result<(), String> {
         {
             let mut table = self.table();
-            table.seekers.remove(uid);
+            table.pending_lookups.remove(uid);
             for entry in table.volumes.values_mut() {
-                entry.standing.release(uid);
+                entry.volume_state.release(uid);
                 entry.wake.notify_one();
             }
         }
@@ -183,12 +185,12 @@ impl VolumeManager {
     /// Handles an object change by waking the reconcilers and pods that have read the object.
     pub(crate) fn notice(&self, key: &ObjectKey) {
         let mut table = self.table();
-        for entry in table.volumes.values_mut().filter(|it| it.looked_at.contains(key)) {
-            entry.standing.notice(Instant::now());
+        for entry in table.volumes.values_mut().filter(|it| it.dependencies.contains(key)) {
+            entry.volume_state.dependency_changed(Instant::now());
             entry.wake.notify_one();
         }
-        for (uid, _) in table.seekers.iter().filter(|(_, keys)| keys.contains(key)) {
-            self.nudge(uid);
+        for (uid, _) in table.pending_lookups.iter().filter(|(_, keys)| keys.contains(key)) {
+            self.request_retry(uid);
         }
     }
 
@@ -198,21 +200,22 @@ impl VolumeManager {
     }
 
     /// Resolves a pod volume to the volume that the pod already holds, or otherwise through the API objects.
-    fn locate(&self, asker: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
-        let (uid, name) = (&asker.pod.uid, source::name_of(volume));
+    fn locate(&self, requester: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
+        let (uid, name) = (&requester.pod.uid, source::name_of(volume));
         let has = |record: &&Record| {
             record.users.get(uid).is_some_and(|user| user.names.iter().any(|it| it == name))
         };
-        let held = self.table().volumes.values().map(|it| &it.standing.record).find(has).cloned();
+        let held =
+            self.table().volumes.values().map(|it| &it.volume_state.record).find(has).cloned();
         if let Some(record) = held {
             return Ok(record);
         }
         let get = |key: &ObjectKey| {
             // Register before reading, so that no change is missed.
-            self.table().seekers.entry(uid.clone()).or_default().insert(key.clone());
+            self.table().pending_lookups.entry(uid.clone()).or_default().insert(key.clone());
             self.env.storage.view(key)
         };
-        let found = source::find(&asker.pod, volume, &get);
+        let found = source::find(&requester.pod, volume, &get);
         let found =
             found.map_err(|why| BlockReason::from(why).during("MountVolume.SetUp", name))?;
         Ok(found.record(&self.root))
@@ -230,12 +233,12 @@ impl VolumeManager {
             tokio::spawn(
                 VolumeReconciler::new(Arc::clone(self), id.clone()).run(Arc::clone(&wake)),
             );
-            let looked_at = BTreeSet::from([storage_api::driver_key(&id.driver)]);
+            let dependencies = BTreeSet::from([storage_api::driver_key(&id.driver)]);
             Entry {
-                standing: VolumeState::new(record, done),
-                looked_at,
+                volume_state: VolumeState::new(record, done),
+                dependencies,
                 wake,
-                gauge: Arc::default(),
+                usage_cache: Arc::default(),
             }
         })
     }
@@ -243,10 +246,14 @@ impl VolumeManager {
     /// Waits until no volume needs this step, the step fails, or the timeout expires.
     async fn wait(&self, step: &Step) -> Result<(), BlockReason> {
         let obstacles = || -> Vec<BlockReason> {
-            self.table().volumes.values().filter_map(|it| it.standing.obstacle(step)).collect()
+            self.table()
+                .volumes
+                .values()
+                .filter_map(|it| it.volume_state.block_reason(step))
+                .collect()
         };
         let mut progress = self.progress.subscribe();
-        let deadline = Instant::now().saturating_add(PATIENCE);
+        let deadline = Instant::now().saturating_add(WAIT_TIMEOUT);
         loop {
             let is_over = *progress.borrow_and_update() || Instant::now() >= deadline;
             match obstacles().into_iter().max() {
@@ -270,9 +277,9 @@ impl VolumeManager {
         self.env.drivers.get(name).cloned()
     }
 
-    fn nudge(&self, uid: &str) {
+    fn request_retry(&self, uid: &str) {
         // The receiver is only dropped when the process exits.
-        let _ended = self.nudges.send(uid.to_owned());
+        let _ended = self.retries.send(uid.to_owned());
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -282,18 +289,19 @@ impl VolumeManager {
 }
 
 /// The published volume under each name that the pod's spec uses for it.
-fn published(standing: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
-    let (Some(asker), Some(user)) = (standing.wanted.get(uid), standing.record.users.get(uid))
+fn published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
+    let (Some(requester), Some(user)) =
+        (volume_state.wanted.get(uid), volume_state.record.users.get(uid))
     else {
         return Vec::new();
     };
     let one = |volume: &Value| {
         let read_only = user.read_only || source::is_read_only(volume);
-        let (path, block) = (user.target.clone(), standing.record.block);
+        let (path, block) = (user.target.clone(), volume_state.record.block);
         (
             source::name_of(volume).to_owned(),
             PublishedVolume { path, read_only, block, ..PublishedVolume::default() },
         )
     };
-    asker.volumes.iter().map(one).collect()
+    requester.volumes.iter().map(one).collect()
 }

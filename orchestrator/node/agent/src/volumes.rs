@@ -125,7 +125,7 @@ impl Volumes {
     pub(crate) fn set_up(
         &self,
         pod: &Pod,
-        folders: &VolumeDirs,
+        dirs: &VolumeDirs,
         facts: &FieldInputs,
     ) -> Result<PublishedVolumes, String> {
         let of = |volume: &Volume, error: &VolumeError| {
@@ -135,13 +135,14 @@ impl Volumes {
         for volume in volumes_of(pod) {
             wanted.push((volume, self.driver_of(volume).map_err(|error| of(volume, &error))?));
         }
-        let mut records = VolumeRecords::open(&folders.pod);
+        let mut records = VolumeRecords::open(&dirs.pod);
         let names = wanted.iter().map(|(volume, driver)| (volume.name.as_str(), driver.name()));
         records.add(names).map_err(|error| error.to_string())?;
         let mut published = PublishedVolumes::new();
         for (volume, driver) in wanted {
             let request = Request { pod, volume, facts };
-            let mut local = LocalVolume { name: &volume.name, folders, records: &mut records };
+            let mut local =
+                LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let shown = driver
                 .prepare(&request, &mut local)
                 .and_then(|()| driver.publish(&request, &mut local))
@@ -155,14 +156,15 @@ impl Volumes {
     pub(crate) fn refresh(
         &self,
         pod: &Pod,
-        folders: &VolumeDirs,
+        dirs: &VolumeDirs,
         facts: &FieldInputs,
     ) -> Result<(), VolumeError> {
-        let mut records = VolumeRecords::open(&folders.pod);
+        let mut records = VolumeRecords::open(&dirs.pod);
         let mut result = Ok(());
         for volume in volumes_of(pod) {
             let request = Request { pod, volume, facts };
-            let mut local = LocalVolume { name: &volume.name, folders, records: &mut records };
+            let mut local =
+                LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let refreshed = self
                 .driver_of(volume)
                 .and_then(|driver| driver.publish(&request, &mut local).map(drop));
@@ -172,11 +174,11 @@ impl Volumes {
     }
 
     /// Tears down all recorded volumes and removes the pod's volume directories. The caller retries on error.
-    pub(crate) fn take_down(&self, folders: &VolumeDirs) -> Result<(), VolumeError> {
-        let mut records = VolumeRecords::open(&folders.pod);
+    pub(crate) fn tear_down(&self, dirs: &VolumeDirs) -> Result<(), VolumeError> {
+        let mut records = VolumeRecords::open(&dirs.pod);
         let mut result = Ok(());
         for (name, driver) in records.drivers() {
-            let mut local = LocalVolume { name: &name, folders, records: &mut records };
+            let mut local = LocalVolume { name: &name, folders: dirs, records: &mut records };
             let taken_down = self.driver_named(&driver).and_then(|driver| {
                 driver.unpublish(&mut local)?;
                 driver.clean_up(&mut local)
@@ -184,8 +186,8 @@ impl Volumes {
             result = result.and(taken_down);
         }
         result?;
-        remove_dir::remove(&folders.memory, &[])?;
-        remove_dir::remove(&folders.disk, &[])?;
+        remove_dir::remove(&dirs.memory, &[])?;
+        remove_dir::remove(&dirs.disk, &[])?;
         records.delete()
     }
 

@@ -7,7 +7,7 @@ use podium_types::kind::resources;
 use podium_types::{EventRecord, ObjectKey, Regarding, Severity, object};
 
 /// Builds an Event about a Node.
-pub fn node_notice(name: &str, severity: Severity, reason: &str, message: String) -> EventRecord {
+pub fn node_event(name: &str, severity: Severity, reason: &str, message: String) -> EventRecord {
     EventRecord {
         regarding: Regarding {
             key: ObjectKey::new(resources::NODES, "", name),

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use podium_tls::{Proxy, TrustStore};
 
 /// Connect timeout and read timeout.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Trusts the public CAs and the PEM bundle from `machine.certificates`.
 pub fn trust(certificates: Option<&str>) -> TrustStore {
@@ -21,22 +21,25 @@ pub fn client(trust: TrustStore) -> anyhow::Result<reqwest::Client> {
 /// A client with an explicit proxy, for a config that is not active yet.
 pub fn client_with_proxy(trust: TrustStore, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
     let client = podium_tls::http_client(trust, proxy);
-    Ok(client.connect_timeout(PATIENCE).read_timeout(PATIENCE).build()?)
+    Ok(client.connect_timeout(TIMEOUT).read_timeout(TIMEOUT).build()?)
 }
 
 /// Fetches a response body up to a size limit. Returns `None` on HTTP 404.
 pub async fn body(
     request: reqwest::RequestBuilder,
-    most: usize,
+    max_bytes: usize,
 ) -> anyhow::Result<Option<Vec<u8>>> {
-    let answer = request.send().await.map_err(reqwest::Error::without_url)?;
-    if answer.status() == reqwest::StatusCode::NOT_FOUND {
+    let response = request.send().await.map_err(reqwest::Error::without_url)?;
+    if response.status() == reqwest::StatusCode::NOT_FOUND {
         return Ok(None);
     }
-    let mut answer = answer.error_for_status().map_err(reqwest::Error::without_url)?;
+    let mut response = response.error_for_status().map_err(reqwest::Error::without_url)?;
     let mut body = Vec::new();
-    while let Some(part) = answer.chunk().await? {
-        ensure!(body.len() + part.len() <= most, "the response has more than {most} bytes");
+    while let Some(part) = response.chunk().await? {
+        ensure!(
+            body.len() + part.len() <= max_bytes,
+            "the response has more than {max_bytes} bytes"
+        );
         body.extend_from_slice(&part);
     }
     Ok(Some(body))

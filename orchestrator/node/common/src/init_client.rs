@@ -19,11 +19,11 @@ pub struct InitEvents {
     /// The upstream DNS servers.
     pub nameservers: watch::Receiver<Vec<IpAddr>>,
     /// Set to the pods' grace period when the machine shuts down.
-    pub ending: watch::Receiver<Option<Duration>>,
+    pub shutdown: watch::Receiver<Option<Duration>>,
     /// The status of the machine's boot slots.
     pub slots: watch::Receiver<SlotsStatus>,
     /// Whether the machine config is committed, as opposed to on trial.
-    pub config_stays: watch::Receiver<bool>,
+    pub config_committed: watch::Receiver<bool>,
     /// The status of configs that are not active.
     pub config: watch::Receiver<ConfigStatus>,
     /// The MTU of the interface with the first address.
@@ -31,7 +31,7 @@ pub struct InitEvents {
 }
 
 /// Fetches the machine config and status from PID 1.
-pub async fn introduce() -> anyhow::Result<(MachineConfig, Status)> {
+pub async fn fetch_config_and_status() -> anyhow::Result<(MachineConfig, Status)> {
     blocking(|| {
         let mut client = Client::connect(SOCKET)?;
         let status = client.status()?;
@@ -51,9 +51,9 @@ pub fn listen() -> anyhow::Result<InitEvents> {
     let mut events = Client::connect(SOCKET)?.subscribe()?;
     let (addresses_tx, addresses) = watch::channel(Vec::new());
     let (nameservers_tx, nameservers) = watch::channel(Vec::new());
-    let (ending_tx, ending) = watch::channel(None);
+    let (ending_tx, shutdown) = watch::channel(None);
     let (slots_tx, slots) = watch::channel(SlotsStatus::default());
-    let (stays_tx, config_stays) = watch::channel(false);
+    let (stays_tx, config_committed) = watch::channel(false);
     let (config_tx, config) = watch::channel(ConfigStatus::default());
     let (mtu_tx, mtu_bytes) = watch::channel(0);
     std::thread::Builder::new().name("machine".to_owned()).spawn(move || {
@@ -87,13 +87,13 @@ pub fn listen() -> anyhow::Result<InitEvents> {
             }
         }
     })?;
-    Ok(InitEvents { addresses, nameservers, ending, slots, config_stays, config, mtu_bytes })
+    Ok(InitEvents { addresses, nameservers, shutdown, slots, config_committed, config, mtu_bytes })
 }
 
 /// Reports the node's status to PID 1, which shows it on the console.
 pub async fn report(report: NodeReport) {
-    let told = blocking(move || Ok(Client::connect(SOCKET)?.report(report)?)).await;
-    if let Err(error) = told {
+    let result = blocking(move || Ok(Client::connect(SOCKET)?.report(report)?)).await;
+    if let Err(error) = result {
         tracing::warn!("cannot report to PID 1: {error:#}");
     }
 }
@@ -105,10 +105,10 @@ pub async fn boot_slot(version: OsVersion, grace: Duration) -> anyhow::Result<()
 }
 
 /// Sends a request to PID 1. A rejection is returned with PID 1's message unchanged.
-pub async fn ask<T: Send + 'static>(
-    question: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
+pub async fn query<T: Send + 'static>(
+    operation: impl FnOnce(&mut Client) -> Result<T, ClientError> + Send + 'static,
 ) -> anyhow::Result<T> {
-    blocking(|| match question(&mut Client::connect(SOCKET)?) {
+    blocking(|| match operation(&mut Client::connect(SOCKET)?) {
         Err(ClientError::Refused(reason)) => bail!(reason),
         answer => Ok(answer?),
     })

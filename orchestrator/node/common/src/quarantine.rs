@@ -79,7 +79,7 @@ pub async fn report(
             };
             let object = id.1.to_string().trim_end().to_owned();
             let mut notice =
-                events::node_notice(&node, severity, reason, format!("{message} ({object})"));
+                events::node_event(&node, severity, reason, format!("{message} ({object})"));
             (notice.component, notice.regarding.field_path) = (id.0, object);
             events::record(&client, &*clock, &notice).await;
         }

@@ -13,8 +13,8 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 /// Ensures that the built-in objects exist. Calls are serialized, because the bootstrap manifests also call this and the first boot should
 /// not validate every schema twice.
 pub(crate) async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
-    static TURN: Mutex<()> = Mutex::const_new(());
-    let _turn = TURN.lock().await;
+    static LOCK: Mutex<()> = Mutex::const_new(());
+    let _turn = LOCK.lock().await;
     podium_api::builtin_objects::ensure(pipeline).await
 }
 

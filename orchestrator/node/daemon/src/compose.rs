@@ -68,7 +68,7 @@ use tokio::sync::watch;
 
 use crate::leader_environment::NodeLeaderEnv;
 use crate::machine_api::commands;
-use crate::machine_api::local::AUDIT_FOLDER;
+use crate::machine_api::local::AUDIT_DIR;
 use crate::manifests;
 use crate::object_source::Replica;
 use crate::peer_sessions::Sessions;
@@ -86,7 +86,7 @@ const STATE: &str = "/var/lib/podium";
 /// Warning interval while waiting for an address. DHCP takes seconds under emulation, and startup continues whenever a cable is plugged in.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// Time reserved between pod termination and process exit.
-const CLOSING: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the node's components.
 struct NodeContext {
@@ -97,7 +97,7 @@ struct NodeContext {
     /// This machine's view of the cluster state.
     state: Arc<dyn StoreHandle>,
     /// On a worker, the watch cache that backs `state`.
-    mirror: Option<WatchCache>,
+    watch_cache: Option<WatchCache>,
     client: SharedClient,
     clock: Arc<dyn Clock>,
     cluster: Cluster,
@@ -107,8 +107,8 @@ struct NodeContext {
     directory: watch::Receiver<MachineDirectory>,
     cut_off: watch::Sender<Option<String>>,
     /// The heartbeat table and its start time. Set when heartbeats start.
-    board: Arc<std::sync::OnceLock<(Arc<HeartbeatTable>, tokio::time::Instant)>>,
-    checkup: Arc<HealthCheck>,
+    heartbeats: Arc<std::sync::OnceLock<(Arc<HeartbeatTable>, tokio::time::Instant)>>,
+    health_check: Arc<HealthCheck>,
     dataplane: SharedDataplane,
     disks: Arc<podium_disks::Disks>,
     ranges: Ranges,
@@ -128,9 +128,9 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     rustls::crypto::ring::default_provider()
         .install_default()
         .map_err(|_| anyhow::anyhow!("the TLS crypto provider is already installed"))?;
-    let (config, status) = init_client::introduce().await?;
+    let (config, status) = init_client::fetch_config_and_status().await?;
     let machine = init_client::listen()?;
-    let said =
+    let reported =
         ReportedState::start(&machine, status.hostname, config.timings.factor.max(1), started);
     let options = Options {
         state: STATE.into(),
@@ -141,11 +141,11 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let opened = OpenedMachine::open(options).await?;
     tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
     let failure = opened.failure();
-    let (anew, mut begins_anew) = watch::channel(None);
+    let (restart, mut restart_requested) = watch::channel(None);
     tokio::select! {
-        ended = enter(config, machine, opened, said, (started, anew)) => ended,
+        ended = join_and_run(config, machine, opened, reported, (started, restart)) => ended,
         reason = failure => bail!("the store has stopped, so the node is exiting: {reason}"),
-        Ok(why) = begins_anew.wait_for(Option::is_some) => {
+        Ok(why) = restart_requested.wait_for(Option::is_some) => {
             tracing::info!("{}; restarting the node process, pods keep running", (*why).unwrap_or_default());
             Ok(())
         }
@@ -153,22 +153,29 @@ pub(crate) async fn run() -> anyhow::Result<()> {
 }
 
 /// Joins the cluster and runs the components for this machine's role.
-async fn enter(
+async fn join_and_run(
     config: MachineConfig,
     mut machine: InitEvents,
     opened: OpenedMachine,
-    said: ReportedState,
-    (started, anew): (Instant, RestartSender),
+    reported: ReportedState,
+    (started, restart): (Instant, RestartSender),
 ) -> anyhow::Result<()> {
-    let ReportedState { name: named, no_place, trouble, cut_off, registered, checkup } = said;
+    let ReportedState {
+        name: named,
+        join_problem: no_place,
+        cluster_problem: trouble,
+        cut_off,
+        registered,
+        health_check,
+    } = reported;
     wait_for_address(&mut machine).await;
     // Query again, because DHCP supplies the hostname with the address.
-    let (_, machine_status) = init_client::introduce().await?;
+    let (_, machine_status) = init_client::fetch_config_and_status().await?;
     let configured = config.machine.hostname.as_deref();
     let name =
         node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
     named.send_replace(name.clone());
-    let meeting = DiscoveryConfig {
+    let discovery = DiscoveryConfig {
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
         voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
@@ -177,26 +184,27 @@ async fn enter(
         addresses: machine.addresses.clone(),
         listed: config.cluster.peers.clone(),
         multicast: true,
-        trouble,
+        problem: trouble,
     };
-    let cluster = unless_ending(&machine, opened.meet(meeting)).await?;
+    let cluster = unless_shutdown(&machine, opened.meet(discovery)).await?;
     let Some(cluster) = cluster else { return Ok(()) };
     if cluster.joined.is_none() {
         // Only set here, so this cannot fail.
-        let _ = checkup.store.set(Arc::clone(&cluster.store));
+        let _ = health_check.store.set(Arc::clone(&cluster.store));
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let entering = async {
         match &cluster.joined {
-            None => membership::voter(&config, &name, &cluster, &clock, (&no_place, anew)).await,
-            Some(joined) => membership::worker(&name, &cluster, joined, anew),
+            None => membership::voter(&config, &name, &cluster, &clock, (&no_place, restart)).await,
+            Some(joined) => membership::worker(&name, &cluster, joined, restart),
         }
     };
-    let Some(membership) = unless_ending(&machine, entering).await? else {
+    let Some(membership) = unless_shutdown(&machine, entering).await? else {
         cluster.store.shutdown().await;
         return Ok(());
     };
-    let Membership { state, mirror, client, published, directory, voter, node_pods } = membership;
+    let Membership { state, watch_cache, client, published, directory, voter, node_pods } =
+        membership;
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
     let parts = NodeContext {
@@ -207,7 +215,7 @@ async fn enter(
         machine,
         name,
         state,
-        mirror,
+        watch_cache,
         client,
         clock,
         cluster,
@@ -215,8 +223,8 @@ async fn enter(
         published,
         directory,
         cut_off,
-        board: Arc::default(),
-        checkup,
+        heartbeats: Arc::default(),
+        health_check,
         dataplane: Arc::new(Mutex::new(pod_network::open_dataplane(ranges, &overlay)?)),
         ranges,
         overlay,
@@ -232,11 +240,11 @@ async fn enter(
 }
 
 /// Waits for `work`. Returns `None` if the machine shuts down first.
-async fn unless_ending<T>(
+async fn unless_shutdown<T>(
     machine: &InitEvents,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
-    let mut ending = machine.ending.clone();
+    let mut ending = machine.shutdown.clone();
     tokio::select! {
         done = work => done.map(Some),
         _ = ending.wait_for(Option::is_some) => Ok(None),
@@ -267,7 +275,7 @@ impl NodeContext {
             tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
         }
         let agent = self.start_agent(images.clone(), Arc::clone(&progress)).await?;
-        let os = self.start_os(images.clone(), registered.subscribe());
+        let os = self.start_upgrader(images.clone(), registered.subscribe());
         let collection = ImageCollection {
             images: images.clone(),
             agent: agent.clone(),
@@ -289,32 +297,32 @@ impl NodeContext {
             Arc::clone(&handle),
             Arc::clone(&self.dataplane),
         ));
-        let overlay = self.start_paths(agent.clone());
+        let overlay = self.start_overlay(agent.clone());
         let nameservers = self.machine.nameservers.clone();
         let place = (self.ranges.dns, self.ranges.cluster_pods);
         dns::start(Arc::clone(&handle), place, nameservers, Arc::clone(&self.dns));
         // Only set here, so this cannot fail.
-        let _ = self.checkup.parts.set(self.to_look_at(&progress, overlay));
-        let _ = self.checkup.directory.set(self.directory.clone());
+        let _ = self.health_check.parts.set(self.health_sources(&progress, overlay));
+        let _ = self.health_check.directory.set(self.directory.clone());
         self.start_netboot();
-        let board = self.start_heart(&registered, Arc::clone(&progress));
-        let _ = self.checkup.board.set(Arc::clone(&board));
-        let handed_over = self.start_announcer(Arc::clone(&board));
+        let heartbeats = self.start_heartbeats(&registered, Arc::clone(&progress));
+        let _ = self.health_check.heartbeats.set(Arc::clone(&heartbeats));
+        let handed_over = self.start_announcer(Arc::clone(&heartbeats));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (copies, machine) =
             self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
         let sessions = Sessions {
             names: KeyIndex::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
-            desk: self.voter.as_ref().map(|voter| {
+            node_service: self.voter.as_ref().map(|voter| {
                 let members = self.cluster.former.members();
                 NodeService::start(voter.pipeline.clone(), members, voter.authority.clone())
             }),
-            board: Arc::clone(&board),
+            heartbeats: Arc::clone(&heartbeats),
             streams: Arc::clone(&streams),
             os: Arc::clone(&os),
             machine: Arc::clone(&machine),
-            copies,
+            peer_logs: copies,
         };
         // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
@@ -324,22 +332,26 @@ impl NodeContext {
         let server = match &self.voter {
             Some(voter) => {
                 let streams = self.all_pods(streams);
-                voter.https.reach_pods_by(Arc::clone(&streams));
-                self.start_leading(voter, Arc::clone(&board), self.machines(Arc::clone(&machine)));
-                self.start_server(voter, (streams, machine), board, closed).await?
+                voter.https.set_pod_dialer(Arc::clone(&streams));
+                self.start_controller_manager(
+                    voter,
+                    Arc::clone(&heartbeats),
+                    self.machines(Arc::clone(&machine)),
+                );
+                self.start_server(voter, (streams, machine), heartbeats, closed).await?
             }
-            None => self.start_door(closed).await?,
+            None => self.start_api_proxy(closed).await?,
         };
-        let ended = self.machine.ending.wait_for(Option::is_some).await;
+        let ended = self.machine.shutdown.wait_for(Option::is_some).await;
         let Some(grace) = ended.ok().and_then(|ended| *ended) else {
             bail!("lost the connection to PID 1");
         };
-        let left = agent.shutdown(grace.saturating_sub(CLOSING)).await;
+        let left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
         tracing::info!(left, "pod shutdown finished");
         handed_over.await;
         close.send_replace(true);
         // Process exit closes any remaining connections.
-        let _ = tokio::time::timeout(CLOSING, server).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
         if let Some(voter) = &self.voter {
             hand_over(&voter.store).await;
             voter.store.shutdown().await;
@@ -354,10 +366,10 @@ impl NodeContext {
     }
 
     /// Runs the controller manager whenever this member is the leader.
-    fn start_leading(
+    fn start_controller_manager(
         &self,
         voter: &VoterParts,
-        board: Arc<HeartbeatTable>,
+        heartbeats: Arc<HeartbeatTable>,
         machines: Arc<dyn MachineStreams>,
     ) {
         let leading = ControllerManager {
@@ -374,14 +386,14 @@ impl NodeContext {
                 electorate: voter.store.clone(),
                 ids: Arc::new(|_| MemberId(SystemIds.random() as u64)),
                 patience: VoterTimeouts::default(),
-                most: self.config.cluster.voters.map(|most| most as usize),
+                max_voters: self.config.cluster.voters.map(|most| most as usize),
             }),
         };
         let aggregator = Arc::clone(&voter.aggregator);
         let metrics = Arc::clone(&voter.metrics);
         let here = Arc::new(NodeLeaderEnv {
             servers: self.servers(),
-            board,
+            heartbeats,
             machines,
             aggregator,
             metrics,
@@ -399,7 +411,7 @@ impl NodeContext {
     }
 
     /// Starts a worker's API proxy, which forwards the API port to a voter.
-    async fn start_door(
+    async fn start_api_proxy(
         &self,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
@@ -422,14 +434,15 @@ impl NodeContext {
     }
 
     /// Starts sending heartbeats to the voters and receiving those of other nodes.
-    fn start_heart(
+    fn start_heartbeats(
         &self,
         registered: &watch::Sender<bool>,
         progress: Arc<DrainProgress>,
     ) -> Arc<HeartbeatTable> {
         let timings = Timings::default().scaled(self.config.timings.factor);
-        let board = HeartbeatTable::new(&self.name, timings, Arc::clone(&self.clock), progress);
-        self.board.get_or_init(|| (Arc::clone(&board), tokio::time::Instant::now()));
+        let heartbeats =
+            HeartbeatTable::new(&self.name, timings, Arc::clone(&self.clock), progress);
+        self.heartbeats.get_or_init(|| (Arc::clone(&heartbeats), tokio::time::Instant::now()));
         let voters = derived(&self.directory, &self.machine.addresses, |directory, _| {
             let voters = directory.iter().filter(|(_, entry)| entry.voter);
             voters.map(|(name, _)| name.clone()).collect()
@@ -439,7 +452,7 @@ impl NodeContext {
             directory: self.directory.clone(),
         };
         let heart = HeartbeatSender {
-            board: Arc::clone(&board),
+            board: Arc::clone(&heartbeats),
             voters,
             reach: Arc::new(reach),
             ready: registered.subscribe(),
@@ -450,13 +463,13 @@ impl NodeContext {
             Arc::downgrade(&self.cluster.peers),
             self.directory.clone(),
         ));
-        board
+        heartbeats
     }
 
     fn open_images(&self) -> anyhow::Result<Images> {
         let config = podium_node_images::config(&self.config);
         let folder = Path::new(STATE).join("images");
-        commands::forget_images(&folder, &self.machine_status.boot_id)
+        commands::wipe_images_if_requested(&folder, &self.machine_status.boot_id)
             .context("cannot wipe the image store")?;
         Images::open(folder, config).context("cannot open the image store")
     }
@@ -466,10 +479,13 @@ impl NodeContext {
         images: Images,
         progress: Arc<DrainProgress>,
     ) -> anyhow::Result<Agent> {
-        let addresses = pod_network::for_pods(&self.machine.addresses.borrow());
-        let mut config =
-            AgentConfig::shipped(self.name.clone(), addresses, vec![IpAddr::V4(self.ranges.dns)]);
-        config.withdraw_limit = config.withdraw_limit.saturating_mul(self.config.timings.factor);
+        let addresses = pod_network::host_ips(&self.machine.addresses.borrow());
+        let mut config = AgentConfig::production(
+            self.name.clone(),
+            addresses,
+            vec![IpAddr::V4(self.ranges.dns)],
+        );
+        config.drain_timeout = config.drain_timeout.saturating_mul(self.config.timings.factor);
         let file = PathBuf::from(STATE).join("network").join("addresses.json");
         std::fs::create_dir_all(Path::new(STATE).join("network"))?;
         let store = Arc::clone(&self.state);
@@ -493,7 +509,7 @@ impl NodeContext {
             objects: Arc::new(Replica::new(store)),
             statuses: Arc::new(StatusWriter::new(Arc::clone(&self.client))),
             events: Arc::new(EventWriter::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
-            network: Arc::new(self.start_filter(network)?),
+            network: Arc::new(self.start_network_policy(network)?),
             images: Arc::new(LocalImages::new(images, neighbourhood)),
             tokens: Arc::new(PodTokens {
                 client: Arc::clone(&self.client),
@@ -543,11 +559,11 @@ impl NodeContext {
     }
 
     fn registration(&self, agent: Agent, os: &OsUpgrader) -> Registration {
-        let (findings, path_mtu) = self.start_symptoms(agent.clone());
+        let (findings, path_mtu) = self.start_problem_detector(agent.clone());
         Registration {
             client: Arc::clone(&self.client),
             clock: Arc::clone(&self.clock),
-            findings,
+            problems: findings,
             path_mtu,
             agent,
             name: self.name.clone(),
@@ -561,7 +577,7 @@ impl NodeContext {
             store_key: self.start_rotator(os),
             marks: LabelsAndTaints::of(&self.config.machine),
             in_cloud: self.config.cluster.external_cloud,
-            config_stays: self.machine.config_stays.clone(),
+            config_committed: self.machine.config_committed.clone(),
         }
     }
 
@@ -569,35 +585,36 @@ impl NodeContext {
         &self,
         voter: &VoterParts,
         (streams, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
-        board: Arc<HeartbeatTable>,
+        heartbeats: Arc<HeartbeatTable>,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
         let admin = AdminKey(self.config.cluster.admin_key.clone());
         let names = self.with_api_names(self.server_names());
-        let shown = ServingCertificate::start(Arc::clone(&voter.authority), names)?;
-        let (roots, own) = (Arc::clone(&voter.authority), shown.clone());
+        let serving_certificate = ServingCertificate::start(Arc::clone(&voter.authority), names)?;
+        let (roots, own) = (Arc::clone(&voter.authority), serving_certificate.clone());
         let token = self.config.cluster.token.as_bytes();
-        let prover = CaDiscoveryHandler::new(token, move || roots.pem(), move || own.certificate());
+        let ca_discovery_handler =
+            CaDiscoveryHandler::new(token, move || roots.pem(), move || own.certificate());
         let authority = OpenPath {
             path: podium_init::ca_discovery::PATH,
             parameter: podium_init::ca_discovery::NONCE_PARAMETER,
-            answer: Box::new(move |nonce| prover.answer(nonce)),
+            answer: Box::new(move |nonce| ca_discovery_handler.answer(nonce)),
         };
-        let pipeline = voter.pipeline.clone().with_beats(board);
+        let pipeline = voter.pipeline.clone().with_heartbeats(heartbeats);
         let server = Server::with_open_path(pipeline, streams, Some(authority));
-        let acceptor = self.secure(voter, &server, shown, &admin)?;
-        server.recover_by(Arc::new(QuorumRecovery {
+        let acceptor = self.tls_acceptor(voter, &server, serving_certificate, &admin)?;
+        server.set_recovery(Arc::new(QuorumRecovery {
             name: self.name.clone(),
             former: Arc::clone(&self.cluster.former),
             store: Arc::clone(&voter.store),
-            anew: voter.anew.clone(),
+            restart: voter.restart.clone(),
         }));
         self.start_backups(voter, &server, Arc::clone(&machine));
-        server.ask_machines_by(self.machines(machine));
-        server.audit_into(AUDIT_FOLDER.into());
-        server.observe_by(voter.metrics.clone(), Arc::clone(&self.spans));
+        server.set_machine_streams(self.machines(machine));
+        server.set_audit_directory(AUDIT_DIR.into());
+        server.set_telemetry(voter.metrics.clone(), Arc::clone(&self.spans));
         voter.aggregate(&server);
-        server.certify_by(Arc::clone(&voter.authority) as Arc<dyn ClientCertSigner>);
+        server.set_certificate_signer(Arc::clone(&voter.authority) as Arc<dyn ClientCertSigner>);
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener = podium_peer::bind(address)
             .with_context(|| format!("cannot bind the API server to {address}"))?;
@@ -611,12 +628,12 @@ impl NodeContext {
 /// Transfers leadership to another voter on graceful shutdown, to avoid waiting for an election.
 async fn hand_over(store: &RaftStore) {
     let standing = store.standing();
-    let heir = store.roll().and_then(|roll| roll.heir());
-    if let Some(heir) = heir
-        && store.hand_over(heir).await.is_ok()
+    let successor = store.roll().and_then(|roll| roll.successor());
+    if let Some(successor) = successor
+        && store.transfer_leadership(successor).await.is_ok()
     {
         // If the transfer times out, a normal election follows.
-        let _ = tokio::time::timeout(CLOSING, store.standing_other_than(standing)).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, store.standing_other_than(standing)).await;
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct NodeLeaderEnv {
     /// The API server addresses.
     pub(crate) servers: watch::Receiver<Vec<IpAddr>>,
     /// Node heartbeats.
-    pub(crate) board: Arc<HeartbeatTable>,
+    pub(crate) heartbeats: Arc<HeartbeatTable>,
     /// Source of pod resource usage.
     pub(crate) machines: Arc<dyn MachineStreams>,
     /// Source of custom and external metrics.
@@ -55,36 +55,37 @@ impl LeaderEnv for NodeLeaderEnv {
     }
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
-        let health = NodeHealth::new(self.board.timings(), self.board.name(), now.monotonic);
-        driver.judging(health, now)
+        let health =
+            NodeHealth::new(self.heartbeats.timings(), self.heartbeats.name(), now.monotonic);
+        driver.with_health_monitor(health, now)
     }
 
-    fn told(&self) -> BoxStream<'static, Input> {
-        self.board.told().map(Input::Heard).boxed()
+    fn inputs(&self) -> BoxStream<'static, Input> {
+        self.heartbeats.subscribe().map(Input::Heartbeat).boxed()
     }
 
     fn measure(&self, node: &str) -> BoxFuture<'static, Option<Summary>> {
         let (machines, node) = (Arc::clone(&self.machines), node.to_owned());
         // Use a separate task, so that handshakes and responses do not delay heartbeat processing.
-        let ask = async move { machines.usage(&node, StatsDetail::Load).await.ok() };
-        async move { tokio::spawn(ask).await.ok()? }.boxed()
+        let fetch = async move { machines.usage(&node, StatsDetail::Load).await.ok() };
+        async move { tokio::spawn(fetch).await.ok()? }.boxed()
     }
 
     fn read_metric(
         &self,
         namespace: &str,
-        question: &MetricQuery,
+        query: &MetricQuery,
     ) -> BoxFuture<'static, MetricResult> {
         let aggregator = Arc::clone(&self.aggregator);
-        let (namespace, question) = (namespace.to_owned(), question.clone());
+        let (namespace, query) = (namespace.to_owned(), query.clone());
         // Use a separate task, as in `measure`.
-        let ask = async move {
-            let read = aggregator.read_metric(&namespace, &question).boxed();
+        let fetch = async move {
+            let read = aggregator.read_metric(&namespace, &query).boxed();
             contain_future("horizontal-pod-autoscaler", read)
                 .await
                 .map_err(|panic| panic.to_string())?
         };
-        async move { tokio::spawn(ask).await.map_err(|error| error.to_string())? }.boxed()
+        async move { tokio::spawn(fetch).await.map_err(|error| error.to_string())? }.boxed()
     }
 
     fn scheduled(&self, attempts: SchedulingAttempts) {

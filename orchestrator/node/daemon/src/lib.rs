@@ -70,12 +70,12 @@ pub fn run(mode: Mode) -> ExitCode {
     logging::start();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
-        .global_queue_interval(podium_uplink::large_cluster::QUEUES_IN_TURN)
+        .global_queue_interval(podium_uplink::large_cluster::GLOBAL_QUEUE_INTERVAL)
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .enable_all()
         .build();
     let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-        podium_init::heap::keep_small()?;
+        podium_init::heap::start_trimming()?;
         let ended = match mode {
             Mode::Maintenance => runtime.block_on(maintenance::run()),
             Mode::Node => runtime.block_on(compose::run()),

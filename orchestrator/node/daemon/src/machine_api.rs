@@ -23,7 +23,7 @@ use podium_api::machines::{
 };
 use podium_api::streams::Connection;
 use podium_node_common::peer_session;
-use podium_node_telemetry::crash_log::keepers;
+use podium_node_telemetry::crash_log::replica_candidates;
 use podium_peer::{Peers, Protocol};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
@@ -37,12 +37,12 @@ use crate::streams::remote;
 
 /// Number of peers to query for a machine's replicated log: its two replica holders, and their successors in case of a failure or
 /// membership change.
-const ASKED: usize = 4;
+const LOG_HOLDERS_MAX: usize = 4;
 
 /// Timeout for usage and metrics requests. They take milliseconds, and a caller that queries many machines waits for the slowest.
-const MEASURING: Duration = Duration::from_secs(5);
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for usage requests with a disk scan, which takes seconds per pod with many files.
-const COUNTING: Duration = Duration::from_secs(60);
+const DISK_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// All machines of the cluster.
 pub(crate) struct Machines {
@@ -87,19 +87,22 @@ impl MachineStreams for Machines {
         options: BootLog,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move {
-            let silent = match self.log_at(machine, machine, options).await {
+            let unavailable = match self.log_at(machine, machine, options).await {
                 Err(status) if status.code == 503 => status,
                 answer => return answer,
             };
-            let others: Vec<String> =
-                keepers(machine, &self.directory.borrow()).take(ASKED).map(str::to_owned).collect();
+            let others: Vec<String> = replica_candidates(machine, &self.directory.borrow())
+                .take(LOG_HOLDERS_MAX)
+                .map(str::to_owned)
+                .collect();
             for holder in others {
                 if let Ok(log) = self.log_at(&holder, machine, options).await {
-                    let head = format!("-- {}; this is what {holder} has of it\n", silent.message);
+                    let head =
+                        format!("-- {}; this is what {holder} has of it\n", unavailable.message);
                     return Ok(stream::once(ready(Ok(Bytes::from(head)))).chain(log).boxed());
                 }
             }
-            Err(silent)
+            Err(unavailable)
         })
     }
 
@@ -133,7 +136,7 @@ impl MachineStreams for Machines {
             if machine == self.name {
                 return self.local.order(machine, order).await;
             }
-            remote::machine_order(self.open(machine).await?, machine, order).await
+            remote::machine_command(self.open(machine).await?, machine, order).await
         })
     }
 
@@ -155,15 +158,15 @@ impl MachineStreams for Machines {
             if machine == self.name {
                 return self.local.usage(machine, depth).await;
             }
-            let ask =
+            let fetch =
                 async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
             let late = || {
                 Status::service_unavailable(format!(
                     "timed out fetching resource usage from {machine}"
                 ))
             };
-            let limit = if depth == StatsDetail::Load { MEASURING } else { COUNTING };
-            tokio::time::timeout(limit, ask).await.map_err(|_| late())?
+            let limit = if depth == StatsDetail::Load { STATS_TIMEOUT } else { DISK_SCAN_TIMEOUT };
+            tokio::time::timeout(limit, fetch).await.map_err(|_| late())?
         })
     }
 
@@ -190,12 +193,12 @@ impl MachineStreams for Machines {
             if machine == self.name {
                 return self.local.metrics(machine, page).await;
             }
-            let ask =
+            let fetch =
                 async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
             let late = || {
                 Status::service_unavailable(format!("timed out fetching metrics from {machine}"))
             };
-            tokio::time::timeout(MEASURING, ask).await.map_err(|_| late())?
+            tokio::time::timeout(STATS_TIMEOUT, fetch).await.map_err(|_| late())?
         })
     }
 
@@ -216,7 +219,7 @@ impl MachineStreams for Machines {
 }
 
 /// The 422 status for a rejected image, with the reason, message and field of each cause.
-pub(crate) fn unfit(message: String, causes: Vec<(String, String, String)>) -> Status {
+pub(crate) fn image_rejected(message: String, causes: Vec<(String, String, String)>) -> Status {
     let mut status = Status::bad_request(message);
     (status.code, status.reason, status.details.causes) = (422, "Invalid", causes);
     status

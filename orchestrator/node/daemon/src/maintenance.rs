@@ -19,15 +19,15 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use podium_bootstrap::Fingerprint;
 use podium_init::maintenance::{
-    CALL, CONFIG_URL, FRAME_BYTES, IMAGE, MachineDescription, MaintenanceRequest,
+    ANNOUNCEMENT, CONFIG_URL, FRAME_BYTES, IMAGE, MachineDescription, MaintenanceRequest,
     MaintenanceResponse,
 };
 use podium_init::protocol::{Client, NodeReport, Request, StateStatus};
 use podium_init::{config, hardware};
 use podium_limits::{QuotaLimits, UnauthenticatedPool};
 use podium_node_common::http_client;
-use podium_node_common::init_client::{self, InitEvents, ask};
-use podium_peer::maintenance::{LONG_PATIENCE, MaintenanceEndpoint, PATIENCE, PORT};
+use podium_node_common::init_client::{self, InitEvents, query};
+use podium_peer::maintenance::{MaintenanceEndpoint, PORT, TIMEOUT, TRANSFER_TIMEOUT};
 use podium_peer::{Session, frame};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
@@ -35,7 +35,7 @@ use tokio::sync::{Mutex, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// Interval between config fetch attempts and between discovery broadcasts.
-const AGAIN: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits on connections that are waiting to be served.
 const SESSIONS: QuotaLimits = QuotaLimits { all: 16, each: 4 };
 /// Maximum image size: a third of the larger EFI system partition.
@@ -43,20 +43,20 @@ const IMAGE_BYTES_MAX: usize = 85 << 20;
 
 /// Whether the firmware's DMI data identifies a known cloud. Makes no network request.
 pub(crate) fn is_on_cloud() -> bool {
-    cloud_metadata::of_this_machine().is_some()
+    cloud_metadata::detect().is_some()
 }
 
 /// Runs maintenance mode until the machine shuts down.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let machine = init_client::listen()?;
-    let mut ending = machine.ending.clone();
+    let mut ending = machine.shutdown.clone();
     tokio::select! {
-        failed = get_going(machine) => failed,
+        failed = provision(machine) => failed,
         _ = ending.wait_for(Option::is_some) => Ok(()),
     }
 }
 
-async fn get_going(mut machine: InitEvents) -> anyhow::Result<()> {
+async fn provision(mut machine: InitEvents) -> anyhow::Result<()> {
     let is_locked = describe().await?.challenge.is_some();
     machine.addresses.wait_for(|addresses| !addresses.is_empty()).await?;
     if !is_locked && fetch().await {
@@ -68,23 +68,25 @@ async fn get_going(mut machine: InitEvents) -> anyhow::Result<()> {
     let fingerprint = end.fingerprint();
     tokio::spawn(serve(listener, end));
     // Once PID 1 has a config, it is installing.
-    while ask(Client::config).await?.is_none() || is_locked {
+    while query(Client::config).await?.is_none() || is_locked {
         let addresses = machine.addresses.borrow().clone();
         if let Some(address) = addresses.first() {
-            say(format!("waits for `podium machine {what} {address} --fingerprint {fingerprint}`"))
-                .await;
+            report_status(format!(
+                "waits for `podium machine {what} {address} --fingerprint {fingerprint}`"
+            ))
+            .await;
         }
         for address in addresses.into_iter().filter(|it| it.is_ipv4() && !is_locked) {
             // A link may be down.
             let _ = call(address).await;
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
     std::future::pending().await
 }
 
-async fn say(message: String) {
-    let name = ask(Client::status).await.map(|status| status.hostname).unwrap_or_default();
+async fn report_status(message: String) {
+    let name = query(Client::status).await.map(|status| status.hostname).unwrap_or_default();
     let role = "maintenance".to_owned();
     init_client::report(NodeReport { name, message, role, ..NodeReport::default() }).await;
 }
@@ -92,7 +94,7 @@ async fn say(message: String) {
 async fn call(from: IpAddr) -> std::io::Result<usize> {
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.set_broadcast(true)?;
-    socket.send_to(CALL, (Ipv4Addr::BROADCAST, PORT)).await
+    socket.send_to(ANNOUNCEMENT, (Ipv4Addr::BROADCAST, PORT)).await
 }
 
 /// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they never open
@@ -101,7 +103,7 @@ async fn fetch() -> bool {
     let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let url =
         line.split_whitespace().rev().find_map(|it| it.strip_prefix(CONFIG_URL)?.strip_prefix('='));
-    let service = cloud_metadata::of_this_machine();
+    let service = cloud_metadata::detect();
     let fetch = async || {
         let client = http_client::client(http_client::trust(None))?;
         let text = match (url, service) {
@@ -110,15 +112,15 @@ async fn fetch() -> bool {
             (None, None) => None,
         };
         let Some(text) = text else { return anyhow::Ok(false) };
-        consider(text.clone()).await?;
-        ask(|init| init.configure(text, Duration::ZERO, false)).await.map(|_| true)
+        validate_config(text.clone()).await?;
+        query(|init| init.configure(text, Duration::ZERO, false)).await.map(|_| true)
     };
     loop {
         match fetch().await {
             Ok(has_come) => return has_come,
-            Err(error) => say(format!("fetching its config: {error:#}")).await,
+            Err(error) => report_status(format!("fetching its config: {error:#}")).await,
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -128,14 +130,14 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
     let mac = hardware::ports().into_iter().next().unwrap_or_default().mac;
     let url = url
         .replace("{mac}", &mac)
-        .replace("{serial}", &hardware::firmware_says("product_serial"))
-        .replace("{uuid}", &hardware::firmware_says("product_uuid"));
+        .replace("{serial}", &hardware::dmi_attribute("product_serial"))
+        .replace("{uuid}", &hardware::dmi_attribute("product_uuid"));
     let body = http_client::body(client.get(url), FRAME_BYTES / 2).await?;
     Ok(config::text_from_bytes(&body.context("the config URL returned 404 Not Found")?)?)
 }
 
 /// Dry-runs a config in PID 1. The config is parsed here first, so that PID 1 only sees network input that has parsed safely.
-async fn consider(text: String) -> anyhow::Result<String> {
+async fn validate_config(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
         let proxy = machine.proxy.map(|it| podium_tls::Proxy::new(&it.url, &it.except));
@@ -144,19 +146,19 @@ async fn consider(text: String) -> anyhow::Result<String> {
         let image = http_client::body(client.get(url), IMAGE_BYTES_MAX)
             .await
             .context("machine.install.image")?;
-        keep_image(&image.context("machine.install.image: the server returned 404 Not Found")?)?;
+        store_image(&image.context("machine.install.image: the server returned 404 Not Found")?)?;
     }
-    Ok(ask(|init| init.configure(text, Duration::ZERO, true)).await?.changes.concat())
+    Ok(query(|init| init.configure(text, Duration::ZERO, true)).await?.changes.concat())
 }
 
 /// Stores the image atomically. Readers of the previous image are unaffected.
-fn keep_image(image: &[u8]) -> anyhow::Result<()> {
+fn store_image(image: &[u8]) -> anyhow::Result<()> {
     podium_node_common::atomic_file::replace(IMAGE.as_ref(), image)
         .context("not enough space to store the image")
 }
 
 async fn describe() -> anyhow::Result<MachineDescription> {
-    let status = ask(Client::status).await?;
+    let status = query(Client::status).await?;
     Ok(MachineDescription {
         hostname: status.hostname,
         version: status.version,
@@ -177,25 +179,26 @@ type Sender = Option<Fingerprint>;
 
 async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
     // Only one session at a time may make changes.
-    let (places, turn) = (UnauthenticatedPool::new(SESSIONS), Arc::new(Mutex::new(None)));
+    let (pool, session_lock) = (UnauthenticatedPool::new(SESSIONS), Arc::new(Mutex::new(None)));
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
         let (closer, closed) = oneshot::channel::<()>();
-        let (place, end, turn) =
-            (places.enter(remote.ip(), closer), end.clone(), Arc::clone(&turn));
+        let (slot, end, session_lock) =
+            (pool.enter(remote.ip(), closer), end.clone(), Arc::clone(&session_lock));
         tokio::spawn(async move {
             let waiting = async {
                 let mut session = end.accept(stream, remote).await?;
-                let asked = frame::hear(&mut session.stream, FRAME_BYTES, PATIENCE).await?;
-                anyhow::Ok((session, asked, turn.lock().await))
+                let client_request =
+                    frame::receive(&mut session.stream, FRAME_BYTES, TIMEOUT).await?;
+                anyhow::Ok((session, client_request, session_lock.lock().await))
             };
             let served = async {
-                let (session, asked, mut sender) = tokio::select! {
+                let (session, client_request, mut sender) = tokio::select! {
                     heard = waiting => heard?,
                     _ = closed => bail!("displaced by a newer connection"),
                 };
-                drop(place);
-                converse(session, asked, &mut sender).await
+                drop(slot);
+                handle_session(session, client_request, &mut sender).await
             };
             if let Err(error) = served.await {
                 tracing::debug!(%remote, "maintenance session failed: {error:#}");
@@ -205,7 +208,11 @@ async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
 }
 
 /// Discards an image uploaded by a different client. Otherwise an attacker's image would be installed with the next client's secrets.
-fn keep_own_image(image: &Path, sender: &mut Sender, now: Fingerprint) -> std::io::Result<()> {
+fn discard_foreign_image(
+    image: &Path,
+    sender: &mut Sender,
+    now: Fingerprint,
+) -> std::io::Result<()> {
     if *sender != Some(now) && image.exists() {
         std::fs::remove_file(image)?;
     }
@@ -213,42 +220,45 @@ fn keep_own_image(image: &Path, sender: &mut Sender, now: Fingerprint) -> std::i
     Ok(())
 }
 
-async fn converse(
+async fn handle_session(
     mut session: Session,
-    asked: MaintenanceRequest,
+    client_request: MaintenanceRequest,
     sender: &mut Sender,
 ) -> anyhow::Result<()> {
-    let (answer, then) = answer(asked, &mut session, sender)
+    let (answer, then) = answer(client_request, &mut session, sender)
         .await
         .unwrap_or_else(|error| (MaintenanceResponse::Refused(format!("{error:#}")), None));
-    frame::say(&mut session.stream, &answer, PATIENCE).await?;
+    frame::send(&mut session.stream, &answer, TIMEOUT).await?;
     if let Some(request) = then {
         // The request stops this process and may change the address. Wait for the client to confirm the response by disconnecting.
-        let _ = timeout(PATIENCE, session.stream.read(&mut [0])).await;
-        tell(session.remote, request).await;
+        let _ = timeout(TIMEOUT, session.stream.read(&mut [0])).await;
+        send_to_init(session.remote, request).await;
     }
     Ok(())
 }
 
 /// Returns the response, and the request to send to PID 1 once the response is delivered.
 async fn answer(
-    asked: MaintenanceRequest,
+    client_request: MaintenanceRequest,
     session: &mut Session,
     sender: &mut Sender,
 ) -> anyhow::Result<(MaintenanceResponse, Option<Request>)> {
     let description = describe().await?;
-    let waits = description.challenge.is_none() && ask(Client::config).await?.is_none();
+    let waits = description.challenge.is_none() && query(Client::config).await?.is_none();
     if waits
-        && matches!(asked, MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. })
+        && matches!(
+            client_request,
+            MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. }
+        )
     {
-        keep_own_image(IMAGE.as_ref(), sender, session.fingerprint)?;
+        discard_foreign_image(IMAGE.as_ref(), sender, session.fingerprint)?;
     }
-    let said = match asked {
+    let summary = match client_request {
         MaintenanceRequest::Describe => {
             return Ok((MaintenanceResponse::Description(description), None));
         }
         MaintenanceRequest::Unlock { secret } => {
-            ask(move |init| init.call(&Request::Unlock { secret, dry_run: true })).await?;
+            query(move |init| init.call(&Request::Unlock { secret, dry_run: true })).await?;
             let then = Request::Unlock { secret, dry_run: false };
             return Ok((
                 MaintenanceResponse::Done("opens its STATE, and goes on".to_owned()),
@@ -264,22 +274,22 @@ async fn answer(
                 "the image exceeds the limit of {IMAGE_BYTES_MAX} bytes"
             );
             let mut image = vec![0; usize::try_from(bytes)?];
-            timeout(LONG_PATIENCE, session.stream.read_exact(&mut image)).await??;
-            keep_image(&image).map(|()| "has the image".to_owned())?
+            timeout(TRANSFER_TIMEOUT, session.stream.read_exact(&mut image)).await??;
+            store_image(&image).map(|()| "has the image".to_owned())?
         }
-        MaintenanceRequest::Config { text, dry_run: true } => consider(text).await?,
+        MaintenanceRequest::Config { text, dry_run: true } => validate_config(text).await?,
         MaintenanceRequest::Config { text, dry_run } => {
-            let said = consider(text.clone()).await?;
+            let summary = validate_config(text.clone()).await?;
             let then = Request::Configure { text, limit: Duration::ZERO, dry_run };
-            return Ok((MaintenanceResponse::Done(said), Some(then)));
+            return Ok((MaintenanceResponse::Done(summary), Some(then)));
         }
     };
-    Ok((MaintenanceResponse::Done(said), None))
+    Ok((MaintenanceResponse::Done(summary), None))
 }
 
-async fn tell(from: SocketAddr, request: Request) {
+async fn send_to_init(from: SocketAddr, request: Request) {
     tracing::info!("received a config or unlock key from {}", from.ip());
-    if let Err(error) = ask(move |init| init.call(&request)).await {
+    if let Err(error) = query(move |init| init.call(&request)).await {
         tracing::error!("{error:#}");
     }
 }
@@ -293,10 +303,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let (image, mut sender) = (folder.path().join("image"), None);
         let (stranger, administrator) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
-        keep_own_image(&image, &mut sender, stranger).expect("there is none");
+        discard_foreign_image(&image, &mut sender, stranger).expect("there is none");
         std::fs::write(&image, "planted").expect("written");
         for (who, stays) in [(stranger, true), (administrator, false)] {
-            keep_own_image(&image, &mut sender, who).expect("looked at");
+            discard_foreign_image(&image, &mut sender, who).expect("looked at");
             assert_eq!(image.exists(), stays);
         }
     }

@@ -33,7 +33,7 @@ use serde_json::Value;
 use apply_once::CreateOnceStore;
 
 /// Marker key that records that the config's manifests were enqueued. It is outside `/registry/`, so it is not an API object.
-const MARK: &str = "/podium/manifests";
+const MARKER: &str = "/podium/manifests";
 /// Marker key for [`defaults`], which existing clusters also receive. Pending objects are stored under `<marker>/`.
 const STANDARD: &str = "/podium/standard-disks";
 /// Marker key for the `replicated` StorageClass, separate so that existing clusters also receive it.
@@ -55,37 +55,37 @@ pub(crate) struct ManifestInstaller {
 /// The result of creating one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CreateOutcome {
-    Made,
+    Created,
     /// An object with that name already exists.
     Exists,
     /// The object is permanently invalid.
-    Refused,
+    Rejected,
     /// A dependency is missing or the store is unavailable.
-    Waits,
+    Retry,
 }
 
-fn judge(result: &Result<(), Status>) -> CreateOutcome {
-    let Err(status) = result else { return CreateOutcome::Made };
+fn classify(result: &Result<(), Status>) -> CreateOutcome {
+    let Err(status) = result else { return CreateOutcome::Created };
     match status.code {
-        _ if status.outcome_unknown => CreateOutcome::Waits,
+        _ if status.outcome_unknown => CreateOutcome::Retry,
         409 if status.reason == "AlreadyExists" => CreateOutcome::Exists,
-        400 | 405 | 413 | 415 | 422 => CreateOutcome::Refused,
+        400 | 405 | 413 | 415 | 422 => CreateOutcome::Rejected,
         // Unknown kind. A 404 for a missing namespace has a name, and is retried.
-        404 if status.details.name.is_empty() => CreateOutcome::Refused,
-        _ => CreateOutcome::Waits,
+        404 if status.details.name.is_empty() => CreateOutcome::Rejected,
+        _ => CreateOutcome::Retry,
     }
 }
 
 /// Creates the manifests whenever this member is the leader, until none is pending.
-pub(crate) async fn run(maker: ManifestInstaller) {
+pub(crate) async fn run(installer: ManifestInstaller) {
     let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
     loop {
-        let standing = maker.pipeline.store().standing();
+        let standing = installer.pipeline.store().standing();
         if !standing.leads {
-            maker.pipeline.store().standing_other_than(standing).await;
+            installer.pipeline.store().standing_other_than(standing).await;
             continue;
         }
-        match maker.rounds(attempt).await {
+        match installer.rounds(attempt).await {
             Ok(0) => return,
             Ok(left) => tracing::debug!(left, "some bootstrap manifests are still pending"),
             Err(StoreError::Stopped { .. }) => return,
@@ -104,13 +104,13 @@ impl ManifestInstaller {
     async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
         let standard = self.round_of(STANDARD, attempt).await?;
         let replicated = self.round_of(REPLICATED, attempt).await?;
-        Ok(standard + replicated + self.round_of(MARK, attempt).await?)
+        Ok(standard + replicated + self.round_of(MARKER, attempt).await?)
     }
 
     async fn round_of(&self, mark: &str, attempt: u32) -> Result<usize, StoreError> {
         let store = self.pipeline.store();
         if store.read().await?.get(mark).is_none() {
-            self.take_over(mark).await?;
+            self.enqueue(mark).await?;
         }
         let prefix = format!("{mark}/");
         let waiting: Vec<Arc<Record>> = store.read().await?.range(&prefix).cloned().collect();
@@ -123,13 +123,13 @@ impl ManifestInstaller {
         }
         let mut left = 0;
         for record in waiting {
-            left += usize::from(!self.settle(&record, attempt).await?);
+            left += usize::from(!self.try_create(&record, attempt).await?);
         }
         Ok(left)
     }
 
     /// Enqueues the manifests in the store for any leader. If configs differ, the first leader's wins.
-    async fn take_over(&self, mark: &str) -> Result<(), StoreError> {
+    async fn enqueue(&self, mark: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Value>().unwrap_or_else(|reason| {
             tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
@@ -148,7 +148,7 @@ impl ManifestInstaller {
         });
         let operations = std::iter::once(marked).chain(waiting).collect();
         self.transact(vec![Guard::Absent(mark.into())], operations).await?;
-        if count > 0 && mark == MARK {
+        if count > 0 && mark == MARKER {
             tracing::info!(count, "applying the manifests from the machine config");
         }
         Ok(())
@@ -166,25 +166,25 @@ impl ManifestInstaller {
     }
 
     /// Tries to create one object. Returns true if it needs no further attempts.
-    async fn settle(&self, record: &Record, attempt: u32) -> Result<bool, StoreError> {
+    async fn try_create(&self, record: &Record, attempt: u32) -> Result<bool, StoreError> {
         let document: Value = serde_json::from_slice(&record.value).unwrap_or_default();
-        let result = self.make(&record.key, &document).await;
-        let verdict = judge(&result);
+        let result = self.create_object(&record.key, &document).await;
+        let verdict = classify(&result);
         let message = result.err().map(|status| status.message).unwrap_or_default();
         match verdict {
-            CreateOutcome::Made => return Ok(true),
+            CreateOutcome::Created => return Ok(true),
             // An earlier attempt whose response was lost may have created the object.
             CreateOutcome::Exists if self.is_settled(&record.key).await? => return Ok(true),
-            CreateOutcome::Exists | CreateOutcome::Refused => {
-                self.tell(&document, &message).await;
+            CreateOutcome::Exists | CreateOutcome::Rejected => {
+                self.report_failure(&document, &message).await;
                 let delete = Operation::Delete { key: Arc::clone(&record.key) };
                 self.transact(Vec::new(), vec![delete]).await?;
                 return Ok(true);
             }
-            CreateOutcome::Waits if attempt == QUIET_ATTEMPTS => {
-                self.tell(&document, &message).await;
+            CreateOutcome::Retry if attempt == QUIET_ATTEMPTS => {
+                self.report_failure(&document, &message).await;
             }
-            CreateOutcome::Waits => {}
+            CreateOutcome::Retry => {}
         }
         Ok(false)
     }
@@ -193,7 +193,7 @@ impl ManifestInstaller {
         Ok(self.pipeline.store().read().await?.get(key).is_none())
     }
 
-    async fn make(&self, key: &Arc<str>, document: &Value) -> Result<(), Status> {
+    async fn create_object(&self, key: &Arc<str>, document: &Value) -> Result<(), Status> {
         let once = CreateOnceStore::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
         let pipeline = self.pipeline.clone().with_store(Arc::new(once));
         let (group, version) = group_version(document);
@@ -218,7 +218,7 @@ impl ManifestInstaller {
     }
 
     /// Reports a failure on the console and as an Event about the object.
-    async fn tell(&self, document: &Value, message: &str) {
+    async fn report_failure(&self, document: &Value, message: &str) {
         let text = |path: &[&str]| object::str_at(document, path).unwrap_or_default().to_owned();
         let (kind, name) = (text(&["kind"]), text(&["metadata", "name"]));
         tracing::error!(

@@ -91,18 +91,18 @@ impl TestCluster {
     }
 
     /// Starts machines and waits until each has joined the cluster.
-    fn on(&mut self, which: &[usize], trouble: &watch::Sender<Option<String>>) {
-        let starting = which.iter().map(|at| self.begin(*at, trouble)).collect();
+    fn on(&mut self, which: &[usize], problem: &watch::Sender<Option<String>>) {
+        let starting = which.iter().map(|at| self.begin(*at, problem)).collect();
         self.finish(starting);
     }
 
     /// Starts a machine.
-    fn begin(&self, at: usize, trouble: &watch::Sender<Option<String>>) -> StartingNode {
+    fn begin(&self, at: usize, problem: &watch::Sender<Option<String>>) -> StartingNode {
         let runtime = runtime();
         let state = self.disks[at].path().to_owned();
         let options = Options { state, expect: self.expect, factor: 1, encrypts: true };
         let address = self.address(at);
-        let meeting = DiscoveryConfig {
+        let discovery = DiscoveryConfig {
             name: format!("n{}", at + 1),
             token: TOKEN.to_vec(),
             voter_token: None,
@@ -111,9 +111,9 @@ impl TestCluster {
             addresses: watch::channel(vec![address.ip()]).1,
             listed: (0..self.disks.len()).map(|at| self.address(at)).collect(),
             multicast: false,
-            trouble: trouble.clone(),
+            problem: problem.clone(),
         };
-        let started = runtime.spawn(start(options, meeting, trouble.clone()));
+        let started = runtime.spawn(start(options, discovery, problem.clone()));
         StartingNode { at, runtime, started }
     }
 
@@ -164,7 +164,7 @@ impl TestCluster {
     }
 
     /// Creates the cluster's bootstrap objects, as the leader would.
-    fn furnish(&self) {
+    fn create_bootstrap_objects(&self) {
         let servers = [IpAddr::from([10, 77, 0, 11])];
         let made = bootstrap::ensure(&self.node(self.leader()).pipeline, &servers, 6443);
         self.runtime(self.leader()).block_on(made).expect("the cluster's own objects");
@@ -219,7 +219,7 @@ impl TestCluster {
     }
 
     /// Requests a pod log from another machine and returns the response. No machine has containers.
-    fn ask_for_log(&self, from: usize, to: usize) -> String {
+    fn request_log(&self, from: usize, to: usize) -> String {
         let key = self.node(to).cluster.identity.key.public();
         let peers = &self.node(from).cluster.peers;
         let pod = json!({"metadata": {"namespace": "default", "name": "p", "uid": "u"}});
@@ -277,12 +277,12 @@ impl Drop for TestCluster {
 /// Runs node startup up to the point where pods would start.
 async fn start(
     options: Options,
-    meeting: DiscoveryConfig,
-    trouble: watch::Sender<Option<String>>,
+    discovery: DiscoveryConfig,
+    problem: watch::Sender<Option<String>>,
 ) -> (Cluster, Pipeline, String, Cidr) {
-    let (name, disk) = (meeting.name.clone(), options.state.clone());
+    let (name, disk) = (discovery.name.clone(), options.state.clone());
     let cluster =
-        OpenedMachine::open(options).await.expect("opened").meet(meeting).await.expect("met");
+        OpenedMachine::open(options).await.expect("opened").meet(discovery).await.expect("met");
     let store: Arc<dyn StoreHandle> = cluster.store.clone();
     let config = PipelineConfig {
         pods: Some(PodRange {
@@ -316,7 +316,7 @@ async fn start(
         keys: Vec::new(),
         config: 1,
         member: None,
-        note: disk.join("tried"),
+        attempt_file: disk.join("tried"),
     });
     let machine = ThisMachine {
         name: name.clone(),
@@ -324,21 +324,24 @@ async fn start(
         take_image: Box::new(|_, _, _| Box::pin(async { Err(Vec::new()) })),
         images: Images::open(disk.join("loaded"), podium_images::Config::default())
             .expect("images"),
-        hold: Box::new(|| unreachable!("nobody takes a backup")),
+        backup_session: Box::new(|| unreachable!("nobody takes a backup")),
         metrics: Box::new(|_| Box::pin(async { Ok(String::new()) })),
         measure: Box::new(|_| Box::pin(async { Err(std::io::ErrorKind::Unsupported.into()) })),
     };
-    let copies =
-        PeerLogs { name: name.clone(), folder: disk.join("copies"), machines: directory.clone() };
+    let copies = PeerLogs {
+        name: name.clone(),
+        directory: disk.join("copies"),
+        machines: directory.clone(),
+    };
     let sessions = Sessions {
         names: podium_uplink::key_index::KeyIndex::follow(directory),
         voters: cluster.voters.clone(),
-        desk: None,
-        board: HeartbeatTable::new(&name, Timings::default(), clock, progress),
+        node_service: None,
+        heartbeats: HeartbeatTable::new(&name, Timings::default(), clock, progress),
         streams: Arc::new(NoPodStreams),
         os,
         machine: Arc::new(machine),
-        copies: Arc::new(copies),
+        peer_logs: Arc::new(copies),
     };
     assert!(cluster.former.sessions.set(Arc::new(sessions)).is_ok());
     if let Some(joined) = cluster.joined.clone() {
@@ -348,7 +351,7 @@ async fn start(
     let authority = CertificateAuthority::obtain(&*store).await.expect("an authority").pem();
     let key = cluster.identity.key.public().to_vec();
     let enrolment = JoinRequest { name, key, voter: true, may_vote: true, in_cloud: false };
-    let pods = join_client::enrol(&enrolment, &client, || store.local(), &trouble).await;
+    let pods = join_client::enrol(&enrolment, &client, || store.local(), &problem).await;
     let admission = JoinServer {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
@@ -377,7 +380,7 @@ fn three_machines_bootstrap_and_survive_leader_and_power_loss() {
         assert_eq!(status.membership.members.len(), 3);
         assert!(status.membership.members.keys().all(|id| status.membership.is_voter(*id)));
     }
-    rack.furnish();
+    rack.create_bootstrap_objects();
     for round in 0..12 {
         rack.write_and_read(round % 3, &format!("before-{round}"));
     }
@@ -406,9 +409,9 @@ fn three_machines_bootstrap_and_survive_leader_and_power_loss() {
 #[test]
 fn two_of_three_machines_wait_and_report_the_missing_one() {
     let mut rack = TestCluster::new(3, 2);
-    let (trouble, mut told) = watch::channel(None);
+    let (problem, mut told) = watch::channel(None);
     let waiting = runtime();
-    let mut starting = vec![rack.begin(0, &trouble), rack.begin(1, &trouble)];
+    let mut starting = vec![rack.begin(0, &problem), rack.begin(1, &problem)];
     let missing = waiting.block_on(async {
         let missing = told.wait_for(|line: &Option<String>| {
             line.as_ref().is_some_and(|line| {
@@ -419,7 +422,7 @@ fn two_of_three_machines_wait_and_report_the_missing_one() {
     });
     let line = missing.expect("a line");
     assert!(line.contains(" (me), n"), "{line}");
-    starting.push(rack.begin(2, &trouble));
+    starting.push(rack.begin(2, &problem));
     rack.finish(starting);
     rack.off(1);
     rack.off(2);
@@ -489,9 +492,9 @@ fn fourth_machine_joins_as_worker_and_keeps_its_membership() {
         assert_eq!(rack.node(at).cluster.voters.keys(), voters, "as n{} knows them", at + 1);
     }
     for (from, to) in [(0, 3), (0, 1)] {
-        assert_eq!(rack.ask_for_log(from, to), "this server runs no containers");
+        assert_eq!(rack.request_log(from, to), "this server runs no containers");
     }
-    let refused = rack.ask_for_log(3, 0);
+    let refused = rack.request_log(3, 0);
     assert!(refused.starts_with("the pod's node does not answer"), "{refused}");
     rack.off(3);
     rack.on(&[3], &all_good());
@@ -502,12 +505,12 @@ fn fourth_machine_joins_as_worker_and_keeps_its_membership() {
 fn worker_is_promoted_and_removed_voter_continues_as_worker() {
     let mut rack = TestCluster::new(4, 6);
     rack.on(&[0, 1, 2], &all_good());
-    rack.furnish();
+    rack.create_bootstrap_objects();
     rack.on(&[3], &all_good());
     let worker = rack.node(3);
     let (key, place) = (worker.cluster.identity.key.public().to_vec(), worker.pods);
     let learner = Member { id: MemberId(77), public_key: key };
-    rack.change(|_| MemberChange::Learn(learner.clone()));
+    rack.change(|_| MemberChange::AddLearner(learner.clone()));
     let lists = rack.node(0).cluster.former.members();
     let seating = Arc::clone(&worker.cluster.seating);
     let taken = rack.run_on(3, async move { seating.take(lists).await });
@@ -524,7 +527,7 @@ fn worker_is_promoted_and_removed_voter_continues_as_worker() {
     let left = rack.node(leaves).cluster.identity.member;
     rack.change(|roll| {
         let voters = roll.membership.voters.iter().flatten().copied().chain([MemberId(77)]);
-        MemberChange::Elect(voters.filter(|id| *id != left).collect())
+        MemberChange::SetVoters(voters.filter(|id| *id != left).collect())
     });
     let mut lists = rack.node(leader).cluster.former.members();
     let node = rack.node(leaves);

@@ -34,9 +34,9 @@ pub(crate) struct Sessions {
     /// The keys of the voters.
     pub(crate) voters: Voters,
     /// Serves workers' API calls. `None` on a worker.
-    pub(crate) desk: Option<NodeService>,
+    pub(crate) node_service: Option<NodeService>,
     /// Receives heartbeats.
-    pub(crate) board: Arc<HeartbeatTable>,
+    pub(crate) heartbeats: Arc<HeartbeatTable>,
     /// The containers of this node.
     pub(crate) streams: Arc<dyn PodStreams>,
     /// Serves this machine's OS images.
@@ -44,14 +44,14 @@ pub(crate) struct Sessions {
     /// The local machine API.
     pub(crate) machine: Arc<dyn MachineStreams>,
     /// Stores peers' replicated logs.
-    pub(crate) copies: Arc<PeerLogs>,
+    pub(crate) peer_logs: Arc<PeerLogs>,
 }
 
 /// The service for which a session is authorized.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum SessionPurpose {
     /// Heartbeats from the named node.
-    Beats { node: String, votes: bool },
+    Heartbeats { node: String, votes: bool },
     /// API calls from the named node.
     Calls { node: String },
     /// Multiplexed heartbeats and API calls from a worker.
@@ -61,18 +61,18 @@ enum SessionPurpose {
     /// An image of the operating system.
     Image,
     /// Log replication from the named node.
-    Words { node: String },
+    CrashLog { node: String },
 }
 
 /// The reason for rejecting a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum SessionRejection {
     #[error("the peer is not a node of this cluster")]
-    Stranger,
+    UnknownNode,
     #[error("only voters may request pod streams")]
-    NoVoter,
+    NotVoter,
     #[error("the protocol is not served to nodes")]
-    Another,
+    UnsupportedProtocol,
 }
 
 /// Authorizes the machine with this key for a protocol.
@@ -82,18 +82,20 @@ fn purpose(
     names: &KeyIndex,
     voters: &Voters,
 ) -> Result<SessionPurpose, SessionRejection> {
-    let node = || names.of(key).ok_or(SessionRejection::Stranger);
+    let node = || names.of(key).ok_or(SessionRejection::UnknownNode);
     match protocol {
-        Protocol::Beat => Ok(SessionPurpose::Beats { node: node()?, votes: voters.has(key) }),
+        Protocol::Beat => Ok(SessionPurpose::Heartbeats { node: node()?, votes: voters.has(key) }),
         Protocol::Node => Ok(SessionPurpose::Calls { node: node()? }),
         Protocol::Trunk => Ok(SessionPurpose::Trunk { node: node()? }),
         // A voter may connect before this node has synced the Machines.
         Protocol::Streams if voters.has(key) => Ok(SessionPurpose::Streams),
-        Protocol::Streams => Err(SessionRejection::NoVoter),
+        Protocol::Streams => Err(SessionRejection::NotVoter),
         Protocol::Image => node().map(|_| SessionPurpose::Image),
-        Protocol::Record => Ok(SessionPurpose::Words { node: node()? }),
+        Protocol::Record => Ok(SessionPurpose::CrashLog { node: node()? }),
         // The peer layer handles these protocols.
-        Protocol::Meet | Protocol::Store | Protocol::Setup => Err(SessionRejection::Another),
+        Protocol::Meet | Protocol::Store | Protocol::Setup => {
+            Err(SessionRejection::UnsupportedProtocol)
+        }
     }
 }
 
@@ -104,20 +106,20 @@ impl Sessions {
 
     async fn serve_for(&self, purpose: SessionPurpose, session: Session) -> Result<(), String> {
         match purpose {
-            SessionPurpose::Beats { node, votes } => {
-                let served = heartbeat::serve(session.stream, &node, votes, &self.board).await;
+            SessionPurpose::Heartbeats { node, votes } => {
+                let served = heartbeat::serve(session.stream, &node, votes, &self.heartbeats).await;
                 served.map_err(|error| error.to_string())
             }
             SessionPurpose::Calls { node } => {
-                let Some(desk) = &self.desk else {
+                let Some(node_service) = &self.node_service else {
                     return Err("this node is not a voter".to_owned());
                 };
                 let address = Some(session.remote.ip().to_canonical());
-                let visitor = AuthenticatedNode { node, key: session.key, address };
-                let served = worker::serve(session.stream, desk, &visitor).await;
+                let caller = AuthenticatedNode { node, key: session.key, address };
+                let served = worker::serve(session.stream, node_service, &caller).await;
                 served.map_err(|error| error.to_string())
             }
-            SessionPurpose::Trunk { node } => self.carry(node, session).await,
+            SessionPurpose::Trunk { node } => self.serve_mux(node, session).await,
             SessionPurpose::Streams => {
                 let (streams, machine) = (&*self.streams, &*self.machine);
                 streams::proxy::allow_backpressure(&session.stream);
@@ -125,19 +127,20 @@ impl Sessions {
                 served.map_err(|error| error.to_string())
             }
             SessionPurpose::Image => {
-                self.os.give(session.stream).await.map_err(|error| error.to_string())
+                self.os.serve_peer(session.stream).await.map_err(|error| error.to_string())
             }
-            SessionPurpose::Words { node } => {
-                let served = self.copies.serve(session.stream, &node).await;
+            SessionPurpose::CrashLog { node } => {
+                let served = self.peer_logs.serve(session.stream, &node).await;
                 served.map_err(|error| error.to_string())
             }
         }
     }
 
-    async fn carry(&self, node: String, session: Session) -> Result<(), String> {
+    async fn serve_mux(&self, node: String, session: Session) -> Result<(), String> {
         let address = Some(session.remote.ip().to_canonical());
-        let visitor = AuthenticatedNode { node, key: session.key, address };
-        let served = mux::serve(session.stream, &visitor, self.desk.as_ref(), &self.board).await;
+        let caller = AuthenticatedNode { node, key: session.key, address };
+        let served =
+            mux::serve(session.stream, &caller, self.node_service.as_ref(), &self.heartbeats).await;
         served.map_err(|error| error.to_string())
     }
 
@@ -172,7 +175,7 @@ impl NodeSessions for Sessions {
             };
             // Box separately to keep the future small: a voter has thousands of multiplexed connections.
             let served: BoxFuture<'_, _> = match purpose.clone() {
-                SessionPurpose::Trunk { node } => Box::pin(self.carry(node, session)),
+                SessionPurpose::Trunk { node } => Box::pin(self.serve_mux(node, session)),
                 purpose => Box::pin(self.serve_for(purpose, session)),
             };
             let ended = tokio::select! {
@@ -202,35 +205,42 @@ mod tests {
         (directory, Voters::new([vec![1], vec![9]]))
     }
 
-    fn asks(protocol: Protocol, key: &[u8]) -> Result<SessionPurpose, SessionRejection> {
+    fn authorize(protocol: Protocol, key: &[u8]) -> Result<SessionPurpose, SessionRejection> {
         let (directory, voters) = known();
         purpose(protocol, key, &KeyIndex::follow(tokio::sync::watch::channel(directory).1), &voters)
     }
 
     #[tokio::test]
     async fn only_voters_get_the_streams_of_pods() {
-        assert_eq!(asks(Protocol::Streams, &[1]), Ok(SessionPurpose::Streams));
+        assert_eq!(authorize(Protocol::Streams, &[1]), Ok(SessionPurpose::Streams));
         assert_eq!(
-            asks(Protocol::Streams, &[9]),
+            authorize(Protocol::Streams, &[9]),
             Ok(SessionPurpose::Streams),
             "its Machine comes later"
         );
         for key in [[4].as_slice(), &[7], &[]] {
-            assert_eq!(asks(Protocol::Streams, key), Err(SessionRejection::NoVoter), "{key:?}");
+            assert_eq!(
+                authorize(Protocol::Streams, key),
+                Err(SessionRejection::NotVoter),
+                "{key:?}"
+            );
         }
     }
 
     #[tokio::test]
     async fn node_session_is_bound_to_its_own_identity() {
         let node = || "n4".to_owned();
-        assert_eq!(asks(Protocol::Node, &[4]), Ok(SessionPurpose::Calls { node: node() }));
-        let beats = SessionPurpose::Beats { node: node(), votes: false };
-        assert_eq!(asks(Protocol::Beat, &[4]), Ok(beats));
-        let beats = SessionPurpose::Beats { node: "n1".to_owned(), votes: true };
-        assert_eq!(asks(Protocol::Beat, &[1]), Ok(beats));
-        assert_eq!(asks(Protocol::Trunk, &[4]), Ok(SessionPurpose::Trunk { node: node() }));
-        assert_eq!(asks(Protocol::Image, &[4]), Ok(SessionPurpose::Image));
-        assert_eq!(asks(Protocol::Record, &[4]), Ok(SessionPurpose::Words { node: node() }));
+        assert_eq!(authorize(Protocol::Node, &[4]), Ok(SessionPurpose::Calls { node: node() }));
+        let beats = SessionPurpose::Heartbeats { node: node(), votes: false };
+        assert_eq!(authorize(Protocol::Beat, &[4]), Ok(beats));
+        let beats = SessionPurpose::Heartbeats { node: "n1".to_owned(), votes: true };
+        assert_eq!(authorize(Protocol::Beat, &[1]), Ok(beats));
+        assert_eq!(authorize(Protocol::Trunk, &[4]), Ok(SessionPurpose::Trunk { node: node() }));
+        assert_eq!(authorize(Protocol::Image, &[4]), Ok(SessionPurpose::Image));
+        assert_eq!(
+            authorize(Protocol::Record, &[4]),
+            Ok(SessionPurpose::CrashLog { node: node() })
+        );
     }
 
     #[tokio::test]
@@ -239,11 +249,11 @@ mod tests {
             [Protocol::Node, Protocol::Beat, Protocol::Trunk, Protocol::Image, Protocol::Record]
         {
             for key in [[7].as_slice(), &[]] {
-                assert_eq!(asks(protocol, key), Err(SessionRejection::Stranger), "{key:?}");
+                assert_eq!(authorize(protocol, key), Err(SessionRejection::UnknownNode), "{key:?}");
             }
         }
         for protocol in [Protocol::Meet, Protocol::Store] {
-            assert_eq!(asks(protocol, &[1]), Err(SessionRejection::Another));
+            assert_eq!(authorize(protocol, &[1]), Err(SessionRejection::UnsupportedProtocol));
         }
     }
 }

@@ -44,8 +44,8 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
 }
 
 /// Converts an informer event to changes of this node's pods.
-fn pods(node: &str, news: &InformerEvent) -> Vec<Change> {
-    match news {
+fn pods(node: &str, update: &InformerEvent) -> Vec<Change> {
+    match update {
         InformerEvent::All(records) => {
             let bound = records.iter().filter_map(|record| bound(node, record));
             vec![Change::AllPods(bound.collect())]
@@ -82,12 +82,12 @@ fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
 }
 
 /// Converts an informer event to changes that carry only names. The agent reads the objects itself.
-fn named(news: &InformerEvent, change: impl Fn(String, String) -> Change) -> Vec<Change> {
-    keys(news).map(|key| change(key.namespace, key.name)).collect()
+fn named(update: &InformerEvent, change: impl Fn(String, String) -> Change) -> Vec<Change> {
+    keys(update).map(|key| change(key.namespace, key.name)).collect()
 }
 
-fn keys(news: &InformerEvent) -> impl Iterator<Item = ObjectKey> {
-    let keys: Vec<&str> = match news {
+fn keys(update: &InformerEvent) -> impl Iterator<Item = ObjectKey> {
+    let keys: Vec<&str> = match update {
         InformerEvent::All(records) => records.iter().map(|record| &*record.key).collect(),
         InformerEvent::Changes(events) => events.iter().map(|event| &*event.key).collect(),
     };

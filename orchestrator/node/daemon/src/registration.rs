@@ -32,12 +32,12 @@ use podium_api::client::{ApiError, JoinRequest, SharedClient};
 pub(crate) use labels_and_taints::LabelsAndTaints;
 
 /// Status sync interval. Images and pressure rarely change, and checking is cheap.
-const LOOK: Duration = Duration::from_secs(10);
+const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while the objects cannot be written, at startup or without a leader.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Minimum change for which the boot time is rewritten. Clock drift stays below it for months, and uptime needs no more precision.
-const CLOCK_SET: Duration = Duration::from_secs(60);
+const BOOT_TIME_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix `Kubelet`.
 struct Pressure {
@@ -107,11 +107,11 @@ pub(crate) struct Registration {
     pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
     /// Labels and taints from hardware and config. Applied only once the config is committed, because the node cannot remove a taint.
     pub(crate) marks: LabelsAndTaints,
-    pub(crate) config_stays: watch::Receiver<bool>,
+    pub(crate) config_committed: watch::Receiver<bool>,
     /// Whether a cloud-controller-manager initializes the Node.
     pub(crate) in_cloud: bool,
     /// The current node problems, each reported as a condition.
-    pub(crate) findings: watch::Receiver<Vec<NodeProblem>>,
+    pub(crate) problems: watch::Receiver<Vec<NodeProblem>>,
     /// The path MTU to peers, if lower than the interface MTU.
     pub(crate) path_mtu: watch::Receiver<Option<u16>>,
 }
@@ -122,12 +122,12 @@ impl Registration {
         let mut pressure = NodePressure::default();
         loop {
             let facts = self.agent.node_facts().await;
-            self.tell(pressure, facts.pressure).await;
+            self.report_pressure(pressure, facts.pressure).await;
             pressure = facts.pressure;
             let wait = match self.write(&facts).await {
                 Ok(()) => {
                     registered.send_if_modified(|known| !std::mem::replace(known, true));
-                    LOOK
+                    SYNC_INTERVAL
                 }
                 Err(refusal) => {
                     tracing::debug!(%refusal, "this node is not registered yet");
@@ -139,15 +139,15 @@ impl Registration {
                 Ok(()) = self.addresses.changed() => {}
                 Ok(()) = self.os.changed() => {}
                 Ok(()) = self.store_key.changed() => {}
-                Ok(()) = self.config_stays.changed() => {}
-                Ok(()) = self.findings.changed() => {}
+                Ok(()) = self.config_committed.changed() => {}
+                Ok(()) = self.problems.changed() => {}
                 Ok(()) = self.path_mtu.changed() => {}
             }
         }
     }
 
     /// Reports pressure transitions on the console and as Events.
-    async fn tell(&self, before: NodePressure, now: NodePressure) {
+    async fn report_pressure(&self, before: NodePressure, now: NodePressure) {
         for change in pressure_changes(before, now) {
             if change.short {
                 tracing::warn!("{}", change.message);
@@ -155,7 +155,7 @@ impl Registration {
                 tracing::info!("{}", change.message);
             }
             let message = format!("Node {} status is now: {}", self.name, change.reason);
-            let notice = events::node_notice(&self.name, Severity::Normal, &change.reason, message);
+            let notice = events::node_event(&self.name, Severity::Normal, &change.reason, message);
             events::record(&self.client, &*self.clock, &notice).await;
         }
     }
@@ -166,7 +166,7 @@ impl Registration {
         let mut want = self.node(facts, &addresses);
         self.ensure(&node, &want).await?;
         // Apply taints before the Node becomes Ready and receives pods.
-        self.mark(&node).await?;
+        self.update_metadata(&node).await?;
         self.keep_times(&node, &mut want).await?;
         self.update_status(&node, want["status"].take()).await?;
         let machine = ObjectKey::new(resources::MACHINES, "", self.name.clone());
@@ -180,11 +180,11 @@ impl Registration {
         self.update_status(&machine, want["status"].take()).await
     }
 
-    async fn mark(&self, key: &ObjectKey) -> Result<(), ApiError> {
+    async fn update_metadata(&self, key: &ObjectKey) -> Result<(), ApiError> {
         let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
         let provided =
-            self.in_cloud && cloud_provider::provide(&mut node, &self.addresses.borrow());
-        let marked = *self.config_stays.borrow() && self.marks.put_on(&mut node);
+            self.in_cloud && cloud_provider::set_provided_ip(&mut node, &self.addresses.borrow());
+        let marked = *self.config_committed.borrow() && self.marks.apply(&mut node);
         if !provided && !marked {
             return Ok(());
         }
@@ -329,9 +329,9 @@ impl Registration {
             condition(which.condition, on, (&format!("Kubelet{reason}"), message))
         };
         let ready = condition("Ready", true, ("KubeletReady", "the node runs pods"));
-        let findings = self.findings.borrow();
+        let problems = self.problems.borrow();
         let found =
-            findings.iter().map(|it| condition(it.condition, true, (it.reason, &it.message)));
+            problems.iter().map(|it| condition(it.condition, true, (it.reason, &it.message)));
         PRESSURES.iter().map(pressure).chain(found).chain([ready]).collect()
     }
 
@@ -388,7 +388,7 @@ fn keep_boot(known: &Value, want: &mut Value) {
     let booted = |status: &Value| status["bootedAt"].as_str()?.parse::<Timestamp>().ok();
     if let (Some(before), Some(now)) = (booted(known), booted(want))
         && known["bootID"] == want["bootID"]
-        && now.duration_since(before).unsigned_abs() < CLOCK_SET
+        && now.duration_since(before).unsigned_abs() < BOOT_TIME_TOLERANCE
     {
         want["bootedAt"] = known["bootedAt"].clone();
     }

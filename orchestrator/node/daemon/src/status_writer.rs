@@ -72,7 +72,7 @@ fn key_of(pod: &PodRef) -> ObjectKey {
 fn sink_error(refusal: ApiError) -> SinkError {
     match refusal {
         refusal if refusal.is("NotFound") => SinkError::Gone,
-        refusal if refusal.may_pass() => SinkError::Unavailable(refusal.message),
+        refusal if refusal.is_transient() => SinkError::Unavailable(refusal.message),
         refusal => SinkError::Refused(refusal.message),
     }
 }

@@ -18,18 +18,18 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 /// Key lifetime, which bounds how long deleted data is recoverable from a disk. A rotation costs one snapshot and one log file.
-const LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
+const KEY_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Polling interval. The wall clock can be set, so the task does not sleep until a date.
-const LOOK: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval while the store retires a key, which takes a second or two.
-const LOOK_SOON: Duration = Duration::from_millis(250);
+const ROTATING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Inputs of the rotation decision.
 #[derive(Clone, Copy, Debug, Default)]
 struct RotationInputs {
     key: Option<KeyStatus>,
     /// The key number that an administrator requested, or 0.
-    asked: u64,
+    requested: u64,
     /// Whether the running version has passed boot assessment.
     blessed: bool,
     /// The feature level that all versions in the machine's slots read, if it has slots.
@@ -38,14 +38,14 @@ struct RotationInputs {
 }
 
 impl RotationInputs {
-    fn wants_a_key(self) -> bool {
+    fn needs_new_key(self) -> bool {
         let Some(key) = self.key else {
             let all_read = self.slots_read.is_some_and(|it| it >= FeatureLevel::ENCRYPTED.0);
-            return self.blessed && (all_read || self.asked > 0);
+            return self.blessed && (all_read || self.requested > 0);
         };
         // A future timestamp comes from a wrong clock, and would otherwise postpone rotation.
-        let is_old = key.made_seconds.abs_diff(self.now_seconds) >= LIFE.as_secs();
-        key.alone && (is_old || key.number < self.asked)
+        let is_old = key.made_seconds.abs_diff(self.now_seconds) >= KEY_LIFETIME.as_secs();
+        key.alone && (is_old || key.number < self.requested)
     }
 }
 
@@ -54,30 +54,34 @@ pub(crate) struct StoreKeyRotator {
     /// The name of the member's Machine.
     pub(crate) name: String,
     pub(crate) store: Arc<RaftStore>,
-    pub(crate) shelf: watch::Receiver<SlotInventory>,
+    pub(crate) slot_inventory: watch::Receiver<SlotInventory>,
     /// Whether STATE is encrypted.
     pub(crate) sealed: bool,
 }
 
 impl StoreKeyRotator {
     /// Runs the rotation loop and publishes the value for `Machine.status.storeKey`.
-    pub(crate) async fn run(mut self, told: watch::Sender<Option<StoreKey>>) -> ! {
+    pub(crate) async fn run(mut self, status_tx: watch::Sender<Option<StoreKey>>) -> ! {
         let own = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
         let mut machines = Informer::new(self.store.clone(), own.clone());
         loop {
             let facts = self.facts(&own);
-            if facts.wants_a_key() {
-                match self.store.rotate_key(facts.asked, facts.now_seconds).await {
+            if facts.needs_new_key() {
+                match self.store.rotate_key(facts.requested, facts.now_seconds).await {
                     Ok(()) => tracing::info!("rotated the store's encryption key"),
                     Err(error) => tracing::warn!("{:#}", anyhow::Error::new(error)),
                 }
             }
             let now = self.status();
-            let pause = if now.as_ref().is_some_and(|it| it.rotating) { LOOK_SOON } else { LOOK };
-            told.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            let pause = if now.as_ref().is_some_and(|it| it.rotating) {
+                ROTATING_POLL_INTERVAL
+            } else {
+                POLL_INTERVAL
+            };
+            status_tx.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
             tokio::select! {
                 _ = machines.next() => {}
-                Ok(()) = self.shelf.changed() => {}
+                Ok(()) = self.slot_inventory.changed() => {}
                 () = tokio::time::sleep(pause) => {}
             }
         }
@@ -94,13 +98,14 @@ impl StoreKeyRotator {
     fn facts(&self, own: &str) -> RotationInputs {
         let view = self.store.local();
         let machine = view.get(own).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
-        let asked = machine.and_then(|it| object::annotation(&it, STORE_KEY)?.parse::<u32>().ok());
-        let shelf = self.shelf.borrow();
+        let requested =
+            machine.and_then(|it| object::annotation(&it, STORE_KEY)?.parse::<u32>().ok());
+        let slot_inventory = self.slot_inventory.borrow();
         RotationInputs {
             key: self.store.key(),
-            asked: asked.map_or(0, u64::from),
-            blessed: shelf.running.blessed,
-            slots_read: shelf.store_level,
+            requested: requested.map_or(0, u64::from),
+            blessed: slot_inventory.running.blessed,
+            slots_read: slot_inventory.store_level,
             now_seconds: now_seconds(),
         }
     }
@@ -131,7 +136,7 @@ mod tests {
 
     #[test]
     fn first_key_needs_blessed_boot_and_compatible_slots_or_request() {
-        for (blessed, slots_read, asked, wanted) in [
+        for (blessed, slots_read, requested, wanted) in [
             (true, Some(3), 0, true),
             (true, Some(2), 0, false),
             (true, None, 0, false),
@@ -139,22 +144,23 @@ mod tests {
             (true, None, 1, true),
             (false, Some(2), 1, false),
         ] {
-            let facts = RotationInputs { blessed, slots_read, asked, ..RotationInputs::default() };
-            assert_eq!(facts.wants_a_key(), wanted, "{facts:?}");
+            let facts =
+                RotationInputs { blessed, slots_read, requested, ..RotationInputs::default() };
+            assert_eq!(facts.needs_new_key(), wanted, "{facts:?}");
         }
     }
 
     #[test]
     fn key_rotates_when_old_or_when_higher_number_is_requested() {
         let key = KeyStatus { number: 4, made_seconds: 100 * 86_400, alone: true };
-        let wants = |key, asked, day: u64| {
+        let wants = |key, requested, day: u64| {
             RotationInputs {
                 key: Some(key),
-                asked,
+                requested,
                 now_seconds: day * 86_400,
                 ..RotationInputs::default()
             }
-            .wants_a_key()
+            .needs_new_key()
         };
         assert!(!wants(key, 4, 129) && !wants(key, 0, 99));
         assert!(wants(key, 5, 100) && wants(key, 0, 130) && wants(key, 0, 1));

@@ -38,10 +38,10 @@ pub use peer_probes::ProbePeers;
 use slow_disk::DiskStatsReader;
 
 /// Check interval. Detection takes several checks and should complete within ten seconds.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Identical results needed to change state. Allows for a hotplugged device's driver to load and for a nameserver's recovery to prove
 /// stable.
-const LOOKS_ALIKE: u32 = 4;
+const DEBOUNCE_CHECKS: u32 = 4;
 
 /// A detected problem, reported as a Node condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,29 +76,30 @@ impl ProblemDetector {
     /// Runs the checks forever. Also notifies `found` when disk pressure changes, to trigger a Node status update.
     pub fn run(mut self, found: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut ticks = interval(LOOK.saturating_mul(self.factor));
+            let mut ticks = interval(CHECK_INTERVAL.saturating_mul(self.factor));
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let (partition, scratch) = self.state;
             let mut disk =
                 DiskStatsReader::open(Path::new("/sys"), &partition, scratch, self.factor);
             let mut bus = Bus::new(Path::new("/sys"));
             let (mut drivers, mut names) = (Debounced::default(), Debounced::default());
-            let mut suspicion = DiskFailureState::open(failing_disk::NOTE.into(), Instant::now());
+            let mut disk_failure =
+                DiskFailureState::open(failing_disk::STATE_FILE.into(), Instant::now());
             let mut was_full = false;
             loop {
                 ticks.tick().await;
-                self.neighbours.look().await;
-                let slow = disk.as_mut().and_then(|disk| disk.look(Instant::now()));
+                self.neighbours.probe().await;
+                let slow = disk.as_mut().and_then(|disk| disk.check(Instant::now()));
                 let error = self.store.as_ref().and_then(|store| store.disk_failure());
                 let dying =
                     error.as_deref().map(failing_disk::of_error).or_else(|| disk.as_ref()?.dying());
                 let all = [
                     self.neighbours.clock(),
                     slow,
-                    suspicion.see(dying, Instant::now()),
+                    disk_failure.observe(dying, Instant::now()),
                     self.neighbours.packets(),
-                    names.hear(dns_and_init::nameservers(&self.dns.upstreams())),
-                    drivers.see(missing_drivers::judge(&bus.without_driver())),
+                    names.observe_confirmed(dns_and_init::nameservers(&self.dns.upstreams())),
+                    drivers.observe(missing_drivers::to_problem(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
                 ];
                 let now: Vec<NodeProblem> = all.into_iter().flatten().collect();
@@ -106,14 +107,14 @@ impl ProblemDetector {
                 let stirs = std::mem::replace(&mut was_full, full) != full;
                 if stirs || *found.borrow() != now {
                     let before = found.send_replace(now.clone());
-                    say(&before, &now);
+                    log_transitions(&before, &now);
                 }
             }
         })
     }
 }
 
-fn say(before: &[NodeProblem], now: &[NodeProblem]) {
+fn log_transitions(before: &[NodeProblem], now: &[NodeProblem]) {
     for new in now.iter().filter(|it| !before.contains(it)) {
         tracing::warn!("{}: {}", new.condition, new.message);
     }
@@ -122,30 +123,30 @@ fn say(before: &[NodeProblem], now: &[NodeProblem]) {
     }
 }
 
-/// Debounces a result until it is identical [`LOOKS_ALIKE`] times in a row.
+/// Debounces a result until it is identical [`DEBOUNCE_CHECKS`] times in a row.
 #[derive(Debug, Default)]
 struct Debounced {
-    believed: Option<NodeProblem>,
+    confirmed: Option<NodeProblem>,
     last: Option<NodeProblem>,
     times: u32,
 }
 
 impl Debounced {
-    fn see(&mut self, seen: Option<NodeProblem>) -> Option<NodeProblem> {
+    fn observe(&mut self, seen: Option<NodeProblem>) -> Option<NodeProblem> {
         self.times = if seen == self.last { self.times.saturating_add(1) } else { 1 };
         self.last = seen;
-        if self.times == LOOKS_ALIKE {
-            self.believed.clone_from(&self.last);
+        if self.times == DEBOUNCE_CHECKS {
+            self.confirmed.clone_from(&self.last);
         }
-        self.believed.clone()
+        self.confirmed.clone()
     }
 
     /// Observes a result that its source has already confirmed, so a new problem is accepted immediately.
-    fn hear(&mut self, heard: Option<NodeProblem>) -> Option<NodeProblem> {
-        if self.believed.is_none() {
-            self.believed.clone_from(&heard);
+    fn observe_confirmed(&mut self, reported: Option<NodeProblem>) -> Option<NodeProblem> {
+        if self.confirmed.is_none() {
+            self.confirmed.clone_from(&reported);
         }
-        self.see(heard)
+        self.observe(reported)
     }
 }
 
@@ -157,13 +158,16 @@ mod tests {
     fn flapping_result_does_not_change_debounced_state() {
         let finding = NodeProblem { condition: "A", reason: "B", message: String::new() };
         let mut steady = Debounced::default();
-        let mut see = |seen: char| steady.see((seen == 'x').then(|| finding.clone())).is_some();
+        let mut observe =
+            |seen: char| steady.observe((seen == 'x').then(|| finding.clone())).is_some();
         let seen = "xxx.xxx.xxxx...x...x....";
-        let believed: String = seen.chars().map(|it| if see(it) { 'x' } else { '.' }).collect();
-        assert_eq!(believed, "...........xxxxxxxxxxxx.");
-        let mut hear = |it: char| steady.hear((it == 'x').then(|| finding.clone())).is_some();
-        let believed: String =
-            ".x..x....".chars().map(|it| if hear(it) { 'x' } else { '.' }).collect();
-        assert_eq!(believed, ".xxxxxxx.");
+        let confirmed: String =
+            seen.chars().map(|it| if observe(it) { 'x' } else { '.' }).collect();
+        assert_eq!(confirmed, "...........xxxxxxxxxxxx.");
+        let mut observe_confirmed =
+            |it: char| steady.observe_confirmed((it == 'x').then(|| finding.clone())).is_some();
+        let confirmed: String =
+            ".x..x....".chars().map(|it| if observe_confirmed(it) { 'x' } else { '.' }).collect();
+        assert_eq!(confirmed, ".xxxxxxx.");
     }
 }

@@ -32,11 +32,11 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 /// Check interval during boot assessment, short enough to catch brief outages.
-const TRIAL: Duration = Duration::from_secs(2);
+const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Check interval once the version is blessed.
-const USUAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout per probe. Probes run concurrently, so that PID 1 gets reports often enough.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A name that is in every API server's certificate.
 const API_NAME: &str = "kubernetes";
 
@@ -52,7 +52,7 @@ struct HealthSignals {
     /// The API responds at this machine's address.
     api: bool,
     /// Cluster DNS resolves names.
-    names: bool,
+    dns: bool,
     /// The Node is Ready.
     ready: bool,
     /// Store members respond, but none has a leader.
@@ -60,18 +60,18 @@ struct HealthSignals {
 }
 
 /// Derives the health from the first failed check.
-fn judge(signs: &HealthSignals) -> Health {
+fn evaluate(signals: &HealthSignals) -> Health {
     let wanted = [
-        (signs.caught_up, "the node has not synced the cluster state"),
-        (signs.programmed, "the node's data path is not programmed"),
-        (signs.overlay, "there is no route to pods on other nodes"),
-        (signs.api, "the API does not answer"),
-        (signs.names, "cluster DNS does not respond"),
-        (signs.ready, "the Node is not Ready"),
+        (signals.caught_up, "the node has not synced the cluster state"),
+        (signals.programmed, "the node's data path is not programmed"),
+        (signals.overlay, "there is no route to pods on other nodes"),
+        (signals.api, "the API does not answer"),
+        (signals.dns, "cluster DNS does not respond"),
+        (signals.ready, "the Node is not Ready"),
     ];
     match wanted.into_iter().find(|(there, _)| !there) {
         None => Health::Serving,
-        Some((_, what)) if signs.leaderless => {
+        Some((_, what)) if signals.leaderless => {
             Health::Leaderless(format!("{what}, and the cluster has no leader"))
         }
         Some((_, what)) => Health::Lacking(what.to_owned()),
@@ -88,7 +88,7 @@ pub struct HealthCheck {
     /// The machine directory, set when all components are running.
     pub directory: OnceLock<watch::Receiver<MachineDirectory>>,
     /// The heartbeat table, set when all components are running.
-    pub board: OnceLock<Arc<podium_uplink::heartbeat::HeartbeatTable>>,
+    pub heartbeats: OnceLock<Arc<podium_uplink::heartbeat::HeartbeatTable>>,
 }
 
 /// The node components that the self-check probes.
@@ -108,7 +108,7 @@ pub struct HealthSources {
     /// Probes the API as an external client.
     pub api: ApiProbe,
     /// The cluster DNS address.
-    pub names: SocketAddr,
+    pub dns: SocketAddr,
 }
 
 /// Probes the API at this machine's own address.
@@ -120,58 +120,60 @@ pub struct ApiProbe {
 
 /// Runs the self-check forever and publishes every result.
 pub fn run(
-    checkup: Arc<HealthCheck>,
+    health_check: Arc<HealthCheck>,
     slots: watch::Receiver<SlotsStatus>,
     factor: u32,
-    told: watch::Sender<Health>,
+    health_tx: watch::Sender<Health>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         loop {
-            told.send_replace(judge(&checkup.look(PATIENCE.saturating_mul(factor)).await));
+            health_tx.send_replace(evaluate(
+                &health_check.look(PROBE_TIMEOUT.saturating_mul(factor)).await,
+            ));
             let on_trial = {
                 let slots = slots.borrow();
                 slots.partition.is_some() && !slots.blessed
             };
-            tokio::time::sleep(if on_trial { TRIAL } else { USUAL }).await;
+            tokio::time::sleep(if on_trial { TRIAL_INTERVAL } else { CHECK_INTERVAL }).await;
         }
     })
 }
 
 impl HealthCheck {
-    async fn look(&self, patience: Duration) -> HealthSignals {
-        let signs = match self.parts.get() {
-            Some(parts) => parts.look(patience).await,
+    async fn look(&self, probe_timeout: Duration) -> HealthSignals {
+        let signals = match self.parts.get() {
+            Some(parts) => parts.check(probe_timeout).await,
             None => HealthSignals::default(),
         };
-        let leaderless = !signs.caught_up && self.is_leaderless(patience).await;
-        HealthSignals { leaderless, ..signs }
+        let leaderless = !signals.caught_up && self.is_leaderless(probe_timeout).await;
+        HealthSignals { leaderless, ..signals }
     }
 
-    async fn is_leaderless(&self, patience: Duration) -> bool {
+    async fn is_leaderless(&self, probe_timeout: Duration) -> bool {
         if let Some(store) = self.store.get() {
-            let others = timeout(patience, store.led()).await.unwrap_or_default();
+            let others = timeout(probe_timeout, store.led()).await.unwrap_or_default();
             return !others.is_empty() && others.into_values().all(|leads| !leads);
         }
         match self.parts.get() {
-            Some(parts) => parts.voters_are_leaderless(patience).await,
+            Some(parts) => parts.voters_are_leaderless(probe_timeout).await,
             None => false,
         }
     }
 }
 
 impl HealthSources {
-    async fn look(&self, patience: Duration) -> HealthSignals {
-        let view = timeout(patience, self.view());
-        let api = timeout(patience, self.api.answers());
-        let names = timeout(patience, names_answer(self.names));
-        let (view, api, names) = tokio::join!(view, api, names);
+    async fn check(&self, probe_timeout: Duration) -> HealthSignals {
+        let view = timeout(probe_timeout, self.view());
+        let api = timeout(probe_timeout, self.api.answers());
+        let dns = timeout(probe_timeout, dns_resolves(self.dns));
+        let (view, api, dns) = tokio::join!(view, api, dns);
         let view = view.ok().flatten();
         HealthSignals {
             caught_up: view.is_some(),
             programmed: view.as_ref().is_some_and(|it| is_programmed(it, self.progress.own())),
             overlay: *self.overlay.borrow(),
             api: matches!(api, Ok(Ok(true))),
-            names: matches!(names, Ok(Ok(true))),
+            dns: matches!(dns, Ok(Ok(true))),
             ready: view.as_ref().is_some_and(|view| is_ready(view, &self.name)),
             leaderless: false,
         }
@@ -180,16 +182,16 @@ impl HealthSources {
     /// The cluster state, if known to be current.
     async fn view(&self) -> Option<View> {
         match &self.mirror {
-            Some(mirror) => mirror.is_followed().then(|| mirror.local()),
+            Some(mirror) => mirror.is_synced().then(|| mirror.local()),
             None => self.state.read().await.ok(),
         }
     }
 
     /// Sends a no-op write to find out whether a voter reports that there is no leader.
-    async fn voters_are_leaderless(&self, patience: Duration) -> bool {
+    async fn voters_are_leaderless(&self, probe_timeout: Duration) -> bool {
         let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
         let step = Step::Patch { key, subresource: Some("status"), patch: json!({}) };
-        let asked = timeout(patience, self.client.call(step)).await;
+        let asked = timeout(probe_timeout, self.client.call(step)).await;
         matches!(asked, Ok(Err(refusal)) if refusal.code == 503 && !refusal.is(NO_VOTER))
     }
 }
@@ -241,21 +243,21 @@ impl ApiProbe {
 }
 
 /// DNS query header (RFC 1035, 4.1.1): an ID, recursion desired, one question.
-const QUESTION: [u8; 12] = [b'p', b'o', 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+const QUERY_HEADER: [u8; 12] = [b'p', b'o', 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
 const API_SERVICE: [&str; 5] = ["kubernetes", "default", "svc", "cluster", "local"];
 
 /// Resolves the `kubernetes` Service.
-async fn names_answer(server: SocketAddr) -> io::Result<bool> {
+async fn dns_resolves(server: SocketAddr) -> io::Result<bool> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
     socket.connect(server).await?;
-    socket.send(&question(&API_SERVICE)).await?;
+    socket.send(&build_query(&API_SERVICE)).await?;
     let mut answer = [0; 512];
     let length = socket.recv(&mut answer).await?;
     Ok(is_answered(answer.get(..length).unwrap_or_default()))
 }
 
-fn question(labels: &[&str]) -> Vec<u8> {
-    let mut bytes = QUESTION.to_vec();
+fn build_query(labels: &[&str]) -> Vec<u8> {
+    let mut bytes = QUERY_HEADER.to_vec();
     for label in labels {
         bytes.push(label.len() as u8);
         bytes.extend_from_slice(label.as_bytes());
@@ -269,7 +271,7 @@ fn question(labels: &[&str]) -> Vec<u8> {
 fn is_answered(answer: &[u8]) -> bool {
     match answer {
         [one, two, flags, code, _, _, records @ ..] if records.len() >= 6 => {
-            [*one, *two] == QUESTION[..2]
+            [*one, *two] == QUERY_HEADER[..2]
                 && flags & 0x80 != 0
                 && code & 0x0f == 0
                 && records[..2] != [0, 0]
@@ -292,7 +294,7 @@ mod tests {
         programmed: true,
         overlay: true,
         api: true,
-        names: true,
+        dns: true,
         ready: true,
         leaderless: false,
     };
@@ -301,7 +303,7 @@ mod tests {
     fn health_reports_first_failure_and_distinguishes_leaderless() {
         let lacking = |what: &str| Health::Lacking(what.to_owned());
         let leaderless = "the node has not synced the cluster state, and the cluster has no leader";
-        for (signs, health) in [
+        for (signals, health) in [
             (SERVING, Health::Serving),
             (HealthSignals::default(), lacking("the node has not synced the cluster state")),
             (
@@ -313,11 +315,11 @@ mod tests {
                 lacking("there is no route to pods on other nodes"),
             ),
             (
-                HealthSignals { api: false, names: false, ..SERVING },
+                HealthSignals { api: false, dns: false, ..SERVING },
                 lacking("the API does not answer"),
             ),
             (
-                HealthSignals { names: false, ready: false, ..SERVING },
+                HealthSignals { dns: false, ready: false, ..SERVING },
                 lacking("cluster DNS does not respond"),
             ),
             (HealthSignals { ready: false, ..SERVING }, lacking("the Node is not Ready")),
@@ -326,7 +328,7 @@ mod tests {
                 Health::Leaderless(leaderless.to_owned()),
             ),
         ] {
-            assert_eq!(judge(&signs), health, "{signs:?}");
+            assert_eq!(evaluate(&signals), health, "{signals:?}");
         }
     }
 
@@ -348,7 +350,7 @@ mod tests {
                 (asked[2], asked[3], asked[7]) = (flags, code, records);
                 server.send_to(&asked[..length], from).await.expect("sent");
             };
-            let (found, ()) = tokio::join!(names_answer(address), serve);
+            let (found, ()) = tokio::join!(dns_resolves(address), serve);
             assert_eq!(found.expect("an answer"), answered, "{flags:x} {code:x} {records}");
         }
     }
@@ -390,14 +392,14 @@ mod tests {
         let authority =
             Arc::new(CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made"));
         let own = IpAddr::from(Ipv4Addr::LOCALHOST);
-        let names = ServerNames {
+        let dns = ServerNames {
             node: "n1".to_owned(),
             machine: vec![own],
             others: Vec::new(),
             other_addresses: Vec::new(),
             service: Ipv4Addr::new(10, 96, 0, 1),
         };
-        let shown = ServingCertificate::start(Arc::clone(&authority), watch::channel(names).1)
+        let shown = ServingCertificate::start(Arc::clone(&authority), watch::channel(dns).1)
             .expect("shown");
         let config = rustls::ServerConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),
@@ -427,17 +429,17 @@ mod tests {
             let _ = acceptor.accept(stream).await;
         });
         let addresses = watch::channel(vec![own]).1;
-        let door = |authority: &CertificateAuthority| {
+        let probe = |authority: &CertificateAuthority| {
             ApiProbe::new(
-                watch::channel(PublishedKeys::at_first(&authority.pem())).1,
+                watch::channel(PublishedKeys::initial(&authority.pem())).1,
                 addresses.clone(),
                 port,
             )
         };
-        let api = door(&authority);
+        let api = probe(&authority);
         assert!(api.answers().await.expect("an answer"));
         assert!(!api.answers().await.expect("an answer"));
         let another = CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made");
-        assert!(door(&another).answers().await.is_err());
+        assert!(probe(&another).answers().await.is_err());
     }
 }

@@ -23,19 +23,19 @@ use podium_types::Severity;
 pub use peer_to_peer_pull::PeerSelector;
 
 /// Image GC interval. A few concurrent pulls can fill a small disk in minutes.
-const LOOK: Duration = Duration::from_secs(60);
+const GC_INTERVAL: Duration = Duration::from_secs(60);
 /// Image GC interval after a failed collection, which limits repeated warnings.
-const LOOK_AGAIN: Duration = Duration::from_secs(300);
+const GC_FAILED_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The images of this machine.
 pub struct LocalImages {
     images: Images,
-    neighbourhood: Arc<PeerSelector>,
+    peer_selector: Arc<PeerSelector>,
 }
 
 impl LocalImages {
-    pub fn new(images: Images, neighbourhood: PeerSelector) -> Self {
-        Self { images, neighbourhood: Arc::new(neighbourhood) }
+    pub fn new(images: Images, peer_selector: PeerSelector) -> Self {
+        Self { images, peer_selector: Arc::new(peer_selector) }
     }
 }
 
@@ -70,7 +70,7 @@ impl ImageStore for LocalImages {
                 let image = if attempt.is_some() {
                     self.images.pull(&reference, &Platform::host(), attempt).await
                 } else {
-                    let neighbours = self.neighbourhood.having(&reference).await;
+                    let neighbours = self.peer_selector.peers_with(&reference).await;
                     self.images.pull_among(&reference, &Platform::host(), &neighbours).await
                 };
                 match image {
@@ -133,16 +133,16 @@ impl ImageCollection {
             };
             let mut collector = Collector::new(self.images.clone(), Thresholds::default(), in_use);
             loop {
-                let mut wait = LOOK;
+                let mut wait = GC_INTERVAL;
                 if self.agent.images_in_use().is_some() {
                     let space = || self.images.disk_space();
                     let seen = collector.look(space, self.clock.now().monotonic).await;
-                    if let Some((reason, message)) = trouble(seen) {
+                    if let Some((reason, message)) = gc_failure(seen) {
                         tracing::warn!("{message}");
                         let notice =
-                            events::node_notice(&self.name, Severity::Warning, reason, message);
+                            events::node_event(&self.name, Severity::Warning, reason, message);
                         events::record(&self.client, &*self.clock, &notice).await;
-                        wait = LOOK_AGAIN;
+                        wait = GC_FAILED_INTERVAL;
                     }
                 }
                 tokio::time::sleep(wait).await;
@@ -152,7 +152,7 @@ impl ImageCollection {
 }
 
 /// The Event for a failed collection, with the kubelet's reasons.
-fn trouble(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
+fn gc_failure(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
     match seen {
         Ok(None) => None,
         Ok(Some(Shortage { disk, freed_bytes })) => {

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 pub const PIECE_BYTES: usize = 128 * 1024;
 const FRAME_BYTES: usize = 1024;
 /// Timeout for one frame or chunk.
-const PATIENCE: Duration = Duration::from_secs(30);
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum chunks read but not yet sent.
 const PIECES_WAITING: usize = 2;
 
@@ -44,15 +44,15 @@ pub struct LocalBlob<R> {
 }
 
 /// Requests a blob. Returns its length and the session to read it from.
-pub async fn ask<S>(mut session: S, digest: &str) -> Result<(u64, S), String>
+pub async fn request_blob<S>(mut session: S, digest: &str) -> Result<(u64, S), String>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let asked = async {
-        frame::say(&mut session, &BlobRequest { digest: digest.to_owned() }, PATIENCE).await?;
-        frame::hear(&mut session, FRAME_BYTES, PATIENCE).await
+    let exchange = async {
+        frame::send(&mut session, &BlobRequest { digest: digest.to_owned() }, IO_TIMEOUT).await?;
+        frame::receive(&mut session, FRAME_BYTES, IO_TIMEOUT).await
     };
-    match asked.await.map_err(|error: FrameError| error.to_string())? {
+    match exchange.await.map_err(|error: FrameError| error.to_string())? {
         BlobResponse::Here { bytes } => Ok((bytes, session)),
         BlobResponse::NotHere => {
             Err("the peer does not have the image or is busy serving other peers".to_owned())
@@ -70,16 +70,16 @@ where
     R: Read + Send + 'static,
     F: Future<Output = Option<LocalBlob<R>>>,
 {
-    let BlobRequest { digest } = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await?;
+    let BlobRequest { digest } = frame::receive(&mut session, FRAME_BYTES, IO_TIMEOUT).await?;
     let Some(LocalBlob { bytes, file }) = find(digest).await else {
-        return frame::say(&mut session, &BlobResponse::NotHere, PATIENCE).await;
+        return frame::send(&mut session, &BlobResponse::NotHere, IO_TIMEOUT).await;
     };
-    frame::say(&mut session, &BlobResponse::Here { bytes }, PATIENCE).await?;
+    frame::send(&mut session, &BlobResponse::Here { bytes }, IO_TIMEOUT).await?;
     let (pieces, mut waiting) = mpsc::channel(PIECES_WAITING);
     let reading = tokio::task::spawn_blocking(move || read(file.take(bytes), &pieces));
     while let Some(piece) = waiting.recv().await {
-        let sent = timeout(PATIENCE, session.write_all(&piece)).await;
-        sent.map_err(|_| FrameError::Slow(PATIENCE))??;
+        let sent = timeout(IO_TIMEOUT, session.write_all(&piece)).await;
+        sent.map_err(|_| FrameError::Slow(IO_TIMEOUT))??;
     }
     reading.await.map_err(io::Error::from)??;
     session.flush().await?;
@@ -112,11 +112,11 @@ mod tests {
             let (here, there) = duplex(4096);
             let held = io::Cursor::new(content.clone());
             let bytes = content.len() as u64;
-            let find = move |asked: String| async move {
-                (asked == "sha256:1").then_some(LocalBlob { bytes, file: held })
+            let find = move |exchange: String| async move {
+                (exchange == "sha256:1").then_some(LocalBlob { bytes, file: held })
             };
             let serving = tokio::spawn(serve(there, find));
-            match ask(here, digest).await {
+            match request_blob(here, digest).await {
                 Ok((length, mut session)) => {
                     let mut got = Vec::new();
                     session.read_to_end(&mut got).await.expect("read");
@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn blob_protocol_encoding_is_stable() {
         let bytes = |value: &BlobResponse| postcard::to_stdvec(value).expect("bytes");
-        let ask = BlobRequest { digest: "ab".to_owned() };
-        assert_eq!(postcard::to_stdvec(&ask).expect("bytes"), [2, b'a', b'b']);
+        let request_blob = BlobRequest { digest: "ab".to_owned() };
+        assert_eq!(postcard::to_stdvec(&request_blob).expect("bytes"), [2, b'a', b'b']);
         assert_eq!(bytes(&BlobResponse::Here { bytes: 300 }), [0, 0xac, 2]);
         assert_eq!(bytes(&BlobResponse::NotHere), [1]);
     }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::peer_to_peer_protocol;
 
 /// Timeout for querying a voter, so that a slow voter does not delay pulls.
-const PATIENCE: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Selects the peers to fetch layers from.
 pub struct PeerSelector {
@@ -32,21 +32,21 @@ pub struct PeerSelector {
 
 impl PeerSelector {
     /// Returns peers that have the image. A worker that caches only trimmed Nodes queries a voter.
-    pub(super) async fn having(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn LayerPeer>> {
+    pub(super) async fn peers_with(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn LayerPeer>> {
         let image = image.to_string();
         let mut names = lenders(&self.state.local(), &self.name, &image);
         if names.is_empty() {
-            names = timeout(PATIENCE, self.client.lenders(&image)).await.unwrap_or_default();
+            names = timeout(QUERY_TIMEOUT, self.client.lenders(&image)).await.unwrap_or_default();
         }
         let machine =
-            |name| -> Box<dyn LayerPeer> { Box::new(Machine { name, among: Arc::clone(self) }) };
+            |name| -> Box<dyn LayerPeer> { Box::new(Machine { name, selector: Arc::clone(self) }) };
         names.into_iter().map(machine).collect()
     }
 }
 
 struct Machine {
     name: String,
-    among: Arc<PeerSelector>,
+    selector: Arc<PeerSelector>,
 }
 
 impl LayerPeer for Machine {
@@ -55,10 +55,11 @@ impl LayerPeer for Machine {
         digest: &'a Digest,
     ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>> {
         Box::pin(async move {
-            let PeerSelector { peers, directory, .. } = &*self.among;
+            let PeerSelector { peers, directory, .. } = &*self.selector;
             let session =
                 peer_session::open(peers, directory, &self.name, Protocol::Image).await.ok()?;
-            let (_, layer) = peer_to_peer_protocol::ask(session, digest.as_str()).await.ok()?;
+            let (_, layer) =
+                peer_to_peer_protocol::request_blob(session, digest.as_str()).await.ok()?;
             Some(Box::new(layer) as Box<dyn AsyncRead + Send + Unpin>)
         })
     }

@@ -28,20 +28,20 @@ pub struct NodeAllocatable {
 ///
 /// # Errors
 /// Rejects the pod for insufficient resources, or otherwise for a host port conflict.
-pub fn admit(pod: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
+pub fn admit(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     let Some(spec) = &pod.spec else { return Ok(()) };
-    fits(pod, room)?;
-    ports_free(spec, room)
+    fits(pod, node)?;
+    ports_free(spec, node)
 }
 
-fn fits(pod: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
-    let most = room.allocatable.get("pods");
-    let pods = i64::try_from(room.used.pods).unwrap_or(i64::MAX);
-    if most > 0 && pods >= most {
-        return Err(out_of("pods", 1, pods, most));
+fn fits(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
+    let max_pods = node.allocatable.get("pods");
+    let pods = i64::try_from(node.used.pods).unwrap_or(i64::MAX);
+    if max_pods > 0 && pods >= max_pods {
+        return Err(out_of("pods", 1, pods, max_pods));
     }
     for (name, requested) in pod_requests(pod).iter().filter(|(name, _)| !is_extended(name)) {
-        let (used, capacity) = (room.used.requests.get(name), room.allocatable.get(name));
+        let (used, capacity) = (node.used.requests.get(name), node.allocatable.get(name));
         if requested > 0 && requested > capacity.saturating_sub(used) {
             return Err(out_of(name, requested, used, capacity));
         }
@@ -69,14 +69,14 @@ pub fn is_machine_port(protocol: &str, port: i32) -> bool {
     MACHINE_PORTS.contains(&(protocol, port))
 }
 
-fn ports_free(spec: &PodSpec, room: &NodeAllocatable) -> Result<(), Rejection> {
-    let mut led_away = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));
-    if let Some(own) = led_away.find(|it| is_machine_port(&it.protocol, it.port)) {
+fn ports_free(spec: &PodSpec, node: &NodeAllocatable) -> Result<(), Rejection> {
+    let mut forwarded = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));
+    if let Some(own) = forwarded.find(|it| is_machine_port(&it.protocol, it.port)) {
         let message = format!("hostPort {}/{} is the machine's own", own.port, own.protocol);
         return Err(Rejection { reason: "NodePorts".to_owned(), message });
     }
     let taken = |port: &crate::resources::HostPort| {
-        room.used.host_ports.keys().any(|other| other.conflicts(port))
+        node.used.host_ports.keys().any(|other| other.conflicts(port))
     };
     if host_ports(spec).iter().any(taken) {
         return Err(Rejection {
@@ -100,7 +100,7 @@ mod tests {
         serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).expect("a pod")
     }
 
-    fn room(others: &[Pod]) -> NodeAllocatable {
+    fn node(others: &[Pod]) -> NodeAllocatable {
         let list = [("cpu", "1"), ("memory", "1Gi"), ("pods", "3")];
         let list: BTreeMap<_, _> = list
             .into_iter()
@@ -117,9 +117,9 @@ mod tests {
     fn admission_rejection_names_the_insufficient_resource() {
         let half =
             pod(json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "600m"}}}]}));
-        assert_eq!(admit(&half, &room(&[])), Ok(()));
+        assert_eq!(admit(&half, &node(&[])), Ok(()));
         let refusal =
-            admit(&half, &room(std::slice::from_ref(&half))).expect_err("two times 600m in 1");
+            admit(&half, &node(std::slice::from_ref(&half))).expect_err("two times 600m in 1");
         assert_eq!(refusal.reason, "OutOfcpu");
         assert_eq!(
             refusal.message,
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn pod_beyond_max_pods_is_rejected() {
         let small = pod(json!({"containers": [{"name": "c"}]}));
-        let refusal = admit(&small, &room(&[small.clone(), small.clone(), small.clone()]))
+        let refusal = admit(&small, &node(&[small.clone(), small.clone(), small.clone()]))
             .expect_err("a fourth pod");
         assert_eq!(refusal.reason, "OutOfpods");
     }
@@ -140,9 +140,9 @@ mod tests {
         let web = pod(
             json!({"containers": [{"name": "c", "ports": [{"containerPort": 80, "hostPort": 80}]}]}),
         );
-        assert_eq!(admit(&web, &room(&[])), Ok(()));
+        assert_eq!(admit(&web, &node(&[])), Ok(()));
         assert_eq!(
-            admit(&web, &room(std::slice::from_ref(&web))).expect_err("port 80 twice").reason,
+            admit(&web, &node(std::slice::from_ref(&web))).expect_err("port 80 twice").reason,
             "NodePorts"
         );
     }
@@ -153,7 +153,7 @@ mod tests {
             let port = json!({"containerPort": 80, "hostPort": number, "hostIP": address, "protocol": protocol});
             pod(json!({"containers": [{"name": "c", "ports": [port]}]}))
         };
-        let room = room(&[with(80, "192.0.2.7", "TCP")]);
+        let room = node(&[with(80, "192.0.2.7", "TCP")]);
         assert_eq!(admit(&with(80, "192.0.2.8", "TCP"), &room), Ok(()));
         assert_eq!(admit(&with(80, "192.0.2.7", "UDP"), &room), Ok(()));
         for other in [with(80, "0.0.0.0", "TCP"), with(6443, "", "TCP")] {

@@ -20,15 +20,16 @@ pub(super) struct Bounds {
 impl Bounds {
     /// The restart backoff bounds from the pod's annotations, with defaults from [`RESTART`] where they are compatible.
     pub(super) fn of_crashes(pod: &Pod) -> Self {
-        let said = |key: &str| restart_delay::parse(pod.metadata.annotations.as_ref()?.get(key)?);
-        let first = said(restart_delay::FIRST).unwrap_or(RESTART.first);
-        let longest = said(restart_delay::LONGEST).unwrap_or(RESTART.longest.max(first));
+        let annotated =
+            |key: &str| restart_delay::parse(pod.metadata.annotations.as_ref()?.get(key)?);
+        let first = annotated(restart_delay::FIRST).unwrap_or(RESTART.first);
+        let longest = annotated(restart_delay::LONGEST).unwrap_or(RESTART.longest.max(first));
         Self { first: first.min(longest), longest }
     }
 }
 
 /// Run time after which a crash is not attributed to misconfiguration. One start per such period is a negligible load.
-pub(super) const RAN_WELL: Duration = Duration::from_secs(60);
+pub(super) const HEALTHY_RUN: Duration = Duration::from_secs(60);
 
 /// Backoff for container restarts and image pulls, as in Kubernetes. Ten seconds protect the registry and the node, and five minutes bound
 /// the wait after a fix.
@@ -62,7 +63,7 @@ impl BackOff {
     #[must_use]
     pub(super) fn wait_until(&self, failed_at: Duration) -> Option<Duration> {
         let (delay, raised_at) = self.current?;
-        if self.forgotten(failed_at, raised_at) {
+        if self.has_expired(failed_at, raised_at) {
             None
         } else {
             Some(failed_at.saturating_add(delay))
@@ -72,7 +73,7 @@ impl BackOff {
     /// Records a new attempt and increases the next delay.
     pub(super) fn raise(&mut self, failed_at: Duration, now: Duration) {
         let delay = match self.current {
-            Some((delay, raised_at)) if !self.forgotten(failed_at, raised_at) => {
+            Some((delay, raised_at)) if !self.has_expired(failed_at, raised_at) => {
                 delay.saturating_mul(2).min(self.bounds.longest)
             }
             Some(_) | None => self.bounds.first,
@@ -81,12 +82,12 @@ impl BackOff {
     }
 
     /// Records an attempt after a healthy run. Delays restart from a tenth of the initial delay.
-    pub(super) fn forgive(&mut self, now: Duration) {
+    pub(super) fn reset_after_healthy_run(&mut self, now: Duration) {
         self.current = Some((Duration::from_secs(self.bounds.first.as_secs().div_ceil(10)), now));
     }
 
     /// Changes the bounds.
-    pub(super) fn bound(&mut self, bounds: Bounds) {
+    pub(super) fn set_bounds(&mut self, bounds: Bounds) {
         self.bounds = bounds;
         self.current = self.current.map(|(delay, at)| (delay.min(bounds.longest), at));
     }
@@ -103,8 +104,8 @@ impl BackOff {
     }
 
     /// Whether the backoff has expired: more than twice the longer of the maximum delay and the healthy run time has passed.
-    fn forgotten(&self, failed_at: Duration, raised_at: Duration) -> bool {
-        failed_at.saturating_sub(raised_at) > self.bounds.longest.max(RAN_WELL).saturating_mul(2)
+    fn has_expired(&self, failed_at: Duration, raised_at: Duration) -> bool {
+        failed_at.saturating_sub(raised_at) > self.bounds.longest.max(HEALTHY_RUN).saturating_mul(2)
     }
 }
 

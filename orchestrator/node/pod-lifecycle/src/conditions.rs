@@ -107,7 +107,7 @@ impl PodLifecycle {
                 message: None,
             };
         }
-        let incomplete = self.names(|known| !known.has_prepared());
+        let incomplete = self.names(|known| !known.is_initialized());
         if incomplete.is_empty() {
             ConditionState::yes()
         } else {
@@ -143,7 +143,7 @@ impl PodLifecycle {
         if matches!(self.stage, Stage::Stopping(_)) && self.intent < Intent::Delete {
             return ConditionState::no("PodStopping", None);
         }
-        let texts: Vec<_> = self.open_gates().collect();
+        let texts: Vec<_> = self.unsatisfied_gates().collect();
         if texts.is_empty() {
             ConditionState::yes()
         } else {
@@ -152,7 +152,7 @@ impl PodLifecycle {
     }
 
     /// Messages for the unsatisfied readiness gates.
-    fn open_gates(&self) -> impl Iterator<Item = String> {
+    fn unsatisfied_gates(&self) -> impl Iterator<Item = String> {
         let gates =
             self.spec().and_then(|spec| spec.readiness_gates.as_deref()).unwrap_or_default();
         let conditions = self
@@ -176,10 +176,10 @@ impl PodLifecycle {
         })
     }
 
-    fn names(&self, such: fn(&Container) -> bool) -> Vec<&str> {
+    fn names(&self, predicate: fn(&Container) -> bool) -> Vec<&str> {
         self.containers
             .iter()
-            .filter(|known| such(known))
+            .filter(|known| predicate(known))
             .map(|known| known.name.as_str())
             .collect()
     }

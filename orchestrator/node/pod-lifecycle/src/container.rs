@@ -92,7 +92,7 @@ pub(super) enum State {
         issued: bool,
     },
     /// The runtime could not create the container. Retried at `retry_at`.
-    Refused {
+    CreateFailed {
         reason: &'static str,
         message: String,
         retry_at: Duration,
@@ -130,7 +130,7 @@ pub(super) struct Container {
     pub(super) role: ContainerRole,
     pub(super) state: State,
     /// True once a sidecar has started in this sandbox. Later containers then no longer wait for it, even if it exits.
-    pub(super) came_up: bool,
+    pub(super) has_started: bool,
     /// The attempt that the next instance gets.
     pub(super) next: u32,
     /// The attempt of the newest instance that exists or existed: the restart count.
@@ -153,7 +153,7 @@ impl Container {
             name: spec.name.clone(),
             role,
             state: State::Waiting,
-            came_up: false,
+            has_started: false,
             next: 0,
             newest: 0,
             ended: None,
@@ -199,8 +199,8 @@ impl Container {
     }
 
     /// Applies the pod's restart backoff bounds, including to a wait in progress.
-    pub(super) fn bound_crashes(&mut self, bounds: Bounds) {
-        self.crash.bound(bounds);
+    pub(super) fn set_crash_bounds(&mut self, bounds: Bounds) {
+        self.crash.set_bounds(bounds);
         if let State::CrashLoop { failed_at, until, delay } = &mut self.state {
             *delay = bounds.longest.min(*delay);
             *until = failed_at.saturating_add(*delay);
@@ -220,7 +220,7 @@ impl Container {
             | State::PullFailed { .. }
             | State::PullBackOff { .. }
             | State::Fetched
-            | State::Refused { .. }
+            | State::CreateFailed { .. }
             | State::CrashLoop { .. }
             | State::Done => None,
         }
@@ -237,7 +237,7 @@ impl Container {
     }
 
     /// Whether the container is still starting and so blocks later containers.
-    pub(super) fn holds_up_the_next(&self) -> bool {
+    pub(super) fn blocks_next(&self) -> bool {
         match &self.state {
             State::Inspecting
             | State::Pulling
@@ -247,7 +247,7 @@ impl Container {
             State::Waiting
             | State::PullFailed { .. }
             | State::PullBackOff { .. }
-            | State::Refused { .. }
+            | State::CreateFailed { .. }
             | State::Running { .. }
             | State::Stopping { .. }
             | State::CrashLoop { .. }
@@ -256,10 +256,10 @@ impl Container {
     }
 
     /// Whether the container has completed its part of pod initialization.
-    pub(super) fn has_prepared(&self) -> bool {
+    pub(super) fn is_initialized(&self) -> bool {
         match self.role {
             ContainerRole::Init => self.succeeded(),
-            ContainerRole::Sidecar => self.came_up,
+            ContainerRole::Sidecar => self.has_started,
             ContainerRole::Main | ContainerRole::Ephemeral => true,
         }
     }
@@ -299,7 +299,7 @@ impl Container {
             | State::PullBackOff { .. }
             | State::Fetched
             | State::Starting { .. }
-            | State::Refused { .. }
+            | State::CreateFailed { .. }
             | State::CrashLoop { .. } => Readiness { started: false, ready: false },
         }
     }
@@ -308,7 +308,7 @@ impl Container {
     pub(super) fn next_wake(&self) -> Option<Duration> {
         match &self.state {
             State::PullFailed { until, .. } | State::CrashLoop { until, .. } => Some(*until),
-            State::PullBackOff { retry_at, .. } | State::Refused { retry_at, .. } => {
+            State::PullBackOff { retry_at, .. } | State::CreateFailed { retry_at, .. } => {
                 Some(*retry_at)
             }
             State::Running { probes, .. } => probes.next_wake(),

@@ -24,8 +24,8 @@ impl PodLifecycle {
     }
 
     /// The termination reason to use if the exit code alone would hide the disruption.
-    pub(super) fn cut_short(&self, index: usize, code: i32) -> Option<&'static str> {
-        if self.is_halted(index) && !self.runs_again(index, code, true) {
+    pub(super) fn disruption_reason(&self, index: usize, code: i32) -> Option<&'static str> {
+        if self.is_halted(index) && !self.should_restart(index, code, true) {
             return Some(SHUT_DOWN);
         }
         let is_evicted = self.verdict.as_ref().is_some_and(|it| it.reason == EVICTED);
@@ -33,7 +33,7 @@ impl PodLifecycle {
     }
 
     /// Fails the pod if the node interrupted one of its containers, even before a process restart.
-    pub(super) fn note_disruption(&mut self) {
+    pub(super) fn fail_if_disrupted(&mut self) {
         if self.verdict.is_some() {
             return;
         }
@@ -52,6 +52,6 @@ impl PodLifecycle {
 
     /// The termination reason, if the cause lies with the node and not the pod.
     pub(super) fn disruption(&self) -> Option<&Rejection> {
-        self.verdict.as_ref().filter(|it| it.reason == TERMINATED || eviction::is_for_node(it))
+        self.verdict.as_ref().filter(|it| it.reason == TERMINATED || eviction::is_node_pressure(it))
     }
 }

@@ -50,7 +50,7 @@ fn as_container(added: &EphemeralContainer) -> core::Container {
 
 impl PodLifecycle {
     /// Adds new ephemeral containers from the spec, unless the pod is terminating.
-    pub(super) fn note_ephemeral(&mut self) {
+    pub(super) fn add_ephemeral_containers(&mut self) {
         if self.intent >= Intent::Finish {
             return;
         }

@@ -26,14 +26,14 @@ const FREE_FILES_PERCENT: u64 = 5;
 
 /// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet instead continues until no
 /// pods remain.
-const WORTH_PERCENT: u64 = 1;
+const MIN_USAGE_PERCENT: u64 = 1;
 
 /// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the disk. The kubelet's
 /// pressure transition period.
-const PRESSURE_STAYS: Duration = Duration::from_secs(300);
+const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 
 /// Time for an evicted pod to free its space before the next eviction. The kubelet's cleanup timeout.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pods at or above this priority are system-critical and are never evicted.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
@@ -61,7 +61,7 @@ enum DiskResource {
 impl Disk {
     /// Whether the disk is below an eviction threshold.
     #[must_use]
-    pub fn is_short(&self) -> bool {
+    pub fn has_pressure(&self) -> bool {
         self.shortage().is_some()
     }
 
@@ -108,7 +108,7 @@ pub struct PodDiskUsage<'a> {
 
 /// The status reason of evicted pods.
 pub(crate) const EVICTED: &str = "Evicted";
-const NODE_IS_SHORT: &str = "The node was low on resource";
+const NODE_LOW_MESSAGE: &str = "The node was low on resource";
 
 /// An eviction decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,9 +133,9 @@ pub fn is_limited(pod: &Pod) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct Evictions {
     /// The time of the last disk-pressure eviction.
-    relieved_at: Option<Duration>,
+    last_eviction_at: Option<Duration>,
     /// Eviction times of pods that still hold disk space, keyed by UID.
-    leaving: BTreeMap<String, Duration>,
+    evicting: BTreeMap<String, Duration>,
 }
 
 impl Evictions {
@@ -147,44 +147,44 @@ impl Evictions {
         disk: Disk,
         residents: &[PodDiskUsage<'_>],
     ) -> Vec<Eviction> {
-        self.leaving.retain(|uid, _| residents.iter().any(|resident| uid_of(resident.pod) == uid));
+        self.evicting.retain(|uid, _| residents.iter().any(|resident| uid_of(resident.pod) == uid));
         let evictable = |it: &&PodDiskUsage<'_>| {
-            !is_critical(it.pod) && !self.leaving.contains_key(uid_of(it.pod))
+            !is_critical(it.pod) && !self.evicting.contains_key(uid_of(it.pod))
         };
         let stay: Vec<_> = residents.iter().filter(evictable).collect();
         let over = stay.iter().filter_map(|it| Some(eviction(it.pod, over_limit(it)?)));
         let mut decided: Vec<_> = over.collect();
-        let is_awaited = |since: &Duration| now.saturating_sub(*since) < PATIENCE;
+        let is_awaited = |since: &Duration| now.saturating_sub(*since) < CLEANUP_TIMEOUT;
         if let Some(short) = disk.shortage()
             && decided.is_empty()
-            && !self.leaving.values().any(is_awaited)
+            && !self.evicting.values().any(is_awaited)
         {
             let worth = match short {
-                DiskResource::Bytes => part(disk.bytes, WORTH_PERCENT),
-                DiskResource::Files => part(disk.files, WORTH_PERCENT),
+                DiskResource::Bytes => part(disk.bytes, MIN_USAGE_PERCENT),
+                DiskResource::Files => part(disk.files, MIN_USAGE_PERCENT),
             };
             let helpful = stay.into_iter().filter(|resident| held(resident, short) >= worth);
             let first = helpful.min_by_key(|resident| rank(resident, short));
             if let Some(first) = first {
-                self.relieved_at = Some(now);
+                self.last_eviction_at = Some(now);
                 decided.push(eviction(first.pod, shortage_message(first, disk, short)));
             }
         }
-        self.leaving.extend(decided.iter().map(|eviction| (eviction.uid.clone(), now)));
+        self.evicting.extend(decided.iter().map(|eviction| (eviction.uid.clone(), now)));
         decided
     }
 
     /// Whether the pressure transition period after an eviction is still running.
     #[must_use]
-    pub fn is_pressed(&self, now: Duration) -> bool {
-        self.relieved_at.is_some_and(|at| now.saturating_sub(at) < PRESSURE_STAYS)
+    pub fn in_transition_period(&self, now: Duration) -> bool {
+        self.last_eviction_at.is_some_and(|at| now.saturating_sub(at) < PRESSURE_TRANSITION_PERIOD)
     }
 }
 
 /// Whether an eviction was caused by node pressure instead of the pod's own limit. Uses the message, because the pod status survives a
 /// process restart.
-pub(crate) fn is_for_node(verdict: &Rejection) -> bool {
-    verdict.reason == EVICTED && verdict.message.starts_with(NODE_IS_SHORT)
+pub(crate) fn is_node_pressure(verdict: &Rejection) -> bool {
+    verdict.reason == EVICTED && verdict.message.starts_with(NODE_LOW_MESSAGE)
 }
 
 fn eviction(pod: &Pod, message: String) -> Eviction {
@@ -204,11 +204,11 @@ fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
 /// The eviction sort key. The lowest is evicted first.
 fn rank(resident: &PodDiskUsage<'_>, short: DiskResource) -> (bool, i32, Reverse<u64>) {
     // Inodes have no requests.
-    let asked = match short {
+    let requested = match short {
         DiskResource::Bytes => pod_requests(resident.pod).get(STORAGE),
         DiskResource::Files => 0,
     };
-    let beyond = held(resident, short).saturating_sub(u64::try_from(asked).unwrap_or(0));
+    let beyond = held(resident, short).saturating_sub(u64::try_from(requested).unwrap_or(0));
     (beyond == 0, priority(resident.pod), Reverse(beyond))
 }
 
@@ -297,7 +297,7 @@ fn shortage_message(resident: &PodDiskUsage<'_>, disk: Disk, short: DiskResource
         }
     };
     let mut message = format!(
-        "{NODE_IS_SHORT}: {resource}. Threshold quantity: {}, available: {free}. ",
+        "{NODE_LOW_MESSAGE}: {resource}. Threshold quantity: {}, available: {free}. ",
         bytes(threshold)
     );
     let containers = resident.pod.spec.iter().flat_map(|spec| &spec.containers);

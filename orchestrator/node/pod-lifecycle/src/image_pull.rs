@@ -13,7 +13,7 @@ use super::{Intent, PodLifecycle};
 const FAILURE_SHOWN: Duration = Duration::from_secs(2);
 
 /// Recheck interval for an image that must not or cannot be pulled.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl PodLifecycle {
     /// Starts by checking whether the image is present.
@@ -51,7 +51,7 @@ impl PodLifecycle {
                     format!("Container image \"{image}\" is not present with pull policy of Never");
                 out.push(container.warning("ErrImageNeverPull", message.clone()));
                 out.push(container.warning("Failed", "Error: ErrImageNeverPull".to_owned()));
-                let until = now.monotonic.saturating_add(LOOK_AGAIN);
+                let until = now.monotonic.saturating_add(RECHECK_INTERVAL);
                 container.state = State::PullFailed { reason: "ErrImageNeverPull", message, until };
             }
             (PullPolicy::Always, _) | (PullPolicy::IfNotPresent, None) => {
@@ -107,7 +107,7 @@ impl PodLifecycle {
         );
         out.push(container.warning("Failed", format!("Error: {reason}")));
         let shown = match failure {
-            PullFailure::InvalidName => LOOK_AGAIN,
+            PullFailure::InvalidName => RECHECK_INTERVAL,
             PullFailure::Failed => {
                 container.pull.raise(now.monotonic, now.monotonic);
                 FAILURE_SHOWN
@@ -118,7 +118,7 @@ impl PodLifecycle {
     }
 
     /// Advances a container with a failed pull when its timer expires.
-    pub(super) fn tend_fetch(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn tick_pull(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let image = self.requested_image(index).unwrap_or_default();
         let Some(container) = self.containers.get_mut(index) else { return };
         if let State::PullFailed { reason: "ErrImagePull", message, until } = &container.state

@@ -159,8 +159,8 @@ pub enum PodEvent {
     },
     /// The pod is evicted immediately. Its object remains, failed with this reason. See [`crate::eviction`].
     Evicted(Rejection),
-    /// The node's admission result for the [requested resize](super::PodLifecycle::wish).
-    SizeJudged(Result<(), Rejection>),
+    /// The node's admission result for the [requested resize](super::PodLifecycle::requested_resize).
+    ResizeAdmission(Result<(), Rejection>),
     /// Answers [`PodCommand::Resize`], with the cause if it failed.
     Resized(Result<(), String>),
     /// Answers [`PodCommand::Persist`].
@@ -192,7 +192,7 @@ pub enum PodEvent {
         addresses: Vec<IpAddr>,
     },
     /// The node's addresses changed.
-    NodeMoved {
+    NodeAddressesChanged {
         /// See [`crate::Settings::host_addresses`].
         addresses: Vec<IpAddr>,
     },

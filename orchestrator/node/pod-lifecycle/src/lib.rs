@@ -98,19 +98,19 @@ pub struct Settings {
     /// The node's addresses, the primary first: `hostIPs` of the status.
     pub host_addresses: Vec<IpAddr>,
     /// Maximum delay of the stop signal for endpoint draining. Zero sends the signal immediately.
-    pub withdraw_limit: Duration,
+    pub drain_timeout: Duration,
 }
 
 impl Settings {
     /// The production settings for a node with these addresses.
     #[must_use]
-    pub fn shipped(host_addresses: Vec<IpAddr>) -> Self {
-        Self { host_addresses, withdraw_limit: WITHDRAW_LIMIT }
+    pub fn production(host_addresses: Vec<IpAddr>) -> Self {
+        Self { host_addresses, drain_timeout: WITHDRAW_LIMIT }
     }
 }
 
 /// Retry interval for a failed record write.
-const PERSIST_AGAIN: Duration = Duration::from_secs(5);
+const PERSIST_RETRY: Duration = Duration::from_secs(5);
 
 /// The lifecycle of one pod on this node.
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ pub struct PodLifecycle {
     phase: Phase,
     transitions: Transitions,
     reported: Option<PodStatus>,
-    dispute: status::StatusResync,
+    resync: status::StatusResync,
     resize: resize::Resize,
     /// The sandbox is up and has its network.
     sandbox_ready: bool,
@@ -188,7 +188,7 @@ impl PodLifecycle {
         out: &mut Vec<PodCommand>,
     ) -> Self {
         let mut machine = Self::blank(pod, settings, now);
-        machine.refuse_unless(admission, out);
+        machine.apply_admission(admission, out);
         machine.settle(now, out);
         machine
     }
@@ -243,7 +243,7 @@ impl PodLifecycle {
             phase: Phase::of(status),
             transitions: Transitions::of(status),
             reported: status.cloned(),
-            dispute: status::StatusResync::default(),
+            resync: status::StatusResync::default(),
             resize: resize::Resize::default(),
             stage: Stage::Setup(SetupStep::first()),
             intent: Intent::Run,
@@ -261,7 +261,7 @@ impl PodLifecycle {
             pod,
             settings,
         };
-        machine.note_wishes(now);
+        machine.sync_desired_state(now);
         machine
     }
 
@@ -274,10 +274,10 @@ impl PodLifecycle {
             PodEvent::Tick => {}
             PodEvent::NodeStopping { limit } => self.on_node_stopping(limit, now),
             PodEvent::Evicted(verdict) => self.on_evicted(verdict, now, out),
-            PodEvent::SizeJudged(word) => self.on_size_judged(word, out),
+            PodEvent::ResizeAdmission(decision) => self.on_resize_admission(decision, out),
             PodEvent::Resized(result) => self.on_resized(result, now, out),
             PodEvent::PersistFailed => {
-                self.persist_at = Some(now.monotonic.saturating_add(PERSIST_AGAIN));
+                self.persist_at = Some(now.monotonic.saturating_add(PERSIST_RETRY));
             }
             PodEvent::VolumesReady => self.on_setup_done(setup::SetupResult::Volumes),
             PodEvent::SandboxStarted => self.on_setup_done(setup::SetupResult::Sandbox),
@@ -285,7 +285,9 @@ impl PodLifecycle {
                 self.on_setup_done(setup::SetupResult::Network(addresses));
                 self.persist(now, out);
             }
-            PodEvent::NodeMoved { addresses } => self.on_node_moved(addresses, now, out),
+            PodEvent::NodeAddressesChanged { addresses } => {
+                self.on_node_addresses_changed(addresses, now, out)
+            }
             PodEvent::VolumesFailed { message } => {
                 self.on_setup_failed(setup::SetupFailure::Volumes, &message, now, out);
             }
@@ -359,7 +361,7 @@ impl PodLifecycle {
         let deadline =
             self.deadline.filter(|_| (starting || stopping) && self.intent < Intent::Finish);
         let persist = self.persist_at.filter(|_| !self.is_gone());
-        [stage, containers, deadline, self.dispute.due(), persist, self.resize_wake()]
+        [stage, containers, deadline, self.resync.due(), persist, self.resize_wake()]
             .into_iter()
             .flatten()
             .min()
@@ -388,7 +390,7 @@ impl PodLifecycle {
 
     /// Whether the pod counts against allocatable resources. As in the scheduler, a terminal pod does not, even before teardown.
     #[must_use]
-    pub fn takes_room(&self) -> bool {
+    pub fn holds_resources(&self) -> bool {
         !self.is_at_rest() && (self.alive() || !self.phase.is_terminal())
     }
 
@@ -407,13 +409,13 @@ impl PodLifecycle {
 
     /// Advances until another event is needed, then reports status changes.
     fn settle(&mut self, now: Now, out: &mut Vec<PodCommand>) {
-        self.note_disruption();
-        self.note_deadline(now, out);
+        self.fail_if_disrupted();
+        self.check_deadline(now, out);
         if self.persist_at.is_some_and(|at| at <= now.monotonic) && !self.is_gone() {
             self.persist(now, out);
         }
         while self.advance(now, out) {}
-        self.contradict(now);
+        self.resync_if_due(now);
         self.report(now, out);
     }
 
@@ -421,16 +423,16 @@ impl PodLifecycle {
     fn advance(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         match &self.stage {
             Stage::Setup(_) => {
-                self.tend(now, out);
-                self.begin_end(now, out) || self.drive_setup(now, out)
+                self.tick_containers(now, out);
+                self.begin_termination(now, out) || self.drive_setup(now, out)
             }
             Stage::Active => {
-                self.tend(now, out);
+                self.tick_containers(now, out);
                 if self.drive_resize(now, out) {
                     self.drive_containers(now, out);
                 }
-                self.note_end();
-                self.begin_end(now, out)
+                self.check_finished();
+                self.begin_termination(now, out)
             }
             Stage::Stopping(_) => self.drive_stop(now, out),
             Stage::Teardown(_) => self.drive_teardown(now, out),
@@ -447,11 +449,11 @@ impl PodLifecycle {
         let (old, new) = (&self.pod.metadata, &pod.metadata);
         let renamed = old.labels != new.labels || old.annotations != new.annotations;
         self.take_object(pod);
-        if renamed && setup::shows_metadata(&self.pod) {
+        if renamed && setup::has_downward_api_volume(&self.pod) {
             self.refresh_volumes(out);
         }
-        self.note_denial(now);
-        self.note_wishes(now);
+        self.schedule_resync(now);
+        self.sync_desired_state(now);
         self.shorten_stops(now);
         self.stop_redefined(now, out);
     }
@@ -488,10 +490,10 @@ impl PodLifecycle {
     }
 
     /// Updates the desired state from the Pod object.
-    fn note_wishes(&mut self, now: Now) {
-        self.note_ephemeral();
+    fn sync_desired_state(&mut self, now: Now) {
+        self.add_ephemeral_containers();
         let bounds = back_off::Bounds::of_crashes(&self.pod);
-        self.containers.iter_mut().for_each(|known| known.bound_crashes(bounds));
+        self.containers.iter_mut().for_each(|known| known.set_crash_bounds(bounds));
         if self.pod.metadata.deletion_timestamp.is_some() {
             self.intent = Intent::Delete;
         }
@@ -505,7 +507,7 @@ impl PodLifecycle {
     }
 
     /// Ends the pod when its active deadline has passed.
-    fn note_deadline(&mut self, now: Now, out: &mut Vec<PodCommand>) {
+    fn check_deadline(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         let past = self.deadline.is_some_and(|deadline| deadline <= now.monotonic);
         if past && self.intent < Intent::Finish && self.verdict.is_none() {
             let message = "Pod was active on the node longer than the specified deadline";
@@ -518,7 +520,7 @@ impl PodLifecycle {
         }
     }
 
-    fn refuse_unless(&mut self, admission: Result<(), Rejection>, out: &mut Vec<PodCommand>) {
+    fn apply_admission(&mut self, admission: Result<(), Rejection>, out: &mut Vec<PodCommand>) {
         let Err(refusal) = admission else { return };
         if self.phase.is_terminal() {
             return;
@@ -593,11 +595,11 @@ impl PodLifecycle {
 
     /// Whether every init container has succeeded and every sidecar has started.
     fn initialized(&self) -> bool {
-        self.containers.iter().all(Container::has_prepared)
+        self.containers.iter().all(Container::is_initialized)
     }
 
     /// Finishes the pod when no container is left to run.
-    fn note_end(&mut self) {
+    fn check_finished(&mut self) {
         let init_failed =
             self.containers.iter().any(|known| known.role == ContainerRole::Init && known.failed());
         let mut main = self.containers.iter().filter(|known| known.role == ContainerRole::Main);

@@ -111,8 +111,8 @@ impl NodePods {
         let (found, others): (Vec<_>, Vec<_>) =
             pods.into_iter().partition(|pod| left.contains_key(uid_of(pod)));
         for pod in found {
-            if let Some(remains) = left.remove(uid_of(&pod)) {
-                self.begin(now, pod, Some(remains), out);
+            if let Some(recovered) = left.remove(uid_of(&pod)) {
+                self.begin(now, pod, Some(recovered), out);
             }
         }
         for pod in others {
@@ -124,7 +124,7 @@ impl NodePods {
                 PodLifecycle::orphan(&record, self.settings.clone(), now, &mut commands);
             self.insert(Entry::new(lifecycle), commands, out);
         }
-        self.judge_wishes(now, out);
+        self.admit_resizes(now, out);
         self.complete = true;
     }
 
@@ -172,13 +172,19 @@ impl NodePods {
     }
 
     /// Handles a change of the node's addresses.
-    pub fn move_to(&mut self, now: Now, addresses: Vec<IpAddr>, out: &mut Vec<NodeCommand>) {
+    pub fn set_addresses(&mut self, now: Now, addresses: Vec<IpAddr>, out: &mut Vec<NodeCommand>) {
         self.settings.host_addresses.clone_from(&addresses);
-        self.step_all(now, &PodEvent::NodeMoved { addresses }, out, |_| true);
+        self.step_all(now, &PodEvent::NodeAddressesChanged { addresses }, out, |_| true);
     }
 
     /// Handles a command result. Results for unknown pods are ignored.
-    pub fn hear(&mut self, now: Now, uid: &str, answer: CommandResult, out: &mut Vec<NodeCommand>) {
+    pub fn handle_result(
+        &mut self,
+        now: Now,
+        uid: &str,
+        answer: CommandResult,
+        out: &mut Vec<NodeCommand>,
+    ) {
         match answer {
             CommandResult::Event(event) => self.step(now, uid, event, out),
             CommandResult::Panicked(command, panic) => {
@@ -188,7 +194,7 @@ impl NodePods {
                 let Some(entry) = self.pods.get_mut(uid) else { return };
                 let mut begin = Vec::new();
                 entry.queue.done(dispatch, &mut begin);
-                hand_out(uid, begin, out);
+                emit(uid, begin, out);
                 self.drop_if_gone(uid);
             }
         }
@@ -243,16 +249,16 @@ impl NodePods {
     }
 
     /// The pods that must be waited for before the node goes down.
-    pub fn restless(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        let restless = |entry: &&Entry| !entry.lifecycle.is_at_rest() || !entry.queue.is_idle();
+    pub fn unstopped(&self) -> impl Iterator<Item = &Arc<Pod>> {
+        let unstopped = |entry: &&Entry| !entry.lifecycle.is_at_rest() || !entry.queue.is_idle();
         let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
-        active.filter(restless).map(|entry| entry.lifecycle.pod())
+        active.filter(unstopped).map(|entry| entry.lifecycle.pod())
     }
 
     /// The allocatable resources and current usage, for admission.
-    fn room(&self) -> NodeAllocatable {
+    fn capacity(&self) -> NodeAllocatable {
         let mut used = Usage::default();
-        for entry in self.pods.values().filter(|entry| entry.lifecycle.takes_room()) {
+        for entry in self.pods.values().filter(|entry| entry.lifecycle.holds_resources()) {
             used.add(entry.lifecycle.pod());
         }
         NodeAllocatable { allocatable: self.allocatable.clone(), used }
@@ -263,12 +269,12 @@ impl NodePods {
         &mut self,
         now: Now,
         pod: Arc<Pod>,
-        remains: Option<RecoveredState>,
+        recovered: Option<RecoveredState>,
         out: &mut Vec<NodeCommand>,
     ) {
-        match self.create(now, &pod, remains.as_ref()) {
+        match self.create(now, &pod, recovered.as_ref()) {
             Ok((entry, commands)) => self.insert(entry, commands, out),
-            Err(panic) => self.begin_suspended(now, (pod, remains), &panic, out),
+            Err(panic) => self.begin_suspended(now, (pod, recovered), &panic, out),
         }
     }
 
@@ -277,15 +283,17 @@ impl NodePods {
         &self,
         now: Now,
         pod: &Arc<Pod>,
-        remains: Option<&RecoveredState>,
+        recovered: Option<&RecoveredState>,
     ) -> Result<(Entry, Vec<PodCommand>), Panic> {
         contain(COMPONENT, || {
             let (pod, settings, mut commands) =
                 (Arc::clone(pod), self.settings.clone(), Vec::new());
-            let lifecycle = match remains.cloned() {
-                Some(remains) => PodLifecycle::adopt(pod, settings, remains, now, &mut commands),
+            let lifecycle = match recovered.cloned() {
+                Some(recovered) => {
+                    PodLifecycle::adopt(pod, settings, recovered, now, &mut commands)
+                }
                 None => {
-                    let admission = admit(&pod, &self.room());
+                    let admission = admit(&pod, &self.capacity());
                     PodLifecycle::new(pod, settings, admission, now, &mut commands)
                 }
             };
@@ -303,42 +311,43 @@ impl NodePods {
 
     /// Delivers an event, and re-evaluates pending resizes if it may have changed them or the free capacity.
     fn step(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
-        let takes_room = |node: &Self| node.get(uid).is_some_and(PodLifecycle::takes_room);
-        let took_room = takes_room(self);
-        let may_wish = matches!(event, PodEvent::Desired(_) | PodEvent::Resized(_));
-        self.pass_on(now, uid, event, out);
-        if may_wish || took_room != takes_room(self) {
-            self.judge_wishes(now, out);
+        let takes_room = |node: &Self| node.get(uid).is_some_and(PodLifecycle::holds_resources);
+        let held_resources = takes_room(self);
+        let may_resize = matches!(event, PodEvent::Desired(_) | PodEvent::Resized(_));
+        self.deliver(now, uid, event, out);
+        if may_resize || held_resources != takes_room(self) {
+            self.admit_resizes(now, out);
         }
     }
 
     /// Evaluates pending resizes in priority order. Resources that one pod frees can go to another.
-    fn judge_wishes(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
+    fn admit_resizes(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         let mut any_granted = true;
         while std::mem::take(&mut any_granted) {
             let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
-            let wishes = active.filter_map(|entry| entry.lifecycle.wish());
-            let mut wishes: Vec<_> = wishes.cloned().collect();
-            wishes.sort_by_key(|pod| {
+            let resizes = active.filter_map(|entry| entry.lifecycle.requested_resize());
+            let mut resizes: Vec<_> = resizes.cloned().collect();
+            resizes.sort_by_key(|pod| {
                 Reverse(pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0))
             });
-            for wish in wishes {
+            for wish in resizes {
                 let Some(known) = self.get(uid_of(&wish)) else { continue };
-                let word =
-                    match contain(COMPONENT, || resize::judge(known.pod(), &wish, &self.room())) {
-                        Ok(word) => word,
-                        Err(panic) => Err(Rejection {
-                            reason: "Infeasible".to_owned(),
-                            message: panic.event_message(),
-                        }),
-                    };
-                any_granted |= word.is_ok();
-                self.pass_on(now, uid_of(&wish), PodEvent::SizeJudged(word), out);
+                let decision = match contain(COMPONENT, || {
+                    resize::admit_resize(known.pod(), &wish, &self.capacity())
+                }) {
+                    Ok(decision) => decision,
+                    Err(panic) => Err(Rejection {
+                        reason: "Infeasible".to_owned(),
+                        message: panic.event_message(),
+                    }),
+                };
+                any_granted |= decision.is_ok();
+                self.deliver(now, uid_of(&wish), PodEvent::ResizeAdmission(decision), out);
             }
         }
     }
 
-    fn pass_on(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
+    fn deliver(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         if let PodEvent::Desired(pod) = &event {
             entry.returning = entry.lifecycle.removed.then(|| Arc::clone(pod));
@@ -410,11 +419,11 @@ impl Entry {
         for command in commands {
             self.queue.push(command, &mut begin);
         }
-        hand_out(uid, begin, out);
+        emit(uid, begin, out);
     }
 }
 
-fn hand_out(uid: &str, commands: Vec<PodCommand>, out: &mut Vec<NodeCommand>) {
+fn emit(uid: &str, commands: Vec<PodCommand>, out: &mut Vec<NodeCommand>) {
     out.extend(commands.into_iter().map(|command| NodeCommand { uid: uid.to_owned(), command }));
 }
 

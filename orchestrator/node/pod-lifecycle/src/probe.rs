@@ -60,9 +60,9 @@ impl Probe {
         if self.streak.1 < enough {
             return false;
         }
-        let news = self.verdict != Some(success);
+        let changed = self.verdict != Some(success);
         self.verdict = Some(success);
-        news
+        changed
     }
 }
 
@@ -149,7 +149,7 @@ impl Probes {
     }
 
     /// Records a probe result.
-    pub(super) fn answer(
+    pub(super) fn record_result(
         &mut self,
         kind: ProbeKind,
         outcome: &ProbeOutcome,
@@ -166,15 +166,17 @@ impl Probes {
             ProbeOutcome::Failure(_) => false,
             ProbeOutcome::Unknown(_) => return ProbeAction::None,
         };
-        let news = probe.count(success);
+        let changed = probe.count(success);
         match (kind, success) {
             (ProbeKind::Startup, true) => {
-                if news {
+                if changed {
                     self.run_others_at_once(now);
                 }
                 ProbeAction::None
             }
-            (ProbeKind::Startup | ProbeKind::Liveness, false) if news => ProbeAction::Restart(kind),
+            (ProbeKind::Startup | ProbeKind::Liveness, false) if changed => {
+                ProbeAction::Restart(kind)
+            }
             (ProbeKind::Startup | ProbeKind::Liveness | ProbeKind::Readiness, _) => {
                 ProbeAction::None
             }
@@ -234,7 +236,7 @@ mod tests {
         assert_eq!(probes.due(at(105)), [ProbeKind::Readiness]);
         assert!(probes.due(at(200)).is_empty(), "a second run started before the first ended");
         assert_eq!(
-            probes.answer(ProbeKind::Readiness, &ProbeOutcome::Success, at(106)),
+            probes.record_result(ProbeKind::Readiness, &ProbeOutcome::Success, at(106)),
             ProbeAction::None
         );
         assert_eq!(probes.next_wake(), Some(at(115)));
@@ -255,7 +257,7 @@ mod tests {
             let now = at(second as u64);
             assert_eq!(probes.due(now).len(), 1);
             let outcome = if success { ProbeOutcome::Success } else { failure() };
-            probes.answer(ProbeKind::Readiness, &outcome, now);
+            probes.record_result(ProbeKind::Readiness, &outcome, now);
             seen.push(probes.ready());
         }
         assert_eq!(seen, [false, true, true, true, true, true, true, false, false, true]);
@@ -269,7 +271,7 @@ mod tests {
         };
         let mut probes = Probes::new(&spec, at(0));
         let answers: Vec<_> = (0..4)
-            .map(|second| probes.answer(ProbeKind::Liveness, &failure(), at(second)))
+            .map(|second| probes.record_result(ProbeKind::Liveness, &failure(), at(second)))
             .collect();
         let restart = ProbeAction::Restart(ProbeKind::Liveness);
         assert_eq!(answers, [ProbeAction::None, restart, ProbeAction::None, ProbeAction::None]);
@@ -286,7 +288,7 @@ mod tests {
         let mut probes = Probes::new(&spec, at(0));
         assert_eq!(probes.due(at(1)), [ProbeKind::Startup]);
         assert!(!probes.started());
-        probes.answer(ProbeKind::Startup, &ProbeOutcome::Success, at(2));
+        probes.record_result(ProbeKind::Startup, &ProbeOutcome::Success, at(2));
         assert!(probes.started() && !probes.ready());
         assert_eq!(probes.due(at(2)), [ProbeKind::Liveness, ProbeKind::Readiness]);
     }
@@ -299,9 +301,9 @@ mod tests {
         };
         let mut probes = Probes::new(&spec, at(0));
         let unknown = ProbeOutcome::Unknown("shim is busy".to_owned());
-        assert_eq!(probes.answer(ProbeKind::Liveness, &unknown, at(1)), ProbeAction::None);
+        assert_eq!(probes.record_result(ProbeKind::Liveness, &unknown, at(1)), ProbeAction::None);
         assert_eq!(
-            probes.answer(ProbeKind::Liveness, &failure(), at(2)),
+            probes.record_result(ProbeKind::Liveness, &failure(), at(2)),
             ProbeAction::Restart(ProbeKind::Liveness)
         );
     }

@@ -26,13 +26,13 @@ pub(super) const IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// Retry interval for a failed resize. The usual cause is a limit below current memory usage, which can drop at any time. A retry reads
 /// only a few files.
-const TRY_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of a pod's resize.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Resize {
     /// The desired Pod, while its resources are not allocated.
-    wish: Option<Arc<Pod>>,
+    requested_resize: Option<Arc<Pod>>,
     /// The reason why the resize is pending.
     refusal: Option<Rejection>,
     step: Step,
@@ -52,12 +52,16 @@ enum Step {
 }
 
 /// Admits or rejects a resize. The node's usage includes the pod's current requests. Requests that do not grow always fit.
-pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeAllocatable) -> Result<(), Rejection> {
-    let (has, wanted) = (pod_requests(pod), pod_requests(wish));
+pub(super) fn admit_resize(
+    pod: &Pod,
+    requested_resize: &Pod,
+    node: &NodeAllocatable,
+) -> Result<(), Rejection> {
+    let (has, wanted) = (pod_requests(pod), pod_requests(requested_resize));
     let mut verdict = Ok(());
     for (name, wanted) in wanted.iter().filter(|(name, wanted)| *wanted > has.get(name)) {
-        let all = room.allocatable.get(name);
-        let others = room.used.requests.get(name).saturating_sub(has.get(name));
+        let all = node.allocatable.get(name);
+        let others = node.used.requests.get(name).saturating_sub(has.get(name));
         let refusal = |reason: &str| Rejection {
             reason: reason.to_owned(),
             ..out_of(name, wanted, others, all)
@@ -74,25 +78,30 @@ pub(super) fn judge(pod: &Pod, wish: &Pod, room: &NodeAllocatable) -> Result<(),
 
 impl PodLifecycle {
     /// The Pod with its requested resources, if a resize is pending. The caller must respond with
-    /// [`PodEvent::SizeJudged`](super::PodEvent::SizeJudged) immediately, and again when capacity may have been freed.
+    /// [`PodEvent::ResizeAdmission`](super::PodEvent::ResizeAdmission) immediately, and again when capacity may have been freed.
     #[must_use]
-    pub fn wish(&self) -> Option<&Arc<Pod>> {
+    pub fn requested_resize(&self) -> Option<&Arc<Pod>> {
         let may_change = self.intent == Intent::Run && self.resize.step != Step::Running;
-        self.resize.wish.as_ref().filter(|_| may_change)
+        self.resize.requested_resize.as_ref().filter(|_| may_change)
     }
 
     /// Whether a resize awaits admission. A status sent now would wrongly imply that this generation is applied.
-    pub(super) fn awaits_judgement(&self) -> bool {
-        self.wish().is_some() && self.resize.refusal.is_none()
+    pub(super) fn awaits_resize_admission(&self) -> bool {
+        self.requested_resize().is_some() && self.resize.refusal.is_none()
     }
 
     /// Adopts the API's Pod but keeps the allocated resources.
     pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
-        if !self.resize.wish.as_ref().is_some_and(|wish| sizes(wish).eq(sizes(&pod))) {
+        if !self
+            .resize
+            .requested_resize
+            .as_ref()
+            .is_some_and(|requested_resize| sizes(requested_resize).eq(sizes(&pod)))
+        {
             self.resize.refusal = None;
         }
         if sizes(&pod).eq(sizes(&self.pod)) {
-            self.resize.wish = None;
+            self.resize.requested_resize = None;
             self.pod = pod;
             return;
         }
@@ -101,11 +110,11 @@ impl PodLifecycle {
             container.resources = size.cloned();
         }
         self.pod = Arc::new(granted);
-        self.resize.wish = Some(pod);
+        self.resize.requested_resize = Some(pod);
     }
 
     /// Resumes from the resources that an earlier node process reported.
-    pub(super) fn take_over_size(&mut self) {
+    pub(super) fn restore_resources(&mut self) {
         let object = Arc::clone(&self.pod);
         let Some(status) = &object.status else { return };
         let statuses = status.init_container_statuses.iter().chain(&status.container_statuses);
@@ -125,15 +134,15 @@ impl PodLifecycle {
         self.take_object(object);
     }
 
-    pub(super) fn on_size_judged(
+    pub(super) fn on_resize_admission(
         &mut self,
-        word: Result<(), Rejection>,
+        decision: Result<(), Rejection>,
         out: &mut Vec<PodCommand>,
     ) {
-        let Some(wish) = self.wish().cloned() else { return };
-        match word {
+        let Some(requested_resize) = self.requested_resize().cloned() else { return };
+        match decision {
             Ok(()) => {
-                self.pod = wish;
+                self.pod = requested_resize;
                 self.resize = Resize { step: Step::Due, ..Resize::default() };
                 out.push(events::normal("ResizeStarted", "Pod resize started".to_owned()));
             }
@@ -198,7 +207,8 @@ impl PodLifecycle {
             if failure != self.resize.failure {
                 out.push(events::warning("ResizeError", message.clone()));
             }
-            self.resize.step = Step::Failed { again_at: now.monotonic.saturating_add(TRY_AGAIN) };
+            self.resize.step =
+                Step::Failed { again_at: now.monotonic.saturating_add(RETRY_INTERVAL) };
         } else {
             for (known, size) in self.containers.iter_mut().zip(sizes(&self.pod)) {
                 known.size = size.cloned();

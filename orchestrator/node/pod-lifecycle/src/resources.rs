@@ -62,12 +62,13 @@ impl Resources {
 
     /// Whether a request fits in addition to `taken`. Resources that are not requested may be overcommitted.
     #[must_use]
-    pub fn fits(&self, taken: &Self, asked: &Self) -> bool {
-        let fits = |all: i64, taken, asked| asked <= 0 || asked <= all.saturating_sub(taken);
-        fits(self.cpu_milli, taken.cpu_milli, asked.cpu_milli)
-            && fits(self.memory_bytes, taken.memory_bytes, asked.memory_bytes)
-            && fits(self.pods, taken.pods, asked.pods)
-            && asked
+    pub fn fits(&self, taken: &Self, requested: &Self) -> bool {
+        let fits =
+            |all: i64, taken, requested| requested <= 0 || requested <= all.saturating_sub(taken);
+        fits(self.cpu_milli, taken.cpu_milli, requested.cpu_milli)
+            && fits(self.memory_bytes, taken.memory_bytes, requested.memory_bytes)
+            && fits(self.pods, taken.pods, requested.pods)
+            && requested
                 .others
                 .iter()
                 .all(|(name, amount)| fits(self.get(name), taken.get(name), *amount))
@@ -150,7 +151,7 @@ impl ContainerRole {
 #[must_use]
 pub fn reserved(
     containers: impl IntoIterator<Item = (ContainerRole, Resources)>,
-    whole: &Resources,
+    pod_level: &Resources,
     overhead: &Resources,
 ) -> Resources {
     let mut total = Resources::default();
@@ -173,7 +174,7 @@ pub fn reserved(
     }
     total.add(&sidecars);
     total.raise(&largest_init);
-    for (name, amount) in whole.iter() {
+    for (name, amount) in pod_level.iter() {
         total.set(name, amount);
     }
     total.add(overhead);
@@ -193,10 +194,10 @@ pub fn pod_requests(pod: &Pod) -> Resources {
         .containers
         .iter()
         .map(|container| (ContainerRole::Main, container_requests(container)));
-    let whole = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let whole = whole.map(Resources::from).unwrap_or_default();
+    let pod_level = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    let pod_level = pod_level.map(Resources::from).unwrap_or_default();
     let overhead = spec.overhead.as_ref().map(Resources::from).unwrap_or_default();
-    reserved(init.chain(main), &whole, &overhead)
+    reserved(init.chain(main), &pod_level, &overhead)
 }
 
 fn container_requests(container: &Container) -> Resources {

@@ -23,7 +23,7 @@ pub(super) struct SetupStep {
     what: SetupStage,
     progress: Progress,
     /// The error from the last volume setup attempt.
-    obstacle: Option<String>,
+    volume_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,12 +69,12 @@ impl SetupStep {
     }
 
     fn due(what: SetupStage) -> Self {
-        Self { what, progress: Progress::Due { at: Duration::ZERO }, obstacle: None }
+        Self { what, progress: Progress::Due { at: Duration::ZERO }, volume_error: None }
     }
 
     /// The volume error that blocks setup, if any.
-    pub(super) fn obstacle(&self) -> Option<&str> {
-        self.obstacle.as_deref()
+    pub(super) fn volume_error(&self) -> Option<&str> {
+        self.volume_error.as_deref()
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -103,7 +103,12 @@ impl PodLifecycle {
     }
 
     /// Updates the host IPs, and the pod IPs of a `hostNetwork` pod.
-    pub(super) fn on_node_moved(&mut self, to: Vec<IpAddr>, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn on_node_addresses_changed(
+        &mut self,
+        to: Vec<IpAddr>,
+        now: Now,
+        out: &mut Vec<PodCommand>,
+    ) {
         let on_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
         if on_host && self.sandbox_ready {
             self.addresses.clone_from(&to);
@@ -151,7 +156,7 @@ impl PodLifecycle {
         if what != step.what {
             return;
         }
-        step.obstacle = (what == SetupStage::Volumes).then(|| message.to_owned());
+        step.volume_error = (what == SetupStage::Volumes).then(|| message.to_owned());
         self.retries.raise(now.monotonic, now.monotonic);
         let delay = self.retries.current().map_or(SETUP.first, |(delay, _)| delay);
         let delay = if outdated { Duration::ZERO } else { delay };
@@ -175,7 +180,7 @@ impl PodLifecycle {
             }
         }
         for container in &mut self.containers {
-            if let State::Refused { retry_at, .. } = &mut container.state {
+            if let State::CreateFailed { retry_at, .. } = &mut container.state {
                 *retry_at = (*retry_at).min(now);
             }
         }
@@ -211,7 +216,7 @@ impl PodLifecycle {
             return;
         }
         for container in &mut self.containers {
-            container.came_up = false;
+            container.has_started = false;
             if container.role == super::ContainerRole::Init && container.succeeded() {
                 container.state = State::Waiting;
             }
@@ -234,8 +239,8 @@ impl PodLifecycle {
         let record = record.into_latest();
         self.addresses = record.addresses;
         self.started_at = record.started_at.unwrap_or(self.started_at);
-        self.note_wishes(now);
-        self.take_over_size();
+        self.sync_desired_state(now);
+        self.restore_resources();
         let alive = sandbox.as_ref().is_some_and(|sandbox| sandbox.alive);
         self.sandbox_ready = alive && !self.addresses.is_empty();
         let mut records = record.containers;
@@ -255,8 +260,8 @@ impl PodLifecycle {
         let furthest = self.containers.iter().rposition(|it| {
             it.role != super::ContainerRole::Ephemeral && !matches!(it.state, State::Waiting)
         });
-        self.containers.iter_mut().take(furthest.unwrap_or(0)).for_each(|it| it.came_up = true);
-        self.note_disruption();
+        self.containers.iter_mut().take(furthest.unwrap_or(0)).for_each(|it| it.has_started = true);
+        self.fail_if_disrupted();
         if self.phase.is_terminal() {
             self.stage = Stage::Teardown(TeardownStep::first());
         } else if !alive {
@@ -265,7 +270,7 @@ impl PodLifecycle {
                 now,
                 out,
             );
-            self.note_end();
+            self.check_finished();
             self.rebuild(out);
         }
     }
@@ -337,7 +342,7 @@ impl PodLifecycle {
                 ran_well: false,
                 stopped: false,
             };
-            self.decide_after_end(index, after, now, out);
+            self.apply_restart_policy(index, after, now, out);
         }
     }
 
@@ -353,7 +358,7 @@ impl PodLifecycle {
 }
 
 /// Whether the pod has a downward API volume, whose labels and annotations can change at run time.
-pub(super) fn shows_metadata(pod: &Pod) -> bool {
+pub(super) fn has_downward_api_volume(pod: &Pod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.any(|volume| {
         let parts = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());

@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_types::Now;
 
-use super::back_off::{RAN_WELL, RESTART, print_delay};
+use super::back_off::{HEALTHY_RUN, RESTART, print_delay};
 use super::container::{RunningInstance, State, StopCause, monotonic_of};
 use super::interface::{Exit, Hook, Instance, PodCommand, ProbeKind, ProbeOutcome, StartStage};
 use super::probe::{ProbeAction, Probes};
@@ -35,7 +35,7 @@ pub(super) struct RestartInputs {
     pub(super) code: i32,
     /// Monotonic.
     pub(super) failed_at: Duration,
-    /// True if the instance ran for [`RAN_WELL`] with no failure detected.
+    /// True if the instance ran for [`HEALTHY_RUN`] with no failure detected.
     pub(super) ran_well: bool,
     /// True if the instance was stopped before finishing, regardless of its exit code.
     pub(super) stopped: bool,
@@ -66,7 +66,7 @@ impl PodLifecycle {
                 | State::PullFailed { .. }
                 | State::PullBackOff { .. }
                 | State::Starting { .. }
-                | State::Refused { .. }
+                | State::CreateFailed { .. }
                 | State::PostStart { .. }
                 | State::Running { .. }
                 | State::Stopping { .. }
@@ -74,23 +74,23 @@ impl PodLifecycle {
                 | State::Done => {}
             }
             let Some(container) = self.containers.get_mut(index) else { return };
-            container.came_up |=
+            container.has_started |=
                 matches!(&container.state, State::Running { probes, .. } if probes.started());
             blocked |= match container.role {
-                ContainerRole::Init | ContainerRole::Sidecar => !container.has_prepared(),
-                ContainerRole::Main => container.holds_up_the_next(),
+                ContainerRole::Init | ContainerRole::Sidecar => !container.is_initialized(),
+                ContainerRole::Main => container.blocks_next(),
                 ContainerRole::Ephemeral => false,
             };
         }
     }
 
     /// Handles the expired timers of all containers.
-    pub(super) fn tend(&mut self, now: Now, out: &mut Vec<PodCommand>) {
+    pub(super) fn tick_containers(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         for index in 0..self.containers.len() {
-            self.tend_fetch(index, now, out);
-            self.tend_stop(index, now, out);
+            self.tick_pull(index, now, out);
+            self.tick_stop(index, now, out);
             let Some(container) = self.containers.get_mut(index) else { return };
-            if let State::Refused { retry_at, .. } = &container.state
+            if let State::CreateFailed { retry_at, .. } = &container.state
                 && *retry_at <= now.monotonic
             {
                 container.state = State::Waiting;
@@ -208,7 +208,7 @@ impl PodLifecycle {
         let delay = container.create.current().map_or(RESTART.first, |(delay, _)| delay);
         container.next = attempt;
         container.state =
-            State::Refused { reason, message, retry_at: now.monotonic.saturating_add(delay) };
+            State::CreateFailed { reason, message, retry_at: now.monotonic.saturating_add(delay) };
         self.persist(now, out);
     }
 
@@ -240,7 +240,7 @@ impl PodLifecycle {
         out: &mut Vec<PodCommand>,
     ) {
         let InstanceExit { mut exit, reason, fault } = ending;
-        let reason = self.cut_short(index, exit.code).unwrap_or(reason);
+        let reason = self.disruption_reason(index, exit.code).unwrap_or(reason);
         let is_halted = self.is_halted(index);
         let Some(container) = self.containers.get_mut(index) else { return };
         let Some(instance) = container.instance() else { return };
@@ -257,7 +257,7 @@ impl PodLifecycle {
         container.newest = instance.attempt;
         let failed_at = monotonic_of(exit.finished_at, now);
         let ran = exit.started_at.map(|at| failed_at.saturating_sub(monotonic_of(at, now)));
-        let ran_well = cause.is_none() && ran >= Some(RAN_WELL);
+        let ran_well = cause.is_none() && ran >= Some(HEALTHY_RUN);
         let stopped =
             is_halted || matches!(cause, Some(StopCause::Probe(_) | StopCause::PostStart));
         let after = RestartInputs { code: exit.code, failed_at, ran_well, stopped, fault };
@@ -270,7 +270,7 @@ impl PodLifecycle {
                 self.restart(index, RestartInputs { fault: ExitCause::Node, ..after }, now, out);
             }
             Some(StopCause::Probe(_) | StopCause::PostStart | StopCause::Pod) | None => {
-                self.decide_after_end(index, after, now, out);
+                self.apply_restart_policy(index, after, now, out);
             }
         }
         self.persist(now, out);
@@ -278,14 +278,14 @@ impl PodLifecycle {
     }
 
     /// Applies the restart policy to a container that ended by itself, or with its pod.
-    pub(super) fn decide_after_end(
+    pub(super) fn apply_restart_policy(
         &mut self,
         index: usize,
         after: RestartInputs,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        if self.intent < Intent::Finish && self.runs_again(index, after.code, after.stopped) {
+        if self.intent < Intent::Finish && self.should_restart(index, after.code, after.stopped) {
             self.restart(index, after, now, out);
         } else {
             self.set_state(index, State::Done);
@@ -293,7 +293,7 @@ impl PodLifecycle {
     }
 
     /// Whether the container restarts, according to its `restartPolicyRules`, then its own policy, then the pod's.
-    pub(super) fn runs_again(&self, index: usize, code: i32, stopped: bool) -> bool {
+    pub(super) fn should_restart(&self, index: usize, code: i32, stopped: bool) -> bool {
         let (Some(known), Some(spec)) = (self.containers.get(index), self.container_spec(index))
         else {
             return false;
@@ -324,7 +324,7 @@ impl PodLifecycle {
             return;
         }
         if after.ran_well {
-            container.crash.forgive(now.monotonic);
+            container.crash.reset_after_healthy_run(now.monotonic);
             container.state = State::Waiting;
             return;
         }
@@ -396,7 +396,7 @@ impl PodLifecycle {
         let Some(index) = self.index_of_instance(instance) else { return };
         let Some(container) = self.containers.get_mut(index) else { return };
         let State::Running { probes, .. } = &mut container.state else { return };
-        let finding = probes.answer(kind, outcome, now.monotonic);
+        let finding = probes.record_result(kind, outcome, now.monotonic);
         match outcome {
             ProbeOutcome::Success => {}
             ProbeOutcome::Failure(text) => {

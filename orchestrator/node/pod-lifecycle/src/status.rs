@@ -80,15 +80,15 @@ pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
     let known = || current.conditions.iter().flatten();
     // The first writer of `DisruptionTarget` keeps its reason.
     let is_disrupted = known().any(|known| known.type_ == DISRUPTED && known.status == "True");
-    let said =
+    let own_conditions =
         || ours.conditions.iter().flatten().filter(|it| it.type_ != DISRUPTED || !is_disrupted);
     let foreign = known().filter(|known| match known.type_.as_str() {
-        DISRUPTED => said().all(|it| it.type_ != DISRUPTED),
+        DISRUPTED => own_conditions().all(|it| it.type_ != DISRUPTED),
         RESIZE_PENDING | IN_PROGRESS => false,
         other => !OWNED.contains(&other),
     });
-    let lost = known().find(|known| says(known, NODE_LOST));
-    let conditions = said().chain(foreign);
+    let lost = known().find(|known| has_ready_reason(known, NODE_LOST));
+    let conditions = own_conditions().chain(foreign);
     let conditions = conditions.map(|condition| match lost {
         Some(lost) if condition.type_ == lost.type_ => lost.clone(),
         Some(_) | None => condition.clone(),
@@ -126,7 +126,7 @@ fn mount_status(mount: &core::VolumeMount) -> core::VolumeMountStatus {
     }
 }
 
-fn says(condition: &PodCondition, reason: &str) -> bool {
+fn has_ready_reason(condition: &PodCondition, reason: &str) -> bool {
     condition.type_ == "Ready" && condition.reason.as_deref() == Some(reason)
 }
 
@@ -139,7 +139,7 @@ pub(super) struct StatusResync {
 }
 
 /// Minimum interval between readiness resyncs.
-const DISPUTE_PAUSE: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 impl StatusResync {
     pub(super) fn due(&self) -> Option<Duration> {
@@ -154,28 +154,30 @@ pub(super) fn whole_seconds(time: Timestamp) -> Timestamp {
 
 impl PodLifecycle {
     /// Schedules a resync if the leader marked the pod not ready because of missed node heartbeats.
-    pub(super) fn note_denial(&mut self, now: Now) {
+    pub(super) fn schedule_resync(&mut self, now: Now) {
         let status = self.pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let denied = conditions.any(|condition| says(condition, NODE_NOT_READY));
-        self.dispute.due = denied.then(|| {
-            let pause =
-                self.dispute.last.map_or(Duration::ZERO, |last| last.saturating_add(DISPUTE_PAUSE));
+        let denied = conditions.any(|condition| has_ready_reason(condition, NODE_NOT_READY));
+        self.resync.due = denied.then(|| {
+            let pause = self
+                .resync
+                .last
+                .map_or(Duration::ZERO, |last| last.saturating_add(RESYNC_INTERVAL));
             pause.max(now.monotonic)
         });
     }
 
     /// Resets the last reported status when a resync is due, so that it is reported again.
-    pub(super) fn contradict(&mut self, now: Now) {
-        if self.dispute.due.is_some_and(|due| due <= now.monotonic) {
-            self.dispute = StatusResync { last: Some(now.monotonic), due: None };
+    pub(super) fn resync_if_due(&mut self, now: Now) {
+        if self.resync.due.is_some_and(|due| due <= now.monotonic) {
+            self.resync = StatusResync { last: Some(now.monotonic), due: None };
             self.reported = self.pod.status.clone();
         }
     }
 
     /// Reports the status if it is not what was reported last.
     pub(super) fn report(&mut self, now: Now, out: &mut Vec<PodCommand>) {
-        if self.frozen || self.awaits_judgement() || matches!(self.stage, Stage::Gone) {
+        if self.frozen || self.awaits_resize_admission() || matches!(self.stage, Stage::Gone) {
             return;
         }
         let status = self.status(now);
@@ -295,17 +297,16 @@ impl PodLifecycle {
         let waits =
             |reason: &str, message: Option<String>| (waiting(reason, message), before(ended));
         if let (Stage::Setup(step), State::Waiting) = (&self.stage, &container.state)
-            && let Some(obstacle) = step.obstacle()
+            && let Some(obstacle) = step.volume_error()
         {
-            return waits(self.word_for_waiting(container), Some(obstacle.to_owned()));
+            return waits(self.waiting_reason(container), Some(obstacle.to_owned()));
         }
         match &container.state {
             State::PostStart { run } | State::Running { run, .. } | State::Stopping { run, .. } => {
                 (running(run), before(container.previous.as_ref()))
             }
-            State::PullFailed { reason, message, .. } | State::Refused { reason, message, .. } => {
-                waits(reason, Some(message.clone()))
-            }
+            State::PullFailed { reason, message, .. }
+            | State::CreateFailed { reason, message, .. } => waits(reason, Some(message.clone())),
             State::PullBackOff { message, .. } => waits("ImagePullBackOff", Some(message.clone())),
             State::CrashLoop { delay, .. }
                 if matches!(self.stage, Stage::Active | Stage::Setup(_)) =>
@@ -324,9 +325,9 @@ impl PodLifecycle {
             | State::Done => match ended {
                 Some(end) => (self.terminated(container, end), before(container.previous.as_ref())),
                 None if matches!(container.state, State::Done) && self.had_all_started() => {
-                    (never_found(), core::ContainerState::default())
+                    (status_unknown(), core::ContainerState::default())
                 }
-                None => waits(self.word_for_waiting(container), None),
+                None => waits(self.waiting_reason(container), None),
             },
         }
     }
@@ -336,7 +337,7 @@ impl PodLifecycle {
         self.phase >= Phase::Running && self.verdict.is_none() && self.initialized()
     }
 
-    fn word_for_waiting(&self, container: &Container) -> &'static str {
+    fn waiting_reason(&self, container: &Container) -> &'static str {
         let has_init = self
             .containers
             .iter()
@@ -382,7 +383,7 @@ impl Container {
             | State::PullBackOff { .. }
             | State::Fetched
             | State::Starting { .. }
-            | State::Refused { .. }
+            | State::CreateFailed { .. }
             | State::CrashLoop { .. } => false,
         };
         !running && self.ended.is_none()
@@ -411,7 +412,7 @@ fn running(run: &RunningInstance) -> core::ContainerState {
 }
 
 /// The state of a container with no recorded run in a pod that ran and has terminated.
-fn never_found() -> core::ContainerState {
+fn status_unknown() -> core::ContainerState {
     core::ContainerState {
         terminated: Some(ContainerStateTerminated {
             exit_code: 137,

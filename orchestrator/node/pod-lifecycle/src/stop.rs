@@ -18,7 +18,7 @@ use super::{Intent, PodLifecycle, Rejection, Stage, events};
 const SHORTEST_GRACE: Duration = Duration::from_secs(2);
 
 /// SIGKILL retry interval. A surviving process is blocked in the kernel; retrying is free and covers a lost command.
-const KILL_AGAIN: Duration = Duration::from_secs(10);
+const KILL_RETRY: Duration = Duration::from_secs(10);
 
 /// Delay after the last container's SIGKILL before the entire sandbox is killed.
 const SLACK: Duration = Duration::from_secs(5);
@@ -54,15 +54,16 @@ impl Stop {
 
 impl PodLifecycle {
     /// Starts pod termination if the intent requires it.
-    pub(super) fn begin_end(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
+    pub(super) fn begin_termination(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.intent == Intent::Run {
             return false;
         }
         let grace = self.pod_grace();
-        let patience = self.settings.withdraw_limit.min(grace.checked_div(2).unwrap_or_default());
-        let gate = if self.is_ready() && !patience.is_zero() {
+        let drain_timeout =
+            self.settings.drain_timeout.min(grace.checked_div(2).unwrap_or_default());
+        let gate = if self.is_ready() && !drain_timeout.is_zero() {
             out.push(PodCommand::WithdrawEndpoint);
-            DrainGate::Withdrawing { until: now.monotonic.saturating_add(patience) }
+            DrainGate::Withdrawing { until: now.monotonic.saturating_add(drain_timeout) }
         } else {
             DrainGate::Open
         };
@@ -74,7 +75,7 @@ impl PodLifecycle {
         for container in &mut self.containers {
             let starts = matches!(
                 container.state,
-                State::Inspecting | State::Pulling | State::Fetched | State::Refused { .. }
+                State::Inspecting | State::Pulling | State::Fetched | State::CreateFailed { .. }
             );
             if starts {
                 container.state = State::Waiting;
@@ -101,7 +102,7 @@ impl PodLifecycle {
             if running {
                 self.begin_stop(index, StopCause::Pod, None, now, out);
             }
-            self.tend_stop(index, now, out);
+            self.tick_stop(index, now, out);
         }
         if self.containers.iter().any(Container::is_waited_for) && stop.limit > now.monotonic {
             return false;
@@ -111,7 +112,7 @@ impl PodLifecycle {
     }
 
     /// Whether this is a sidecar of a terminating pod that must wait for a later container to exit.
-    fn serves_others(&self, index: usize) -> bool {
+    fn is_sidecar_needed(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))
             && from_here.next().is_some_and(|it| it.role == ContainerRole::Sidecar)
@@ -152,7 +153,7 @@ impl PodLifecycle {
         let spec = self.container_spec(index);
         let hook = spec.as_ref().and_then(|spec| spec.lifecycle.as_ref());
         let hook = hook.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
-        let is_held = self.serves_others(index) && !grace.is_zero();
+        let is_held = self.is_sidecar_needed(index) && !grace.is_zero();
         let Some(container) = self.containers.get_mut(index) else { return };
         let ready = cause == StopCause::Pod && container.readiness().ready;
         let (State::PostStart { run } | State::Running { run, .. }) = &container.state else {
@@ -174,8 +175,8 @@ impl PodLifecycle {
     }
 
     /// Advances a container's stop sequence when its timer expires.
-    pub(super) fn tend_stop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
-        let is_held = self.serves_others(index);
+    pub(super) fn tick_stop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
+        let is_held = self.is_sidecar_needed(index);
         let Some(container) = self.containers.get_mut(index) else { return };
         let name = container.name.clone();
         let State::Stopping { run: RunningInstance { attempt, .. }, step, deadline, .. } =
@@ -216,7 +217,7 @@ impl PodLifecycle {
         }
         if let State::Stopping { step: step @ StopStep::PreStop, .. } = &mut container.state {
             *step = StopStep::Held;
-            self.tend_stop(index, now, out);
+            self.tick_stop(index, now, out);
         }
     }
 
@@ -331,7 +332,7 @@ fn signal(
 
 fn kill(instance: Instance, now: Now, out: &mut Vec<PodCommand>) -> StopStep {
     out.push(PodCommand::StopInstance { instance, force: true });
-    StopStep::Killed { again_at: now.monotonic.saturating_add(KILL_AGAIN) }
+    StopStep::Killed { again_at: now.monotonic.saturating_add(KILL_RETRY) }
 }
 
 fn killing(cause: StopCause, container: &str) -> String {

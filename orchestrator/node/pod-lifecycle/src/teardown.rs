@@ -12,7 +12,7 @@ use super::stop::{LossCause, failed_kill};
 use super::{Intent, PodLifecycle, Stage};
 
 /// Retry interval for deleting the Pod object, since the cluster may temporarily have no leader.
-const DELETE_AGAIN: Duration = Duration::from_secs(10);
+const DELETE_RETRY: Duration = Duration::from_secs(10);
 
 /// The step of the teardown that is next or under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl PodLifecycle {
             _ if step.progress != Progress::Running => return,
             (TeardownStage::Sandbox, TeardownResult::Sandbox) => {
                 self.end_all_alive(LossCause::Sandbox, now, out);
-                self.note_disruption();
+                self.fail_if_disrupted();
                 self.sandbox_ready = false;
                 Some(TeardownStage::Network)
             }
@@ -166,7 +166,7 @@ impl PodLifecycle {
             out.push(PodCommand::Forget);
             self.stage = Stage::Gone;
         } else if due {
-            self.stage = Stage::Deleting { again_at: now.monotonic.saturating_add(DELETE_AGAIN) };
+            self.stage = Stage::Deleting { again_at: now.monotonic.saturating_add(DELETE_RETRY) };
             self.report(now, out);
             out.push(PodCommand::DeleteObject);
         }

@@ -51,7 +51,7 @@ pub(crate) struct ResolvedEndpoint {
 
 impl Receiver {
     /// Resolves the endpoint. The error is a human-readable message.
-    pub(crate) fn place(&self, shipper: &Exporter) -> Result<ResolvedEndpoint, String> {
+    pub(crate) fn resolve(&self, exporter: &Exporter) -> Result<ResolvedEndpoint, String> {
         let url = Url::parse(&self.endpoint).map_err(|error| error.to_string())?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_ascii_lowercase();
         let labels: Vec<&str> = host.split('.').collect();
@@ -59,7 +59,7 @@ impl Receiver {
             [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
                 let none =
                     || format!("namespace {namespace} has no Service {name} with a cluster IP");
-                Some(shipper.cluster.service(namespace, name).ok_or_else(none)?)
+                Some(exporter.cluster.service(namespace, name).ok_or_else(none)?)
             }
             _ => None,
         };
@@ -67,11 +67,11 @@ impl Receiver {
     }
 
     /// Trusts `caBundle`, or the machine's CAs if it is empty. For an endpoint without TLS, no CA is kept in memory.
-    pub(crate) fn tls(&self, shipper: &Exporter) -> Result<Arc<ClientConfig>, String> {
+    pub(crate) fn tls(&self, exporter: &Exporter) -> Result<Arc<ClientConfig>, String> {
         let trust = if !["https:", "tls:"].iter().any(|scheme| self.endpoint.starts_with(scheme)) {
             TrustStore::default()
         } else if self.ca_bundle.is_empty() {
-            TrustStore::system().and(&shipper.own_authorities)
+            TrustStore::system().and(&exporter.extra_cas)
         } else {
             let bundle = STANDARD.decode(&self.ca_bundle).map_err(|error| error.to_string())?;
             TrustStore::only(bundle).map_err(|error| error.to_string())?

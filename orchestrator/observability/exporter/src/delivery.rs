@@ -16,23 +16,23 @@ use crate::syslog::Syslog;
 use crate::{Exporter, syslog};
 
 /// The interval for polling idle files and for saving bookmarks. This much data is sent twice after a crash.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum retry backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 /// Timeout per attempt. A batch is 0.5 MiB, or 1 MiB at worst.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A delivery failure with a human-readable message.
 pub(crate) enum Failure {
     /// A transient failure; a retry may succeed.
-    Passing(String),
+    Transient(String),
     /// The batch is permanently rejected.
-    Final(String),
+    Permanent(String),
 }
 
 impl From<String> for Failure {
     fn from(why: String) -> Self {
-        Self::Passing(why)
+        Self::Transient(why)
     }
 }
 
@@ -45,7 +45,7 @@ struct DeliveryStats {
     sent: u64,
     refused: u64,
     failures: u64,
-    is_troubled: bool,
+    is_failing: bool,
 }
 
 /// The client for a receiver.
@@ -73,99 +73,103 @@ impl Exporter {
     }
 
     /// Writes the exporter's metrics.
-    pub fn write(&self, page: &mut Exposition) {
-        let StatsByReceiver(tallies) = &self.tallies;
-        page.counter("podium_export_sent_total", "Log lines or spans accepted by the receiver.");
-        tallies.each(|labels, tally| page.count(labels, tally.sent));
-        page.counter(
+    pub fn write(&self, exposition: &mut Exposition) {
+        let StatsByReceiver(tallies) = &self.stats;
+        exposition
+            .counter("podium_export_sent_total", "Log lines or spans accepted by the receiver.");
+        tallies.each(|labels, tally| exposition.count(labels, tally.sent));
+        exposition.counter(
             "podium_export_refused_total",
             "Log lines or spans permanently rejected by the receiver.",
         );
-        tallies.each(|labels, tally| page.count(labels, tally.refused));
-        page.counter(
+        tallies.each(|labels, tally| exposition.count(labels, tally.refused));
+        exposition.counter(
             "podium_export_failures_total",
             "Export attempts that failed and were retried.",
         );
-        tallies.each(|labels, tally| page.count(labels, tally.failures));
-        page.counter(
+        tallies.each(|labels, tally| exposition.count(labels, tally.failures));
+        exposition.counter(
             "podium_export_dropped_spans_total",
             "Spans dropped because the export queue was full.",
         );
-        page.count(&[], self.spans.dropped());
+        exposition.count(&[], self.spans.dropped());
     }
 
     async fn ship_logs(
         self: &Arc<Self>,
         export: &ExportConfig,
-        way: Option<Transport<'_>>,
+        transport: Option<Transport<'_>>,
     ) -> Result<(), JoinError> {
-        let Some(mut way) = way else { return Ok(()) };
-        let (shipper, [name, _]) = (Arc::clone(self), way.labels());
+        let Some(mut transport) = transport else { return Ok(()) };
+        let (exporter, [name, _]) = (Arc::clone(self), transport.labels());
         let excluded = export.exclude_namespaces.clone();
-        let mut reader = spawn_blocking(move || Reader::open(shipper, name, excluded)).await?;
+        let mut reader = spawn_blocking(move || Reader::open(exporter, name, excluded)).await?;
         let mut saved = Instant::now();
         loop {
-            let encode =
-                if matches!(way, Transport::Otlp(..)) { otlp::logs } else { syslog::messages };
+            let encode = if matches!(transport, Transport::Otlp(..)) {
+                otlp::logs
+            } else {
+                syslog::messages
+            };
             let (count, is_full, body);
             (count, is_full, body, reader) = spawn_blocking(move || {
                 let batch = reader.read();
-                (batch.count(), batch.is_full(), encode(reader.shipper(), &batch), reader)
+                (batch.count(), batch.is_full(), encode(reader.exporter(), &batch), reader)
             })
             .await?;
             if count > 0 {
-                self.insist(&mut way, body, count).await;
+                self.send_with_retry(&mut transport, body, count).await;
             }
-            if reader.has_moved() && (!is_full || saved.elapsed() >= PAUSE) {
+            if reader.has_moved() && (!is_full || saved.elapsed() >= POLL_INTERVAL) {
                 reader = spawn_blocking(move || reader.save()).await?;
                 saved = Instant::now();
             }
             if !is_full {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     async fn ship_spans(&self, receiver: Option<&Receiver>) {
         let Some(receiver) = receiver else { return };
-        let mut way = Transport::Otlp(Otlp::new(self, receiver), "traces");
+        let mut transport = Transport::Otlp(Otlp::new(self, receiver), "traces");
         loop {
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
             let spans = self.spans.take();
             if !spans.is_empty() {
                 let count = spans.len();
-                self.insist(&mut way, otlp::traces(self, spans), count).await;
+                self.send_with_retry(&mut transport, otlp::traces(self, spans), count).await;
             }
         }
     }
 
     /// Sends a batch with retries. Only the start and end of an outage are logged, because each log line must be exported too.
-    async fn insist(&self, way: &mut Transport<'_>, body: Vec<u8>, count: usize) {
+    async fn send_with_retry(&self, transport: &mut Transport<'_>, body: Vec<u8>, count: usize) {
         let (body, mut pause) = (bytes::Bytes::from(body), RETRY.0);
-        let labels @ [receiver, signal] = way.labels();
+        let labels @ [receiver, signal] = transport.labels();
         loop {
             let sending = async {
-                match way {
+                match transport {
                     Transport::Otlp(otlp, signal) => otlp.post(signal, body.clone()).await,
                     Transport::Syslog(syslog) => syslog.send(&body).await,
                 }
             };
-            let late = |_| Err(format!("no response within {PATIENCE:?}").into());
-            let sent = timeout(PATIENCE, sending).await.unwrap_or_else(late);
-            let mut was_troubled = false;
-            self.tallies.0.change(labels, |tally| {
-                was_troubled = std::mem::replace(&mut tally.is_troubled, sent.is_err());
+            let late = |_| Err(format!("no response within {SEND_TIMEOUT:?}").into());
+            let sent = timeout(SEND_TIMEOUT, sending).await.unwrap_or_else(late);
+            let mut was_failing = false;
+            self.stats.0.change(labels, |tally| {
+                was_failing = std::mem::replace(&mut tally.is_failing, sent.is_err());
                 match sent {
                     Ok(()) => tally.sent = tally.sent.saturating_add(count as u64),
-                    Err(Failure::Final(_)) => {
+                    Err(Failure::Permanent(_)) => {
                         tally.refused = tally.refused.saturating_add(count as u64);
                     }
-                    Err(Failure::Passing(_)) => tally.failures = tally.failures.saturating_add(1),
+                    Err(Failure::Transient(_)) => tally.failures = tally.failures.saturating_add(1),
                 }
             });
-            match (&sent, was_troubled) {
+            match (&sent, was_failing) {
                 (Ok(()), true) => tracing::info!(receiver, signal, "telemetry export recovered"),
-                (Err(Failure::Final(why)), false) => {
+                (Err(Failure::Permanent(why)), false) => {
                     tracing::warn!(
                         receiver,
                         signal,
@@ -173,12 +177,12 @@ impl Exporter {
                         "telemetry batch rejected by the receiver"
                     );
                 }
-                (Err(Failure::Passing(why)), false) => {
+                (Err(Failure::Transient(why)), false) => {
                     tracing::warn!(receiver, signal, why, "telemetry export failed; retrying");
                 }
                 (Ok(()), false) | (Err(_), true) => {}
             }
-            if !matches!(sent, Err(Failure::Passing(_))) {
+            if !matches!(sent, Err(Failure::Transient(_))) {
                 return;
             }
             sleep(pause).await;

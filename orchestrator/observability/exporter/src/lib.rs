@@ -60,13 +60,13 @@ pub struct LogDirs {
 pub struct Exporter {
     /// This machine's name.
     pub node: String,
-    pub folders: LogDirs,
+    pub dirs: LogDirs,
     /// CA certificates from the machine config, in PEM. They are trusted like public CAs.
-    pub own_authorities: String,
+    pub extra_cas: String,
     /// Used to look up pods and Services.
     pub cluster: Arc<dyn Cluster>,
     /// The queue of API server spans.
     pub spans: Arc<Spans>,
     /// Delivery counters.
-    pub tallies: StatsByReceiver,
+    pub stats: StatsByReceiver,
 }

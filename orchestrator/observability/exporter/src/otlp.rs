@@ -18,21 +18,21 @@ use crate::delivery::Failure;
 use crate::reader::{Batch, Container, Kind, Line, Source};
 
 /// Response size limit. The body is read only so that the connection can be reused.
-const ANSWER_BYTES: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum length of an object name.
 const NAME_BYTES: usize = 253;
 
 /// The OTLP client for one receiver.
 pub(crate) struct Otlp<'a> {
-    shipper: &'a Exporter,
+    exporter: &'a Exporter,
     receiver: &'a Receiver,
     /// Reused, with its connection, while the resolved endpoint is unchanged.
     client: Option<(ResolvedEndpoint, Client)>,
 }
 
 impl<'a> Otlp<'a> {
-    pub(crate) fn new(shipper: &'a Exporter, receiver: &'a Receiver) -> Self {
-        Self { shipper, receiver, client: None }
+    pub(crate) fn new(exporter: &'a Exporter, receiver: &'a Receiver) -> Self {
+        Self { exporter, receiver, client: None }
     }
 
     /// Posts a batch. `signal` is `logs` or `traces`. Only errors about the batch itself are permanent, so a wrong address or password
@@ -43,68 +43,68 @@ impl<'a> Otlp<'a> {
         for (name, value) in &self.receiver.headers {
             request = request.header(name, value);
         }
-        let mut answer = request.body(body).send().await.map_err(|error| sentence(&error))?;
+        let mut response = request.body(body).send().await.map_err(|error| error_chain(&error))?;
         let mut bytes = 0;
-        while bytes < ANSWER_BYTES
-            && let Ok(Some(piece)) = answer.chunk().await
+        while bytes < RESPONSE_BYTES_MAX
+            && let Ok(Some(piece)) = response.chunk().await
         {
             bytes += piece.len();
         }
-        let why = format!("receiver returned HTTP {}", answer.status());
-        match answer.status().as_u16() {
+        let why = format!("receiver returned HTTP {}", response.status());
+        match response.status().as_u16() {
             200..=299 => Ok(()),
-            400 | 413 | 422 => Err(Failure::Final(why)),
-            _ => Err(Failure::Passing(why)),
+            400 | 413 | 422 => Err(Failure::Permanent(why)),
+            _ => Err(Failure::Transient(why)),
         }
     }
 
     fn client(&mut self) -> Result<Client, String> {
-        let place = self.receiver.place(self.shipper)?;
+        let place = self.receiver.resolve(self.exporter)?;
         if let Some((_, client)) = self.client.as_ref().filter(|(known, _)| *known == place) {
             return Ok(client.clone());
         }
-        let tls = ClientConfig::clone(&*self.receiver.tls(self.shipper)?);
+        let tls = ClientConfig::clone(&*self.receiver.tls(self.exporter)?);
         let client = Client::builder().tls_backend_preconfigured(tls).user_agent("podium");
         // Do not follow redirects, which could leak the configured headers.
         let mut client = client.redirect(Policy::none()).proxy(Proxy::from_env().for_reqwest());
         if let Some(address) = place.address {
             client = client.no_proxy().resolve(&place.host, SocketAddr::new(address, 0));
         }
-        let client = client.build().map_err(|error| sentence(&error))?;
+        let client = client.build().map_err(|error| error_chain(&error))?;
         Ok(self.client.insert((place, client)).1.clone())
     }
 }
 
 /// Encodes an ExportLogsServiceRequest. Each line is serialized immediately, because JSON values would use ten times the memory.
-pub(crate) fn logs(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
+pub(crate) fn logs(exporter: &Exporter, batch: &Batch) -> Vec<u8> {
     let each = batch.sources.iter().map(|(source, lines)| {
         let own = match source {
             Source::Machine(program) => vec![("service.name", (*program).into())],
-            Source::Container(container) => of_container(shipper, container),
+            Source::Container(container) => container_attributes(exporter, container),
         };
         let records = lines.iter().map(record);
-        resource(shipper, own, ["scopeLogs", "logRecords"], records)
+        resource(exporter, own, ["scopeLogs", "logRecords"], records)
     });
     format!(r#"{{"resourceLogs":[{}]}}"#, each.collect::<Vec<_>>().join(",")).into_bytes()
 }
 
 /// Encodes an ExportTraceServiceRequest.
-pub(crate) fn traces(shipper: &Exporter, spans: Vec<Span>) -> Vec<u8> {
+pub(crate) fn traces(exporter: &Exporter, spans: Vec<Span>) -> Vec<u8> {
     // The service name that kube-apiserver uses.
     let own = vec![("service.name", "apiserver".into())];
-    let all = resource(shipper, own, ["scopeSpans", "spans"], spans.into_iter().map(span));
+    let all = resource(exporter, own, ["scopeSpans", "spans"], spans.into_iter().map(span));
     format!(r#"{{"resourceSpans":[{all}]}}"#).into_bytes()
 }
 
 type Attributes = Vec<(&'static str, Value)>;
 
 fn resource(
-    shipper: &Exporter,
+    exporter: &Exporter,
     mut own: Attributes,
     [scopes, field]: [&str; 2],
     items: impl Iterator<Item = Value>,
 ) -> String {
-    own.extend(["host.name", "k8s.node.name"].map(|key| (key, shipper.node.as_str().into())));
+    own.extend(["host.name", "k8s.node.name"].map(|key| (key, exporter.node.as_str().into())));
     let own = json!({"attributes": attributes(own)});
     let items = items.map(|item| item.to_string()).collect::<Vec<_>>().join(",");
     format!(
@@ -113,7 +113,7 @@ fn resource(
 }
 
 /// Returns a container's resource attributes. Owner attributes are available only while the pod exists.
-fn of_container(shipper: &Exporter, container: &Container) -> Attributes {
+fn container_attributes(exporter: &Exporter, container: &Container) -> Attributes {
     let Container { namespace, pod, uid, name, attempt } = container;
     let mut all: Attributes = vec![
         ("k8s.namespace.name", namespace.as_str().into()),
@@ -122,18 +122,18 @@ fn of_container(shipper: &Exporter, container: &Container) -> Attributes {
         ("k8s.container.name", name.as_str().into()),
         ("k8s.container.restart_count", (*attempt).into()),
     ];
-    let pod = shipper.cluster.pod(namespace, pod).filter(|pod| object::uid(pod) == uid);
+    let pod = exporter.cluster.pod(namespace, pod).filter(|pod| object::uid(pod) == uid);
     let pod = pod.unwrap_or_default();
     let owners = owners(&pod);
     let service = object::label(&pod, "app.kubernetes.io/name").or(owners.last().map(|it| it.1));
-    all.push(("service.name", short(service.unwrap_or(name))));
-    all.extend(owners.into_iter().map(|(key, name)| (key, short(name))));
+    all.push(("service.name", truncate_name(service.unwrap_or(name))));
+    all.extend(owners.into_iter().map(|(key, name)| (key, truncate_name(name))));
     all
 }
 
 /// Bounds a tenant-controlled name so that it fits the batch: truncates it and strips control characters, which JSON expands to six bytes
 /// each.
-fn short(name: &str) -> Value {
+fn truncate_name(name: &str) -> Value {
     let end = (0..=NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
     name[..end].replace(char::is_control, "").into()
 }
@@ -202,7 +202,7 @@ fn attributes(all: Attributes) -> Value {
 }
 
 /// Formats an error with all its causes.
-fn sentence(error: &(dyn Error + 'static)) -> String {
+fn error_chain(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn name_is_truncated_at_a_character_boundary() {
-        assert_eq!(short("web"), "web");
-        assert_eq!(short("w\u{1}eb"), "web");
-        assert_eq!(short(&"é".repeat(500_000)), "é".repeat(126));
+        assert_eq!(truncate_name("web"), "web");
+        assert_eq!(truncate_name("w\u{1}eb"), "web");
+        assert_eq!(truncate_name(&"é".repeat(500_000)), "é".repeat(126));
     }
 }

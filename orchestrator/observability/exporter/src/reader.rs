@@ -22,8 +22,8 @@ const BATCH_LINES: usize = 2000;
 /// body limit of proxies.
 const BODY_BYTES: usize = 224 * 1024;
 /// Maximum OTLP overhead per line and per source.
-const AROUND_LINE: usize = 144;
-const AROUND_SOURCE: usize = 4096;
+const LINE_OVERHEAD_BYTES: usize = 144;
+const SOURCE_OVERHEAD_BYTES: usize = 4096;
 
 /// Log lines grouped by source.
 #[derive(Default)]
@@ -79,10 +79,10 @@ struct Checkpoints {
 
 /// Reads machine and pod logs for one receiver.
 pub(crate) struct Reader {
-    shipper: Arc<Exporter>,
+    exporter: Arc<Exporter>,
     file: PathBuf,
     excluded: BTreeSet<String>,
-    marks: Checkpoints,
+    checkpoints: Checkpoints,
     has_moved: bool,
 }
 
@@ -93,7 +93,9 @@ impl Batch {
 
     /// Returns whether the batch is full, in which case more lines may be available immediately.
     pub(crate) fn is_full(&self) -> bool {
-        let body = self.bytes + self.lines * AROUND_LINE + self.sources.len() * AROUND_SOURCE;
+        let body = self.bytes
+            + self.lines * LINE_OVERHEAD_BYTES
+            + self.sources.len() * SOURCE_OVERHEAD_BYTES;
         self.bytes >= BATCH_BYTES || self.lines >= BATCH_LINES || body >= BODY_BYTES
     }
 
@@ -120,21 +122,27 @@ fn escaped_bytes(text: &str) -> usize {
 
 impl Reader {
     /// Resumes from the named receiver's bookmarks. If they are missing or unreadable, starts with all available logs.
-    pub(crate) fn open(shipper: Arc<Exporter>, name: &str, excluded: BTreeSet<String>) -> Self {
-        let file = shipper.folders.bookmarks.join(name).with_extension("json");
-        let marks = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Self { shipper, file, excluded, marks: marks.unwrap_or_default(), has_moved: false }
+    pub(crate) fn open(exporter: Arc<Exporter>, name: &str, excluded: BTreeSet<String>) -> Self {
+        let file = exporter.dirs.bookmarks.join(name).with_extension("json");
+        let checkpoints = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        Self {
+            exporter,
+            file,
+            excluded,
+            checkpoints: checkpoints.unwrap_or_default(),
+            has_moved: false,
+        }
     }
 
-    pub(crate) fn shipper(&self) -> &Exporter {
-        &self.shipper
+    pub(crate) fn exporter(&self) -> &Exporter {
+        &self.exporter
     }
 
     /// Reads the next batch, which may be empty. Delivery of the previous batch must have finished.
     pub(crate) fn read(&mut self) -> Batch {
-        let (mut batch, folders) = (Batch::default(), &self.shipper.folders);
-        self.marks.machine.read(&folders.recorder, &mut batch);
-        match self.marks.pods.read(folders, &self.excluded, &mut batch) {
+        let (mut batch, folders) = (Batch::default(), &self.exporter.dirs);
+        self.checkpoints.machine.read(&folders.recorder, &mut batch);
+        match self.checkpoints.pods.read(folders, &self.excluded, &mut batch) {
             Ok(has_moved) => self.has_moved |= has_moved,
             Err(error) => tracing::debug!(%error, "cannot scan pod logs"),
         }
@@ -151,8 +159,8 @@ impl Reader {
     pub(crate) fn save(mut self) -> Self {
         let write = || -> io::Result<()> {
             let new = self.file.with_extension("new");
-            fs::create_dir_all(&self.shipper.folders.bookmarks)?;
-            fs::write(&new, serde_json::to_vec(&self.marks)?)?;
+            fs::create_dir_all(&self.exporter.dirs.bookmarks)?;
+            fs::write(&new, serde_json::to_vec(&self.checkpoints)?)?;
             fs::rename(&new, &self.file)
         };
         self.has_moved = write().is_err();

@@ -21,55 +21,56 @@ use crate::delivery::Failure;
 use crate::reader::{Batch, Kind, Source};
 
 /// The structured data ID. It uses the enterprise number reserved by RFC 5612, since Podium has none.
-const DATA: &str = "k8s@32473";
+const STRUCTURED_DATA_ID: &str = "k8s@32473";
 /// The datagram size that every receiver should accept (RFC 5426).
 const DATAGRAM_BYTES: usize = 2048;
 /// Datagrams sent between pauses. A receiver's socket buffer holds a few hundred.
 const BURST: usize = 32;
 /// Time to wait for an ICMP port unreachable error.
-const ECHO: Duration = Duration::from_millis(100);
+const ICMP_WAIT: Duration = Duration::from_millis(100);
 
 /// The syslog client for one receiver.
 pub(crate) struct Syslog<'a> {
-    shipper: &'a Exporter,
+    exporter: &'a Exporter,
     receiver: &'a Receiver,
     /// Kept for TLS session resumption, so that only the first handshake is a full one.
     tls: Option<Arc<ClientConfig>>,
 }
 
 impl<'a> Syslog<'a> {
-    pub(crate) fn new(shipper: &'a Exporter, receiver: &'a Receiver) -> Self {
-        Self { shipper, receiver, tls: None }
+    pub(crate) fn new(exporter: &'a Exporter, receiver: &'a Receiver) -> Self {
+        Self { exporter, receiver, tls: None }
     }
 
     /// Sends the frames produced by [`messages`].
     pub(crate) async fn send(&mut self, frames: &[u8]) -> Result<(), Failure> {
-        let place = self.receiver.place(self.shipper)?;
-        if place.url.scheme() == "tls" && self.tls.is_none() {
-            self.tls = Some(self.receiver.tls(self.shipper)?);
+        let resolved = self.receiver.resolve(self.exporter)?;
+        if resolved.url.scheme() == "tls" && self.tls.is_none() {
+            self.tls = Some(self.receiver.tls(self.exporter)?);
         }
-        let sent = self.send_to(&place, frames).await;
+        let sent = self.send_to(&resolved, frames).await;
         Ok(sent.map_err(|error| format!("{}: {error}", self.receiver.endpoint))?)
     }
 
-    async fn send_to(&self, place: &ResolvedEndpoint, frames: &[u8]) -> io::Result<()> {
-        let port = place.url.port().unwrap_or_default();
-        let addresses: Vec<SocketAddr> = match place.address {
+    async fn send_to(&self, resolved: &ResolvedEndpoint, frames: &[u8]) -> io::Result<()> {
+        let port = resolved.url.port().unwrap_or_default();
+        let addresses: Vec<SocketAddr> = match resolved.address {
             Some(address) => vec![(address, port).into()],
-            None => lookup_host((place.host.as_str(), port)).await?.collect(),
+            None => lookup_host((resolved.host.as_str(), port)).await?.collect(),
         };
-        if place.url.scheme() == "udp" {
-            return scatter(*addresses.first().ok_or(io::ErrorKind::NotFound)?, frames).await;
+        if resolved.url.scheme() == "udp" {
+            return send_datagrams(*addresses.first().ok_or(io::ErrorKind::NotFound)?, frames)
+                .await;
         }
         let stream = TcpStream::connect(addresses.as_slice()).await?;
-        let Some(tls) = &self.tls else { return hand_over(stream, frames).await };
-        let name = ServerName::try_from(place.host.clone()).map_err(io::Error::other)?;
-        hand_over(TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?, frames).await
+        let Some(tls) = &self.tls else { return send_stream(stream, frames).await };
+        let name = ServerName::try_from(resolved.host.clone()).map_err(io::Error::other)?;
+        send_stream(TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?, frames).await
     }
 }
 
 /// Writes the frames and waits for a clean close. A receiver that closes before reading everything resets the connection.
-async fn hand_over(
+async fn send_stream(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     frames: &[u8],
 ) -> io::Result<()> {
@@ -83,7 +84,7 @@ async fn hand_over(
     }
 }
 
-async fn scatter(address: SocketAddr, mut frames: &[u8]) -> io::Result<()> {
+async fn send_datagrams(address: SocketAddr, mut frames: &[u8]) -> io::Result<()> {
     let any =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
@@ -94,7 +95,7 @@ async fn scatter(address: SocketAddr, mut frames: &[u8]) -> io::Result<()> {
             sleep(Duration::from_millis(1)).await;
         }
     }
-    sleep(ECHO).await;
+    sleep(ICMP_WAIT).await;
     socket.take_error()?.map_or(Ok(()), Err)
 }
 
@@ -108,7 +109,7 @@ fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
 
 /// Encodes one length-prefixed message per line, so that pod output cannot inject another message.
 #[allow(clippy::arithmetic_side_effects, reason = "facility and severity are small constants")]
-pub(crate) fn messages(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
+pub(crate) fn messages(exporter: &Exporter, batch: &Batch) -> Vec<u8> {
     let mut frames = Vec::new();
     for (source, lines) in &batch.sources {
         // Kubernetes names contain no characters that need escaping.
@@ -118,7 +119,7 @@ pub(crate) fn messages(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
             Source::Container(it) => {
                 let (namespace, pod, uid, name) = (&it.namespace, &it.pod, &it.uid, &it.name);
                 let data = format!(
-                    r#"[{DATA} namespace="{namespace}" pod="{pod}" uid="{uid}" container="{name}"]"#
+                    r#"[{STRUCTURED_DATA_ID} namespace="{namespace}" pod="{pod}" uid="{uid}" container="{name}"]"#
                 );
                 (1, &name[..name.floor_char_boundary(48)], data)
             }
@@ -132,7 +133,7 @@ pub(crate) fn messages(shipper: &Exporter, batch: &Batch) -> Vec<u8> {
                 Kind::Info | Kind::Unknown => (6, "-"),
                 Kind::Debug => (7, "-"),
             };
-            let (priority, host) = (facility * 8 + severity, &shipper.node);
+            let (priority, host) = (facility * 8 + severity, &exporter.node);
             let message = format!(
                 "<{priority}>1 {:.6} {host} {program} - {id} {data} {}",
                 line.time, line.text

@@ -37,15 +37,15 @@ pub use kernel_log::KernelLog;
 pub use receiver::PeerLogs;
 
 /// The number of peers that store the log. One may fail together with this machine.
-const KEEPERS: usize = 2;
+const REPLICAS: usize = 2;
 /// Frame size limit; larger than a batch that includes the longest line.
 const FRAME_BYTES: usize = 64 * 1024;
 /// Timeout for sending a frame or receiving an expected one.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying an unreachable peer.
-const PAUSE: Duration = Duration::from_secs(10);
+const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 /// Delay before retrying a peer that refused to store the log.
-const FORGIVENESS: Duration = Duration::from_secs(600);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(600);
 
 /// A message from the sending machine. The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,7 +76,10 @@ enum LogAck {
 
 /// Returns the candidates to store a machine's log; the first two that can are used. They follow the machine in name order, wrapping
 /// around, which spreads the load evenly.
-pub fn keepers<'a>(of: &'a str, machines: &'a MachineDirectory) -> impl Iterator<Item = &'a str> {
+pub fn replica_candidates<'a>(
+    of: &'a str,
+    machines: &'a MachineDirectory,
+) -> impl Iterator<Item = &'a str> {
     let after = machines.range::<str, _>((Bound::Excluded(of), Bound::Unbounded));
     let before = machines.range::<str, _>((Bound::Unbounded, Bound::Excluded(of)));
     let others = after.chain(before).filter(|(_, entry)| !entry.key.is_empty());
@@ -115,7 +118,7 @@ impl CrashLogReplicator {
                     sessions.entry(name.clone()).or_insert_with(|| {
                         let (me, boot) = (self.clone(), Arc::clone(&boot));
                         tasks.spawn(async move {
-                            me.tell(&name, &boot).await;
+                            me.replicate_to(&name, &boot).await;
                             name
                         })
                     });
@@ -129,7 +132,7 @@ impl CrashLogReplicator {
                             refused.insert(name);
                         }
                     }
-                    () = sleep(FORGIVENESS) => refused.clear(),
+                    () = sleep(REFUSAL_BACKOFF) => refused.clear(),
                 }
             }
         })
@@ -137,20 +140,21 @@ impl CrashLogReplicator {
 
     fn wanted(&mut self, refused: &BTreeSet<String>) -> BTreeSet<String> {
         let machines = self.machines.borrow_and_update();
-        let able = keepers(&self.name, &machines).filter(|name| !refused.contains(*name));
-        able.take(KEEPERS).map(str::to_owned).collect()
+        let able =
+            replica_candidates(&self.name, &machines).filter(|name| !refused.contains(*name));
+        able.take(REPLICAS).map(str::to_owned).collect()
     }
 
     /// Streams the log to one peer, reconnecting as needed, until the peer refuses it.
-    async fn tell(&self, keeper: &str, boot: &Boot) {
+    async fn replicate_to(&self, keeper: &str, boot: &Boot) {
         loop {
-            let told = async {
+            let attempt = async {
                 let opened =
                     peer_session::open(&self.peers, &self.machines, keeper, Protocol::Record);
                 let log = KernelLog::open().map_err(|error| error.to_string())?;
-                tell_on(opened.await?, boot, log).await.map_err(|error| error.to_string())
+                stream_log(opened.await?, boot, log).await.map_err(|error| error.to_string())
             };
-            match told.await {
+            match attempt.await {
                 Ok(why) => {
                     return tracing::info!(
                         keeper,
@@ -159,7 +163,7 @@ impl CrashLogReplicator {
                 }
                 Err(error) => tracing::debug!(keeper, error, "cannot send the crash log to peer"),
             }
-            sleep(PAUSE).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 }
@@ -177,13 +181,13 @@ async fn this_boot(machine: MachineStatus) -> Boot {
 }
 
 /// Streams the lines that the peer lacks. Returns the peer's reason if it refuses them.
-async fn tell_on(
+async fn stream_log(
     mut session: impl Session,
     boot: &Boot,
     mut log: KernelLog,
 ) -> Result<String, FrameError> {
-    frame::say(&mut session, &LogMessage::Boot(boot.clone()), PATIENCE).await?;
-    let kept = match frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? {
+    frame::send(&mut session, &LogMessage::Boot(boot.clone()), FRAME_TIMEOUT).await?;
+    let kept = match frame::receive(&mut session, FRAME_BYTES, FRAME_TIMEOUT).await? {
         LogAck::Kept { until } => until,
         LogAck::Refused { why } => return Ok(why),
     };
@@ -197,8 +201,8 @@ async fn tell_on(
         if lines.is_empty() {
             continue;
         }
-        frame::say(&mut session, &LogMessage::Lines(lines), PATIENCE).await?;
-        match frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? {
+        frame::send(&mut session, &LogMessage::Lines(lines), FRAME_TIMEOUT).await?;
+        match frame::receive(&mut session, FRAME_BYTES, FRAME_TIMEOUT).await? {
             LogAck::Kept { .. } => {}
             LogAck::Refused { why } => return Ok(why),
         }

@@ -16,19 +16,19 @@ use serde_json::Value;
 pub struct ClusterView(pub Arc<dyn StoreHandle>);
 
 /// Never returns.
-pub fn run(shipper: Arc<Exporter>, state: ClusterView) -> BoxFuture<'static, ()> {
+pub fn run(exporter: Arc<Exporter>, state: ClusterView) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);
-        let mut follower = Informer::new(Arc::clone(&state.0), prefix);
+        let mut informer = Informer::new(Arc::clone(&state.0), prefix);
         loop {
             let export = state.export();
             let changed = async {
                 while state.export() == export {
-                    follower.next().await;
+                    informer.next().await;
                 }
             };
             tokio::select! {
-                () = shipper.ship(&export) => {}
+                () = exporter.ship(&export) => {}
                 () = changed => {}
             }
         }

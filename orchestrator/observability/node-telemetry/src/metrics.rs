@@ -27,101 +27,104 @@ use tokio::task::spawn_blocking;
 /// The data sources of a machine's metrics endpoints.
 pub struct MetricsEndpoints {
     /// Lists the pods and containers on this node. May block.
-    pub census: Box<dyn Fn() -> PodInventory + Send + Sync>,
+    pub inventory: Box<dyn Fn() -> PodInventory + Send + Sync>,
     pub dns: Arc<DnsStats>,
-    pub shipper: Arc<Exporter>,
+    pub exporter: Arc<Exporter>,
     /// Returns the revision up to which the service table is programmed.
     pub programmed: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Serializes scrapes, so that clients cannot occupy all threads.
-    pub turn: Arc<Mutex<()>>,
+    pub scrape_lock: Arc<Mutex<()>>,
 }
 
 impl MetricsEndpoints {
     pub async fn text(self: Arc<Self>, which: MetricsEndpoint) -> io::Result<String> {
-        let turn = Arc::clone(&self.turn).lock_owned().await;
-        let told = match which {
+        let scrape_lock = Arc::clone(&self.scrape_lock).lock_owned().await;
+        let gateway_output = match which {
             MetricsEndpoint::Gateway => gateway::process::ask(&ControlRequest::Metrics).await?,
             MetricsEndpoint::GatewayLog => gateway::process::ask(&ControlRequest::Log).await?,
             _ => String::new(),
         };
         let write = move || {
-            let (_turn, mut page) = (turn, Exposition::default());
+            let (_turn, mut exposition) = (scrape_lock, Exposition::default());
             match which {
-                MetricsEndpoint::Agent => self.agent(&mut page),
+                MetricsEndpoint::Agent => self.agent(&mut exposition),
                 MetricsEndpoint::Containers => {
-                    let PodInventory { root, groups, .. } = (self.census)();
-                    containers::write(&mut page, &root, &groups);
+                    let PodInventory { root, groups, .. } = (self.inventory)();
+                    containers::write(&mut exposition, &root, &groups);
                 }
                 MetricsEndpoint::Machine => {
                     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-                    machine::write(&mut page, Path::new("/proc"), now);
+                    machine::write(&mut exposition, Path::new("/proc"), now);
                 }
-                MetricsEndpoint::Names => names(&mut page, &self.dns),
-                MetricsEndpoint::Gateway | MetricsEndpoint::GatewayLog => return told,
+                MetricsEndpoint::Names => dns_metrics(&mut exposition, &self.dns),
+                MetricsEndpoint::Gateway | MetricsEndpoint::GatewayLog => return gateway_output,
             }
-            page.into_text()
+            exposition.into_text()
         };
         spawn_blocking(|| contain("metrics", write)).await?.map_err(io::Error::other)
     }
 
-    fn agent(&self, page: &mut Exposition) {
-        let PodInventory { groups, pod_starts, volumes, .. } = (self.census)();
+    fn agent(&self, exposition: &mut Exposition) {
+        let PodInventory { groups, pod_starts, volumes, .. } = (self.inventory)();
         let pods = groups.iter().filter(|group| group.container.is_empty()).count();
-        page.gauge("kubelet_node_name", "The node's name. The value is always 1.");
-        page.count(&[("node", &self.shipper.node)], 1);
-        page.gauge("kubelet_running_pods", "Number of running pods.").count(&[], pods as u64);
-        page.gauge("kubelet_running_containers", "Number of running containers.");
-        page.count(&[("container_state", "running")], (groups.len() - pods) as u64);
-        page.histogram(
+        exposition.gauge("kubelet_node_name", "The node's name. The value is always 1.");
+        exposition.count(&[("node", &self.exporter.node)], 1);
+        exposition.gauge("kubelet_running_pods", "Number of running pods.").count(&[], pods as u64);
+        exposition.gauge("kubelet_running_containers", "Number of running containers.");
+        exposition.count(&[("container_state", "running")], (groups.len() - pods) as u64);
+        exposition.histogram(
             "kubelet_pod_start_duration_seconds",
             "Seconds from the node first seeing a pod until the pod runs.",
         );
-        page.times(&[], &pod_starts);
-        podium_node_storage::pvc_client::write_figures(page, &volumes);
-        page.gauge(
+        exposition.times(&[], &pod_starts);
+        podium_node_storage::pvc_client::write_volume_metrics(exposition, &volumes);
+        exposition.gauge(
             "podium_services_revision",
             "The resourceVersion up to which Services are programmed into the kernel.",
         );
-        page.count(&[], (self.programmed)());
-        podium_node_network::network_policy_enforcement::drops::write(page);
-        self.shipper.write(page);
-        podium_api::panics::write_metrics(page);
-        process::write(page);
+        exposition.count(&[], (self.programmed)());
+        podium_node_network::network_policy_enforcement::drops::write(exposition);
+        self.exporter.write(exposition);
+        podium_api::panics::write_metrics(exposition);
+        process::write(exposition);
     }
 }
 
-fn names(page: &mut Exposition, dns: &DnsStats) {
+fn dns_metrics(exposition: &mut Exposition, dns: &DnsStats) {
     let answers: Vec<_> = dns.answers().collect();
     let from = |source| answers.iter().filter(|it| it.0 == source).map(|it| it.2).sum::<u64>();
-    page.counter("coredns_dns_requests_total", "DNS queries from this node's pods.");
-    page.count(&[("zone", ".")], dns.queries());
-    page.counter("coredns_dns_responses_total", "DNS responses, by response code and source.");
+    exposition.counter("coredns_dns_requests_total", "DNS queries from this node's pods.");
+    exposition.count(&[("zone", ".")], dns.queries());
+    exposition
+        .counter("coredns_dns_responses_total", "DNS responses, by response code and source.");
     for (source, outcome, count) in &answers {
         let plugin = match source {
             Source::Cluster => "kubernetes",
             Source::Cache => "cache",
             Source::Upstream => "forward",
         };
-        page.count(&[("plugin", plugin), ("rcode", outcome.as_str()), ("zone", ".")], *count);
+        exposition.count(&[("plugin", plugin), ("rcode", outcome.as_str()), ("zone", ".")], *count);
     }
-    page.counter(
+    exposition.counter(
         "coredns_cache_hits_total",
         "Queries for external names that were answered from the cache.",
     );
-    page.count(&[], from(Source::Cache));
-    page.counter("coredns_cache_misses_total", "Queries for external names that missed the cache.");
-    page.count(&[], from(Source::Upstream));
+    exposition.count(&[], from(Source::Cache));
+    exposition
+        .counter("coredns_cache_misses_total", "Queries for external names that missed the cache.");
+    exposition.count(&[], from(Source::Upstream));
     let upstreams = dns.upstreams().into_iter().map(|it| (it.address.to_string(), it));
     let upstreams: Vec<_> = upstreams.collect();
-    page.counter("coredns_forward_requests_total", "Queries forwarded to an upstream DNS server.");
+    exposition
+        .counter("coredns_forward_requests_total", "Queries forwarded to an upstream DNS server.");
     for (to, upstream) in &upstreams {
-        page.count(&[("to", to)], upstream.asked);
+        exposition.count(&[("to", to)], upstream.sent);
     }
-    page.counter(
+    exposition.counter(
         "podium_dns_unanswered_total",
         "Forwarded queries that the upstream DNS server did not answer.",
     );
     for (to, upstream) in &upstreams {
-        page.count(&[("to", to)], upstream.unanswered);
+        exposition.count(&[("to", to)], upstream.unanswered);
     }
 }

@@ -59,43 +59,43 @@ const FAMILIES: [MetricFamily; 17] = [
     ("spec_memory_limit_bytes", |it| Some(it.first("memory.max").unwrap_or_default()), "Memory limit in bytes; 0 if unlimited."),
     ("oom_events_total", |it| it.named("memory.events", "oom_kill"), "Processes killed by the OOM killer."),
     ("threads", |it| it.first("pids.current"), "Number of processes and threads."),
-    ("fs_reads_total", |it| it.of_disks("rios="), "Read operations on all disks."),
-    ("fs_reads_bytes_total", |it| it.of_disks("rbytes="), "Bytes read from all disks."),
-    ("fs_writes_total", |it| it.of_disks("wios="), "Write operations on all disks."),
-    ("fs_writes_bytes_total", |it| it.of_disks("wbytes="), "Bytes written to all disks."),
+    ("fs_reads_total", |it| it.sum_over_disks("rios="), "Read operations on all disks."),
+    ("fs_reads_bytes_total", |it| it.sum_over_disks("rbytes="), "Bytes read from all disks."),
+    ("fs_writes_total", |it| it.sum_over_disks("wios="), "Write operations on all disks."),
+    ("fs_writes_bytes_total", |it| it.sum_over_disks("wbytes="), "Bytes written to all disks."),
 ];
 
 /// The names that follow `container_network_receive_` and `transmit_`, in column order.
-const OF_LINKS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
+const INTERFACE_COLUMNS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
 
 /// Writes `container_*` for the cgroups that still exist. `root` is the cgroup2 mount point.
-pub fn write(page: &mut Exposition, root: &Path, groups: &[Cgroup]) {
+pub fn write(exposition: &mut Exposition, root: &Path, groups: &[Cgroup]) {
     let read = |group: &Cgroup| {
         let files = Files::read(&group.path)?;
         let id = Path::new("/").join(group.path.strip_prefix(root).ok()?);
         Some((id.display().to_string(), FAMILIES.map(|(_, value, _)| value(&files))))
     };
     let all: Vec<_> = groups.iter().filter_map(|group| Some((group, read(group)?))).collect();
-    for (place, (name, _, help)) in FAMILIES.into_iter().enumerate() {
+    for (index, (name, _, help)) in FAMILIES.into_iter().enumerate() {
         let name = format!("container_{name}");
-        let page = if name.ends_with("_total") {
-            page.counter(&name, help)
+        let exposition = if name.ends_with("_total") {
+            exposition.counter(&name, help)
         } else {
-            page.gauge(&name, help)
+            exposition.gauge(&name, help)
         };
         for (Cgroup { namespace, pod, container, image, .. }, (id, values)) in &all {
             let names = ["container", "id", "image", "namespace", "pod"];
             let texts = [container, id, image, namespace, pod].map(String::as_str);
             let labels: Vec<_> = names.into_iter().zip(texts).collect();
-            if let Some(value) = values[place] {
-                page.value(&labels, value);
+            if let Some(value) = values[index] {
+                exposition.value(&labels, value);
             }
         }
     }
-    network(page, groups);
+    network(exposition, groups);
 }
 
-fn network(page: &mut Exposition, groups: &[Cgroup]) {
+fn network(exposition: &mut Exposition, groups: &[Cgroup]) {
     let mut all = Vec::new();
     for group in groups {
         let text = group.process.as_ref().and_then(|it| read_to_string(it.join("net/dev")).ok());
@@ -104,10 +104,10 @@ fn network(page: &mut Exposition, groups: &[Cgroup]) {
         let own = links(&text).into_iter().filter(|(name, _)| *name != "lo").take(8);
         all.extend(own.map(|(name, columns)| (group, name.to_owned(), columns)));
     }
-    for (way, first) in [("receive", 0), ("transmit", 8)] {
-        for (column, what) in (first..).zip(OF_LINKS) {
-            page.counter(
-                &format!("container_network_{way}_{what}_total"),
+    for (direction, first) in [("receive", 0), ("transmit", 8)] {
+        for (column, what) in (first..).zip(INTERFACE_COLUMNS) {
+            exposition.counter(
+                &format!("container_network_{direction}_{what}_total"),
                 "Pod network interface statistic.",
             );
             for (group, link, columns) in &all {
@@ -118,7 +118,7 @@ fn network(page: &mut Exposition, groups: &[Cgroup]) {
                     ("pod", group.pod.as_str()),
                 ];
                 if let Some(value) = columns.get(column) {
-                    page.value(&labels, *value);
+                    exposition.value(&labels, *value);
                 }
             }
         }
@@ -145,7 +145,7 @@ impl Files {
         Some((self.first("memory.current")? - self.named("memory.stat", "inactive_file")?).max(0.0))
     }
 
-    fn of_disks(&self, field: &str) -> Option<f64> {
+    fn sum_over_disks(&self, field: &str) -> Option<f64> {
         let words = self.0.get("io.stat")?.split_whitespace();
         let each = words.filter_map(|word| word.strip_prefix(field)?.parse::<u64>().ok());
         Some(each.sum::<u64>() as f64)
@@ -174,9 +174,9 @@ mod tests {
         let [namespace, pod, container, image] = ["n", "p", "c", "i"].map(str::to_owned);
         let group = Cgroup { process: Some(path.clone()), path, namespace, pod, container, image };
         let gone = Cgroup { path: root.path().join("gone"), ..Cgroup::default() };
-        let mut page = Exposition::default();
-        write(&mut page, root.path(), &[group, gone]);
-        let text = page.into_text();
+        let mut exposition = Exposition::default();
+        write(&mut exposition, root.path(), &[group, gone]);
+        let text = exposition.into_text();
         let own = "{container=\"c\",id=\"/p/c\",image=\"i\",namespace=\"n\",pod=\"p\"}";
         for line in [
             format!("container_cpu_usage_seconds_total{own} 1.5"),

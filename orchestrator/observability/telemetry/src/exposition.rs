@@ -76,12 +76,12 @@ impl Exposition {
     /// Writes one sample. Labels with empty values are omitted, since Prometheus treats them as absent.
     fn sample<'a>(
         &mut self,
-        ending: &str,
+        suffix: &str,
         labels: impl Iterator<Item = (&'a str, &'a str)>,
         value: f64,
     ) {
         let text = &mut self.text;
-        text.extend([self.family.as_str(), ending]);
+        text.extend([self.family.as_str(), suffix]);
         let mut before = "{";
         for (name, value) in labels.filter(|(_, value)| !value.is_empty()) {
             text.extend([before, name, "=\""]);
@@ -119,7 +119,7 @@ mod tests {
     fn histogram_buckets_are_cumulative() {
         let (mut page, mut times) = (Exposition::within("h"), Histogram::default());
         for milliseconds in [1000, 1001, 999_999] {
-            times.note(Duration::from_millis(milliseconds), 2);
+            times.observe(Duration::from_millis(milliseconds), 2);
         }
         page.times(&[], &times);
         let text = page.into_text();

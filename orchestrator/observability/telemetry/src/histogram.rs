@@ -33,7 +33,7 @@ pub struct Histogram {
 
 impl Histogram {
     /// Records `count` observations of this duration.
-    pub fn note(&mut self, time: Duration, count: u32) {
+    pub fn observe(&mut self, time: Duration, count: u32) {
         let bucket = BOUNDS.partition_point(|(bound, _)| *bound < time.as_micros());
         self.buckets[bucket] = self.buckets[bucket].saturating_add(u64::from(count));
         self.sum = self.sum.saturating_add(time.saturating_mul(count));

@@ -52,14 +52,14 @@ const GAUGES: [ScalarMetric; 6] = [
 ];
 
 /// Writes `node_*` from the procfs mounted at `proc`. `now` is the time since the Unix epoch.
-pub fn write(page: &mut Exposition, proc: &Path, now: Duration) {
+pub fn write(exposition: &mut Exposition, proc: &Path, now: Duration) {
     let read = |file: &str| read_to_string(proc.join(file)).unwrap_or_default();
     let stat = read("stat");
-    identity(page, now);
-    processors(page, &stat);
-    memory(page, &read("meminfo"));
+    identity(exposition, now);
+    cpus(exposition, &stat);
+    memory(exposition, &read("meminfo"));
     for (minutes, load) in [1, 5, 15].into_iter().zip(numbers(&read("loadavg"))) {
-        page.gauge(&format!("node_load{minutes}"), "Load average.").value(&[], load);
+        exposition.gauge(&format!("node_load{minutes}"), "Load average.").value(&[], load);
     }
     let single = |file, word: &str| match file {
         "stat" => named(&stat, word),
@@ -68,20 +68,20 @@ pub fn write(page: &mut Exposition, proc: &Path, now: Duration) {
     };
     for (file, word, name, help) in COUNTERS {
         if let Some(value) = single(file, word) {
-            page.counter(name, help).value(&[], value);
+            exposition.counter(name, help).value(&[], value);
         }
     }
     for (file, word, name, help) in GAUGES {
         if let Some(value) = single(file, word) {
-            page.gauge(name, help).value(&[], value);
+            exposition.gauge(name, help).value(&[], value);
         }
     }
     for resource in ["cpu", "memory", "io"] {
-        pressure(page, resource, &read(&format!("pressure/{resource}")));
+        pressure(exposition, resource, &read(&format!("pressure/{resource}")));
     }
-    devices::network(page, &read("net/dev"));
-    devices::disks(page, &read("diskstats"));
-    file_systems::write(page, &read("self/mounts"));
+    devices::network(exposition, &read("net/dev"));
+    devices::disks(exposition, &read("diskstats"));
+    file_systems::write(exposition, &read("self/mounts"));
 }
 
 /// The first number of the line that begins with this word.
@@ -94,47 +94,51 @@ pub(crate) fn numbers(text: &str) -> impl Iterator<Item = f64> {
     text.split_whitespace().map_while(|word| word.parse().ok())
 }
 
-fn identity(page: &mut Exposition, now: Duration) {
+fn identity(exposition: &mut Exposition, now: Duration) {
     let name = rustix::system::uname();
     let parts = [name.machine(), name.nodename(), name.release(), name.sysname(), name.version()];
     let parts = parts.map(|part| part.to_str().unwrap_or_default());
     let names = ["machine", "nodename", "release", "sysname", "version"];
     let labels: Vec<_> = names.into_iter().zip(parts).collect();
-    page.gauge("node_uname_info", "System information from uname.").count(&labels, 1);
-    page.gauge("node_time_seconds", "System time in seconds since the Unix epoch.")
+    exposition.gauge("node_uname_info", "System information from uname.").count(&labels, 1);
+    exposition
+        .gauge("node_time_seconds", "System time in seconds since the Unix epoch.")
         .value(&[], now.as_secs_f64());
 }
 
-fn processors(page: &mut Exposition, stat: &str) {
-    page.counter("node_cpu_seconds_total", "Seconds each CPU spent in each mode.");
+fn cpus(exposition: &mut Exposition, stat: &str) {
+    exposition.counter("node_cpu_seconds_total", "Seconds each CPU spent in each mode.");
     let each = stat.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
     for (cpu, columns) in each.filter(|(cpu, _)| !cpu.is_empty()) {
         for (mode, ticks) in MODES.into_iter().zip(numbers(columns)) {
-            page.value(&[("cpu", cpu), ("mode", mode)], ticks / clock_ticks_per_second() as f64);
+            exposition
+                .value(&[("cpu", cpu), ("mode", mode)], ticks / clock_ticks_per_second() as f64);
         }
     }
 }
 
-fn memory(page: &mut Exposition, meminfo: &str) {
+fn memory(exposition: &mut Exposition, meminfo: &str) {
     for (name, rest) in meminfo.lines().filter_map(|line| line.split_once(':')) {
         let Some(number) = numbers(rest).next() else { continue };
         let (unit, factor) = if rest.ends_with("kB") { ("_bytes", 1024.0) } else { ("", 1.0) };
         let metric = format!("node_memory_{}{unit}", name.replace('(', "_").replace(')', ""));
-        page.gauge(&metric, &format!("Memory information field {name}."))
+        exposition
+            .gauge(&metric, &format!("Memory information field {name}."))
             .value(&[], number * factor);
     }
 }
 
-fn pressure(page: &mut Exposition, resource: &str, text: &str) {
+fn pressure(exposition: &mut Exposition, resource: &str, text: &str) {
     for (who, how) in [("some", "waiting"), ("full", "stalled")] {
         let line = text.lines().find(|line| line.starts_with(who));
         if let Some(micros) = line.and_then(|it| numbers(it.split_once("total=")?.1).next()) {
             let name = format!("node_pressure_{resource}_{how}_seconds_total");
-            page.counter(
-                &name,
-                "Seconds that tasks waited for the resource (pressure stall information).",
-            )
-            .value(&[], micros / 1e6);
+            exposition
+                .counter(
+                    &name,
+                    "Seconds that tasks waited for the resource (pressure stall information).",
+                )
+                .value(&[], micros / 1e6);
         }
     }
 }
@@ -168,9 +172,9 @@ mod tests {
             std::fs::create_dir_all(file.parent().expect("a folder")).expect("a folder");
             std::fs::write(file, text).expect("a file");
         }
-        let mut page = Exposition::default();
-        write(&mut page, proc.path(), Duration::from_secs(5));
-        let text = page.into_text();
+        let mut exposition = Exposition::default();
+        write(&mut exposition, proc.path(), Duration::from_secs(5));
+        let text = exposition.into_text();
         for line in [
             "node_cpu_seconds_total{cpu=\"0\",mode=\"user\"} 1.5",
             "node_boot_time_seconds 1700000000",

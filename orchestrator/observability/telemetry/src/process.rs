@@ -9,7 +9,7 @@ use crate::Exposition;
 use crate::machine::named;
 
 /// Writes `process_*`.
-pub fn write(page: &mut Exposition) {
+pub fn write(exposition: &mut Exposition) {
     let stat = read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name may contain any character. The third field follows it.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return };
@@ -17,25 +17,29 @@ pub fn write(page: &mut Exposition) {
         fields.split(' ').nth(number - 3).and_then(|it| it.parse::<f64>().ok()).unwrap_or_default()
     };
     let ticks = clock_ticks_per_second() as f64;
-    page.counter("process_cpu_seconds_total", "CPU time of the node process in seconds.");
-    page.value(&[], (field(14) + field(15)) / ticks);
-    page.gauge("process_resident_memory_bytes", "Resident memory size in bytes.");
-    page.value(&[], field(24) * page_size() as f64);
-    page.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.")
+    exposition.counter("process_cpu_seconds_total", "CPU time of the node process in seconds.");
+    exposition.value(&[], (field(14) + field(15)) / ticks);
+    exposition.gauge("process_resident_memory_bytes", "Resident memory size in bytes.");
+    exposition.value(&[], field(24) * page_size() as f64);
+    exposition
+        .gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.")
         .value(&[], field(23));
-    page.gauge("process_threads", "Number of threads.").value(&[], field(20));
+    exposition.gauge("process_threads", "Number of threads.").value(&[], field(20));
     if let Some(booted) = named(&read_to_string("/proc/stat").unwrap_or_default(), "btime") {
-        page.gauge(
+        exposition.gauge(
             "process_start_time_seconds",
             "Process start time in seconds since the Unix epoch.",
         );
-        page.value(&[], booted + field(22) / ticks);
+        exposition.value(&[], booted + field(22) / ticks);
     }
     if let Ok(open) = read_dir("/proc/self/fd") {
-        page.gauge("process_open_fds", "Number of open file descriptors.")
+        exposition
+            .gauge("process_open_fds", "Number of open file descriptors.")
             .count(&[], open.count() as u64);
     }
     if let Some(most) = getrlimit(Resource::Nofile).current {
-        page.gauge("process_max_fds", "Maximum number of open file descriptors.").count(&[], most);
+        exposition
+            .gauge("process_max_fds", "Maximum number of open file descriptors.")
+            .count(&[], most);
     }
 }

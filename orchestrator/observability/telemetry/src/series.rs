@@ -9,7 +9,7 @@ use crate::Labels;
 pub const OTHER: &str = "other";
 
 /// Maximum number of series. A cluster has far fewer webhooks or priority levels, but their names change and series are never removed.
-const MOST: usize = 200;
+const SERIES_MAX: usize = 200;
 
 /// One value per set of `N` labels. New sets beyond the limit share one value, whose labels are all [`OTHER`].
 #[derive(Debug)]
@@ -29,17 +29,17 @@ impl<const N: usize, Value: Default> Series<N, Value> {
     pub fn change(&self, labels: [&str; N], change: impl FnOnce(&mut Value)) {
         let mut labels = labels.map(str::to_owned);
         let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= MOST && !all.contains_key(&labels) {
+        if all.len() >= SERIES_MAX && !all.contains_key(&labels) {
             labels = [OTHER; N].map(str::to_owned);
         }
         change(all.entry(labels).or_default());
     }
 
     /// Visits each value with its labels.
-    pub fn each(&self, mut see: impl FnMut(&Labels<'_>, &Value)) {
+    pub fn each(&self, mut visit: impl FnMut(&Labels<'_>, &Value)) {
         for (labels, value) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
             let labels: [_; N] = std::array::from_fn(|at| (self.names[at], labels[at].as_str()));
-            see(&labels, value);
+            visit(&labels, value);
         }
     }
 }
@@ -56,6 +56,6 @@ mod tests {
         }
         let mut all = BTreeMap::new();
         series.each(|labels, count| all.extend([(labels[0].1.to_owned(), *count)]));
-        assert_eq!((all.len(), all["0"], all[OTHER]), (MOST + 1, 2, 800));
+        assert_eq!((all.len(), all["0"], all[OTHER]), (SERIES_MAX + 1, 2, 800));
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Queue capacity: one second of a busy server with every request traced, or 1 MiB with attributes.
-const MOST_WAITING: usize = 2048;
+const QUEUE_CAPACITY: usize = 2048;
 const MILLION: u32 = 1_000_000;
 
 /// The IDs that place a span in its trace.
@@ -46,16 +46,16 @@ struct SpanQueue {
 impl Spans {
     /// Sets the sampling rate per million for requests without a `traceparent`. `None` disables all tracing.
     pub fn want(&self, per_million: Option<u32>) {
-        let mut waiting = self.waiting();
-        waiting.per_million = per_million;
+        let mut queue = self.queue();
+        queue.per_million = per_million;
         if per_million.is_none() {
-            waiting.spans = Vec::new();
+            queue.spans = Vec::new();
         }
     }
 
     /// Returns span IDs if the request is sampled. A client's traceparent overrides the sampling rate.
     pub fn sample(&self, traceparent: Option<&str>, random: impl Fn() -> u128) -> Option<SpanIds> {
-        let per_million = self.waiting().per_million?;
+        let per_million = self.queue().per_million?;
         let (trace, parent) = match traceparent.and_then(parse) {
             Some((trace, parent, is_sampled)) => is_sampled.then_some((trace, Some(parent)))?,
             None if per_million == 0 => return None,
@@ -70,25 +70,25 @@ impl Spans {
 
     /// Queues a span, or drops it if the queue is full.
     pub fn add(&self, span: Span) {
-        let mut waiting = self.waiting();
-        match waiting.per_million {
-            Some(_) if waiting.spans.len() < MOST_WAITING => waiting.spans.push(span),
-            Some(_) => waiting.dropped = waiting.dropped.saturating_add(1),
+        let mut queue = self.queue();
+        match queue.per_million {
+            Some(_) if queue.spans.len() < QUEUE_CAPACITY => queue.spans.push(span),
+            Some(_) => queue.dropped = queue.dropped.saturating_add(1),
             None => {}
         }
     }
 
     /// Drains the queue.
     pub fn take(&self) -> Vec<Span> {
-        std::mem::take(&mut self.waiting().spans)
+        std::mem::take(&mut self.queue().spans)
     }
 
     /// The number of spans dropped because the queue was full.
     pub fn dropped(&self) -> u64 {
-        self.waiting().dropped
+        self.queue().dropped
     }
 
-    fn waiting(&self) -> MutexGuard<'_, SpanQueue> {
+    fn queue(&self) -> MutexGuard<'_, SpanQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -137,7 +137,7 @@ mod tests {
         let ids = SpanIds { trace: 1, span: 1, parent: None };
         let (name, began, time, attributes) = Default::default();
         let span = Span { ids, name, began, time, code: 200, attributes };
-        (0..MOST_WAITING + 5).for_each(|_| spans.add(span.clone()));
-        assert_eq!((spans.take().len(), spans.dropped()), (MOST_WAITING, 5));
+        (0..QUEUE_CAPACITY + 5).for_each(|_| spans.add(span.clone()));
+        assert_eq!((spans.take().len(), spans.dropped()), (QUEUE_CAPACITY, 5));
     }
 }

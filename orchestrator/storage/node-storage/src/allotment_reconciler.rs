@@ -23,22 +23,22 @@ use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, Allotme
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step};
-use podium_uplink::informer::{Id, Informer, with_gone};
+use podium_uplink::informer::{Id, Informer, with_deletions};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::{NfsDriver, capacity, told};
+use super::{NfsDriver, capacity, driver_error};
 
 /// Resync interval while Allotments exist: retries failures and checks that the files exist.
-const LOOK: Duration = Duration::from_secs(5);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Resync interval without Allotments, when only capacity is measured.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval until capacity is first reported. No PVC is placed on this node before that.
-const SOON: Duration = Duration::from_secs(1);
+const STARTUP_RETRY: Duration = Duration::from_secs(1);
 /// Concurrency limit per work class; each operation uses a thread. Clones and NFS operations can be slow, so they have their own slots and
 /// do not delay empty volumes.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
 /// Reconciles the Allotments assigned to this node.
 pub struct AllotmentReconciler {
@@ -61,7 +61,7 @@ impl WorkClass {
     fn of(allotment: &Allotment) -> Self {
         match &allotment.spec {
             spec if spec.nfs.is_some() => Self::Server,
-            spec if spec.source.is_empty() || spec.erase || allotment.status.was_made() => {
+            spec if spec.source.is_empty() || spec.erase || allotment.status.was_created() => {
                 Self::Plain
             }
             _ => Self::Copy,
@@ -73,42 +73,42 @@ impl AllotmentReconciler {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
-            let mut follower = Informer::new(Arc::clone(&self.state), prefix);
+            let mut informer = Informer::new(Arc::clone(&self.state), prefix);
             let mut own: BTreeMap<Id, Allotment> = BTreeMap::new();
             let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, WorkClass>::new());
-            let (mut work, mut looks) = (FuturesUnordered::new(), FuturesUnordered::new());
-            let mut next_look = Instant::now();
+            let (mut work, mut resyncs) = (FuturesUnordered::new(), FuturesUnordered::new());
+            let mut next_resync = Instant::now();
             loop {
                 tokio::select! {
-                    news = follower.next() => {
-                        for (id, allotment) in with_gone::<Allotment>(&news, own.keys()) {
+                    news = informer.next() => {
+                        for (id, allotment) in with_deletions::<Allotment>(&news, own.keys()) {
                             let before = own.remove(&id).map(|it| (it.metadata.uid, it.spec));
                             let Some(now) = allotment.filter(|it| it.spec.node_name == self.node) else { continue };
                             if before.is_none_or(|(uid, spec)| uid != now.metadata.uid || spec != now.spec) {
                                 due.insert(id.clone());
                             }
                             own.insert(id, now);
-                            next_look = next_look.min(Instant::now().saturating_add(LOOK));
+                            next_resync = next_resync.min(Instant::now().saturating_add(RESYNC_INTERVAL));
                         }
                     }
-                    () = tokio::time::sleep_until(next_look), if looks.is_empty() => {
-                        looks.push(Arc::clone(&self).look(own.clone()));
+                    () = tokio::time::sleep_until(next_resync), if resyncs.is_empty() => {
+                        resyncs.push(Arc::clone(&self).resync(own.clone()));
                     }
-                    Some((unsettled, said)) = looks.next() => {
+                    Some((unsettled, said)) = resyncs.next() => {
                         due.extend(unsettled);
-                        let pause = if own.is_empty() { IDLE } else { LOOK };
-                        next_look = Instant::now().saturating_add(if said { pause } else { SOON });
+                        let pause = if own.is_empty() { IDLE_INTERVAL } else { RESYNC_INTERVAL };
+                        next_resync = Instant::now().saturating_add(if said { pause } else { STARTUP_RETRY });
                     }
                     Some(id) = work.next() => drop(begun.remove(&id)),
                 }
                 due.retain(|id| {
                     let Some(lane) = own.get(id).map(WorkClass::of) else { return false };
-                    let is_full = begun.values().filter(|it| **it == lane).count() >= AT_ONCE;
+                    let is_full = begun.values().filter(|it| **it == lane).count() >= CONCURRENCY;
                     if is_full || begun.contains_key(id) {
                         return true;
                     }
                     begun.insert(id.clone(), lane);
-                    work.push(Arc::clone(&self).attend(id.clone()));
+                    work.push(Arc::clone(&self).reconcile_logged(id.clone()));
                     false
                 });
             }
@@ -116,44 +116,47 @@ impl AllotmentReconciler {
     }
 
     /// Returns the Allotments that need work, and whether capacity was reported.
-    async fn look(self: Arc<Self>, own: BTreeMap<Id, Allotment>) -> (Vec<Id>, bool) {
-        let keeper = Arc::clone(&self);
+    async fn resync(self: Arc<Self>, own: BTreeMap<Id, Allotment>) -> (Vec<Id>, bool) {
+        let reconciler = Arc::clone(&self);
         let unsettled = spawn_blocking(move || {
-            if let Err(error) = keeper.disks.mend() {
-                tracing::warn!("cannot restore a volume's reserved disk space: {}", told(error));
+            if let Err(error) = reconciler.disks.reallocate_holes() {
+                tracing::warn!(
+                    "cannot restore a volume's reserved disk space: {}",
+                    driver_error(error)
+                );
             }
-            let wanting = own.into_iter().filter(|(_, it)| keeper.task(it).is_some());
+            let wanting = own.into_iter().filter(|(_, it)| reconciler.task(it).is_some());
             wanting.map(|(id, _)| id).collect()
         });
-        (unsettled.await.unwrap_or_default(), self.say_room().await.is_ok())
+        (unsettled.await.unwrap_or_default(), self.report_capacity().await.is_ok())
     }
 
-    async fn attend(self: Arc<Self>, id: Id) -> Id {
-        if let Err(error) = self.settle(&id.1).await {
+    async fn reconcile_logged(self: Arc<Self>, id: Id) -> Id {
+        if let Err(error) = self.reconcile(&id.1).await {
             tracing::debug!(allotment = id.1, "cannot reconcile Allotment, will retry: {error:#}");
         }
         id
     }
 
-    async fn settle(self: &Arc<Self>, name: &str) -> anyhow::Result<()> {
+    async fn reconcile(self: &Arc<Self>, name: &str) -> anyhow::Result<()> {
         let key = ObjectKey::new(resources::ALLOTMENTS, "", name);
         let Some(stored) = self.client.get(&key).await? else { return Ok(()) };
         let allotment: Allotment = serde_json::from_value(stored)?;
         if allotment.spec.node_name != self.node {
             return Ok(());
         }
-        let (keeper, uid) = (Arc::clone(self), allotment.metadata.uid.clone());
+        let (reconciler, uid) = (Arc::clone(self), allotment.metadata.uid.clone());
         let object = key.clone();
         let work =
-            move || quarantine::attempt("local-volumes", object, || keeper.carry_out(&allotment));
+            move || quarantine::attempt("local-volumes", object, || reconciler.execute(&allotment));
         let Some(status) = spawn_blocking(work).await?.flatten() else {
             return Ok(());
         };
         // Report capacity first, so that a rejected PVC is not placed here again based on stale capacity.
-        let said = self.say_room().await;
+        let reported = self.report_capacity().await;
         let patch = json!({"metadata": {"uid": uid}, "status": status});
         self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;
-        said
+        reported
     }
 
     /// Returns the work that an Allotment needs. A file on an unreadable disk does not count as missing.
@@ -162,38 +165,38 @@ impl AllotmentReconciler {
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
         // The source volume's reconciler creates the file once its replica is ready.
         let is_awaited = missing && allotment.spec.source.starts_with(SOURCE_PREFIX);
-        node_task::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Make))
+        node_task::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Create))
     }
 
     /// Performs the pending work and returns the status if it changed. Blocks.
-    fn carry_out(&self, allotment: &Allotment) -> Option<AllotmentStatus> {
+    fn execute(&self, allotment: &Allotment) -> Option<AllotmentStatus> {
         let (task, spec) = (self.task(allotment)?, &allotment.spec);
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let (bytes, block, snapshot) = (spec.bytes, spec.block, spec.snapshot);
         let (disk, source) = (&*spec.disk, &*spec.source);
-        let order = FileSpec { name, bytes, block, snapshot, copy: false, disk, source };
+        let file_spec = FileSpec { name, bytes, block, snapshot, copy: false, disk, source };
         let done = match (task, &spec.nfs) {
-            (Task::Miss | Task::Find, _) | (Task::Grow, Some(_)) => Ok(bytes),
-            (Task::Make | Task::Erase, Some(server)) => {
+            (Task::MarkLost | Task::MarkFound, _) | (Task::Grow, Some(_)) => Ok(bytes),
+            (Task::Create | Task::Erase, Some(server)) => {
                 self.on_server(server, name, task).map(|()| bytes)
             }
-            (Task::Make, None) => self.disks.make(&order).map_err(told),
-            (Task::Grow, None) => self.disks.grow(name, bytes).map_err(told),
-            (Task::Erase, None) => self.disks.erase(name).map(|()| 0).map_err(told),
+            (Task::Create, None) => self.disks.make(&file_spec).map_err(driver_error),
+            (Task::Grow, None) => self.disks.grow(name, bytes).map_err(driver_error),
+            (Task::Erase, None) => self.disks.erase(name).map(|()| 0).map_err(driver_error),
         };
-        let status = node_task::answer(&allotment.status, task, done.map_err(|error| error.0));
+        let status = node_task::next_status(&allotment.status, task, done.map_err(|error| error.0));
         (status != allotment.status).then_some(status)
     }
 
     fn on_server(&self, at: &AllotmentServer, name: &str, task: Task) -> Result<(), DriverError> {
         let export = self.nfs.export(&at.server, at.share.clone(), vec![at.options.clone()])?;
         match task == Task::Erase {
-            true => self.nfs.client.erase_folder(&export, name).map_err(told),
-            false => self.nfs.client.make_folder(&export, name).map_err(told),
+            true => self.nfs.client.erase_folder(&export, name).map_err(driver_error),
+            false => self.nfs.client.make_folder(&export, name).map_err(driver_error),
         }
     }
 
-    async fn say_room(&self) -> anyhow::Result<()> {
+    async fn report_capacity(&self) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let measured = spawn_blocking(move || disks.room()).await?;
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
@@ -201,9 +204,9 @@ impl AllotmentReconciler {
         let machine: Machine = serde_json::from_slice(
             &stored.context("this node's Machine does not exist yet")?.value,
         )?;
-        let said = machine.status.unwrap_or_default().room;
-        let room = capacity::to_say(&said, measured);
-        if room != said {
+        let reported = machine.status.unwrap_or_default().room;
+        let room = capacity::to_report(&reported, measured);
+        if room != reported {
             let patch =
                 json!({"metadata": {"uid": machine.metadata.uid}, "status": {"room": room}});
             self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;

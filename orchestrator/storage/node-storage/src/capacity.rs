@@ -8,15 +8,18 @@ use podium_types::kinds::podium::allotment::DiskCapacity;
 const MIB: u64 = 1 << 20;
 
 /// Returns the capacity to report per disk, given the previous report and the measured free space.
-pub(super) fn to_say(said: &[DiskCapacity], measured: Vec<(String, u64)>) -> Vec<DiskCapacity> {
+pub(super) fn to_report(
+    reported: &[DiskCapacity],
+    measured: Vec<(String, u64)>,
+) -> Vec<DiskCapacity> {
     let of_disk = |(disk, left): (String, u64)| {
         let slack = (left / 32).max(8 * MIB);
-        let before = said.iter().find(|room| room.disk == disk).map(|room| room.bytes);
-        let stands = before
+        let before = reported.iter().find(|room| room.disk == disk).map(|room| room.bytes);
+        let still_valid = before
             .filter(|bytes| (left.saturating_sub(slack.saturating_mul(3))..=left).contains(bytes));
         DiskCapacity {
             disk,
-            bytes: stands.unwrap_or((left.saturating_sub(slack) / MIB).saturating_mul(MIB)),
+            bytes: still_valid.unwrap_or((left.saturating_sub(slack) / MIB).saturating_mul(MIB)),
         }
     };
     let mut all: Vec<DiskCapacity> = measured.into_iter().map(of_disk).collect();
@@ -30,13 +33,13 @@ mod tests {
 
     #[test]
     fn reported_capacity_never_exceeds_actual_and_rarely_changes() {
-        let (mut said, mut changes) = (Vec::new(), 0);
+        let (mut reported, mut changes) = (Vec::new(), 0);
         for mib in (0..10_000).rev().chain(0..10_000) {
-            let next = to_say(&said, vec![(String::new(), mib * MIB)]);
+            let next = to_report(&reported, vec![(String::new(), mib * MIB)]);
             assert!((mib * 9 / 10).saturating_sub(24) * MIB <= next[0].bytes);
             assert!(next[0].bytes <= mib * MIB);
-            changes += usize::from(next != said);
-            said = next;
+            changes += usize::from(next != reported);
+            reported = next;
         }
         assert!(changes < 250, "{changes}");
     }

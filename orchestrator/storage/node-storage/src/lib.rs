@@ -32,17 +32,17 @@ pub use nfs::NfsDriver;
 pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 
 /// The directory for volume files on the STATE partition, and for the mount points of all volumes.
-pub const FOLDER: &str = "/var/lib/podium/volumes";
+pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
 /// Thaws volumes left frozen by a node process that was killed while copying them. Waits for nothing, not even the store.
 pub fn thaw() {
-    if let Err(error) = podium_disks::thaw_all(Path::new(FOLDER)) {
-        tracing::error!("cannot thaw volumes; one may still be frozen: {}", told(error));
+    if let Err(error) = podium_disks::thaw_all(Path::new(VOLUMES_DIR)) {
+        tracing::error!("cannot thaw volumes; one may still be frozen: {}", driver_error(error));
     }
 }
 
 /// Asks PID 1 to load a kernel module unless it is already loaded.
-fn need_module(name: &str) -> Result<(), DriverError> {
+fn ensure_module(name: &str) -> Result<(), DriverError> {
     // The module's directory already exists during initialization, so check its state.
     let state = std::fs::read_to_string(Path::new("/sys/module").join(name).join("initstate"));
     if state.is_ok_and(|state| state.trim_end() == "live") {
@@ -54,6 +54,6 @@ fn need_module(name: &str) -> Result<(), DriverError> {
 }
 
 /// Converts a disk error to a driver error whose message includes all causes.
-fn told(error: DiskError) -> DriverError {
+fn driver_error(error: DiskError) -> DriverError {
     DriverError(format!("{:#}", anyhow::Error::from(error)))
 }

@@ -8,24 +8,24 @@ use podium_agent::{
 };
 use podium_disks::Disks;
 
-use super::{need_module, told};
+use super::{driver_error, ensure_module};
 
 pub struct LocalDriver(pub Arc<Disks>);
 
 impl VolumeDriver for LocalDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        need_module("loop")?;
-        let place = &volume.place;
+        ensure_module("loop")?;
+        let place = &volume.location;
         if volume.block {
-            let device = self.0.attach(&place.handle).map_err(told)?;
+            let device = self.0.attach(&place.handle).map_err(driver_error)?;
             return bind_mount(&device, &place.staged_device(), false);
         }
-        let folder = self.0.mount(&place.handle, &volume.mount_options).map_err(told)?;
+        let folder = self.0.mount(&place.handle, &volume.mount_options).map_err(driver_error)?;
         bind_mount(&folder, &place.staging, false)
     }
 
     /// No-op: a PersistentVolume's capacity is updated only after its Allotment has been expanded, whether mounted or not.
-    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+    fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
@@ -35,6 +35,6 @@ impl VolumeDriver for LocalDriver {
         unmount_all(&place.staged_device())?;
         // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.
         let _ = std::fs::remove_file(place.staged_device());
-        self.0.close(&place.handle).map_err(told)
+        self.0.close(&place.handle).map_err(driver_error)
     }
 }

@@ -21,15 +21,15 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 use tokio::sync::Notify;
 
-use super::{need_module, told};
+use super::{driver_error, ensure_module};
 
 /// The interval for checking pods while NFS mounts exist.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Margin after the grace period by which a pod has been killed, allowing for clock skew.
-const KILLED: SignedDuration = SignedDuration::from_secs(2);
+const KILL_MARGIN: SignedDuration = SignedDuration::from_secs(2);
 /// Time to wait for an unmount. The mount point is released immediately; disconnecting from the server may take minutes and need not be
 /// awaited.
-const LEAVING: Duration = Duration::from_secs(2);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct NfsDriver {
     state: Arc<dyn StoreHandle>,
@@ -47,7 +47,7 @@ impl NfsDriver {
         Box::pin(async move {
             loop {
                 let (state, pods) = (self.state.local(), agent.residents());
-                let look = tokio::task::spawn_blocking(move || {
+                let scan = tokio::task::spawn_blocking(move || {
                     let (mounts, now) = (MountedExport::all(), Timestamp::now());
                     for mount in &mounts {
                         let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
@@ -58,9 +58,9 @@ impl NfsDriver {
                     }
                     mounts.is_empty()
                 });
-                match look.await {
+                match scan.await {
                     Ok(true) => self.mounted.notified().await,
-                    Ok(false) | Err(_) => tokio::time::sleep(LOOK).await,
+                    Ok(false) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         })
@@ -74,7 +74,7 @@ impl NfsDriver {
         options: Vec<String>,
     ) -> Result<Export, DriverError> {
         let address = resolve(&self.state.local(), server).map_err(DriverError)?;
-        nfs::MODULES.into_iter().try_for_each(need_module)?;
+        nfs::MODULES.into_iter().try_for_each(ensure_module)?;
         Ok(Export { address, path, options })
     }
 }
@@ -102,13 +102,15 @@ impl VolumeDriver for NfsDriver {
         };
         let mut options = volume.mount_options.clone();
         options.extend((to.read_only || volume.read_only).then(|| "ro".to_owned()));
-        self.client.mount(&self.export(server, path, options)?, &to.target).map_err(told)?;
+        self.client
+            .mount(&self.export(server, path, options)?, &to.target)
+            .map_err(driver_error)?;
         self.mounted.notify_one();
         Ok(())
     }
 
     /// No-op: an NFS volume has no size.
-    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+    fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
@@ -119,7 +121,7 @@ impl VolumeDriver for NfsDriver {
 
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
         let folder = target.to_owned();
-        match nfs::within(LEAVING, move || unmount_all(&folder)) {
+        match nfs::within(UNMOUNT_TIMEOUT, move || unmount_all(&folder)) {
             Some(done) => done,
             None if !is_mount_point(target)? => Ok(()),
             None => Err(DriverError(format!("{} is still being unmounted", target.display()))),
@@ -138,7 +140,7 @@ fn stored(state: &View, key: &ObjectKey) -> Option<Value> {
 fn is_overdue(state: &View, pod: &PodRef, now: Timestamp) -> bool {
     let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
     stored(state, &key).filter(|it| object::uid(it) == pod.uid).is_none_or(|pod| {
-        object::deletion_timestamp(&pod).is_some_and(|end| now.duration_since(end) >= KILLED)
+        object::deletion_timestamp(&pod).is_some_and(|end| now.duration_since(end) >= KILL_MARGIN)
     })
 }
 

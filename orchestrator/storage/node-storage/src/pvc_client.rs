@@ -13,7 +13,7 @@ use serde_json::Value;
 /// A `kubelet_volume_stats_` metric: name, help text and value getter.
 type VolumeMetric = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
-const FIGURES: [VolumeMetric; 6] = [
+const METRICS: [VolumeMetric; 6] = [
     ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes.", |it| {
         it.bytes.total
     }),
@@ -57,26 +57,26 @@ impl StorageApi for Storage {
     }
 }
 
-fn error_of(refusal: ApiError) -> StorageError {
-    match refusal.reason.as_str() {
+fn error_of(error: ApiError) -> StorageError {
+    match error.reason.as_str() {
         "Conflict" | "AlreadyExists" => StorageError::Conflict,
-        _ if refusal.may_pass() => StorageError::Unavailable(refusal.message),
-        _ => StorageError::Refused(refusal.message),
+        _ if error.is_transient() => StorageError::Unavailable(error.message),
+        _ => StorageError::Refused(error.message),
     }
 }
 
 /// Writes the usage of each PVC once, regardless of how many pods mount it.
-pub fn write_figures(page: &mut Exposition, volumes: &[PodVolumeUsage]) {
+pub fn write_volume_metrics(exposition: &mut Exposition, volumes: &[PodVolumeUsage]) {
     let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
         .iter()
         .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))
         .collect();
-    for (name, help, figure) in FIGURES.into_iter().filter(|_| !claims.is_empty()) {
-        page.gauge(name, help);
+    for (name, help, getter) in METRICS.into_iter().filter(|_| !claims.is_empty()) {
+        exposition.gauge(name, help);
         for (&(namespace, claim), usage) in &claims {
-            page.count(
+            exposition.count(
                 &[("namespace", namespace), ("persistentvolumeclaim", claim)],
-                figure(usage),
+                getter(usage),
             );
         }
     }

@@ -32,7 +32,7 @@ use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_uplink::informer::{Informer, InformerEvent, objects};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::told;
+use super::driver_error;
 pub use failure_detector::Reachability;
 use reconciler::{MountWaiter, Task, TaskMessage};
 
@@ -45,7 +45,7 @@ pub struct Replicator {
     pub state: Arc<dyn StoreHandle>,
     pub client: SharedClient,
     pub disks: Arc<Disks>,
-    pub absence: Arc<Reachability>,
+    pub reachability: Arc<Reachability>,
     /// Set before any volume is reconciled.
     pub agent: OnceLock<Agent>,
     /// Task channels by volume handle.
@@ -60,20 +60,20 @@ impl Replicator {
         Box::pin(async move {
             // Open volumes must not wait for cluster state: a partitioned node has none, but may have to kill pods.
             for handle in self.disks.open_mirrors() {
-                self.tell(&handle, TaskMessage::Changed);
+                self.notify(&handle, TaskMessage::Changed);
             }
             let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
-            let mut follower = Informer::new(Arc::clone(&self.state), prefix);
+            let mut informer = Informer::new(Arc::clone(&self.state), prefix);
             loop {
-                let news = follower.next().await;
-                if matches!(news, InformerEvent::All(_)) {
+                let event = informer.next().await;
+                if matches!(event, InformerEvent::All(_)) {
                     self.tasks().values().for_each(|task| drop(task.send(TaskMessage::Changed)));
                 }
-                for ((_, handle), volume) in objects::<ReplicatedVolume>(&news) {
+                for ((_, handle), volume) in objects::<ReplicatedVolume>(&event) {
                     let is_here =
                         volume.is_some_and(|it| it.spec.copy_on(&self.own.node).is_some());
                     if is_here || self.tasks().contains_key(&handle) {
-                        self.tell(&handle, TaskMessage::Changed);
+                        self.notify(&handle, TaskMessage::Changed);
                     }
                 }
             }
@@ -81,15 +81,15 @@ impl Replicator {
     }
 
     /// Sends a message to a volume's task, starting the task if necessary.
-    fn tell(self: &Arc<Self>, handle: &str, word: TaskMessage) {
+    fn notify(self: &Arc<Self>, handle: &str, message: TaskMessage) {
         let mut tasks = self.tasks();
         let task = tasks.entry(handle.to_owned()).or_insert_with(|| {
-            let (task, words) = unbounded_channel();
-            tokio::spawn(Task::new(Arc::clone(self), handle).run(words));
+            let (task, messages) = unbounded_channel();
+            tokio::spawn(Task::new(Arc::clone(self), handle).run(messages));
             task
         });
         // The send cannot fail: a task removes itself from the map before it exits.
-        drop(task.send(word));
+        drop(task.send(message));
     }
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<String, UnboundedSender<TaskMessage>>> {
@@ -100,14 +100,14 @@ impl Replicator {
 
 impl ReplicatedDriver {
     /// Blocks until the request completes or times out. For a mount, returns the path to expose to pods.
-    fn wish(&self, wish: MountRequest, volume: &NodeVolume) -> Result<PathBuf, DriverError> {
-        let (answer, answered) = std::sync::mpsc::channel();
+    fn request(&self, request: MountRequest, volume: &NodeVolume) -> Result<PathBuf, DriverError> {
+        let (reply, replies) = std::sync::mpsc::channel();
         let (block, options) = (volume.block, volume.mount_options.clone());
-        self.0.tell(
-            &volume.place.handle,
-            TaskMessage::Wish(wish, MountWaiter { block, options, answer }),
+        self.0.notify(
+            &volume.location.handle,
+            TaskMessage::Request(request, MountWaiter { block, options, answer: reply }),
         );
-        answered
+        replies
             .recv()
             .map_err(|_| DriverError("the volume's reconciler dropped the request".to_owned()))?
     }
@@ -117,18 +117,18 @@ impl VolumeDriver for ReplicatedDriver {
     /// Takes the volume over from its current primary. Nothing is mounted at the staging path, since that would prevent closing a fenced
     /// volume.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        self.0.disks.mirror(&volume.place.handle).map_err(told)?;
-        self.wish(MountRequest::Mount, volume).map(drop)
+        self.0.disks.mirror(&volume.location.handle).map_err(driver_error)?;
+        self.request(MountRequest::Mount, volume).map(drop)
     }
 
     /// Requests the mount again, since the volume may have been fenced after staging. The agent has just rechecked that this node may use
     /// it.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        bind_mount(&self.wish(MountRequest::Mount, volume)?, &to.target, to.read_only)
+        bind_mount(&self.request(MountRequest::Mount, volume)?, &to.target, to.read_only)
     }
 
     /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether open or not.
-    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+    fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
@@ -138,7 +138,7 @@ impl VolumeDriver for ReplicatedDriver {
             // No volume was ever opened under this handle.
             return Ok(());
         }
-        let volume = NodeVolume { place: place.clone(), ..NodeVolume::default() };
-        self.wish(MountRequest::Unmount, &volume).map(drop)
+        let volume = NodeVolume { location: place.clone(), ..NodeVolume::default() };
+        self.request(MountRequest::Unmount, &volume).map(drop)
     }
 }

@@ -31,7 +31,7 @@ pub struct Timings {
     /// Waiting a little longer is then cheaper than a resync.
     pub long_hold: Duration,
     /// The extra wait after a long hold: enough for a commit, a new export, another commit and a reconnect.
-    pub healing: Duration,
+    pub reconnect: Duration,
     /// A primary whose I/O has been held this long kills its pods, even if it is not partitioned. This spans several elections, during
     /// which the pods have been blocked.
     pub patience: Duration,
@@ -48,7 +48,7 @@ impl Default for Timings {
             silence: seconds(1),
             call: seconds(2),
             long_hold: seconds(3),
-            healing: seconds(2),
+            reconnect: seconds(2),
             patience: seconds(8),
             freeze: seconds(2),
             rejoin: seconds(10),
@@ -64,7 +64,7 @@ impl Timings {
             silence: self.silence.saturating_mul(factor),
             call: self.call.saturating_mul(factor),
             long_hold: self.long_hold.saturating_mul(factor),
-            healing: self.healing.saturating_mul(factor),
+            reconnect: self.reconnect.saturating_mul(factor),
             patience: self.patience.saturating_mul(factor),
             freeze: self.freeze.saturating_mul(factor),
             rejoin: self.rejoin.saturating_mul(factor),
@@ -102,7 +102,7 @@ pub struct OpenVolume {
     /// True if pods may be using the volume.
     pub mounted: bool,
     /// The RAID members that have not been dropped.
-    pub legs: BTreeMap<CopyId, RaidMember>,
+    pub raid_members: BTreeMap<CopyId, RaidMember>,
 }
 
 /// The primary's connection to one replica.
@@ -141,9 +141,9 @@ pub enum RaidMemberState {
 pub struct ClusterView<'a> {
     /// Returns whether this node has lost contact with a majority of voters for so long that they would declare it dead and reschedule its
     /// pods. Called only while I/O is held.
-    pub is_cut_off: &'a dyn Fn() -> bool,
+    pub is_partitioned: &'a dyn Fn() -> bool,
     /// Returns whether the named node is considered dead. Called only while a volume waits for that node.
-    pub is_away: &'a dyn Fn(&str) -> bool,
+    pub is_down: &'a dyn Fn(&str) -> bool,
 }
 
 /// A request on behalf of the node's pods.
@@ -162,7 +162,7 @@ pub struct Plan {
     /// An operation on the replica file or the volume.
     pub work: Option<DiskOperation>,
     /// An operation on I/O holds.
-    pub gate: Option<IoHoldOperation>,
+    pub io_hold: Option<IoHoldOperation>,
     /// The delay until the next reconcile pass if nothing happens.
     pub pause: Duration,
 }

@@ -28,13 +28,13 @@ use crate::planted_bugs::{self, Bug};
 use self_fencing::SelfFencing;
 
 /// The primary's poll interval for I/O holds. It adds to the stall caused by a hung replica, and is an idle volume's only cost.
-const WATCH: Duration = Duration::from_millis(500);
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The poll interval while a member is held or resyncing, and the retry delay for store calls and I/O hold operations.
-const SOON: Duration = Duration::from_millis(200);
+const SHORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The poll interval for problems whose end does not change the record, such as a node being down, and the retry delay for disk operations.
-const LATER: Duration = Duration::from_secs(2);
+const LONG_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval of an idle replica, which only checks that its file exists.
-const REST: Duration = Duration::from_secs(30);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state machine for one volume on one node. The crate documentation lists its rules.
 #[derive(Debug)]
@@ -42,14 +42,14 @@ pub struct VolumeReconciler {
     own: Identity,
     timings: Timings,
     store: Store,
-    lanes: InFlight,
+    in_flight: InFlight,
     file: File,
     session: Session,
     /// The pending request, with the epoch in which it was first processed.
-    wish: Option<(MountRequest, Option<u64>)>,
+    request: Option<(MountRequest, Option<u64>)>,
     answer: Option<Result<(), String>>,
     /// The earliest time for a takeover. A failed primary lets other nodes try first.
-    take_at: Duration,
+    takeover_at: Duration,
     is_done: bool,
 }
 
@@ -63,7 +63,7 @@ struct Store {
     pending: Option<ReplicatedVolumeStatus>,
     is_called: bool,
     /// True if the record must be read again.
-    is_doubted: bool,
+    needs_read: bool,
     call_at: Duration,
     committed_at: Duration,
 }
@@ -74,8 +74,8 @@ struct InFlight {
     work: Option<(DiskOperation, u64)>,
     /// Failed operation kinds and the end of their backoff.
     paused: Vec<(Discriminant<DiskOperation>, Duration)>,
-    gate: Option<IoHoldOperation>,
-    gate_at: Duration,
+    io_hold: Option<IoHoldOperation>,
+    io_hold_retry_at: Duration,
 }
 
 /// Operations on the replica file that this reconciler saw complete. Kernel state alone does not prove completion.
@@ -91,23 +91,23 @@ struct File {
     fresh_offer: Option<Option<u64>>,
     snapshot: Option<CopySnapshot>,
     /// The error of the last operation on the file.
-    trouble: String,
+    last_error: String,
 }
 
 /// State that is valid only while the volume is open.
 #[derive(Debug, Default)]
 struct Session {
     peers: BTreeMap<CopyId, raid_members::Peer>,
-    frost: primary::FreezeState,
+    freeze_state: primary::FreezeState,
     freeze_at: Duration,
     grown_to: u64,
     mount: redundancy::MountState,
-    retreat: Option<SelfFencing>,
+    self_fence: Option<SelfFencing>,
 }
 
 /// One reconcile pass over a volume that has a replica on this node.
 struct ReconcilePass<'a> {
-    keeper: &'a mut VolumeReconciler,
+    reconciler: &'a mut VolumeReconciler,
     seen: &'a ObservedVolume,
     is_away: &'a dyn Fn(&str) -> bool,
     now: Now,
@@ -123,7 +123,7 @@ struct ReconcilePass<'a> {
 #[derive(Default)]
 struct PendingOperations {
     works: Vec<DiskOperation>,
-    gates: Vec<IoHoldOperation>,
+    io_holds: Vec<IoHoldOperation>,
 }
 
 impl VolumeReconciler {
@@ -133,12 +133,12 @@ impl VolumeReconciler {
             own,
             timings,
             store: Store::default(),
-            lanes: InFlight::default(),
+            in_flight: InFlight::default(),
             file: File::default(),
             session: Session::default(),
-            wish: None,
+            request: None,
             answer: None,
-            take_at: Duration::ZERO,
+            takeover_at: Duration::ZERO,
             is_done: false,
         }
     }
@@ -149,77 +149,79 @@ impl VolumeReconciler {
     }
 
     /// Supplies the volume from the node's cache, which may be stale; `None` if it is no longer cached.
-    pub fn hear(&mut self, record: Option<Record>) {
+    pub fn observe_cached(&mut self, record: Option<Record>) {
         match (record, &self.store.record) {
             (Some(record), Some(_)) => self.adopt(record),
-            (Some(_) | None, _) => self.store.is_doubted = true,
+            (Some(_) | None, _) => self.store.needs_read = true,
         }
     }
 
     /// Completes a [`StoreCall`] with the resulting record; `None` if the node has no replica of the volume.
-    pub fn answered(&mut self, record: Option<Record>, now: Duration) {
+    pub fn store_call_completed(&mut self, record: Option<Record>, now: Duration) {
         (self.store.is_called, self.store.has_answered) = (false, true);
         if let Some(record) = record {
             self.adopt(record);
         } else {
             // The discarded record may be newer than this response, which has no revision.
-            self.store.is_doubted |= self.store.record.take().is_some();
+            self.store.needs_read |= self.store.record.take().is_some();
             self.store.pending = None;
         }
         self.store.call_at =
-            if self.store.pending.is_some() { now.saturating_add(LATER) } else { now };
+            if self.store.pending.is_some() { now.saturating_add(LONG_INTERVAL) } else { now };
     }
 
     /// Completes a [`StoreCall`] whose outcome is unknown.
-    pub fn unanswered(&mut self, now: Duration) {
-        (self.store.is_called, self.store.is_doubted) = (false, true);
-        self.store.call_at = now.saturating_add(SOON);
+    pub fn store_call_failed(&mut self, now: Duration) {
+        (self.store.is_called, self.store.needs_read) = (false, true);
+        self.store.call_at = now.saturating_add(SHORT_INTERVAL);
     }
 
     /// Completes the running [`DiskOperation`].
-    pub fn worked(&mut self, outcome: Result<(), String>, now: Duration) {
-        let Some((work, epoch)) = self.lanes.work.take() else { return };
+    pub fn disk_operation_completed(&mut self, outcome: Result<(), String>, now: Duration) {
+        let Some((work, epoch)) = self.in_flight.work.take() else { return };
         let is_done = outcome.is_ok();
         if !is_done && !matches!(work, DiskOperation::Join { .. } | DiskOperation::CopyOut { .. }) {
-            let pause = if work == DiskOperation::Close { SOON } else { LATER };
-            self.lanes.paused.push((discriminant(&work), now.saturating_add(pause)));
+            let pause = if work == DiskOperation::Close { SHORT_INTERVAL } else { LONG_INTERVAL };
+            self.in_flight.paused.push((discriminant(&work), now.saturating_add(pause)));
         }
         self.file.note(&work, epoch, &outcome);
-        match (work, self.wish) {
+        match (work, self.request) {
             (DiskOperation::Mount, Some((MountRequest::Mount, _)))
-                if self.session.retreat.is_none() =>
+                if self.session.self_fence.is_none() =>
             {
                 self.settle(outcome);
             }
             (DiskOperation::Unmount, Some((MountRequest::Unmount, _))) => self.settle(outcome),
             (DiskOperation::Grow(bytes), _) if is_done => self.session.grown_to = bytes,
             (DiskOperation::Freeze, _) if is_done => {
-                self.session.frost = primary::FreezeState::Since(now);
+                self.session.freeze_state = primary::FreezeState::Since(now);
             }
             (DiskOperation::Thaw | DiskOperation::Open { .. }, _) if is_done => {
-                self.session.frost = primary::FreezeState::None;
+                self.session.freeze_state = primary::FreezeState::None;
             }
-            (DiskOperation::Close, _) if !is_done => self.retreat("the volume could not be closed"),
+            (DiskOperation::Close, _) if !is_done => {
+                self.self_fence("the volume could not be closed")
+            }
             _ => {}
         }
     }
 
     /// Completes the running [`IoHoldOperation`].
-    pub fn gate_worked(&mut self, is_done: bool, now: Duration) {
-        let Some(work) = self.lanes.gate.take() else { return };
+    pub fn io_hold_operation_completed(&mut self, is_done: bool, now: Duration) {
+        let Some(work) = self.in_flight.io_hold.take() else { return };
         if !is_done {
-            self.lanes.gate_at = now.saturating_add(SOON);
-        } else if let Some(retreat) = &mut self.session.retreat {
-            retreat.note(&work, now);
+            self.in_flight.io_hold_retry_at = now.saturating_add(SHORT_INTERVAL);
+        } else if let Some(self_fence) = &mut self.session.self_fence {
+            self_fence.note(&work, now);
         }
     }
 
     /// Sets the mount request, which stays pending until it is [answered](Self::answer) or replaced.
-    pub fn wish(&mut self, wish: Option<MountRequest>) {
-        if wish == Some(MountRequest::Unmount) {
+    pub fn request(&mut self, request: Option<MountRequest>) {
+        if request == Some(MountRequest::Unmount) {
             self.session.mount.cancel();
         }
-        (self.wish, self.answer) = (wish.map(|wish| (wish, None)), None);
+        (self.request, self.answer) = (request.map(|request| (request, None)), None);
     }
 
     /// Takes the result of the mount request, if any. Call after each [`Self::plan`].
@@ -229,14 +231,14 @@ impl VolumeReconciler {
 
     /// Returns a human-readable reason why the request is still pending.
     #[must_use]
-    pub fn waits_for(&self) -> String {
+    pub fn wait_reason(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
         let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
         match own {
-            _ if self.session.retreat.is_some() => {
+            _ if self.session.self_fence.is_some() => {
                 "the volume is still being fenced from its previous pods"
             }
-            _ if !self.file.trouble.is_empty() => &self.file.trouble,
+            _ if !self.file.last_error.is_empty() => &self.file.last_error,
             Some((volume, _)) if volume.in_sync().next().is_none() => "no replica is in sync",
             Some((volume, me)) if !volume.is_in_sync(me) => {
                 "this node's replica is not in sync yet"
@@ -260,9 +262,9 @@ impl VolumeReconciler {
 
     /// Returns the operations to start. `seen` must have been observed after every completion reported so far.
     pub fn plan(&mut self, seen: &ObservedVolume, around: ClusterView<'_>, now: Now) -> Plan {
-        let ClusterView { is_cut_off, is_away } = around;
+        let ClusterView { is_partitioned: is_cut_off, is_down: is_away } = around;
         let (mut todo, at) = (PendingOperations::default(), now.monotonic);
-        self.lanes.paused.retain(|(_, until)| *until > at);
+        self.in_flight.paused.retain(|(_, until)| *until > at);
         self.watch(seen, is_cut_off, at);
         let record = self.store.record.clone();
         let own =
@@ -271,7 +273,7 @@ impl VolumeReconciler {
         if let Some((Record { revision, volume }, me)) = own {
             let (revision, next, todo) = (*revision, volume.status.clone(), &mut todo);
             let round = ReconcilePass {
-                keeper: self,
+                reconciler: self,
                 seen,
                 is_away,
                 now,
@@ -285,13 +287,14 @@ impl VolumeReconciler {
         } else if self.store.has_answered {
             self.leave(seen, &mut todo);
         }
-        self.tend(seen, at, &mut todo);
-        let is_idle = todo.works.is_empty() && self.lanes.work.is_none() && self.wish.is_none();
+        self.plan_local(seen, at, &mut todo);
+        let is_idle =
+            todo.works.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
         self.is_done = self.store.is_certain() && own.is_none() && seen.open.is_none() && is_idle;
         Plan {
             call: self.begin_call(commit, at),
             work: self.begin_work(todo.works),
-            gate: self.begin_gate(todo.gates, at),
+            io_hold: self.begin_io_hold_operation(todo.io_holds, at),
             pause: self.pause(seen.open.as_ref(), is_idle),
         }
     }
@@ -306,29 +309,29 @@ impl VolumeReconciler {
     }
 
     fn settle(&mut self, outcome: Result<(), String>) {
-        (self.wish, self.answer) = (None, Some(outcome));
+        (self.request, self.answer) = (None, Some(outcome));
     }
 
-    fn wishes(&self, wish: MountRequest) -> bool {
-        self.wish.is_some_and(|(it, _)| it == wish)
+    fn is_requested(&self, request: MountRequest) -> bool {
+        self.request.is_some_and(|(it, _)| it == request)
     }
 
     fn work(&self) -> Option<&DiskOperation> {
-        self.lanes.work.as_ref().map(|(work, _)| work)
+        self.in_flight.work.as_ref().map(|(work, _)| work)
     }
 
     fn paused_until(&self, work: &DiskOperation) -> Option<Duration> {
-        self.lanes.paused.iter().find(|(kind, _)| *kind == discriminant(work)).map(|it| it.1)
+        self.in_flight.paused.iter().find(|(kind, _)| *kind == discriminant(work)).map(|it| it.1)
     }
 
     /// Handles a volume without a replica on this node. The file stays: data is erased only on explicit request.
     fn leave(&mut self, seen: &ObservedVolume, todo: &mut PendingOperations) {
         if seen.open.is_some() {
-            self.retreat("this node no longer has a replica of the volume");
+            self.self_fence("this node no longer has a replica of the volume");
         } else if seen.offer.is_some() {
             todo.works.push(DiskOperation::Fence);
         }
-        if self.wishes(MountRequest::Mount) && self.store.is_certain() {
+        if self.is_requested(MountRequest::Mount) && self.store.is_certain() {
             self.settle(Err("this node has no replica of the volume".to_owned()));
         }
         if seen.open.is_none() {
@@ -337,23 +340,25 @@ impl VolumeReconciler {
     }
 
     /// Plans the work that needs no record, so that it continues while the store is unavailable.
-    fn tend(&mut self, seen: &ObservedVolume, now: Duration, todo: &mut PendingOperations) {
+    fn plan_local(&mut self, seen: &ObservedVolume, now: Duration, todo: &mut PendingOperations) {
         let is_mounted = seen.open.as_ref().is_some_and(|open| open.mounted);
-        if let Some(retreat) = &mut self.session.retreat {
-            *todo = retreat.next(now);
-            if self.session.frost != primary::FreezeState::None && !todo.works.is_empty() {
+        if let Some(self_fence) = &mut self.session.self_fence {
+            *todo = self_fence.next(now);
+            if self.session.freeze_state != primary::FreezeState::None && !todo.works.is_empty() {
                 todo.works.insert(0, DiskOperation::Thaw);
             }
-        } else if is_mounted && self.wish.is_some() {
+        } else if is_mounted && self.request.is_some() {
             todo.works.insert(
                 0,
-                if self.wishes(MountRequest::Mount) {
+                if self.is_requested(MountRequest::Mount) {
                     DiskOperation::Mount
                 } else {
                     DiskOperation::Unmount
                 },
             );
-        } else if self.wishes(MountRequest::Unmount) && self.work() != Some(&DiskOperation::Mount) {
+        } else if self.is_requested(MountRequest::Unmount)
+            && self.work() != Some(&DiskOperation::Mount)
+        {
             self.settle(Ok(()));
         }
     }
@@ -371,15 +376,15 @@ impl VolumeReconciler {
         let call = match (&store.record, &store.pending) {
             (Some(record), Some(status)) => {
                 store.committed_at = now;
-                if let Some(told_on @ None) = &mut self.file.fresh_offer {
-                    *told_on = Some(record.revision);
+                if let Some(published_at @ None) = &mut self.file.fresh_offer {
+                    *published_at = Some(record.revision);
                 }
                 StoreCall::Commit(record.clone(), status.clone())
             }
-            _ if !store.has_answered || store.is_doubted => StoreCall::Read,
+            _ if !store.has_answered || store.needs_read => StoreCall::Read,
             _ => return None,
         };
-        (store.is_called, store.is_doubted) = (true, false);
+        (store.is_called, store.needs_read) = (true, false);
         Some(call)
     }
 
@@ -387,42 +392,43 @@ impl VolumeReconciler {
         // Seeding always has a next step, and would starve the work behind it.
         works.sort_by_key(|work| matches!(work, DiskOperation::Seed(_)));
         // Any other operation on a frozen filesystem would prolong the freeze or block on it.
-        let is_frozen = matches!(self.session.frost, primary::FreezeState::Since(_));
+        let is_frozen = matches!(self.session.freeze_state, primary::FreezeState::Since(_));
         let may = |work: &DiskOperation| {
             self.paused_until(work).is_none() && (!is_frozen || *work == DiskOperation::Thaw)
         };
-        let work = works.into_iter().find(|work| self.lanes.work.is_none() && may(work))?;
+        let work = works.into_iter().find(|work| self.in_flight.work.is_none() && may(work))?;
         match &work {
             DiskOperation::Offer => (self.file.fenced_in, self.file.fresh_offer) = (None, None),
             DiskOperation::Join { leg, .. } => {
                 self.session.peers.entry(*leg).or_default().begin_join();
             }
             DiskOperation::Freeze | DiskOperation::Thaw => {
-                self.session.frost = primary::FreezeState::Unknown;
+                self.session.freeze_state = primary::FreezeState::Unknown;
             }
             _ => {}
         }
         let epoch = self.store.record.as_ref().map_or(0, |it| it.volume.status.epoch);
-        self.lanes.work = Some((work.clone(), epoch));
+        self.in_flight.work = Some((work.clone(), epoch));
         Some(work)
     }
 
-    fn begin_gate(
+    fn begin_io_hold_operation(
         &mut self,
-        gates: Vec<IoHoldOperation>,
+        io_holds: Vec<IoHoldOperation>,
         now: Duration,
     ) -> Option<IoHoldOperation> {
-        let is_free = self.lanes.gate.is_none() && now >= self.lanes.gate_at;
-        let work = gates.into_iter().next().filter(|_| is_free)?;
-        self.lanes.gate = Some(work.clone());
+        let is_free = self.in_flight.io_hold.is_none() && now >= self.in_flight.io_hold_retry_at;
+        let work = io_holds.into_iter().next().filter(|_| is_free)?;
+        self.in_flight.io_hold = Some(work.clone());
         Some(work)
     }
 
     fn pause(&self, open: Option<&OpenVolume>, is_idle: bool) -> Duration {
         let store = &self.store;
         let calls = store.pending.is_some() || !store.is_certain();
-        let is_calm =
-            |open: &OpenVolume| open.legs.values().all(|it| it.state == RaidMemberState::InSync);
+        let is_calm = |open: &OpenVolume| {
+            open.raid_members.values().all(|it| it.state == RaidMemberState::InSync)
+        };
         let is_whole = |record: &Record| {
             let volume = &record.volume;
             volume.in_sync().count() == volume.spec.members().count()
@@ -430,18 +436,20 @@ impl VolumeReconciler {
                 && volume.status.bytes >= volume.spec.bytes
         };
         match open {
-            _ if calls || self.wish.is_some() || self.session.retreat.is_some() => SOON,
-            Some(open) if is_calm(open) => WATCH,
-            Some(_) => SOON,
-            None if is_idle && store.record.as_ref().is_none_or(is_whole) => REST,
-            None => LATER,
+            _ if calls || self.request.is_some() || self.session.self_fence.is_some() => {
+                SHORT_INTERVAL
+            }
+            Some(open) if is_calm(open) => HOLD_POLL_INTERVAL,
+            Some(_) => SHORT_INTERVAL,
+            None if is_idle && store.record.as_ref().is_none_or(is_whole) => IDLE_INTERVAL,
+            None => LONG_INTERVAL,
         }
     }
 }
 
 impl Store {
     fn is_certain(&self) -> bool {
-        self.has_answered && !self.is_doubted && !self.is_called
+        self.has_answered && !self.needs_read && !self.is_called
     }
 }
 
@@ -476,19 +484,19 @@ impl File {
             ) => {}
             _ => return,
         }
-        self.trouble = outcome.clone().err().unwrap_or_default();
+        self.last_error = outcome.clone().err().unwrap_or_default();
     }
 }
 
 impl ReconcilePass<'_> {
     /// Runs the pass and returns the desired status.
     fn run(mut self) -> ReplicatedVolumeStatus {
-        self.check_wish();
+        self.check_request();
         match &self.seen.open {
             Some(open) => self.write(open),
             None => self.take(),
         }
-        self.keep_copy();
+        self.reconcile_replica();
         let (spec, next) = (&self.volume.spec, &mut self.next);
         if *next != self.volume.status {
             next.copies.retain(|it| spec.copy(it.id).is_some());
@@ -498,26 +506,26 @@ impl ReconcilePass<'_> {
     }
 
     /// Fails an outdated mount request. A node that has since taken the volume for its pods was authorized more recently.
-    fn check_wish(&mut self) {
+    fn check_request(&mut self) {
         let status = &self.volume.status;
-        let Some((MountRequest::Mount, since)) = &mut self.keeper.wish else { return };
+        let Some((MountRequest::Mount, since)) = &mut self.reconciler.request else { return };
         let is_later = status.epoch > *since.get_or_insert(status.epoch);
         let is_writer = status.writer == Some(self.me.id);
         if is_later && status.serving && !is_writer {
-            self.keeper
+            self.reconciler
                 .settle(Err("another node has taken over the volume since the request".to_owned()));
         } else if !self.volume.spec.is_member(self.me.id) && !is_writer {
-            self.keeper.settle(Err("this node's replica is being erased".to_owned()));
+            self.reconciler.settle(Err("this node's replica is being erased".to_owned()));
         }
     }
 
     /// Returns whether local pods use the volume or wait for it.
     fn is_wanted(&self) -> bool {
         let is_mounted = self.seen.open.as_ref().is_some_and(|open| open.mounted);
-        let has_pods = is_mounted && self.keeper.session.retreat.is_none();
+        let has_pods = is_mounted && self.reconciler.session.self_fence.is_none();
         has_pods
-            || self.keeper.wishes(MountRequest::Mount)
-            || self.keeper.work() == Some(&DiskOperation::Mount)
+            || self.reconciler.is_requested(MountRequest::Mount)
+            || self.reconciler.work() == Some(&DiskOperation::Mount)
     }
 
     /// Returns whether a replica is recorded as in sync, or could become so through a commit that was already issued.
@@ -534,7 +542,7 @@ impl ReconcilePass<'_> {
     }
 
     /// Marks a replica stale and clears its export. An abandoned connection may still deliver writes, so an export is never reused.
-    fn call_stale(&mut self, id: CopyId) {
+    fn mark_stale(&mut self, id: CopyId) {
         let was_in_sync = self.next.in_sync.remove(&id);
         let Some(copy) = self.next.copies.iter_mut().find(|it| it.id == id) else { return };
         (copy.offer, copy.lag.joining, copy.lag.bytes) = (None, false, None);
@@ -546,7 +554,7 @@ impl ReconcilePass<'_> {
     /// The name of the snapshot requested from a replica, unless it has completed or failed.
     fn snapshot_due(&self, id: CopyId) -> Option<&str> {
         let order = self.volume.spec.snapshot.as_ref().filter(|order| order.copy == id)?;
-        let kept = self.keeper.file.snapshot.as_ref().filter(|_| id == self.me.id);
+        let kept = self.reconciler.file.snapshot.as_ref().filter(|_| id == self.me.id);
         let mut known = kept.into_iter().chain(&self.volume.status.copy(id).snapshot);
         let is_over = known.any(|it| it.name == order.name && it.phase != SnapshotPhase::Detached);
         (!is_over && self.volume.spec.is_member(id)).then_some(&order.name)
@@ -554,7 +562,7 @@ impl ReconcilePass<'_> {
 
     /// Returns whether the primary detached a replica for a snapshot, so that it must stay unmodified.
     fn is_detached(&self, id: CopyId) -> bool {
-        let said = self.volume.status.copy(id).snapshot.as_ref();
-        said.is_some_and(|it| self.snapshot_due(id) == Some(&it.name))
+        let reported = self.volume.status.copy(id).snapshot.as_ref();
+        reported.is_some_and(|it| self.snapshot_due(id) == Some(&it.name))
     }
 }

@@ -48,7 +48,9 @@ impl Client {
         let mut is_repeated = false;
         loop {
             match self.call(step.clone()).await {
-                Err(refusal) if refusal.may_pass() || refusal.is("Conflict") => is_repeated = true,
+                Err(refusal) if refusal.is_transient() || refusal.is("Conflict") => {
+                    is_repeated = true
+                }
                 Err(refusal) if is_repeated && refusal.is("AlreadyExists") => return Ok(()),
                 made => return made,
             }

@@ -70,11 +70,11 @@ impl LeaderEnv for Leader {
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
         self.state().beginnings += 1;
-        driver.judging(NodeHealth::new(self.timings, &self.name, now.monotonic), now)
+        driver.with_health_monitor(NodeHealth::new(self.timings, &self.name, now.monotonic), now)
     }
 
-    fn told(&self) -> BoxStream<'static, Input> {
-        (self.beats)().map(Input::Heard).boxed()
+    fn inputs(&self) -> BoxStream<'static, Input> {
+        (self.beats)().map(Input::Heartbeat).boxed()
     }
 
     fn backlog(&self, backlog: Backlog) {

@@ -120,7 +120,7 @@ fn id(index: usize) -> MemberId {
 
 /// Runs the member until stdin closes.
 pub(crate) fn run() -> anyhow::Result<()> {
-    podium_init::heap::keep_small()?;
+    podium_init::heap::start_trimming()?;
     crate::process::obey(Member::begin, Member::carry_out)
 }
 
@@ -134,7 +134,7 @@ impl Member {
         let opened = ControlPlane::open(&folder, id(index), factor, ports.transport());
         let plane = store.block_on(opened)?;
         let board = ports.serve(&plane, timings);
-        let leader = Arc::new(Leader::new(&name(index), timings, move || board.told()));
+        let leader = Arc::new(Leader::new(&name(index), timings, move || board.subscribe()));
         let (suspects, onlooker) = (Suspects::default(), usage::runtime("onlooker", 1)?);
         onlooker.spawn(suspect(Arc::clone(&plane.store), Arc::clone(&suspects)));
         let (whereabouts, users) = (json!(ports.whereabouts()), usage::runtime(usage::USERS, 1)?);
@@ -232,7 +232,7 @@ async fn enrol(
     loop {
         match enrolment.attempt(&client).await {
             Err(EnrolmentError::Refused(refusal))
-                if refusal.may_pass() || refusal.is("Conflict") =>
+                if refusal.is_transient() || refusal.is("Conflict") =>
             {
                 tokio::time::sleep(podium_api::node_watch::RETRY).await;
             }

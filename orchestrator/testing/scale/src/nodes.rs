@@ -111,7 +111,7 @@ impl Nodes {
         let site = Arc::new(SharedContext {
             voters,
             timings: Timings::default().scaled(factor),
-            pace: PeerTimeouts::default().slower(factor),
+            pace: PeerTimeouts::default().scaled(factor),
             beats_apart: beats_apart(machines),
             dialling: Semaphore::new(DIALLING),
             seen: Mutex::default(),

@@ -51,7 +51,7 @@ enum AgentEvent {
 
 /// Runs the agent of the node `name` until the node crashes.
 pub(crate) async fn run(name: String, host: Host, store: SimStore, access: ApiClient) {
-    let settings = Settings::shipped(host.addresses());
+    let settings = Settings::production(host.addresses());
     let node = NodePods::new(settings, Resources::from(&host.allocatable()));
     let (answers, mut receiver) = mpsc::unbounded();
     let reports = report::Reports::new(access.clone());
@@ -69,7 +69,7 @@ pub(crate) async fn run(name: String, host: Host, store: SimStore, access: ApiCl
                         agent.building.remove(&uid);
                     }
 
-                    agent.decide(|node, now, out| node.hear(now, &uid, answer, out));
+                    agent.decide(|node, now, out| node.handle_result(now, &uid, answer, out));
                 }
                 AgentEvent::Woken => agent.decide(NodePods::tick),
             }

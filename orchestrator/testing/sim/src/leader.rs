@@ -63,13 +63,13 @@ impl LeaderEnv for SimLeaderEnv {
 
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
         let health = NodeHealth::new(Timings::default(), &name_of(self.node), now.monotonic);
-        driver.judging(health, now)
+        driver.with_health_monitor(health, now)
     }
 
-    fn told(&self) -> BoxStream<'static, Input> {
+    fn inputs(&self) -> BoxStream<'static, Input> {
         self.pulse.begin_to_listen();
         let next = |pulse: Heartbeats| async move {
-            Some((Input::Heard(pulse.clone().next().await), pulse))
+            Some((Input::Heartbeat(pulse.clone().next().await), pulse))
         };
         Box::pin(stream::unfold(self.pulse.clone(), next))
     }

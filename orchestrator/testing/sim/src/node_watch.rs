@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::rt::AsyncRuntime;
-use podium_api::node_watch::{NodeDetail, NodeWatches, PATIENCE, REMINDER, RETRY};
+use podium_api::node_watch::{HEARTBEAT_INTERVAL, NodeDetail, NodeWatches, RETRY, STREAM_TIMEOUT};
 use podium_bootstrap::BootstrapState;
 use podium_store::{
     CacheUpdate, CacheWriter, HistoryLimits, Revision, StoreHandle, View, WatchCache,
@@ -106,9 +106,9 @@ fn voters(cluster: &Cluster) -> Vec<u16> {
 async fn serve(cluster: Cluster, voter: u16, node: u16, mut talker: ChannelSender<CacheUpdate>) {
     let Some(feeds) = feeds(&cluster, voter) else { return };
     let Ok(mut feed) = feeds.open(&name_of(node), NodeDetail::Digests).await else { return };
-    while let Ok(telling) = feed.next(Sleep::after(REMINDER)).await {
+    while let Ok(telling) = feed.next(Sleep::after(HEARTBEAT_INTERVAL)).await {
         for news in telling.into_news() {
-            let said = SimRuntime::timeout(PATIENCE, talker.say(news)).await;
+            let said = SimRuntime::timeout(STREAM_TIMEOUT, talker.say(news)).await;
             if !matches!(said, Ok(true)) {
                 return;
             }
@@ -137,7 +137,7 @@ async fn session(
     mut listener: ChannelReceiver<CacheUpdate>,
 ) {
     let mut intake = CacheWriter::new(mirror.clone());
-    while let Ok(Some(news)) = SimRuntime::timeout(PATIENCE, listener.hear()).await {
+    while let Ok(Some(news)) = SimRuntime::timeout(STREAM_TIMEOUT, listener.hear()).await {
         let before = mirror.local().revision();
         let taken = intake.take(news);
         took(cluster, node, mirror, before);

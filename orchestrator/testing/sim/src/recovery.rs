@@ -174,7 +174,7 @@ pub(crate) async fn go_on(cluster: &Cluster, survivor: u16) -> Result<(), Violat
         let (Some(life), Some(store)) = (cluster.life(survivor), cluster.store(survivor)) else {
             return Err(Violation::Stuck(format!("the survivor is off\n{}", cluster.describe())));
         };
-        let told = spawn_in(life, async move { store.found_anew().await });
+        let told = spawn_in(life, async move { store.force_new_cluster().await });
         let soon = executor::with(|core| core.between(Duration::ZERO, LOOK * 4));
         // The node restarts whether or not the command finished.
         let done = SimRuntime::timeout(if cut { soon } else { PATIENCE }, told).await;

@@ -53,7 +53,7 @@ impl ServiceTables {
 
     /// Records a peer's table revision.
     pub(crate) fn told(&self, node: &str, revision: u64) {
-        self.state().tables.told(node, revision);
+        self.state().tables.record_revision(node, revision);
     }
 
     /// Applies EndpointSlices to the table until the node crashes.
@@ -84,7 +84,7 @@ impl ServiceTables {
         let mut state = self.state();
         state.offered = offered;
         state.programmed = revision;
-        state.tables.told(&name_of(node), revision);
+        state.tables.record_revision(&name_of(node), revision);
     }
 
     /// Tracks the Nodes until this node crashes. Nodes are never deleted here.
@@ -128,7 +128,7 @@ impl ServiceTables {
                 EndpointState::Withdrawn(revision) => break (view, revision),
             }
         };
-        while self.state().tables.everywhere() < revision {
+        while self.state().tables.min_revision() < revision {
             Sleep::after(LOOK).await;
         }
         self.judge(cluster, &view, pod.metadata.uid.as_deref().unwrap_or_default(), revision);

@@ -40,7 +40,7 @@ pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> VoterManager {
         let named = cluster.numbers().into_iter().find(|node| name_of(*node) == name);
         cluster.member(named.unwrap_or_default())
     };
-    VoterManager { electorate: store, ids: Arc::new(id), patience: PATIENCE, most: None }
+    VoterManager { electorate: store, ids: Arc::new(id), patience: PATIENCE, max_voters: None }
 }
 
 /// The first members.

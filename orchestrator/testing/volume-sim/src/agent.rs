@@ -42,7 +42,7 @@ impl Simulation {
         agent.call = wish.map(|wish| (wish, self.now + PATIENCE));
         self.trace(node, || format!("wishes {wish:?}"));
         if let Some(keeper) = self.keeper(node) {
-            keeper.wish(wish);
+            keeper.request(wish);
         }
         self.look(node);
     }

@@ -40,7 +40,7 @@ impl Simulation {
             width: array.width,
             bytes: array.size,
             mounted: array.is_mounted,
-            legs: array.legs.iter().map(|(id, it)| (*id, leg(it))).collect(),
+            raid_members: array.legs.iter().map(|(id, it)| (*id, leg(it))).collect(),
         });
         let bytes = machine.file.as_ref().filter(|it| it.is_linked).map(|it| it.size);
         ObservedVolume { bytes, offer: bytes.and(machine.offer).map(|it| it.to_string()), open }

@@ -53,7 +53,7 @@ impl Simulation {
         let old = Arc::clone(self.store.volume());
         let mut spec = old.spec.clone();
         change(&mut spec);
-        let is_let = transition::check_order(Some(&old), &spec).is_ok();
+        let is_let = transition::check_spec(Some(&old), &spec).is_ok();
         if is_let && spec != old.spec && self.now >= self.store.lacks_quorum_until {
             self.trace(0, || format!("the leader orders {spec:?}"));
             self.write(ReplicatedVolume { spec, ..ReplicatedVolume::clone(&old) });

@@ -230,8 +230,8 @@ impl Simulation {
             Message::Answer(_, answer) => {
                 process.call = None;
                 match answer {
-                    Some(record) => keeper.answered(record, now),
-                    None => keeper.unanswered(now),
+                    Some(record) => keeper.store_call_completed(record, now),
+                    None => keeper.store_call_failed(now),
                 }
             }
             Message::Work(work) => return self.work(node, work),
@@ -239,9 +239,9 @@ impl Simulation {
             Message::Gate(work) => return self.work_on_gate(node, work),
             Message::Worked(outcome) => {
                 process.is_working = false;
-                keeper.worked(outcome, now);
+                keeper.disk_operation_completed(outcome, now);
             }
-            Message::GateWorked(is_done) => keeper.gate_worked(is_done, now),
+            Message::GateWorked(is_done) => keeper.io_hold_operation_completed(is_done, now),
         }
         self.look(node);
     }
@@ -251,7 +251,7 @@ impl Simulation {
         let (seen, away) = (self.observe(node), self.away());
         let is_away = |name: &str| NAMES.iter().zip(away).any(|(it, is)| is && *it == name);
         let is_cut_off = self.is_cut_off(node);
-        let around = ClusterView { is_cut_off: &|| is_cut_off, is_away: &is_away };
+        let around = ClusterView { is_partitioned: &|| is_cut_off, is_down: &is_away };
         let now = Now { monotonic: Duration::from_millis(self.now), wall: Default::default() };
         let Some(process) = &mut self.machines[node].process else { return };
         let Some(keeper) = &mut process.keeper else { return };
@@ -271,7 +271,7 @@ impl Simulation {
             let delay = self.delay(30);
             self.tell(delay, node, Message::Work(work));
         }
-        if let Some(work) = plan.gate {
+        if let Some(work) = plan.io_hold {
             self.trace(node, || format!("begins {work:?}"));
             let delay = self.delay(20);
             self.tell(delay, node, Message::Gate(work));

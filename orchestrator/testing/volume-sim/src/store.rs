@@ -76,7 +76,7 @@ impl Simulation {
     fn commit(&mut self, node: Node, status: ReplicatedVolumeStatus) {
         let old = Arc::clone(self.store.volume());
         self.trace(node, || format!("commits {}", summary(&status)));
-        if let Err(why) = transition::check_record(&old, NAMES[node], &status) {
+        if let Err(why) = transition::check_status(&old, NAMES[node], &status) {
             self.store.illegal += 1;
             if !Bug::ALL.iter().any(|bug| planted_bugs::active(*bug)) {
                 return self.violate(format!("an illegal commit: {} {why}", NAMES[node]));
@@ -117,7 +117,7 @@ impl Simulation {
                 self.after(500, node, Event::Hear(record));
             }
         } else if let Some(keeper) = self.keeper(node) {
-            keeper.hear(Some(record).filter(|it| concerns(it, node)));
+            keeper.observe_cached(Some(record).filter(|it| concerns(it, node)));
             self.look(node);
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::registry::content::static_bash;
 use podium_qemu_tests::docs;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, frozen, project};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, project, snapshot_options};
 use serde_json::{Value, json};
 
 const WINDOW: Duration = Duration::from_secs(30);
@@ -33,7 +33,7 @@ while :; do
 done";
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let options = frozen("autoscaling")?;
+    let options = snapshot_options("autoscaling")?;
     let mut rig = Rig::thaw(&options, 1)?;
     rig.cluster.registry().context("no registry")?.push(&static_bash(&options.layout.cache())?)?;
     let mut text = "\n| measurement | result |\n|---|---|\n".to_owned();

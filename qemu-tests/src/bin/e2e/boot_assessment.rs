@@ -2,7 +2,7 @@
 //! data and report the cause.
 //!
 //! Versions are derived from the image under test ([`podium_image::derive`]) and written to the inactive slot offline, bypassing
-//! validation. The limit is scaled for emulation ([`Cluster::patient`]). `make campaign ONLY=faults` runs all cases; `vm::boot_slots` runs
+//! validation. The limit is scaled for emulation ([`Cluster::scale_timeout`]). `make campaign ONLY=faults` runs all cases; `vm::boot_slots` runs
 //! three in CI.
 
 mod cases;
@@ -16,7 +16,7 @@ use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_local_cluster::{Cluster, ClusterOptions};
-use podium_qemu_tests::scenario::{BOOT_LIMIT, PATIENCE, blank, image};
+use podium_qemu_tests::scenario::{BOOT_LIMIT, WAIT_TIMEOUT, blank, image};
 use podium_qemu_tests::state_partition::fill;
 use podium_qemu_tests::versions::{BaseImage, MACHINES};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ const TRY: Duration = Duration::from_secs(120 + 60);
 /// How long PID 1 keeps the watchdog fed for a driver that does not finish loading.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of concurrent cases. Machines mostly wait for their deadline.
-const SIDE_BY_SIDE: usize = 4;
+const CONCURRENCY: usize = 4;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const WRITTEN: &str = "before-the-upgrade";
 
@@ -63,7 +63,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     let failed = AtomicUsize::new(0);
     println!("| the version | tries | why it does not run | Ready after |\n|---|---|---|---|");
     std::thread::scope(|scope| {
-        for _ in 0..SIDE_BY_SIDE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
                 for number in std::iter::from_fn(next) {
                     if let Err(error) = try_case(number, &all[number], &original) {
@@ -125,7 +125,7 @@ fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyho
     let machine = cluster.machine_count() - 1;
     let to_voter =
         Path { from: LinkEnd::Machine(machine), to: Some(LinkEnd::Machine(0)), one_way: false };
-    ensure!(cluster.machine(machine).shut_down(PATIENCE)?, "the power button does nothing");
+    ensure!(cluster.machine(machine).shut_down(WAIT_TIMEOUT)?, "the power button does nothing");
     match case.around {
         ExtraFault::Nothing => {}
         ExtraFault::FileIsCutOff => image.truncate(image.len() / 2),
@@ -146,7 +146,7 @@ fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyho
         cluster.change_links(&LinkFault::Heal(Some(to_voter)))?;
     }
     let last_try = cluster.machine(machine).resets()?.last().copied().unwrap_or(switched_on);
-    let report = cluster.wait_served(machine, PATIENCE)?;
+    let report = cluster.wait_served(machine, WAIT_TIMEOUT)?;
     let outcome = Outcome { why: reason(&report), back: last_try.elapsed()? };
 
     let log = cluster.api()?.get(&format!("{MACHINES}/{}/log?boot=-1", machine_name(machine)))?;
@@ -154,7 +154,7 @@ fn falls_back(case: &Case, original: &BaseImage, cluster: &mut Cluster) -> anyho
     let end = log.lines().find(|line| line.starts_with("-- how it ended: "));
     ensure!(outcome.why.contains(case.why), "{:?} is not why: {}", case.why, outcome.why);
     ensure!(end.is_some(), "the previous boot's log has no shutdown reason:\n{log}");
-    let limit = cluster.patient(LIMIT);
+    let limit = cluster.scale_timeout(LIMIT);
     ensure!(outcome.back <= limit, "the rollback took {:?}, more than {limit:?}", outcome.back);
     let kept = cluster.api()?.get(&format!("{CONFIG_MAPS}/{WRITTEN}"))?.json()?;
     ensure!(kept["data"] == written["data"], "the stored object has changed: {kept}");

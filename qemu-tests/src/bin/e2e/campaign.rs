@@ -310,7 +310,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         let finding = run_round(&arguments, campaign, first)?;
         spent[chosen] += round.elapsed();
         found += usize::from(finding.is_some());
-        let _alone = debian::alone(&project().join(".podium/campaigns"))?;
+        let _alone = debian::lock_directory(&project().join(".podium/campaigns"))?;
         let mut progress = Progress::read(&arguments.progress)?;
         progress.of(campaign.name).advance(campaign.round, round.elapsed(), finding);
         progress.write(&arguments.progress)?;

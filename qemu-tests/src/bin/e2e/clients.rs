@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, ensure};
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::{
-    Client, HELM, KUBECTL, Language, ListeningCommand, STEPS, Table, files, side_by_side,
+    Client, HELM, KUBECTL, Language, ListeningCommand, STEPS, Table, files, in_parallel,
 };
 use podium_qemu_tests::docs;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, frozen, http_get, project};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, http_get, project, snapshot_options};
 use podium_qemu_tests::tools::Tool;
 
 /// The kubectl minor versions under test.
@@ -76,7 +76,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
             (all(&place)?, arguments.page)
         }
         None => {
-            let rig = Rig::thaw(&frozen("clients")?, 1)?;
+            let rig = Rig::thaw(&snapshot_options("clients")?, 1)?;
             let layout = rig.cluster.layout();
             let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
             let place = TestEnv { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
@@ -130,7 +130,7 @@ fn all(place: &TestEnv<'_>) -> anyhow::Result<Vec<Table>> {
     }
     let mut first = Table::of(&kubectl, KUBECTL, place.node, false)?;
     for (command, listen) in LISTENING {
-        first.add(command, side_by_side(&kubectl, listen), false)?;
+        first.add(command, in_parallel(&kubectl, listen), false)?;
     }
     Ok(vec![first, Table::of(&helm, HELM, place.node, false)?, programs])
 }

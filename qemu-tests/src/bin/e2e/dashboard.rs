@@ -11,7 +11,9 @@ use anyhow::{Context as _, bail, ensure};
 use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 use podium_qemu_tests::docs;
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, frozen, podium, project};
+use podium_qemu_tests::scenario::{
+    POD_LIMIT, Rig, WAIT_TIMEOUT, podium, project, snapshot_options,
+};
 use serde_json::Value;
 
 /// A Puppeteer package without a bundled browser that runs on Debian's Node.js.
@@ -25,7 +27,7 @@ for p in $(pidof node); do cat /proc/$p/status; done | awk -v used=$used '/^RssA
 "#;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let options = frozen("page")?;
+    let options = snapshot_options("page")?;
     let script = script(&options.layout.cache())?;
     let mut rig = Rig::thaw(&options, 3)?;
     rig.apply(include_str!("../../../fixtures/dashboard/shop.yaml"))?;
@@ -72,7 +74,7 @@ fn visit(rig: &mut Rig, script: &Path) -> anyhow::Result<String> {
             figures += &format!("{figure}\n");
         }
     }
-    let status = child.wait_for(PATIENCE)?;
+    let status = child.wait_for(WAIT_TIMEOUT)?;
     ensure!(status.is_some_and(|it| it.success()), "the visit has failed: {status:?}");
     Ok(figures)
 }

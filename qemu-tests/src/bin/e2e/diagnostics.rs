@@ -19,9 +19,9 @@ use environment::Fixture;
 
 const TROUBLES: &str = "/apis/podium.dev/v1/troubles";
 /// Detection time above which a case fails.
-const SAID: Duration = Duration::from_secs(90);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time allowed for a diagnosis to clear. NTP polls and controller retries happen within a minute.
-const GONE: Duration = Duration::from_secs(150);
+const CLEAR_TIMEOUT: Duration = Duration::from_secs(150);
 const PAUSE: Duration = Duration::from_millis(400);
 
 /// Inject faults into a cluster and check its diagnoses.
@@ -55,18 +55,18 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
             failed.push(name);
         }
     };
-    note("before", is_calm(&mut stage));
+    note("before", check_no_problems(&mut stage));
     for case in chosen {
         let began = Instant::now();
         println!("== {}", case.name);
-        let told = is_told(&mut stage, case);
+        let told = check_diagnosis(&mut stage, case);
         writeln!(table, "{}", row(case, told.as_ref().ok()))?;
         note(case.name, told.map(|told| print(case, &told)));
         note(case.name, is_healed(&mut stage, case).context("after it was healed"));
         note(case.name, stage.sweep());
         println!("   the case took {:.0} s", began.elapsed().as_secs_f64());
     }
-    note("after", is_calm(&mut stage));
+    note("after", check_no_problems(&mut stage));
     if arguments.cases.is_empty() {
         docs::fill(
             &project().join("docs/reference/benchmarks.md"),
@@ -93,11 +93,11 @@ fn choose(words: &[String]) -> anyhow::Result<Vec<&'static Case>> {
 }
 
 /// Injects the fault, and checks that the Trouble list and `podium why` report the same diagnosis.
-fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
+fn check_diagnosis(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
     stage.cast()?;
     (case.inject)(stage).context("inject the fault")?;
     let began = Instant::now();
-    until(stage, SAID, case.meanwhile, |stage| {
+    until(stage, DETECTION_TIMEOUT, case.meanwhile, |stage| {
         let all = troubles(stage)?;
         let is_it = |it: &Value| it["reason"] == case.reason && names_all(stage, case, it).is_ok();
         ensure!(all.iter().any(is_it), "the list has:{}", lines(&all));
@@ -106,7 +106,7 @@ fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
     .with_context(|| format!("{} with {:?} and {:?}", case.reason, case.cause, case.next))?;
     let after = began.elapsed();
     let about = stage.fill(case.about);
-    let trouble = until(stage, SAID, case.meanwhile, |stage| {
+    let trouble = until(stage, DETECTION_TIMEOUT, case.meanwhile, |stage| {
         let trouble = stage.ask("GET", &path_of(&about), &Value::Null)?;
         ensure!(
             trouble["reason"] == case.reason,
@@ -125,7 +125,7 @@ fn is_told(stage: &mut Fixture, case: &Case) -> anyhow::Result<Diagnosis> {
 fn is_healed(stage: &mut Fixture, case: &Case) -> anyhow::Result<()> {
     (case.heal)(stage)?;
     let about = stage.fill(case.about);
-    until(stage, GONE, case.meanwhile, |stage| {
+    until(stage, CLEAR_TIMEOUT, case.meanwhile, |stage| {
         let all = troubles(stage)?;
         ensure!(all.iter().all(|it| it["reason"] != case.reason), "the list has:{}", lines(&all));
         let own = stage.ask("GET", &path_of(&about), &Value::Null)?;
@@ -137,9 +137,9 @@ fn is_healed(stage: &mut Fixture, case: &Case) -> anyhow::Result<()> {
 }
 
 /// Checks that a healthy cluster reports no problems, however slow its machines are.
-fn is_calm(stage: &mut Fixture) -> anyhow::Result<()> {
+fn check_no_problems(stage: &mut Fixture) -> anyhow::Result<()> {
     let nothing: FaultAction = |_| Ok(());
-    until(stage, SAID, nothing, |stage| {
+    until(stage, DETECTION_TIMEOUT, nothing, |stage| {
         let all = troubles(stage)?;
         ensure!(all.is_empty(), "without a fault the list has:{}", lines(&all));
         Ok(())

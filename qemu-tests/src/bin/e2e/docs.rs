@@ -30,7 +30,7 @@ const FORWARDS: [&str; 4] = ["--forward", "8080:30080", "--forward", "8443:443"]
 const CERTIFICATE: &str = "req -x509 -newkey rsa:2048 -nodes -days 30 -keyout tls.key -out tls.crt \
     -subj /CN=web.example.org -addext subjectAltName=DNS:web.example.org";
 /// Timeout for a command's expected output. An emulated cluster needs half of it to detect a lost machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Run the commands in the guides.
 #[derive(clap::Args)]
@@ -159,7 +159,7 @@ impl Checkout {
             ("KUBECONFIG", self.folder.join(".podium/clusters/demo/kubeconfig").into()),
             ("no_proxy", "127.0.0.1,web.example.org".into()),
         ];
-        Ok(DocRunner { folder: self.folder.clone(), environment, patience: PATIENCE })
+        Ok(DocRunner { folder: self.folder.clone(), environment, patience: RETRY_TIMEOUT })
     }
 
     fn consoles(&self) -> String {

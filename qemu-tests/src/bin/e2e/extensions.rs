@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 const DEFINITION: &str = "customresourcedefinition/kettles.example.org";
 /// Interval between object creations.
-const PACE: Duration = Duration::from_secs(2);
+const CREATE_INTERVAL: Duration = Duration::from_secs(2);
 /// Upgrade timeout for three machines on real hardware.
 const UPGRADE_LIMIT: Duration = Duration::from_secs(240);
 
@@ -160,10 +160,10 @@ fn the_cluster_is_upgraded(rig: &mut Rig) -> anyhow::Result<()> {
     let image = OsImage::open(&image()?)?;
     rig.wait_blessed(&image.version()?.to_string())?;
     let next = NextVersion::after(&image)?;
-    next.hand_over(rig, 2)?;
+    next.upload(rig, 2)?;
     let failed = under_writes(rig, "cluster", |rig| {
         next.ask(rig)?;
-        let status = rig.follow_upgrade(rig.cluster.patient(UPGRADE_LIMIT), |_, _| Ok(()))?;
+        let status = rig.follow_upgrade(rig.cluster.scale_timeout(UPGRADE_LIMIT), |_, _| Ok(()))?;
         ensure!(status["failed"].is_null(), "{status}");
         Ok(())
     })?;
@@ -199,8 +199,9 @@ fn under_writes(
     let (worked, written) = std::thread::scope(|scope| {
         let writing = scope.spawn(move || {
             let (mut made, mut failed) = (Vec::new(), Vec::new());
-            let turns =
-                (1..).take_while(|_| end.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout));
+            let turns = (1..).take_while(|_| {
+                end.recv_timeout(CREATE_INTERVAL) == Err(RecvTimeoutError::Timeout)
+            });
             for (turn, version) in turns.zip(["v1", "v2"].into_iter().cycle()) {
                 let name = format!("{prefix}-{turn}");
                 match make(&kubectl, &name, version, turn) {

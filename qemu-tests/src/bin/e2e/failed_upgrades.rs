@@ -65,7 +65,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
 fn a_bad_version_reaches_one_machine(rig: &mut Rig) -> anyhow::Result<()> {
     let panics = Change { command_line: "rdinit=/none panic=1".to_owned(), ..Change::default() };
     offer(rig, panics)?;
-    let status = rig.follow_upgrade(rig.cluster.patient(LIMIT), |_, _| Ok(()))?;
+    let status = rig.follow_upgrade(rig.cluster.scale_timeout(LIMIT), |_, _| Ok(()))?;
     println!("{}", status["failed"]);
     let mut rebooted = Vec::new();
     for machine in rig.cluster.on() {
@@ -84,7 +84,7 @@ fn the_leader_dies_at_each_step(rig: &mut Rig) -> anyhow::Result<()> {
     let next = offer(rig, Change::default())?;
     let mut unseen = vec![" gets ", "pods leave ", " boots "];
     let steps = unseen.clone();
-    let status = rig.follow_upgrade(rig.cluster.patient(LIMIT), |rig, step| {
+    let status = rig.follow_upgrade(rig.cluster.scale_timeout(LIMIT), |rig, step| {
         // Waiting for the powered-off machine does not count as a step.
         if !steps.iter().any(|words| step.contains(words)) {
             return Ok(());
@@ -105,7 +105,7 @@ fn a_version_is_left_out(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: old}, data: {since: long}}")?;
     let before = rig.list(CONFIG_MAPS)?;
     let later = NextVersion::second_after(&OsImage::open(&image()?)?)?;
-    later.hand_over(rig, 0)?;
+    later.upload(rig, 0)?;
     later.ask(rig)?;
     all_serve(rig, &later.version)?;
     let after = rig.list(CONFIG_MAPS)?;
@@ -119,7 +119,7 @@ fn first_version() -> anyhow::Result<String> {
 
 fn offer(rig: &mut Rig, change: Change) -> anyhow::Result<NextVersion> {
     let next = NextVersion::changed(&OsImage::open(&image()?)?, change)?;
-    next.hand_over(rig, 0)?;
+    next.upload(rig, 0)?;
     next.ask(rig)?;
     Ok(next)
 }

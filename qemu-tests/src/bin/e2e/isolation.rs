@@ -8,7 +8,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::registry::content::static_bash;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, frozen};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, snapshot_options};
 
 mod pods;
 
@@ -65,7 +65,7 @@ fn random_datagrams_and_names_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cluster.registry().context("no registry")?.push(&bash)?;
     rig.apply(BABBLER)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/babbler", POD_LIMIT])?;
-    let babbler = rig.harms_nobody(|rig, until| {
+    let babbler = rig.stays_available_under(|rig, until| {
         let seconds = until.saturating_duration_since(Instant::now()).as_secs().to_string();
         let (kubectl, victim) = (rig.kubectl.clone(), rig.cluster.address(0).to_string());
         Ok(std::thread::spawn(move || {
@@ -86,5 +86,5 @@ pub(crate) fn run() -> anyhow::Result<()> {
         ("random datagrams and names harm nobody", random_datagrams_and_names_harm_nobody),
         ("pods that take all they can harm nobody", pods_that_take_all_they_can_harm_nobody),
     ];
-    Rig::thaw(&frozen("attack")?, 3)?.run(&scenarios)
+    Rig::thaw(&snapshot_options("attack")?, 3)?.run(&scenarios)
 }

@@ -10,7 +10,7 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::linearizability;
 use podium_qemu_tests::register_clients::{Clients, LoadProfile};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
+use podium_qemu_tests::scenario::{Rig, Scenario, WAIT_TIMEOUT, blank};
 
 const ALL: [u16; 5] = [0, 1, 2, 3, 4];
 const MEMORY_MEBIBYTES: u32 = 256;
@@ -43,9 +43,9 @@ fn under_clients(
     work: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let clients = Clients::start(&mut rig.cluster, &all_but(machines)[..2], LOAD)?;
-    clients.wait_for_writes(WRITES, PATIENCE)?;
+    clients.wait_for_writes(WRITES, WAIT_TIMEOUT)?;
     work(rig)?;
-    clients.wait_for_writes(WRITES, PATIENCE).context("nothing is written any more")?;
+    clients.wait_for_writes(WRITES, WAIT_TIMEOUT).context("nothing is written any more")?;
     let done = clients.stop()?;
     let failed = done.iter().filter(|operation| operation.answered.is_none()).count();
     let names: Vec<String> = machines.iter().copied().map(machine_name).collect();

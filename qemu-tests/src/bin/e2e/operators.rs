@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::operators;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, frozen};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, snapshot_options};
 use podium_qemu_tests::tools::Tool;
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ const ALL: [u16; 3] = [0, 1, 2];
 /// Operator names, used for both the image and the watched namespace.
 const OPERATORS: [&str; 2] = ["kopf", "kube"];
 /// Interval between changes, slow enough for Python under emulation.
-const PACE: Duration = Duration::from_secs(2);
+const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
 const SCENARIOS: [Scenario; 3] = [
     ("operators see what was there before them", operators_begin),
@@ -54,7 +54,7 @@ spec:
 ";
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let options = frozen("operators")?;
+    let options = snapshot_options("operators")?;
     let images = operators(&options.layout.cache())?;
     let mut rig = Rig::thaw(&options, 3)?;
     for (image, name) in images.iter().zip(OPERATORS) {
@@ -119,8 +119,9 @@ fn under_wishes(
     let (goes_on, end) = mpsc::channel::<()>();
     let (worked, wished) = std::thread::scope(|scope| {
         let wishing = scope.spawn(move || {
-            let turns =
-                (0..).take_while(|_| end.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout));
+            let turns = (0..).take_while(|_| {
+                end.recv_timeout(CHANGE_INTERVAL) == Err(RecvTimeoutError::Timeout)
+            });
             // Each ConfigMap is created and then updated once.
             turns
                 .filter(|turn| wish(&kubectl, &format!("{prefix}-{}", turn / 2), *turn).is_ok())

@@ -1,7 +1,7 @@
 //! Rolling upgrade of three machines under API writers, API readers and Service clients that never retry.
 //!
 //! The target is the image under test with a higher version number. Time limits are for real hardware and scaled for emulation
-//! ([`podium_local_cluster::Cluster::patient`]). `make campaign ONLY=rollout` runs it in ten minutes. `vm::boot_slots` covers one machine
+//! ([`podium_local_cluster::Cluster::scale_timeout`]). `make campaign ONLY=rollout` runs it in ten minutes. `vm::boot_slots` covers one machine
 //! in CI.
 
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_qemu_tests::linearizability;
 use podium_qemu_tests::register_clients::{Clients, LoadProfile};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, image};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image};
 use podium_qemu_tests::versions::{MACHINES, NextVersion, blessed};
 
 use crate::service_probe::ServiceProbe;
@@ -29,19 +29,19 @@ fn go_to_the_next_version(rig: &mut Rig, probe: &ServiceProbe) -> anyhow::Result
     rig.wait_blessed(&image.version()?.to_string())?;
     probe.deploy(rig, Duration::ZERO)?;
     let next = NextVersion::after(&image)?;
-    next.hand_over(rig, ALL[2])?;
+    next.upload(rig, ALL[2])?;
     let clients = Clients::start(&mut rig.cluster, &ALL, LOAD)?;
-    clients.wait_for_writes(10, PATIENCE)?;
+    clients.wait_for_writes(10, WAIT_TIMEOUT)?;
 
     let started = Instant::now();
     next.ask(rig)?;
-    let limit = rig.cluster.patient(LIMIT);
+    let limit = rig.cluster.scale_timeout(LIMIT);
     let status = rig.follow_upgrade(limit, |_, _| Ok(()))?;
     ensure!(status["failed"].is_null(), "{status}");
     let took = started.elapsed();
-    clients.wait_for_writes(10, PATIENCE)?;
+    clients.wait_for_writes(10, WAIT_TIMEOUT)?;
     let done = clients.stop()?;
-    let (gap, most) = (linearizability::longest_gap(&done), rig.cluster.patient(GAP));
+    let (gap, most) = (linearizability::longest_gap(&done), rig.cluster.scale_timeout(GAP));
     let (answered, failed) = (probe.succeeded(), probe.failed());
     println!(
         "{} on {} machines after {:.1}s, longest gap between writes {:.2}s (timings.factor {}); \

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use podium_local_cluster::vm::Serial;
 use podium_local_cluster::{Cluster, ClusterOptions};
-use podium_qemu_tests::scenario::{BOOT_LIMIT, PATIENCE, Rig, blank, wait_console};
+use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, WAIT_TIMEOUT, blank, wait_console};
 
 use super::{ForeignDisks, a_pod_runs, refuses, sum, switch_off};
 
@@ -16,7 +16,7 @@ fn serves_and_shuts_down_without_a_reset(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_ready()?;
     a_pod_runs(rig)?;
     ensure!(rig.cluster.machine(0).resets()?.is_empty(), "reset\n{}", rig.cluster.consoles());
-    ensure!(rig.cluster.machine(0).shut_down(2 * PATIENCE)?, "the machine did not power off");
+    ensure!(rig.cluster.machine(0).shut_down(2 * WAIT_TIMEOUT)?, "the machine did not power off");
     Ok(())
 }
 
@@ -58,7 +58,7 @@ fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Resul
         rig.wait_ready()?;
         wait_console(&mut rig.cluster, state)?;
         ensure!(rig.cluster.machine(0).resets()?.is_empty(), "reset\n{}", rig.cluster.consoles());
-        rig.cluster.shut_down(PATIENCE)?;
+        rig.cluster.shut_down(WAIT_TIMEOUT)?;
     }
     Ok(())
 }

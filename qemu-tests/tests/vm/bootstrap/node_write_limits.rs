@@ -102,7 +102,7 @@ fn all_it_may_write(rig: &mut Rig) -> anyhow::Result<[LargeRequest; 3]> {
 pub(crate) fn a_worker_that_writes_all_it_may_harms_nobody(rig: &mut Rig) -> anyhow::Result<()> {
     let (key, authority) = (credential(rig, "node.pem")?, credential(rig, "authority.pem")?);
     let all = all_it_may_write(rig)?;
-    let writers = rig.harms_nobody(|rig, until| {
+    let writers = rig.stays_available_under(|rig, until| {
         let mut writers = Vec::new();
         for machine in ALL {
             let address = rig.cluster.api_address(machine);

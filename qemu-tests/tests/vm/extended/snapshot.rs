@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::Snapshot;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::snapshot::LoadOptions;
-use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, frozen};
+use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, snapshot_options};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Machines poll NTP twice a minute, and emulation adds delay.
@@ -14,7 +14,7 @@ const CLOCK_LIMIT: Duration = Duration::from_secs(60);
 
 /// Restores the cluster, checks the API and the pod, and prints the duration.
 fn thaw(snapshot: &Snapshot, name: &str) -> anyhow::Result<Rig> {
-    let options = LoadOptions { keep_time: false, ..frozen(name)? };
+    let options = LoadOptions { keep_time: false, ..snapshot_options(name)? };
     let started = Instant::now();
     let mut rig = Rig::of(snapshot.load(&options)?)?;
     let loaded = started.elapsed();
@@ -34,7 +34,7 @@ fn thaw(snapshot: &Snapshot, name: &str) -> anyhow::Result<Rig> {
 
 /// Saves a cluster whose pod holds some state.
 fn save() -> anyhow::Result<Snapshot> {
-    let options = frozen("vm-snapshot")?;
+    let options = snapshot_options("vm-snapshot")?;
     let mut rig = Rig::thaw(&options, 3)?;
     rig.apply(CLIENT)?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;

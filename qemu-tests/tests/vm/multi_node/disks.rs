@@ -5,7 +5,7 @@ use podium_local_cluster::disk::flip_bits_where;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::register_clients::read_what_was_written;
-use podium_qemu_tests::scenario::{FILL, PATIENCE, POD_LIMIT, Rig, Scenario};
+use podium_qemu_tests::scenario::{FILL, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT};
 
 use super::ALL;
 
@@ -31,7 +31,7 @@ fn a_flipped_bit_is_repaired(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.feed(&["create", "-f", "-"], &object)?;
     let victim = follower(rig)?;
     // The entry is on all disks once every machine has served a later read.
-    read_what_was_written(&mut rig.cluster, &ALL, 1, PATIENCE)?;
+    read_what_was_written(&mut rig.cluster, &ALL, 1, WAIT_TIMEOUT)?;
     rig.cluster.inject(&Fault::PowerOff(victim))?;
     // Matches a frame's length, any checksum, and the tag of a version 3 entry.
     let is_it = |head: &[u8]| matches!(head, [_, 0xb0..=0xb7, 0, 0, _, _, _, _, 2, 3]);
@@ -82,7 +82,7 @@ fn a_full_disk_stops_one_alone(rig: &mut Rig) -> anyhow::Result<()> {
     let full = rig.kubectl.run(&["exec", "filler", "--", "sh", "-c", FILL])?;
     println!("{}: {}", machine_name(victim), full.trim());
     ensure!(full.split_whitespace().nth(3) == Some("0"), "the disk is not full: {full}");
-    read_what_was_written(&mut rig.cluster, &others, 50, PATIENCE)
+    read_what_was_written(&mut rig.cluster, &others, 50, WAIT_TIMEOUT)
         .context("the others do not go on")?;
     // The machine's own API server may be unavailable now, but a running shell still works.
     rig.until("room again", |rig| {
@@ -90,6 +90,7 @@ fn a_full_disk_stops_one_alone(rig: &mut Rig) -> anyhow::Result<()> {
         Ok(rig.kubectl.run(&empty).ok())
     })?;
     rig.wait_for_answers(&ALL)?;
-    read_what_was_written(&mut rig.cluster, &ALL, 5, PATIENCE).context("it does not come back")?;
+    read_what_was_written(&mut rig.cluster, &ALL, 5, WAIT_TIMEOUT)
+        .context("it does not come back")?;
     rig.kubectl.run(&["delete", "pod", "filler", "--now", POD_LIMIT]).map(|_| ())
 }

@@ -9,7 +9,7 @@ use podium_client::conditions::is_ready;
 use podium_client::https::HttpsClient;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkFault, machine_name};
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT};
 
 use super::ALL;
 use super::network::{other_than, redis_machine};
@@ -154,7 +154,7 @@ fn a_drain_moves_redis(rig: &mut Rig) -> anyhow::Result<()> {
     let node = machine_name(drained);
     rig.kubectl.run(&["drain", &node, "--ignore-daemonsets", "--force", "--timeout=300s"])?;
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
-    rig.wait_for_redis("redis-master", PATIENCE)?;
+    rig.wait_for_redis("redis-master", WAIT_TIMEOUT)?;
     ensure!(redis_machine_but(rig, drained)? != drained, "Redis is still there");
     rig.exec(&["touch", "/tmp/stop"])?;
     let Ok(told) = reading.join() else { bail!("the reader has panicked") };

@@ -7,7 +7,7 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkFault, machine_name};
 use podium_qemu_tests::linearizability;
 use podium_qemu_tests::register_clients::{Clients, LoadProfile, read_what_was_written};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario};
+use podium_qemu_tests::scenario::{Rig, Scenario, WAIT_TIMEOUT};
 
 use super::ALL;
 
@@ -26,7 +26,7 @@ fn five_leaders_die(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_answers(&ALL)?;
     let clients = Clients::start(&mut rig.cluster, &ALL, LOAD)?;
     for kill in 0..KILLS {
-        clients.wait_for_writes(WRITES_BEFORE, PATIENCE)?;
+        clients.wait_for_writes(WRITES_BEFORE, WAIT_TIMEOUT)?;
         let leader = rig.leader()?;
         // Cycle through power loss, a pause after which the old leader is stale, and a partition with clients on both sides.
         let (fault, back) = match kill % 3 {
@@ -36,7 +36,7 @@ fn five_leaders_die(rig: &mut Rig) -> anyhow::Result<()> {
         };
         println!("{}: {fault:?}", machine_name(leader));
         rig.cluster.inject(&fault)?;
-        clients.wait_for_writes(WRITES_BEFORE, PATIENCE).context("nobody leads")?;
+        clients.wait_for_writes(WRITES_BEFORE, WAIT_TIMEOUT).context("nobody leads")?;
         rig.until("another leader", |rig| Ok((rig.leader()? != leader).then_some(())))?;
         rig.cluster.inject(&back)?;
         rig.wait_for_answers(&ALL)?;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{LinkEnd, machine_name};
 use podium_local_cluster::registry::content;
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, Scenario, project};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, project};
 
 use super::ALL;
 
@@ -88,7 +88,7 @@ fn the_example_runs_beside_its_client(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 fn a_pod_finds_a_service_by_name(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.wait_for_redis("redis-master", PATIENCE)?;
+    rig.wait_for_redis("redis-master", WAIT_TIMEOUT)?;
     let found = rig.exec(&["nslookup", "redis-master.default.svc.cluster.local"])?;
     ensure!(found.contains("10.96."), "{found}");
     ensure!(rig.redis("redis-master", "SET key value")? == "+OK");

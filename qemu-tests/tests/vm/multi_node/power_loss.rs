@@ -64,7 +64,7 @@ fn off_and_on(
     ensure!(Baseline::read(rig)? == before, "{:?} is not {before:?}", Baseline::read(rig)?);
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
-    rig.wait_for_redis("redis-master", podium_qemu_tests::scenario::PATIENCE)?;
+    rig.wait_for_redis("redis-master", podium_qemu_tests::scenario::WAIT_TIMEOUT)?;
     Ok(())
 }
 

@@ -37,7 +37,7 @@ type UnauthenticatedClient = JoinHandle<anyhow::Result<usize>>;
 
 fn strangers_cost_others_time_and_nothing_else(rig: &mut Rig) -> anyhow::Result<()> {
     let mut sent: BTreeMap<&str, usize> = BTreeMap::new();
-    for (what, stranger) in rig.harms_nobody(start)? {
+    for (what, stranger) in rig.stays_available_under(start)? {
         let by_one = stranger.join().ok().context("a stranger has panicked")??;
         *sent.entry(what).or_default() += by_one;
     }
@@ -115,7 +115,7 @@ fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
     let mut sent = 0;
     while Instant::now() < until {
         let answer = server.session_within(LIMIT).and_then(|mut session| {
-            session.say(&request)?;
+            session.send_raw(&request)?;
             session.answer()
         });
         // The server may close the connection mid-body or reject the request immediately.
@@ -134,13 +134,13 @@ fn ask_slowly(server: &HttpsClient, until: Instant) -> usize {
     while Instant::now() < until {
         if begun.len() < SLOW
             && let Ok(mut session) = server.session_within(LIMIT)
-            && session.say(POST.as_bytes()).is_ok()
+            && session.send_raw(POST.as_bytes()).is_ok()
         {
             begun.push_back(session);
             sent += 1;
         }
         if let Some(mut session) = begun.pop_front()
-            && session.say(b"x-more: x\r\n").is_ok()
+            && session.send_raw(b"x-more: x\r\n").is_ok()
         {
             begun.push_back(session);
         }

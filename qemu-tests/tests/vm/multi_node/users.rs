@@ -71,6 +71,6 @@ fn certify(api: &HttpsClient, request: &[u8]) -> anyhow::Result<HttpResponse> {
         "POST {PEOPLE}/anna/certificate HTTP/1.1\r\nHost: podium\r\nContent-Length: {}\r\n\r\n",
         request.len()
     );
-    session.say(&[head.as_bytes(), request].concat())?;
+    session.send_raw(&[head.as_bytes(), request].concat())?;
     session.answer()
 }

@@ -13,7 +13,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
 ];
 
 /// Returns a token's state and remaining uses.
-fn standing(rig: &Rig, name: &str) -> anyhow::Result<Value> {
+fn token_state(rig: &Rig, name: &str) -> anyhow::Result<Value> {
     let list: Value = serde_json::from_str(&rig.podium(&["token", "list", "--output", "json"])?)?;
     let token = list["tokens"].as_array().into_iter().flatten().find(|it| it["name"] == name);
     token
@@ -22,7 +22,7 @@ fn standing(rig: &Rig, name: &str) -> anyhow::Result<Value> {
 }
 
 fn tokens_are_made_listed_revoked_and_renewed(rig: &mut Rig) -> anyhow::Result<()> {
-    ensure!(standing(rig, "founding")? == json!(["Open", null]));
+    ensure!(token_state(rig, "founding")? == json!(["Open", null]));
     let file = rig.cluster.layout().machine_config().display().to_string();
     let config = rig.podium(&["token", "create", "rack", "--uses", "2", "--config", &file])?;
     ensure!(podium_init::config::decode(&config)?.cluster.join_token.is_some());
@@ -30,9 +30,9 @@ fn tokens_are_made_listed_revoked_and_renewed(rig: &mut Rig) -> anyhow::Result<(
     let secret = secret.context("a token")?.trim_matches(['"', '\'']);
     ensure!(!rig.kubectl.run(&["get", "jointokens", "-o", "json"])?.contains(secret));
     rig.podium(&["token", "revoke", "rack"])?;
-    ensure!(standing(rig, "rack")? == json!(["Revoked", 2]));
+    ensure!(token_state(rig, "rack")? == json!(["Revoked", 2]));
     rig.podium(&["token", "renew", "rack"])?;
-    ensure!(standing(rig, "rack")? == json!(["Open", 1]));
+    ensure!(token_state(rig, "rack")? == json!(["Open", 1]));
     refused(rig.podium(&["token", "revoke", "other"]), "there is no token other")?;
     rig.kubectl.run(&["delete", "jointoken", "rack"]).map(drop)
 }
@@ -53,7 +53,7 @@ spec:
 }
 
 /// Waits until the pod's status contains `words`.
-fn says(rig: &mut Rig, name: &str, words: &str) -> anyhow::Result<()> {
+fn wait_for_status(rig: &mut Rig, name: &str, words: &str) -> anyhow::Result<()> {
     rig.until(&format!("pod {name} to say {words:?}"), |rig| {
         let status = rig.field("default", &format!("pod/{name}"), ".status")?;
         ensure!(status.contains(words), "{status}");
@@ -83,9 +83,13 @@ fn images_need_their_signature_and_their_login(rig: &mut Rig) -> anyhow::Result<
         pod("owner", &private, "IfNotPresent", "{name: login}"),
     ];
     rig.apply(&pods.concat())?;
-    says(rig, "signed", "Succeeded")?;
-    says(rig, "unsigned", "is not signed by a key that imageSignatures has for docker.io/signed")?;
-    says(rig, "owner", "Succeeded")?;
+    wait_for_status(rig, "signed", "Succeeded")?;
+    wait_for_status(
+        rig,
+        "unsigned",
+        "is not signed by a key that imageSignatures has for docker.io/signed",
+    )?;
+    wait_for_status(rig, "owner", "Succeeded")?;
     // The same login in the legacy format, under a wildcard with a path.
     let entry = json!({"username": "ada", "password": "sesame"});
     let data = json!({format!("*.*.*.*:{GATEWAY_PORT}/private"): entry});
@@ -97,8 +101,8 @@ fn images_need_their_signature_and_their_login(rig: &mut Rig) -> anyhow::Result<
         pod("other", &private, "Never", ""),
     ];
     rig.apply(&pods.concat())?;
-    says(rig, "other", "ErrImageNeverPull")?;
-    says(rig, "colleague", "Succeeded")?;
+    wait_for_status(rig, "other", "ErrImageNeverPull")?;
+    wait_for_status(rig, "colleague", "Succeeded")?;
     rig.kubectl.run(&["delete", "pods", "-l", "scenario=joining"])?;
     rig.kubectl.run(&["delete", "secret", "login", "legacy"]).map(drop)
 }

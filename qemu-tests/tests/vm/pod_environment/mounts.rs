@@ -1,7 +1,7 @@
 //! The volumes, mounts and limits of a pod, and the open ports and writable paths of its node.
 
 use anyhow::ensure;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, frozen, project};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, project, snapshot_options};
 
 use super::{host, pods_come_to_run, shell};
 
@@ -292,5 +292,5 @@ fn pods_have_their_mounts_and_limits() -> anyhow::Result<()> {
         ),
         ("what is open and writable is documented", what_is_open_and_writable_is_documented),
     ];
-    Rig::thaw(&frozen("vm-pod-environment")?, 1)?.run(&scenarios)
+    Rig::thaw(&snapshot_options("vm-pod-environment")?, 1)?.run(&scenarios)
 }

@@ -42,7 +42,7 @@ fn routes_are_served(rig: &mut Rig) -> anyhow::Result<()> {
         rig.visit(machine, &second)?;
         ensure!(visitor.ask()? == "first", "on the connection with the old certificate");
     }
-    let answer = http_get(rig.way_to(0, 8088)?, "/shop")?;
+    let answer = http_get(rig.forward_port(0, 8088)?, "/shop")?;
     ensure!(answer.ends_with("first\n"), "the Gateway says {answer}");
 
     rig.kubectl_in("gateway", &["wait", "--for=condition=Programmed", "gateway/gate", POD_LIMIT])?;

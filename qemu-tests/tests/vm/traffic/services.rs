@@ -60,7 +60,7 @@ fn a_service_is_reached_by_every_way(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn outsiders_keep_their_address(rig: &mut Rig) -> anyhow::Result<()> {
     for (machine, status, endpoints) in [(1, " 200 ", 2), (0, " 503 ", 0)] {
-        let port = rig.way_to(machine, HEALTH_PORT)?;
+        let port = rig.forward_port(machine, HEALTH_PORT)?;
         rig.until("a node to tell how many endpoints it has", |_| {
             let answer = http_get(port, "/healthz")?;
             ensure!(
@@ -71,7 +71,7 @@ fn outsiders_keep_their_address(rig: &mut Rig) -> anyhow::Result<()> {
             Ok(Some(()))
         })?;
     }
-    let port = rig.way_to(1, NODE_PORT)?;
+    let port = rig.forward_port(1, NODE_PORT)?;
     let answer = rig.until("an answer through the node's port", |_| {
         Ok(Some(http_get(port, WHO)?).filter(|it| it.contains(" 200 ")))
     })?;

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use podium_qemu_tests::scenario::Rig;
 use serde_json::json;
 
-use super::type_in;
+use super::expect_kubectl;
 
 const TOOLS: &str = "--image=busybox --image-pull-policy=IfNotPresent --profile=general";
 
@@ -32,7 +32,10 @@ pub(super) fn a_pod_is_debugged_resized_and_heard_after_its_end(
         "containers": [container], "volumes": [{"name": "v"}], "securityContext": {"sysctls": sysctls}, "terminationGracePeriodSeconds": 1,
     }});
     rig.apply(&pod.to_string())?;
-    type_in(rig, &[("wait --for=condition=Ready pod/patient --timeout=300s", "condition met")])?;
+    expect_kubectl(
+        rig,
+        &[("wait --for=condition=Ready pod/patient --timeout=300s", "condition met")],
+    )?;
     debug(rig, "patient --target=c -c look", "ps", "sleep 54321")?;
     let limits = json!({"cpu": "900m", "memory": "48Mi"});
     let patch = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": limits}}]}});
@@ -54,9 +57,11 @@ pub(super) fn a_pod_is_debugged_resized_and_heard_after_its_end(
         ),
         ("delete pod patient --timeout=300s", "deleted"),
     ];
-    type_in(rig, &commands)?;
+    expect_kubectl(rig, &commands)?;
     let log = "get --raw /api/v1/namespaces/default/pods/patient/log?deleted=true&container=c";
-    rig.until("the kept log", |rig| type_in(rig, &[(log, "range 40000 50000 in mine")]).map(Some))
+    rig.until("the kept log", |rig| {
+        expect_kubectl(rig, &[(log, "range 40000 50000 in mine")]).map(Some)
+    })
 }
 
 pub(super) fn a_node_gets_a_shell(rig: &mut Rig) -> anyhow::Result<()> {

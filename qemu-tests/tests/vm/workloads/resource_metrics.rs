@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::Rig;
 use serde_json::Value;
 
-use super::type_in;
+use super::expect_kubectl;
 
 /// A Deployment whose pod uses its whole CPU limit, holds 4 MiB of memory and writes 2 MiB to disk.
 const BUSY: &str = "
@@ -29,7 +29,7 @@ spec:
 pub(crate) fn begin(rig: &Rig) -> anyhow::Result<()> {
     rig.apply(BUSY)?;
     let dongles = r#"patch node n1 --subresource=status -p {"status":{"capacity":{"example.com/dongle":"2"}}}"#;
-    type_in(
+    expect_kubectl(
         rig,
         &[(dongles, "patched"), ("autoscale deployment busy --max=2 --cpu=10%", "autoscaled")],
     )
@@ -46,7 +46,7 @@ pub(crate) fn a_busy_pod_is_measured_and_gets_help(rig: &mut Rig) -> anyhow::Res
         ("top nodes", "%"),
         ("get --raw /api/v1/nodes/n1/proxy/metrics/resource", "pod=\"busy-"),
     ];
-    type_in(rig, &commands)?;
+    expect_kubectl(rig, &commands)?;
     rig.until("the summary to tell all that a pod has done", |rig| {
         let summary: Value =
             rig.kubectl.run(&["get", "--raw", "/api/v1/nodes/n1/proxy/stats/summary"])?.parse()?;
@@ -69,5 +69,5 @@ pub(crate) fn a_busy_pod_is_measured_and_gets_help(rig: &mut Rig) -> anyhow::Res
         }
         Ok(Some(()))
     })?;
-    type_in(rig, &[("delete hpa,deployment busy", "deleted")])
+    expect_kubectl(rig, &[("delete hpa,deployment busy", "deleted")])
 }

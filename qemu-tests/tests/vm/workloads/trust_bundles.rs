@@ -3,7 +3,7 @@
 use podium_qemu_tests::scenario::Rig;
 use serde_json::json;
 
-use super::type_in;
+use super::expect_kubectl;
 
 const SIGNER: &str = "example.com/mesh";
 
@@ -26,7 +26,10 @@ pub(super) fn a_pod_follows_a_trust_bundle_and_another_waits_for_its_signer(
     let bundle = json!({"name": "roots", "path": "roots", "optional": true});
     let script = "until grep 'BEGIN CERTIFICATE' /trust/roots; do sleep 1; done";
     pod(rig, "trusting", &json!({"clusterTrustBundle": bundle}), script)?;
-    type_in(rig, &[("wait --for=condition=Ready pod/trusting --timeout=300s", "condition met")])?;
+    expect_kubectl(
+        rig,
+        &[("wait --for=condition=Ready pod/trusting --timeout=300s", "condition met")],
+    )?;
     let authority = ["get", "configmap", "kube-root-ca.crt", "-o", r"jsonpath={.data.ca\.crt}"];
     let bundle = json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle", "metadata": {"name": "roots"},
@@ -38,6 +41,6 @@ pub(super) fn a_pod_follows_a_trust_bundle_and_another_waits_for_its_signer(
         ("get podcertificaterequests -o jsonpath={.items[*].spec.signerName}", SIGNER),
         ("get pod proven -o jsonpath={.status.phase}", "Pending"),
     ];
-    rig.until("the bundle and the request", |rig| type_in(rig, &commands).map(Some))?;
-    type_in(rig, &[("delete pod trusting proven --timeout=300s", "deleted")])
+    rig.until("the bundle and the request", |rig| expect_kubectl(rig, &commands).map(Some))?;
+    expect_kubectl(rig, &[("delete pod trusting proven --timeout=300s", "deleted")])
 }

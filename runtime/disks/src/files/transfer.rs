@@ -55,10 +55,10 @@ impl Disks {
         if let Some(found) = self.find(order.name)? {
             return found.disk.sync().map(|()| found.bytes);
         }
-        self.sweep(order.name)?;
+        self.remove_partial(order.name)?;
         let named =
             self.write_parts(order, parts).and_then(|(disk, file)| finish(&disk, &file, order));
-        named.inspect_err(|_| drop(self.sweep(order.name)))
+        named.inspect_err(|_| drop(self.remove_partial(order.name)))
     }
 
     fn write_parts<Data: AsRef<[u8]>>(

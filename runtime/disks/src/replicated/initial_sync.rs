@@ -29,7 +29,7 @@ impl MirroredVolume<'_> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
         let gate = self.gate(leg).look()?.filter(|it| array.member(it).is_none());
-        let Some((gate, from)) = gate.zip(self.notes.seeded(leg)) else { return Ok(()) };
+        let Some((gate, from)) = gate.zip(self.runtime_state.seeded(leg)) else { return Ok(()) };
         let step = || {
             let shape = superblock::ArrayGeometry {
                 id: self.id,
@@ -44,10 +44,10 @@ impl MirroredVolume<'_> {
                 return Ok(());
             }
             if reached < shape.bytes {
-                return self.notes.set_seeded(leg, reached);
+                return self.runtime_state.set_seeded(leg, reached);
             }
-            array.add(&gate, shape, self.notes.offer(leg).is_some())?;
-            self.notes.end_seeding(leg)
+            array.add(&gate, shape, self.runtime_state.offer(leg).is_some())?;
+            self.runtime_state.end_seeding(leg)
         };
         step().inspect_err(|_| drop(self.give_up(leg)))
     }
@@ -57,7 +57,7 @@ impl MirroredVolume<'_> {
         let cleared =
             open_direct(&gate.path(), OFlags::WRONLY).and_then(|it| zero(&it, 0, HEAD_BYTES));
         cleared.map_err(failed("clear the header of", &gate.path()))?;
-        self.notes.set_seeded(leg, 0)
+        self.runtime_state.set_seeded(leg, 0)
     }
 
     /// The file of the local replica, if it is in sync. It is flushed, so its extent map covers every completed write.
@@ -65,7 +65,7 @@ impl MirroredVolume<'_> {
         let path = self.copy().ok()?.path;
         let passage = HoldState::Open(LoopDevice::of(&path).ok()??.number().ok()?);
         let mut gates =
-            self.notes.legs().into_iter().filter_map(|leg| self.gate(leg).look().ok()?);
+            self.runtime_state.legs().into_iter().filter_map(|leg| self.gate(leg).look().ok()?);
         gates.find(|gate| {
             gate.passage == passage && array.member(gate) == Some(MemberState::InSync)
         })?;

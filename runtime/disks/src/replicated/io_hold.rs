@@ -11,7 +11,7 @@ use podium_init::os_image::hex;
 use podium_init::replicated_volumes::GATE;
 use rustix::fs::{major, minor};
 
-use super::sysfs::{self, despite};
+use super::sysfs::{self, retry_on};
 use crate::error::{DiskError, failed};
 
 const SECTOR_BYTES: u64 = 512;
@@ -64,20 +64,20 @@ impl IoHold {
     /// Creates the hold over the first `bytes` of a device.
     pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
         let device =
-            self.with("create", |mapper| mapper.create(&self.0, &leading(behind, bytes)?))?;
+            self.with("create", |mapper| mapper.create(&self.0, &multipath_table(behind, bytes)?))?;
         Ok(HoldStatus { device, passage: HoldState::Open(behind), bytes })
     }
 
-    pub(super) fn lead_to(&self, behind: u64, bytes: u64) -> Result<(), DiskError> {
-        self.with("redirect", |mapper| mapper.replace(&self.0, &leading(behind, bytes)?))
+    pub(super) fn redirect(&self, behind: u64, bytes: u64) -> Result<(), DiskError> {
+        self.with("redirect", |mapper| mapper.replace(&self.0, &multipath_table(behind, bytes)?))
     }
 
     /// Extends the hold. Fails while I/O is queued, because a table reload would resend it to the failed path.
-    pub(super) fn lengthen(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
+    pub(super) fn extend(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
         match self.look()? {
             Some(seen) if seen.bytes >= bytes => Ok(seen),
             Some(seen @ HoldStatus { passage: HoldState::Open(behind), .. }) => {
-                self.lead_to(behind, bytes).map(|()| HoldStatus { bytes, ..seen })
+                self.redirect(behind, bytes).map(|()| HoldStatus { bytes, ..seen })
             }
             _ => Err(DiskError::InUse(self.0.clone())),
         }
@@ -95,7 +95,7 @@ impl IoHold {
     /// Removes the device, with retries because md releases it asynchronously.
     pub(super) fn remove(&self) -> Result<(), DiskError> {
         self.with("remove", |mapper| {
-            despite(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
+            retry_on(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
         })
     }
 
@@ -109,7 +109,7 @@ impl IoHold {
 }
 
 /// Builds the multipath table. The size is checked here, because the kernel's check comes too late and leaves the hold blocked.
-fn leading(behind: u64, bytes: u64) -> io::Result<Target> {
+fn multipath_table(behind: u64, bytes: u64) -> io::Result<Target> {
     let (path, sectors) = (format!("{}:{}", major(behind), minor(behind)), bytes / SECTOR_BYTES);
     let size = sysfs::read(&Path::new("/sys/dev/block").join(&path).join("size"));
     if size.parse().unwrap_or(0) < sectors {

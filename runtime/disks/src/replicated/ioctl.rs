@@ -10,9 +10,9 @@ use std::os::fd::AsRawFd as _;
 use rustix::fs::{major, minor};
 
 /// `MD_DISK_ACTIVE` and `MD_DISK_SYNC`: re-add the device to the slot that its superblock names.
-pub(super) const RETURNS: u32 = 0b110;
+pub(super) const RE_ADD: u32 = 0b110;
 /// `MD_DISK_WRITEMOSTLY`: read from the device only if no other is available.
-pub(super) const FAR: u32 = 1 << 9;
+pub(super) const WRITE_MOSTLY: u32 = 1 << 9;
 
 mod raw {
     #![allow(missing_docs, unreachable_pub, clippy::undocumented_unsafe_blocks)]

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use podium_init::os_image::hex;
-use podium_init::replicated_volumes::{OFFER, named};
+use podium_init::replicated_volumes::{EXPORT_PREFIX, named};
 use rustix::io::Errno;
 
-use super::sysfs::{self, despite};
+use super::sysfs::{self, retry_on};
 use super::{PORT, digest};
 use crate::error::{DiskError, check_name, failed};
 
@@ -38,7 +38,7 @@ impl Nqns {
         if offer.len() > OFFER_BYTES_MAX {
             return Err(DiskError::Name(offer.to_owned()));
         }
-        Ok(Self::of(format!("{}{offer}", Self::beginning(volume))))
+        Ok(Self::of(format!("{}{offer}", Self::prefix(volume))))
     }
 
     pub(super) fn of(subsystem: String) -> Self {
@@ -46,8 +46,8 @@ impl Nqns {
     }
 
     /// The NQN prefix of all exports of a volume.
-    pub(super) fn beginning(volume: &str) -> String {
-        format!("{OFFER}{volume}:")
+    pub(super) fn prefix(volume: &str) -> String {
+        format!("{EXPORT_PREFIX}{volume}:")
     }
 }
 
@@ -66,25 +66,25 @@ impl Connection {
              nr_io_queues=1,queue_size={QUEUE_DEPTH},keep_alive_tmo={seconds},reconnect_delay=1,ctrl_loss_tmo=0"
         );
         let connect = || {
-            if !self.lives() {
+            if !self.is_live() {
                 File::options()
                     .read(true)
                     .write(true)
                     .open(FABRICS)?
                     .write_all(options.as_bytes())?;
             }
-            despite(io::ErrorKind::NotFound, || self.device())
+            retry_on(io::ErrorKind::NotFound, || self.device())
         };
         connect().map_err(failed("connect to the replica at", Path::new(&address.to_string())))
     }
 
-    pub(super) fn lives(&self) -> bool {
-        self.among(CONTROLLERS).is_some_and(|it| sysfs::read(&it.join("state")) == "live")
+    pub(super) fn is_live(&self) -> bool {
+        self.find_in(CONTROLLERS).is_some_and(|it| sysfs::read(&it.join("state")) == "live")
     }
 
     /// Disconnects on a detached thread, because the kernel waits a minute for a target that has just died.
     pub(super) fn end(&self) {
-        let Some(controller) = self.among(CONTROLLERS) else { return };
+        let Some(controller) = self.find_in(CONTROLLERS) else { return };
         // Open the file now: the controller number may be reused before the thread runs.
         let Ok(mut switch) = File::options().write(true).open(controller.join("delete_controller"))
         else {
@@ -95,7 +95,7 @@ impl Connection {
     }
 
     fn device(&self) -> io::Result<u64> {
-        let subsystem = self.among(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
+        let subsystem = self.find_in(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
         let name = named(&subsystem, "nvme").into_iter().find(|it| it.ends_with("n1"));
         let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
         // The device node and its size appear shortly before the device can be opened.
@@ -107,7 +107,7 @@ impl Connection {
         }
     }
 
-    fn among(&self, class: &str) -> Option<PathBuf> {
+    fn find_in(&self, class: &str) -> Option<PathBuf> {
         let mut all =
             named(Path::new(class), "nvme").into_iter().map(|it| Path::new(class).join(it));
         all.find(|it| sysfs::read(&it.join("subsysnqn")) == self.0.subsystem)

@@ -9,13 +9,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use podium_init::replicated_volumes::{TARGET, named, namespace, shut_offer};
+use podium_init::replicated_volumes::{TARGET, close_export, named, namespace};
 use rustix::mount::{MountFlags, mount};
 
 use super::PORT;
 use super::nvme_initiator::Nqns;
 use super::sysfs::{self, write};
-use crate::error::{DiskError, failed, unless_gone};
+use crate::error::{DiskError, failed, ignore_not_found};
 
 const CONFIGFS: &str = "/sys/kernel/config";
 
@@ -35,36 +35,38 @@ pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), D
 }
 
 /// The name of the file's active export.
-pub(super) fn standing(volume: &str, file: &Path) -> Option<String> {
+pub(super) fn active_export(volume: &str, file: &Path) -> Option<String> {
     let ports = Path::new(TARGET).join("ports");
     let is_linked = |name: &String| {
         named(&ports, "").iter().any(|port| ports.join(port).join("subsystems").join(name).exists())
     };
     let name = all(volume, Some(file)).find(is_linked)?;
-    name.strip_prefix(&Nqns::beginning(volume)).map(str::to_owned)
+    name.strip_prefix(&Nqns::prefix(volume)).map(str::to_owned)
 }
 
 /// Removes the file's exports, including partly created ones. Without a file, removes all exports of the volume.
 pub(super) fn fence(volume: &str, file: Option<&Path>) -> Result<(), DiskError> {
     for Nqns { subsystem: name, host } in all(volume, file).map(Nqns::of) {
         let own = subsystem(&name);
-        shut_offer(&name)
-            .and_then(|()| unless_gone(fs::remove_file(own.join("allowed_hosts").join(&host))))
-            .and_then(|()| unless_gone(fs::remove_dir(Path::new(TARGET).join("hosts").join(&host))))
-            .and_then(|()| unless_gone(fs::remove_dir(namespace(&name))))
-            .and_then(|()| unless_gone(fs::remove_dir(&own)))
+        close_export(&name)
+            .and_then(|()| ignore_not_found(fs::remove_file(own.join("allowed_hosts").join(&host))))
+            .and_then(|()| {
+                ignore_not_found(fs::remove_dir(Path::new(TARGET).join("hosts").join(&host)))
+            })
+            .and_then(|()| ignore_not_found(fs::remove_dir(namespace(&name))))
+            .and_then(|()| ignore_not_found(fs::remove_dir(&own)))
             .map_err(failed("fence", Path::new(volume)))?;
     }
     Ok(())
 }
 
 pub(super) fn follow_size(volume: &str, file: &Path) -> Result<(), DiskError> {
-    let Some(offer) = standing(volume, file) else { return Ok(()) };
+    let Some(offer) = active_export(volume, file) else { return Ok(()) };
     write(&namespace(&Nqns::new(volume, &offer)?.subsystem).join("revalidate_size"), "1")
 }
 
 fn all(volume: &str, file: Option<&Path>) -> impl Iterator<Item = String> {
-    let names = named(&subsystem(""), &Nqns::beginning(volume));
+    let names = named(&subsystem(""), &Nqns::prefix(volume));
     names.into_iter().filter(move |name| {
         let path = sysfs::read(&namespace(name).join("device_path"));
         file.is_none_or(|file| Path::new(&path) == file) || !path.starts_with('/')

@@ -12,7 +12,7 @@ use podium_init::replicated_volumes::{ARRAY, named};
 use super::io_hold::HoldStatus;
 use super::ioctl;
 use super::superblock::{self, ArrayGeometry, NUMBERS};
-use super::sysfs::{self, despite};
+use super::sysfs::{self, retry_on};
 use crate::error::{DiskError, failed};
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
@@ -44,7 +44,7 @@ impl RaidArray {
         Path::new("/dev").join(&self.0)
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn is_running(&self) -> bool {
         !["", "clear", "inactive"].contains(&self.read("array_state").as_str())
     }
 
@@ -80,7 +80,7 @@ impl RaidArray {
         let start = || {
             superblock::write_first(&open(&gate.path())?, shape)?;
             // A stopped array of the same name disappears asynchronously.
-            despite(ErrorKind::AlreadyExists, || sysfs::put(Path::new(NEW_ARRAY), &self.0))?;
+            retry_on(ErrorKind::AlreadyExists, || sysfs::put(Path::new(NEW_ARRAY), &self.0))?;
             let array = open(&self.device())?;
             ioctl::expect_superblocks(&array)?;
             ioctl::add(&array, gate.device, 0, 0)?;
@@ -103,7 +103,7 @@ impl RaidArray {
     ) -> Result<(), DiskError> {
         let add = || {
             let (array, copy) = (open(&self.device())?, open(&gate.path())?);
-            let state = ioctl::RETURNS | if far { ioctl::FAR } else { 0 };
+            let state = ioctl::RE_ADD | if far { ioctl::WRITE_MOSTLY } else { 0 };
             self.take_dirty_bits(&copy, shape)?;
             // md does not expose which device numbers are in use.
             for number in 0..NUMBERS {
@@ -125,7 +125,7 @@ impl RaidArray {
         }
         let state = self.at(&format!("dev-{}/state", gate.name()));
         sysfs::write(&state, "faulty")?;
-        despite(ErrorKind::ResourceBusy, || sysfs::put(&state, "remove"))
+        retry_on(ErrorKind::ResourceBusy, || sysfs::put(&state, "remove"))
             .map_err(failed("remove a replica from", &self.device()))
     }
 
@@ -157,7 +157,7 @@ impl RaidArray {
     }
 
     pub(super) fn stop(&self) -> Result<(), DiskError> {
-        match despite(ErrorKind::ResourceBusy, || sysfs::put(&self.at("array_state"), "clear")) {
+        match retry_on(ErrorKind::ResourceBusy, || sysfs::put(&self.at("array_state"), "clear")) {
             Err(_) if !self.at("array_state").exists() => Ok(()),
             stopped => stopped.map_err(failed("stop", &self.device())),
         }
@@ -187,7 +187,7 @@ impl RaidArray {
     /// Retries a write that md rejects during a resync, or while it checks whether one is needed.
     fn write_when_idle(&self, name: &str, value: u64) -> Result<(), DiskError> {
         let path = self.at(name);
-        despite(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))
+        retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))
             .map_err(failed("write", &path))
     }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use podium_init::replicated_volumes::named;
 
-use crate::error::{DiskError, failed, unless_gone};
+use crate::error::{DiskError, failed, ignore_not_found};
 
 const BLOCK: &str = "block";
 const JOINING: &str = "joining";
@@ -36,7 +36,7 @@ impl RuntimeState {
     }
 
     pub(super) fn end(&self) -> Result<(), DiskError> {
-        unless_gone(fs::remove_dir_all(&self.0)).map_err(failed("remove", &self.0))
+        ignore_not_found(fs::remove_dir_all(&self.0)).map_err(failed("remove", &self.0))
     }
 
     pub(super) fn legs(&self) -> Vec<u32> {
@@ -70,7 +70,7 @@ impl RuntimeState {
 
     pub(super) fn remove(&self, leg: u32) -> Result<(), DiskError> {
         let path = self.0.join(leg.to_string());
-        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+        ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
     /// The offset up to which a member has been seeded; `None` unless it is being seeded.
@@ -84,7 +84,7 @@ impl RuntimeState {
 
     pub(super) fn end_seeding(&self, leg: u32) -> Result<(), DiskError> {
         let path = self.0.join(format!("{leg}.{SEEDED}"));
-        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+        ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
     /// Records the size before an expansion, unless one is already in progress.
@@ -98,7 +98,7 @@ impl RuntimeState {
 
     pub(super) fn end_growing(&self) -> Result<(), DiskError> {
         let path = self.0.join(GROWS_FROM);
-        unless_gone(fs::remove_file(&path)).map_err(failed("remove", &path))
+        ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
     fn put(&self, name: &str, text: &str) -> Result<(), DiskError> {

@@ -25,7 +25,7 @@ const SPARE: u16 = 0xffff;
 /// md ignores the bitmap at assembly if the event count equals the count at the last clearing, which is 0 here.
 const EVENTS_AT_OPENING: u64 = 2;
 /// md fully resyncs a replica whose event count predates the last clearing. A high count leaves that decision to the caller.
-const EVENTS_OF_WHO_JOINS: u64 = 1 << 62;
+const EVENTS_AT_JOINING: u64 = 1 << 62;
 
 /// The parameters that all replicas of an open volume share.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,7 @@ pub(super) fn write_first(copy: &File, shape: ArrayGeometry) -> io::Result<()> {
 
 /// Writes the superblock of a replica that joins as member `number`. If the named slot is taken, md picks an empty one.
 pub(super) fn write_joining(copy: &File, shape: ArrayGeometry, number: u32) -> io::Result<()> {
-    copy.write_all_at(&superblock(shape, number, EVENTS_OF_WHO_JOINS), SUPERBLOCK_AT)?;
+    copy.write_all_at(&superblock(shape, number, EVENTS_AT_JOINING), SUPERBLOCK_AT)?;
     copy.sync_all()
 }
 

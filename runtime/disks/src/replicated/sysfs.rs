@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use crate::error::{DiskError, failed};
 
 /// The retry timeout. The kernel's work takes milliseconds, but the machine may be busy.
-const SOON: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reads an attribute; empty if it is missing.
 pub(super) fn read(path: &Path) -> String {
@@ -25,15 +25,15 @@ pub(super) fn put(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Retries `attempt` for a limited time while it fails with the given error kind.
-pub(super) fn despite<T>(
-    passing: io::ErrorKind,
+pub(super) fn retry_on<T>(
+    transient: io::ErrorKind,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
     let began = Instant::now();
     loop {
         match attempt() {
-            Err(error) if error.kind() == passing && began.elapsed() < SOON => {
-                std::thread::sleep(AGAIN);
+            Err(error) if error.kind() == transient && began.elapsed() < RETRY_TIMEOUT => {
+                std::thread::sleep(RETRY_INTERVAL);
             }
             done => return done,
         }

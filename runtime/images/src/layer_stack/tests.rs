@@ -342,7 +342,7 @@ fn older_layer_with_implied_parents_is_kept_but_not_reused() {
     fs::write(fixture.store.layer(&id).join("lib/x"), "").unwrap();
     fs::write(fixture.path("store/implied").join(id.hex()), "lib\0").unwrap();
     assert!(fixture.mount(&layers).path("usr/x").exists());
-    assert!(fixture.store.has_whole(&id).unwrap());
+    assert!(fixture.store.is_intact(&id).unwrap());
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::manifest::Descriptor;
 use crate::reference::Digest;
 
 /// The base timeout per peer, plus a microsecond per byte. Registries are rarely slower.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Another machine that has pulled an image.
 pub trait LayerPeer: Send + Sync {
@@ -28,19 +28,15 @@ pub trait LayerPeer: Send + Sync {
 }
 
 /// Tries to download the layer from a peer to `path`, and returns whether that succeeded.
-pub(super) async fn borrow(
-    neighbours: &[Box<dyn LayerPeer>],
-    layer: &Descriptor,
-    path: &Path,
-) -> bool {
+pub(super) async fn borrow(peers: &[Box<dyn LayerPeer>], layer: &Descriptor, path: &Path) -> bool {
     // Resume a partial download from the registry instead.
     if path.exists() {
         return false;
     }
     let lent = &UnverifiedDownload(path.with_extension("lent")).0;
-    for neighbour in neighbours {
-        let limit = PATIENCE.saturating_add(Duration::from_micros(layer.size));
-        let got = tokio::time::timeout(limit, receive(&**neighbour, layer, lent)).await;
+    for peer in peers {
+        let limit = PEER_TIMEOUT.saturating_add(Duration::from_micros(layer.size));
+        let got = tokio::time::timeout(limit, receive(&**peer, layer, lent)).await;
         if got.is_ok_and(|digest| digest.as_ref() == Some(&layer.digest)) {
             return std::fs::rename(lent, path).is_ok();
         }
@@ -58,8 +54,8 @@ impl Drop for UnverifiedDownload {
     }
 }
 
-async fn receive(neighbour: &dyn LayerPeer, layer: &Descriptor, path: &Path) -> Option<Digest> {
-    let body = tokio::time::timeout(PATIENCE, neighbour.layer(&layer.digest)).await.ok()??;
+async fn receive(peer: &dyn LayerPeer, layer: &Descriptor, path: &Path) -> Option<Digest> {
+    let body = tokio::time::timeout(PEER_TIMEOUT, peer.layer(&layer.digest)).await.ok()??;
     let mut file =
         io::BufWriter::with_capacity(256 << 10, tokio::fs::File::create(path).await.ok()?);
     io::copy_buf(&mut BufReader::new(body.take(layer.size)), &mut file).await.ok()?;

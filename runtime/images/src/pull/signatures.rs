@@ -13,7 +13,7 @@ use crate::registry::{Endpoint, RegistryError};
 use crate::signature::{PayloadFormat, Signature, SignatureRule, rule_for};
 
 /// The limit on signatures examined per image and format. Anyone with push access can add more.
-const LOOKED_AT_MAX: usize = 32;
+const SIGNATURES_MAX: usize = 32;
 /// A bundle with its proofs has some 10 kB.
 const SIGNATURE_BYTES_MAX: usize = 256 << 10;
 const SIMPLE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
@@ -60,7 +60,7 @@ impl Search<'_> {
     async fn under_tag(&mut self) -> Result<Option<Signature>, PullError> {
         let manifest = self.manifest(&format!("sha256-{}.sig", self.image.hex())).await?;
         // Newest first.
-        for layer in entries(&manifest, "layers").rev().take(LOOKED_AT_MAX) {
+        for layer in entries(&manifest, "layers").rev().take(SIGNATURES_MAX) {
             let Some(signature) = layer["annotations"][SIMPLE_ANNOTATION].as_str() else {
                 continue;
             };
@@ -85,7 +85,7 @@ impl Search<'_> {
         // Some registries omit the artifact type, so other referrers are examined too.
         let mut referrers: Vec<&Value> = entries(&index, "manifests").collect();
         referrers.sort_by_key(|referrer| !is_bundle(&referrer["artifactType"]));
-        for referrer in referrers.into_iter().take(LOOKED_AT_MAX) {
+        for referrer in referrers.into_iter().take(SIGNATURES_MAX) {
             let Some(digest) = digest(referrer) else { continue };
             let manifest = self.manifest(digest.as_str()).await?;
             let layer = entries(&manifest, "layers").find(|layer| is_bundle(&layer["mediaType"]));

@@ -38,7 +38,7 @@ impl Store {
             return true;
         }
         let known: BTreeSet<Digest> = read_record(&path).unwrap_or_default();
-        logins.iter().any(|login| known.contains(&mark(image, host, login)))
+        logins.iter().any(|login| known.contains(&credential_hash(image, host, login)))
     }
 
     /// Records that `host` accepted these credentials for the image. Call it before the image is stored.
@@ -53,12 +53,12 @@ impl Store {
         if known.len() >= LOGINS_MAX {
             known.clear();
         }
-        known.insert(mark(image, host, login));
+        known.insert(credential_hash(image, host, login));
         self.put_record(&path, &known)
     }
 
     /// Marks the image as public.
-    pub(crate) fn open_to_all(&self, image: &Digest) -> Result<(), StoreError> {
+    pub(crate) fn make_public(&self, image: &Digest) -> Result<(), StoreError> {
         remove(&self.logins(image))
     }
 
@@ -68,6 +68,10 @@ impl Store {
 }
 
 /// The stored hash of a credential.
-fn mark(image: &Digest, host: &str, Credential { username, password }: &Credential) -> Digest {
+fn credential_hash(
+    image: &Digest,
+    host: &str,
+    Credential { username, password }: &Credential,
+) -> Digest {
     Digest::of(serde_json::json!([image, host, username, password]).to_string().as_bytes())
 }

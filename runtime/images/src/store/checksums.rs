@@ -44,22 +44,22 @@ impl Store {
     /// Checksums a synced, unpacked layer and renames it into place, unless it is already stored. Blocks.
     pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
         let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
-        let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_verified = seen.lock().unwrap_or_else(PoisonError::into_inner);
         if path.is_dir() {
             return Ok(());
         }
         let sum = sum(unpacked).map_err(StoreError::of("read", unpacked))?;
         self.put_record(&self.sum_file(diff_id), &sum)?;
         fs::rename(unpacked, &path).map_err(StoreError::of("store the layer", &path))?;
-        *is_whole = true;
+        *is_verified = true;
         super::sync_folder(&self.root.join("layers"))
     }
 
     /// Whether the layer is stored and intact. A corrupt layer is removed. Blocks.
-    pub(crate) fn has_whole(&self, diff_id: &Digest) -> Result<bool, StoreError> {
+    pub(crate) fn is_intact(&self, diff_id: &Digest) -> Result<bool, StoreError> {
         let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
-        let mut is_whole = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if *is_whole || !path.is_dir() {
+        let mut is_verified = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_verified || !path.is_dir() {
             return Ok(path.is_dir());
         }
         let found = match sum(&path) {
@@ -69,7 +69,7 @@ impl Store {
             found => Some(found.map_err(StoreError::of("read", &path))?),
         };
         let file = self.sum_file(diff_id);
-        *is_whole = match found {
+        *is_verified = match found {
             Some(found) if file.exists() => read_record(&file) == Some(found),
             // An older version unpacked the layer without a checksum, so record its current one. A full disk must not keep pods from
             // starting.
@@ -79,16 +79,16 @@ impl Store {
             }
             None => false,
         };
-        if !*is_whole {
+        if !*is_verified {
             tracing::warn!(layer = %diff_id, "layer checksum mismatch; the layer must be pulled again");
             fs::rename(&path, self.temporary(ASIDE)).map_err(StoreError::of("delete", &path))?;
         }
-        Ok(*is_whole)
+        Ok(*is_verified)
     }
 
     /// Whether all these layers are stored and intact.
-    pub(crate) fn has_all_whole(&self, diff_ids: &[Digest]) -> Result<bool, StoreError> {
-        diff_ids.iter().try_fold(true, |all, diff_id| Ok(self.has_whole(diff_id)? && all))
+    pub(crate) fn are_intact(&self, diff_ids: &[Digest]) -> Result<bool, StoreError> {
+        diff_ids.iter().try_fold(true, |all, diff_id| Ok(self.is_intact(diff_id)? && all))
     }
 
     fn sum_file(&self, diff_id: &Digest) -> PathBuf {

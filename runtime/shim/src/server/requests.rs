@@ -79,13 +79,13 @@ impl Server {
             }
             return Err(failure::of(FailureKind::System, &error));
         }
-        self.tell(&Event::Changed(status));
+        self.broadcast(&Event::Changed(status));
         Ok(Reply::Created { pid })
     }
 
     /// The PID namespace that a new container joins, if any.
     fn processes_for(&mut self, config: &ContainerConfig) -> Result<Option<Namespace>, Failure> {
-        let pid = match (&self.pod.founder, &config.pid_namespace_of) {
+        let pid = match (&self.pod.pause, &config.pid_namespace_of) {
             (Some(founder), _) => founder.pid,
             (None, Some(id)) if !self.pod.config.host_pid => {
                 let State::Running { pid, .. } = self.container(id)?.state else {
@@ -104,7 +104,7 @@ impl Server {
         let container = self.container(id)?;
         container.start(time::now())?;
         let status = container.status();
-        self.tell(&Event::Changed(status));
+        self.broadcast(&Event::Changed(status));
         Ok(Reply::Done)
     }
 
@@ -131,7 +131,7 @@ impl Server {
             self.leftovers.push(container.group);
         }
         ContainerDir::of(&self.pod, id).clear(&state_root(&self.pod).join(id));
-        self.tell(&Event::Removed { id: id.to_owned() });
+        self.broadcast(&Event::Removed { id: id.to_owned() });
         Ok(Reply::Done)
     }
 

@@ -45,7 +45,7 @@ impl Server {
         if !self.containers[index].pump(stream, &mut self.buffer, time::now()) {
             self.close_output(number, stream);
         }
-        self.pace(index);
+        self.apply_backpressure(index);
     }
 
     /// Handles a slow client's pipe becoming writable.
@@ -57,11 +57,11 @@ impl Server {
         let Some(index) = self.index(number) else { return };
         let attachments = self.containers[index].attachments.iter_mut();
         attachments.filter(|it| it.client == client).for_each(Attachment::flush);
-        self.pace(index);
+        self.apply_backpressure(index);
     }
 
     /// Applies backpressure: pauses reading while an attached client is behind, so that it loses no output.
-    fn pace(&mut self, index: usize) {
+    fn apply_backpressure(&mut self, index: usize) {
         let container = &mut self.containers[index];
         let mut waits = false;
         for attachment in &mut container.attachments {
@@ -109,7 +109,7 @@ impl Server {
         });
         let attached: Vec<u64> = left.collect();
         for client in attached {
-            self.forget_client(client);
+            self.disconnect(client);
         }
     }
 
@@ -162,12 +162,12 @@ impl Server {
         };
         let attachment = attachments.remove(position);
         let typed = attachment.stdin.is_some();
-        attachment.part(&mut self.poll);
+        attachment.detach(&mut self.poll);
         if typed {
             self.input_source_ended(index);
         }
         // Output may have been paused for this client.
-        self.pace(index);
+        self.apply_backpressure(index);
     }
 
     /// Handles the end of a client's input: with `stdinOnce`, closes the container's standard input.
@@ -180,7 +180,7 @@ impl Server {
     }
 
     /// Handles input or end-of-file from an attached client.
-    pub(super) fn take_typed(&mut self, client: u64) {
+    pub(super) fn read_client_input(&mut self, client: u64) {
         let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
         else {
             return;

@@ -35,7 +35,7 @@ const BATCH: (usize, usize) = (500, 1 << 20);
 /// Response timeout. A machine sends nothing while it writes a volume.
 const LIMIT: Duration = Duration::from_secs(1800);
 /// A machine reports its storage capacity within seconds of joining.
-const ROOM_PATIENCE: Duration = Duration::from_secs(60);
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(500);
 const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, because the original cluster may still use them.\n\
                        To use them here, stop that cluster and run `podium backup take-over`.";
@@ -73,7 +73,7 @@ struct Restore<'a> {
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
-    let reader = Reader { key: &key, shelf: &*shelf };
+    let reader = Reader { key: &key, storage: &*shelf };
     let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
     // Resume with the same backup, even if the bucket now has a newer one.
     let unfinished =
@@ -120,7 +120,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     );
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
-    output::tell(&result, words)
+    output::print_result(&result, words)
 }
 
 /// The completed steps and their durations.
@@ -165,7 +165,7 @@ impl Restore<'_> {
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut rooms = FreeSpace::new();
         if !self.root.volumes.is_empty() {
-            progress::until(ROOM_PATIENCE, PAUSE, || {
+            progress::until(CAPACITY_TIMEOUT, PAUSE, || {
                 let machines = self.api.items(MACHINES)?;
                 let members = machines.iter().filter(|it| !it["spec"]["identityKey"].is_null());
                 let disk = |it: &Value| {
@@ -214,7 +214,7 @@ impl Restore<'_> {
                     self.say(&mut session, &VolumeChunk::Bytes(at, data.into()))?;
                 }
                 self.say(&mut session, &VolumeChunk::End)?;
-                session.say(b"0\r\n\r\n")?;
+                session.send_raw(b"0\r\n\r\n")?;
                 answer = session.answer()?;
             }
             api::json(&answer).map(drop)
@@ -225,8 +225,8 @@ impl Restore<'_> {
     /// Sends one frame as an HTTP chunk.
     fn say(&self, session: &mut Session, piece: &VolumeChunk) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
-        self.runtime.block_on(frame::say(&mut bytes, piece, LIMIT))?;
-        session.say(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
+        self.runtime.block_on(frame::send(&mut bytes, piece, LIMIT))?;
+        session.send_raw(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
     }
 
     fn objects(&self, moving: &ObjectRewriter<'_>, is_held: bool) -> anyhow::Result<()> {

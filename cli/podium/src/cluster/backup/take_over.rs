@@ -31,7 +31,7 @@ pub(super) fn run(api: &Api) -> anyhow::Result<()> {
         }
     }
     let text = format!("The cluster is not on hold. Objects released: {}.", released.len());
-    output::tell(&json!({"released": released}), text)
+    output::print_result(&json!({"released": released}), text)
 }
 
 fn release(api: &Api, resource: &GroupResource, path: &str) -> anyhow::Result<()> {

@@ -17,7 +17,7 @@ use crate::{output, progress};
 
 /// Time for a machine to respond again after a rollback.
 const RETURN: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `podium machine apply`.
 #[derive(Debug, Args)]
@@ -62,7 +62,7 @@ impl Config {
 /// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let config = Config::of(dir, machine)?.look()?;
-    output::tell(&config, text(&config, "/text"))
+    output::print_result(&config, text(&config, "/text"))
 }
 
 /// Confirms the active config.
@@ -74,7 +74,7 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     }
     let (name, digest) = (&machine.machine, text(&now, "/digest"));
     config.keep(digest)?;
-    output::tell(
+    output::print_result(
         &json!({"machine": name, "digest": digest}),
         format!("{name} confirmed config {digest}"),
     )
@@ -104,7 +104,10 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             format!("{name} confirmed the config: {changes}")
         }
     };
-    output::tell(&json!({"machine": name, "changes": changes, "dryRun": options.dry_run}), words)
+    output::print_result(
+        &json!({"machine": name, "changes": changes, "dryRun": options.dry_run}),
+        words,
+    )
 }
 
 /// Waits until the config is confirmed, or returns the reason for the rollback.
@@ -112,8 +115,8 @@ fn follow(config: &Config, digest: &str, before: &Value, options: &Options) -> a
     let (begun, limit) = (Instant::now(), Duration::from_secs(options.timeout));
     let mut against = "the machine did not respond with the new config".to_owned();
     // An immediate response may still describe the previous node process.
-    std::thread::sleep(LOOK);
-    let kept = progress::until(limit.saturating_add(RETURN), LOOK, || {
+    std::thread::sleep(POLL_INTERVAL);
+    let kept = progress::until(limit.saturating_add(RETURN), POLL_INTERVAL, || {
         // The node is restarting, and may be unreachable.
         let Ok(now) = config.look() else { return Ok(None) };
         if let Some(undone) = now["undone"].as_str() {

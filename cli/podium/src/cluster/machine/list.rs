@@ -20,7 +20,7 @@ pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
         json!({"name": name, "status": status, "role": role, "address": address, "version": version})
     });
     let table = output::table(["NAME", "STATUS", "ROLE", "ADDRESS", "VERSION"], rows());
-    output::tell(&json!({"machines": values.collect::<Value>()}), table)
+    output::print_result(&json!({"machines": values.collect::<Value>()}), table)
 }
 
 fn row<'a>(machine: &'a Value, ready: &BTreeSet<&str>) -> [&'a str; 5] {

@@ -71,8 +71,8 @@ fn ask(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let asked = async {
         let session = match fingerprint {
-            Some(fingerprint) => end.reach(at.address, fingerprint).await?,
-            None => end.meet(at.address).await?,
+            Some(fingerprint) => end.connect_verified(at.address, fingerprint).await?,
+            None => end.connect_unverified(at.address).await?,
         };
         anyhow::Ok((
             maintenance::shown(session.fingerprint),
@@ -133,7 +133,7 @@ pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
         "hostname": machine.hostname, "version": machine.version, "fingerprint": fingerprint, "hardware": machine.hardware,
         "locked": machine.challenge.is_some(), "disks": machine.drives, "links": machine.ports,
     });
-    output::tell(&value, lines.collect::<Vec<_>>().join("\n"))
+    output::print_result(&value, lines.collect::<Vec<_>>().join("\n"))
 }
 
 /// Sends the initial config.
@@ -154,7 +154,10 @@ pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
         &[],
     )?;
     let who = if options.dry_run { "Without --dry-run, the machine" } else { "The machine" };
-    output::tell(&json!({"message": said, "dryRun": options.dry_run}), format!("{who} {said}"))
+    output::print_result(
+        &json!({"message": said, "dryRun": options.dry_run}),
+        format!("{who} {said}"),
+    )
 }
 
 /// Generates a recovery key and prints its public key.
@@ -163,7 +166,7 @@ pub(super) fn make_recovery_key(file: &Path) -> anyhow::Result<()> {
     secret::write(file, &format!("{}\n", STANDARD.encode(private)))?;
     let key = STANDARD.encode(sealing::public(private));
     let words = format!("machine.state.encryption.recoveryKey: {key}");
-    output::tell(&json!({"recoveryKey": key}), words)
+    output::print_result(&json!({"recoveryKey": key}), words)
 }
 
 /// Responds to a locked disk's challenge with the recovery key.
@@ -176,5 +179,5 @@ pub(super) fn unlock(UnlockArgs { machine, key }: &UnlockArgs) -> anyhow::Result
     let secret = sealing::recover(private, challenge);
     let said =
         machine.tell(&MaintenanceEndpoint::new()?, &MaintenanceRequest::Unlock { secret }, &[])?;
-    output::tell(&json!({"message": said}), format!("The machine {said}"))
+    output::print_result(&json!({"message": said}), format!("The machine {said}"))
 }

@@ -72,7 +72,7 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
         .context("cannot revoke the old key, which may still be valid: run this command again")?;
     keys["files"] = json!(files);
     let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
-    output::tell(
+    output::print_result(
         &keys,
         format!(
             "The admin key was rotated. The old key is revoked and its connections are closed. \

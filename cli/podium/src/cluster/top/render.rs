@@ -64,7 +64,7 @@ fn head(ClusterSnapshot { cluster, nodes, pods, .. }: &ClusterSnapshot) -> Strin
         0 => String::new(),
         all => format!("{ready} of {all} nodes Ready, "),
     };
-    let well = pods.iter().filter(|pod| pod.is_well()).count();
+    let well = pods.iter().filter(|pod| pod.is_healthy()).count();
     format!("cluster {cluster}: {nodes}{well} of {} pods healthy", pods.len())
 }
 
@@ -114,7 +114,7 @@ fn pods(sight: &ClusterSnapshot, name_columns: usize) -> Vec<String> {
         }
         let state = &pod.state;
         [
-            marked(pod.is_well(), &String::from_iter(name)),
+            marked(pod.is_healthy(), &String::from_iter(name)),
             cpu(pod.usage),
             memory(pod.usage),
             state.status.clone(),

@@ -156,7 +156,7 @@ impl ClusterSnapshot {
         };
         self.nodes.sort_by_cached_key(|it| (it.ready, weight(it.usage, 0), it.name.clone()));
         self.pods.sort_by_cached_key(|it| {
-            (it.is_well(), weight(it.usage, it.state.restarts), it.name())
+            (it.is_healthy(), weight(it.usage, it.state.restarts), it.name())
         });
     }
 }
@@ -168,7 +168,7 @@ impl Pod {
     }
 
     /// Returns whether the pod is ready or has succeeded.
-    pub(super) fn is_well(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         let PodState { status, ready, containers, .. } = &self.state;
         ready == containers || status == "Succeeded" || status == "Terminating"
     }

@@ -17,7 +17,7 @@ use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
 /// Timeout for promotion, which takes a second, or longer under emulation.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -68,13 +68,13 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         Ok(now.is_in_sync(word.copy).then_some(()))
     };
     progress::during(&format!("promoting the replica on {kept}"), || {
-        progress::until(PATIENCE, PAUSE, is_taken)
+        progress::until(PROMOTION_TIMEOUT, PAUSE, is_taken)
     })?
     .ok_or_else(|| {
         ExitReason::Late.because(format!("timed out promoting the replica on {kept}"))
     })?;
     let words = format!("{} now uses the replica on {kept}.", volume.spec.claim);
-    output::tell(&json!({"volume": handle, "kept": kept}), words)
+    output::print_result(&json!({"volume": handle, "kept": kept}), words)
 }
 
 /// Returns the update to apply, or the reason for making none.

@@ -59,7 +59,9 @@ impl RigState {
                 heard.boot = BootProgress::default();
             }
             let lines = heard.console.lines();
-            news.extend(lines.iter().filter_map(|line| Some((index, heard.boot.hear(line)?))));
+            news.extend(
+                lines.iter().filter_map(|line| Some((index, heard.boot.process_line(line)?))),
+            );
         }
         news
     }

@@ -24,12 +24,12 @@ pub(super) fn undeclared(
 
 /// Returns the expression as text if it is a dotted name of at most three parts, such as `a.b.c`.
 pub(super) fn dotted(mut tree: &IdedExpr) -> Option<String> {
-    let mut behind = String::new();
+    let mut suffix = String::new();
     for _ in 0..3 {
         match &tree.expr {
-            Expr::Ident(name) => return Some(format!("{name}{behind}")),
+            Expr::Ident(name) => return Some(format!("{name}{suffix}")),
             Expr::Select(select) => {
-                behind = format!(".{}{behind}", select.field);
+                suffix = format!(".{}{suffix}", select.field);
                 tree = &select.operand;
             }
             _ => break,
@@ -88,7 +88,7 @@ impl<'a> UndeclaredNames<'a> {
             return self.within(&it.binds, it.filter.into_iter().chain([it.body]));
         }
         if self.language.qualified(call).is_none() {
-            if !is_operator(&call.func_name) && !self.language.knows(&call.func_name) {
+            if !is_operator(&call.func_name) && !self.language.has_function(&call.func_name) {
                 self.found.insert(call.func_name.clone());
             }
             if let Some(target) = &call.target {

@@ -10,17 +10,19 @@ use super::operators::is_operator;
 use super::{Interpreter, Outcome, Scope, authorizer, no_overload, values};
 
 /// Functions that the library does not provide.
-const OURS: [&str; 5] = ["type", "dyn", "bool", "optional.unwrap", "unwrapOpt"];
+const EXTRA_FUNCTIONS: [&str; 5] = ["type", "dyn", "bool", "optional.unwrap", "unwrapOpt"];
 
 impl Interpreter {
-    pub(super) fn knows(&self, function: &str) -> bool {
-        OURS.contains(&function) || authorizer::METHODS.contains(&function) || self.has(function)
+    pub(super) fn has_function(&self, function: &str) -> bool {
+        EXTRA_FUNCTIONS.contains(&function)
+            || authorizer::METHODS.contains(&function)
+            || self.has(function)
     }
 
     /// Returns the qualified name, such as `sets.contains`, if the call is to a namespaced function rather than a method.
     pub(super) fn qualified(&self, call: &CallExpr) -> Option<String> {
         let Expr::Ident(prefix) = &call.target.as_ref()?.expr else { return None };
-        Some(format!("{prefix}.{}", call.func_name)).filter(|name| self.knows(name))
+        Some(format!("{prefix}.{}", call.func_name)).filter(|name| self.has_function(name))
     }
 }
 

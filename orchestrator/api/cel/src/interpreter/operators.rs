@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kube_cel::cel::common::ast::{Expr, operators as op};
 use kube_cel::cel::{IdedExpr, Value};
 
-use super::{Outcome, Scope, no_overload, said, values};
+use super::{Outcome, Scope, error_message, no_overload, values};
 
 /// The parser gives operators names that are not valid function identifiers.
 pub(super) fn is_operator(name: &str) -> bool {
@@ -39,7 +39,9 @@ impl Scope<'_> {
             },
             (_, [left, right]) => {
                 let left = match &left.expr {
-                    Expr::Ident(it) if name == op::ADD && it.starts_with('@') => self.taken(it),
+                    Expr::Ident(it) if name == op::ADD && it.starts_with('@') => {
+                        self.take_accumulator(it)
+                    }
                     _ => self.value(left),
                 }?;
                 let right = self.value(right)?;
@@ -50,7 +52,7 @@ impl Scope<'_> {
     }
 
     /// Moves a macro's accumulator out of its variable so that it can grow in place. The sum replaces it afterwards.
-    fn taken(&mut self, name: &str) -> Outcome {
+    fn take_accumulator(&mut self, name: &str) -> Outcome {
         let local = self.locals.iter_mut().rfind(|(local, _)| local == name);
         local.map_or_else(no_overload, |(_, it)| std::mem::replace(it, Ok(Value::Null)))
     }
@@ -78,7 +80,7 @@ impl Scope<'_> {
             op::MODULO => left % right,
             _ => return no_overload(),
         };
-        computed.map_err(|error| said(&error))
+        computed.map_err(|error| error_message(&error))
     }
 
     fn contains(&self, all: &Value, one: Value) -> Result<bool, String> {

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::authorizer::Authorizer;
 use super::check::dotted;
-use super::{Interpreter, Outcome, no_overload, short, values};
+use super::{Interpreter, Outcome, no_overload, truncate_error, values};
 
 /// The variables visible to an expression.
 pub(crate) struct Scope<'a> {
@@ -52,7 +52,7 @@ impl<'a> Scope<'a> {
 
     pub(crate) fn run(&mut self, expression: &str) -> Outcome {
         let program = self.language.program(expression)?;
-        self.value(&program.tree).map_err(|error| short(&error))
+        self.value(&program.tree).map_err(|error| truncate_error(&error))
     }
 
     /// Returns the authorization checks that still need a decision.

@@ -13,10 +13,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// Number of worker slots. Each may use a process, its memory and a CPU.
-const PLACES: usize = 4;
+const SLOTS: usize = 4;
 const SUSPECTED_FOR: Duration = Duration::from_secs(600);
 /// Maximum number of tracked suspects, and the number of queues at which empty queues are pruned.
-const REMEMBERED_MAX: usize = 1024;
+const TRACKED_MAX: usize = 1024;
 
 /// Queuing key: a set of expressions and the namespace that they are evaluated for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,7 +50,7 @@ pub(super) struct FairQueue(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    lines: HashMap<QueueKey, Weak<Semaphore>>,
+    queues: HashMap<QueueKey, Weak<Semaphore>>,
     /// The time at which each suspect was marked.
     suspects: HashMap<FlowKey, Instant>,
 }
@@ -68,27 +68,27 @@ impl FairQueue {
     }
 
     pub(super) async fn take(&self, party: FlowKey) -> WorkerPermit {
-        let mut permits = Vec::from_iter(self.stand_in(QueueKey::Party(party), 1).await);
+        let mut permits = Vec::from_iter(self.acquire(QueueKey::Party(party), 1).await);
         let since = self.state().suspects.get(&party).copied();
         // A suspect leaves both slots of its expressions to other namespaces.
         permits.extend(match since.filter(|since| since.elapsed() < SUSPECTED_FOR) {
-            Some(_) => self.stand_in(QueueKey::Suspects, 1).await,
-            None => self.stand_in(QueueKey::Expressions(party.expressions), 2).await,
+            Some(_) => self.acquire(QueueKey::Suspects, 1).await,
+            None => self.acquire(QueueKey::Expressions(party.expressions), 2).await,
         });
-        permits.extend(self.stand_in(QueueKey::All, PLACES).await);
+        permits.extend(self.acquire(QueueKey::All, SLOTS).await);
         WorkerPermit { turns: self.clone(), party, _permits: permits }
     }
 
     /// Waits for a permit from a queue. Always returns `Some`, because the semaphores are never closed.
-    async fn stand_in(&self, line: QueueKey, places: usize) -> Option<OwnedSemaphorePermit> {
+    async fn acquire(&self, line: QueueKey, slots: usize) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
-            let lines = &mut self.state().lines;
-            if lines.len() >= REMEMBERED_MAX {
-                lines.retain(|_, it| it.strong_count() > 0);
+            let queues = &mut self.state().queues;
+            if queues.len() >= TRACKED_MAX {
+                queues.retain(|_, it| it.strong_count() > 0);
             }
-            let known = lines.get(&line).and_then(Weak::upgrade);
-            let semaphore = known.unwrap_or_else(|| Arc::new(Semaphore::new(places)));
-            lines.insert(line, Arc::downgrade(&semaphore));
+            let known = queues.get(&line).and_then(Weak::upgrade);
+            let semaphore = known.unwrap_or_else(|| Arc::new(Semaphore::new(slots)));
+            queues.insert(line, Arc::downgrade(&semaphore));
             semaphore
         };
         semaphore.acquire_owned().await.ok()
@@ -100,7 +100,7 @@ impl WorkerPermit {
     pub(super) fn suspect(&self) -> bool {
         let suspects = &mut self.turns.state().suspects;
         suspects.retain(|_, since| since.elapsed() < SUSPECTED_FOR);
-        suspects.len() < REMEMBERED_MAX && suspects.insert(self.party, Instant::now()).is_none()
+        suspects.len() < TRACKED_MAX && suspects.insert(self.party, Instant::now()).is_none()
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn at_once(turns: &FairQueue, expressions: &str, namespace: &str) -> Option<WorkerPermit> {
+    fn try_take(turns: &FairQueue, expressions: &str, namespace: &str) -> Option<WorkerPermit> {
         turns.take(FlowKey::of(expressions, namespace)).now_or_never()
     }
 
@@ -119,24 +119,24 @@ mod tests {
         let turns = FairQueue::default();
         let wanted =
             [("a", "1"), ("a", "1"), ("a", "2"), ("a", "3"), ("b", "1"), ("c", "1"), ("d", "1")];
-        let got = wanted.map(|(expressions, namespace)| at_once(&turns, expressions, namespace));
+        let got = wanted.map(|(expressions, namespace)| try_take(&turns, expressions, namespace));
         assert_eq!(
             got.each_ref().map(Option::is_some),
             [true, false, true, false, true, true, false]
         );
         drop(got);
-        assert!(at_once(&turns, "d", "1").is_some());
+        assert!(try_take(&turns, "d", "1").is_some());
     }
 
     #[test]
     fn expressions_that_killed_a_worker_share_one_slot() {
         let turns = FairQueue::default();
         for expressions in ["a", "b"] {
-            let turn = at_once(&turns, expressions, "1").expect("a place");
+            let turn = try_take(&turns, expressions, "1").expect("a place");
             assert_eq!([turn.suspect(), turn.suspect()], [true, false]);
         }
         let wanted = [("a", "1"), ("b", "1"), ("a", "2"), ("a", "3"), ("c", "1")];
-        let got = wanted.map(|(expressions, namespace)| at_once(&turns, expressions, namespace));
+        let got = wanted.map(|(expressions, namespace)| try_take(&turns, expressions, namespace));
         assert_eq!(got.each_ref().map(Option::is_some), [true, false, true, true, true]);
     }
 }

@@ -19,33 +19,33 @@ use tokio::time::Instant;
 
 use crate::Limits;
 use crate::expressions::EvaluationAborted;
-use crate::wire::{self, ANSWER_BYTES_MAX, Request};
+use crate::wire::{self, RESPONSE_BYTES_MAX, Request};
 
 /// Limit on the total JSON size of a worker's cached schemas, about a hundred large ones. Above it, the cache is cleared.
 const SCHEMA_BYTES_MAX: usize = 16 << 20;
 /// A worker that retains more memory than this between requests is replaced. The allocator releases little, and the parser keeps caches.
-const KEPT_BYTES_MAX: u64 = 64 << 20;
+const RETAINED_BYTES_MAX: u64 = 64 << 20;
 /// Busy time between checks of a worker's memory use. A single large request exceeds it.
-const WEIGHED_EVERY: Duration = Duration::from_millis(50);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason a request to a worker failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkerFailure {
     /// Clients recognize this error by Kubernetes' wording.
     #[error("operation cancelled: actual cost limit exceeded (too much CPU time)")]
-    Slow,
+    CpuLimit,
     #[error("operation cancelled: the expression took too much memory or could not be parsed")]
     Crashed,
     #[error("operation cancelled: timed out waiting for the CEL worker process")]
-    Silent,
+    ResponseTimeout,
     #[error("operation cancelled: the result of the expression is too large")]
-    Wordy,
+    ResultTooLarge,
     #[error("operation cancelled: actual cost limit exceeded (too many authorizer checks)")]
-    Inquisitive,
+    TooManyChecks,
     #[error("operation cancelled: too many requests are queued for these expressions")]
-    Crowded,
+    QueueTimeout,
     #[error("cannot start a CEL worker process: {0}")]
-    Unborn(#[from] io::Error),
+    SpawnFailed(#[from] io::Error),
 }
 
 impl From<WorkerFailure> for EvaluationAborted {
@@ -60,7 +60,7 @@ pub(super) struct Process {
     /// The schemas cached by the worker. The weak reference keeps another schema from reusing the address.
     schemas: HashMap<usize, Weak<Value>>,
     schema_bytes: usize,
-    unweighed: Duration,
+    busy_since_check: Duration,
 }
 
 /// Returns a schema's cache key, which is its address.
@@ -88,7 +88,7 @@ impl Process {
             socket,
             schemas: HashMap::new(),
             schema_bytes: 0,
-            unweighed: Duration::ZERO,
+            busy_since_check: Duration::ZERO,
         })
     }
 
@@ -101,15 +101,15 @@ impl Process {
     }
 
     pub(super) fn has_grown(&mut self) -> bool {
-        if self.unweighed < WEIGHED_EVERY {
+        if self.busy_since_check < MEMORY_CHECK_INTERVAL {
             return false;
         }
-        self.unweighed = Duration::ZERO;
+        self.busy_since_check = Duration::ZERO;
         let kibibytes = || {
             let status = std::fs::read_to_string(format!("/proc/{}/status", self.id()?)).ok()?;
             status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()
         };
-        kibibytes().is_some_and(|it| it << 10 > KEPT_BYTES_MAX)
+        kibibytes().is_some_and(|it| it << 10 > RETAINED_BYTES_MAX)
     }
 
     /// Sends a request and returns the response. The worker is unusable after an error.
@@ -125,14 +125,14 @@ impl Process {
                 self.schemas.clear();
                 self.schema_bytes = 0;
             }
-            let lesson =
+            let schema_frame =
                 wire::frame(&Request::Learn { number, schema: Cow::Borrowed(schema), alone });
-            self.exchange(&lesson).await?;
+            self.exchange(&schema_frame).await?;
             self.schemas.insert(number, Arc::downgrade(schema));
-            self.schema_bytes += lesson.len();
+            self.schema_bytes += schema_frame.len();
         }
         let answer = self.exchange(request).await;
-        self.unweighed = self.unweighed.saturating_add(began.elapsed());
+        self.busy_since_check = self.busy_since_check.saturating_add(began.elapsed());
         answer
     }
 
@@ -141,8 +141,8 @@ impl Process {
         let answer = async {
             socket.write_all(request).await?;
             let length = socket.read_u32_le().await? as usize;
-            if length > ANSWER_BYTES_MAX {
-                return Ok(Err(WorkerFailure::Wordy));
+            if length > RESPONSE_BYTES_MAX {
+                return Ok(Err(WorkerFailure::ResultTooLarge));
             }
             let mut answer = vec![0; length];
             socket.read_exact(&mut answer).await?;
@@ -153,7 +153,7 @@ impl Process {
         }
         let signal = self.child.wait().await.ok().and_then(|status| status.signal());
         Err(if signal == Some(Signal::SIGKILL as i32) {
-            WorkerFailure::Slow
+            WorkerFailure::CpuLimit
         } else {
             WorkerFailure::Crashed
         })

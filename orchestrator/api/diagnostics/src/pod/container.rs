@@ -7,15 +7,15 @@ use serde_json::Value;
 use super::{CRASHING, Pod, PodProblem, STARTING, UNREADY, UNSTARTED, image};
 use crate::Reason;
 use crate::namespace::EventSummary;
-use crate::summary::{changed, condition, text};
-use crate::trouble::{Finding, Severity, quote, word};
+use crate::summary::{condition, text, transition_time};
+use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// A container that has run this long since its last exit counts as recovered. The node uses the same threshold.
-const RAN_WELL_SECONDS: i64 = 60;
+const RECOVERED_AFTER_SECONDS: i64 = 60;
 /// Probe failures are expected for this long after a container starts.
 const WARMS_UP_SECONDS: i64 = 30;
 /// Termination reasons that are caused by the machine.
-const NOT_ITS_FAULT: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
+const NODE_CAUSED_REASONS: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
 
 /// Returns the most severe container problem of a pod that has not terminated.
 pub(super) fn examine(pod: Pod<'_, '_>) -> Option<PodProblem> {
@@ -30,12 +30,12 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Option<PodProblem> {
 pub(super) fn failure(pod: Pod<'_, '_>) -> Option<Finding> {
     let ends = pod.statuses().map(|status| (status, &status["state"]["terminated"]));
     let failed = ends.filter(|(_, end)| end["exitCode"].as_i64().is_some_and(|code| code != 0));
-    let found = failed.map(|(status, end)| ended(pod, status, end, Reason::PodFailed));
+    let found = failed.map(|(status, end)| diagnose_exit(pod, status, end, Reason::PodFailed));
     found.min_by_key(Finding::rank)
 }
 
 /// Describes the startup progress of a pod that has no known problem.
-pub(super) fn awaited(pod: Pod<'_, '_>) -> String {
+pub(super) fn startup_progress(pod: Pod<'_, '_>) -> String {
     let Some(status) = pod.statuses().find(|it| it["ready"] != true) else {
         return format!("node {} has not begun the startup yet", pod.node_name());
     };
@@ -58,7 +58,7 @@ fn unstarted(pod: Pod<'_, '_>, status: &Value) -> Option<Finding> {
             Some(image::examine(pod, image, reason, message))
         }
         "CreateContainerConfigError" | "CreateContainerError" => {
-            Some(pod.lacking(message).unwrap_or_else(|| {
+            Some(pod.missing_dependency(message).unwrap_or_else(|| {
                 let because = format!(
                     "container {} cannot be created ({})",
                     text(status, &["name"]),
@@ -70,7 +70,7 @@ fn unstarted(pod: Pod<'_, '_>, status: &Value) -> Option<Finding> {
         // During a retry, only Events record that the pull failed before.
         _ if text(status, &["imageID"]).is_empty() => {
             let failed = format!("Failed to pull image \"{image}\"");
-            let said = said(pod, status, "Failed", &failed, None)?;
+            let said = latest_event(pod, status, "Failed", &failed, None)?;
             Some(image::examine(pod, image, "ErrImagePull", &said.message))
         }
         _ => None,
@@ -82,24 +82,25 @@ fn crashing(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
     let is_between = state["terminated"].is_object();
     let end = if is_between { &state["terminated"] } else { &status["lastState"]["terminated"] };
     let code = end["exitCode"].as_i64()?;
-    let is_recent = pod.place.inquiry.is_within(RAN_WELL_SECONDS, time_of(&end["finishedAt"]));
+    let is_recent =
+        pod.place.inquiry.is_within(RECOVERED_AFTER_SECONDS, time_of(&end["finishedAt"]));
     let counts = match text(state, &["waiting", "reason"]) {
         "CrashLoopBackOff" => true,
         _ if is_between => code != 0,
         _ => is_recent && (restarts > 1 || end["reason"] == "OOMKilled"),
     };
-    if !counts || NOT_ITS_FAULT.contains(&text(end, &["reason"])) {
+    if !counts || NODE_CAUSED_REASONS.contains(&text(end, &["reason"])) {
         return None;
     }
-    let finding = ended(pod, status, end, Reason::CrashLoop);
+    let finding = diagnose_exit(pod, status, end, Reason::CrashLoop);
     Some((if finding.reason == Reason::StartFailed { UNSTARTED } else { CRASHING }, finding))
 }
 
 /// Diagnoses a container exit. Uses the reason `otherwise` if only the exit code is known.
-fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Finding {
+fn diagnose_exit(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Finding {
     let (name, message) = (text(status, &["name"]), text(end, &["message"]));
     let previous = if status["state"]["running"].is_object() { " --previous" } else { "" };
-    let logs = format!("`kubectl logs {} -c {}{previous}`", pod.argument(), word(name));
+    let logs = format!("`kubectl logs {} -c {}{previous}`", pod.argument(), shell_safe(name));
     let began = time_of(&end["startedAt"]);
     if end["reason"] == "OOMKilled" {
         return out_of_memory(pod, status);
@@ -115,8 +116,8 @@ fn ended(pod: Pod<'_, '_>, status: &Value, end: &Value, otherwise: Reason) -> Fi
     }
     for kind in ["Liveness", "Startup"] {
         let killed = format!("Container {name} failed {} probe", kind.to_lowercase());
-        if said(pod, status, "Killing", &killed, began).is_some() {
-            let why = said(pod, status, "Unhealthy", kind, began);
+        if latest_event(pod, status, "Killing", &killed, began).is_some() {
+            let why = latest_event(pod, status, "Unhealthy", kind, began);
             return probe(name, kind, why.as_ref().map_or("", |it| &it.message), &logs);
         }
     }
@@ -163,11 +164,11 @@ fn unready(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
     let began =
         time_of(&status["state"]["running"]["startedAt"]).filter(|_| status["ready"] != true);
     let kind = if status["started"] == false { "Startup" } else { "Readiness" };
-    let said = said(pod, status, "Unhealthy", kind, Some(began?))?;
+    let said = latest_event(pod, status, "Unhealthy", kind, Some(began?))?;
     let name = text(status, &["name"]);
-    let logs = format!("`kubectl logs {} -c {}`", pod.argument(), word(name));
+    let logs = format!("`kubectl logs {} -c {}`", pod.argument(), shell_safe(name));
     let finding = probe(name, kind, &said.message, &logs);
-    let has_served = changed(condition(pod.object, "Ready")) > began;
+    let has_served = transition_time(condition(pod.object, "Ready")) > began;
     Some(match pod.place.inquiry.is_within(WARMS_UP_SECONDS, began) && !has_served {
         true => (STARTING, finding.with(Severity::Waiting)),
         false => (UNREADY, finding),
@@ -187,17 +188,17 @@ fn probe(container: &str, kind: &str, message: &str, logs: &str) -> Finding {
 }
 
 /// Returns the container's newest Event that has the given message prefix and is not older than `since`.
-fn said(
+fn latest_event(
     pod: Pod<'_, '_>,
     status: &Value,
     reason: &str,
-    begins: &str,
+    prefix: &str,
     since: Option<Timestamp>,
 ) -> Option<EventSummary> {
     let part = format!("{{{}}}", text(status, &["name"]));
-    pod.place.said(pod.object, reason, |event| {
+    pod.place.latest_event(pod.object, reason, |event| {
         text(event, &["involvedObject", "fieldPath"]).ends_with(&part)
-            && text(event, &["message"]).starts_with(begins)
+            && text(event, &["message"]).starts_with(prefix)
             && time_of(&event["lastTimestamp"]) >= since
     })
 }

@@ -7,8 +7,8 @@ use podium_types::object::{creation_timestamp, list_at};
 
 use super::Pod;
 use crate::Reason;
-use crate::summary::{holds, text};
-use crate::trouble::{Finding, quote, word};
+use crate::summary::{text, true_condition};
+use crate::trouble::{Finding, quote, shell_safe};
 
 /// Maximum number of imagePullSecrets that are inspected.
 const SECRETS_MAX: usize = 16;
@@ -67,13 +67,13 @@ struct Failure<'a> {
 pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str) -> Finding {
     let last =
         message.rsplit_once("failed to pull image \"").and_then(|it| it.1.split_once("\": "));
-    let answers = last.map_or(message, |it| it.1);
+    let errors = last.map_or(message, |it| it.1);
     let (host, repository) = split_image(image);
-    let (image, said) = (quote(image), quote(answers));
+    let (image, quoted) = (quote(image), quote(errors));
     if reason == "InvalidImageName" {
         return Finding::new(
             Reason::ImageNotFound,
-            format!("{image:?} is not a valid image name ({said})"),
+            format!("{image:?} is not a valid image name ({quoted})"),
             CORRECT_NAME,
         );
     }
@@ -88,19 +88,19 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
             "Add the image with `podium load`, or change imagePullPolicy so that it is pulled",
         );
     }
-    if let Some(full) = pod.lacking(answers) {
+    if let Some(full) = pod.missing_dependency(errors) {
         return full;
     }
-    let failures = failures(answers, host);
+    let failures = failures(errors, host);
     let Some(failure) = decisive(&failures) else {
-        let next = if answers.contains(" is not signed by ") {
+        let next = if errors.contains(" is not signed by ") {
             "Sign the image (`cosign sign --key`) with a key that is listed for it under imageSignatures in the machine config"
-        } else if answers.contains("no match for platform") {
+        } else if errors.contains("no match for platform") {
             "Use an image that is built for this node's architecture"
         } else {
             "The image is damaged or unsupported: build and push it again, or use another"
         };
-        let because = format!("the image {image} cannot be pulled ({said})");
+        let because = format!("the image {image} cannot be pulled ({quoted})");
         return Finding::new(Reason::PullFailed, because, next);
     };
     // Docker Hub returns 401 for a repository that does not exist, but its official images are never private.
@@ -113,7 +113,7 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
         if is_official && has_no_secrets && from_hub { Cause::NotFound } else { failure.cause };
     let node = pod.node().unwrap_or_default();
     let has_no_dns =
-        holds(&node, "NameserversSilent").is_some_and(|it| it["reason"] == "AllSilent");
+        true_condition(&node, "NameserversSilent").is_some_and(|it| it["reason"] == "AllSilent");
     match cause {
         Cause::Unauthorized if !failure.is_mirror => unauthorized(pod, &image),
         Cause::Dns | Cause::Connection if has_no_dns => {
@@ -121,7 +121,7 @@ pub(super) fn examine(pod: Pod<'_, '_>, image: &str, reason: &str, message: &str
                 "the nameservers of node {} are not responding, so it cannot resolve the registry of {image}",
                 pod.node_name()
             );
-            Finding::new(Reason::NameserversSilent, because, pod.see_node())
+            Finding::new(Reason::NameserversSilent, because, pod.node_remedy())
         }
         _ => explain(Failure { cause, ..failure }, &failures, &image),
     }
@@ -248,7 +248,7 @@ fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
 /// The registry itself returned 401 or 403.
 fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
     let named = list_at(pod.object, &["spec", "imagePullSecrets"]).iter().take(SECRETS_MAX);
-    let named: Vec<String> = named.map(|it| word(text(it, &["name"]))).collect();
+    let named: Vec<String> = named.map(|it| shell_safe(text(it, &["name"]))).collect();
     let is_usable = |name: &&String| {
         let secret = pod.place.get(resources::SECRETS, name);
         secret.is_some_and(|it| {
@@ -259,9 +259,9 @@ fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
         format!("`kubectl create secret docker-registry {name} -n {} …`", pod.place.name)
     };
     let wants = format!("the registry requires credentials for {image}");
-    let tried = pod
-        .place
-        .said(pod.object, "Failed", |it| text(it, &["message"]).starts_with("Failed to pull"));
+    let tried = pod.place.latest_event(pod.object, "Failed", |it| {
+        text(it, &["message"]).starts_with("Failed to pull")
+    });
     let is_new = |name: &String| {
         let made = pod.place.get(resources::SECRETS, name).and_then(|it| creation_timestamp(&it));
         tried.as_ref().is_some_and(|tried| made > tried.last)

@@ -11,11 +11,11 @@ use serde_json::Value;
 
 use super::Pod;
 use crate::Reason;
-use crate::summary::{ObjectSummary, changed, condition, mentions, text};
-use crate::trouble::{Finding, between, quote, word};
+use crate::summary::{ObjectSummary, condition, mentions, text, transition_time};
+use crate::trouble::{Finding, between, quote, shell_safe};
 
 /// Time within which a running scheduler reports a result.
-const ANSWERS_WITHIN_SECONDS: i64 = 10;
+const SCHEDULING_GRACE_SECONDS: i64 = 10;
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub(super) const OTHER_PORT: &str =
@@ -46,7 +46,7 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
         if pod
             .place
             .inquiry
-            .is_within(ANSWERS_WITHIN_SECONDS, object::creation_timestamp(pod.object))
+            .is_within(SCHEDULING_GRACE_SECONDS, object::creation_timestamp(pod.object))
         {
             return Finding::waiting(Reason::Starting, "the scheduler is about to select a node");
         }
@@ -58,14 +58,18 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
             "Start that scheduler, or remove schedulerName",
         );
     }
-    let asked: Vec<_> =
+    let requested: Vec<_> =
         pod.containers().map(|it| (it["resources"].to_string(), it["ports"].to_string())).collect();
-    let key = format!("{message} {} {} {asked:?}", spec["nodeSelector"], spec["affinity"]);
+    let key = format!("{message} {} {} {requested:?}", spec["nodeSelector"], spec["affinity"]);
     let mut known = pod.place.placements.borrow_mut();
-    known.entry(key).or_insert_with(|| refused(pod, message)).clone().since(changed(scheduled))
+    known
+        .entry(key)
+        .or_insert_with(|| unschedulable(pod, message))
+        .clone()
+        .since(transition_time(scheduled))
 }
 
-fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
+fn unschedulable(pod: Pod<'_, '_>, message: &str) -> Finding {
     let Some((_, list)) = message.split_once(" nodes are available: ") else {
         return match message {
             _ if message.starts_with("Waiting for other pods") => {
@@ -86,8 +90,9 @@ fn refused(pod: Pod<'_, '_>, message: &str) -> Finding {
     };
     let parts = list.trim_end_matches('.').split(", ");
     let parts: Vec<&str> = parts.map(|it| it.split_once(' ').map_or(it, |it| it.1)).collect();
-    let mut finding =
-        closest(pod, &parts).or_else(|| by_volumes(&parts)).unwrap_or_else(|| closed(pod, &parts));
+    let mut finding = closest(pod, &parts)
+        .or_else(|| by_volumes(&parts))
+        .unwrap_or_else(|| no_eligible_node(pod, &parts));
     if parts.len() > 1 || finding.reason == Reason::NotScheduled {
         finding.because += &format!(" ({})", quote(list));
     }
@@ -106,10 +111,11 @@ fn closest(pod: Pod<'_, '_>, parts: &[&str]) -> Option<Finding> {
         ));
     }
     if let Some(resource) = parts.iter().find_map(|it| it.strip_prefix("Insufficient ")) {
-        let asked =
+        let requested =
             pod.containers().filter_map(|it| it["resources"]["requests"][resource].as_str());
-        let asked = asked.collect::<Vec<_>>().join(" + ");
-        let amount = if asked.is_empty() { "enough".to_owned() } else { format!("{asked} of") };
+        let requested = requested.collect::<Vec<_>>().join(" + ");
+        let amount =
+            if requested.is_empty() { "enough".to_owned() } else { format!("{requested} of") };
         let next = format!("Lower resources.requests.{resource}, stop other pods, or {more}");
         return Some(Finding::new(
             Reason::NoRoom,
@@ -198,7 +204,7 @@ fn by_volumes(parts: &[&str]) -> Option<Finding> {
 
 /// Diagnoses a pod that has no eligible node. The scheduler checks taints before selectors, so its message also lists taints of nodes that
 /// the pod does not select.
-fn closed(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
+fn no_eligible_node(pod: Pod<'_, '_>, parts: &[&str]) -> Finding {
     let wanted = wanted(pod);
     let taints = parts.iter().filter_map(|part| match *part {
         "node(s) were unschedulable" => Some((CORDONED, "")),
@@ -270,12 +276,12 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
             format!("{those} are starting their daemon pods first"),
         ),
         _ => {
-            let (key, equals) = (word(key), if value.is_empty() { "" } else { "=" });
+            let (key, equals) = (shell_safe(key), if value.is_empty() { "" } else { "=" });
             Finding::new(
                 Reason::Tainted,
                 format!(
                     "{those} have the taint {key}{equals}{}, which is not tolerated",
-                    word(value)
+                    shell_safe(value)
                 ),
                 format!(
                     "Give the pod a toleration for {key}, or remove the taint: `kubectl taint node {name} {key}-`"
@@ -360,7 +366,7 @@ fn holder(pod: Pod<'_, '_>, ports: &[i64]) -> Option<(i64, String)> {
     let is_there =
         |node: &str| !node.is_empty() && (pod.node_name().is_empty() || node == pod.node_name());
     others.filter(|it| it.is_active() && is_there(it.spec.node_name)).find_map(|other| {
-        let port = host_ports(&other.whole()).into_iter().find(|port| ports.contains(port))?;
+        let port = host_ports(&other.parse_full()).into_iter().find(|port| ports.contains(port))?;
         Some((port, format!("{}/{}", other.metadata.namespace, other.name())))
     })
 }

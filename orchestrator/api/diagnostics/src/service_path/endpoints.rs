@@ -13,8 +13,8 @@ use podium_types::object;
 use serde_json::Value;
 
 use super::Outcome::{Ends, Partly, Unknown};
-use super::{PathTrace, Stage, addresses, has_ended, listed};
-use crate::summary::{condition, holds, text};
+use super::{PathTrace, Stage, addresses, has_terminated, listed};
+use crate::summary::{condition, text, true_condition};
 
 /// The port on which each node serves the API to its pods.
 const API_PORT: u16 = 6443;
@@ -57,10 +57,13 @@ impl<'a> PathTrace<'a> {
     fn own_api(&mut self, from: IpAddr) -> Vec<Server<'a>> {
         self.passes(
             Stage::Endpoints,
-            format!("{} serves the API locally, at its address in the pod network", self.home()),
+            format!(
+                "{} serves the API locally, at its address in the pod network",
+                self.client_node()
+            ),
         );
-        let Some(address) = self.home_address(from.is_ipv6()) else {
-            self.say(
+        let Some(address) = self.client_node_address(from.is_ipv6()) else {
+            self.record(
                 Stage::Egress,
                 Unknown,
                 "the node's address is unknown because you are not allowed to read nodes"
@@ -71,23 +74,23 @@ impl<'a> PathTrace<'a> {
         };
         vec![Server {
             at: SocketAddr::new(address, API_PORT),
-            node: self.home().to_owned(),
+            node: self.client_node().to_owned(),
             pod: None,
         }]
     }
 
     fn chosen(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
-        let (service, home) = (&self.facts.service, self.home());
+        let (service, home) = (&self.facts.service, self.client_node());
         let slices: Vec<EndpointSlice> =
             self.facts.slices.iter().filter_map(|it| object::from_value(it).ok()).collect();
-        let all = backends::behind(slices.iter(), port, from.is_ipv6());
+        let all = backends::for_port(slices.iter(), port, from.is_ipv6());
         let is_headless = service["spec"]["clusterIP"] == "None";
         let policy = service["spec"]["internalTrafficPolicy"].as_str().filter(|_| !is_headless);
         let zone = self.node(home).and_then(|node| object::label(node, ZONE_LABEL));
         let (chosen, choice) = if is_headless {
             (all.iter().copied().filter(Backend::is_ready).collect(), SelectionReason::Ready)
         } else {
-            backends::chosen(&all, policy, NodeTopology { node: home, zone })
+            backends::select(&all, policy, NodeTopology { node: home, zone })
         };
         let servers: Vec<Server<'a>> = chosen.iter().map(|backend| self.server(backend)).collect();
         let ready = all.iter().filter(|it| it.is_ready()).count();
@@ -95,7 +98,7 @@ impl<'a> PathTrace<'a> {
             let said = format!(
                 "none of its {ready} ready endpoints is on {home}, and its internalTrafficPolicy is Local"
             );
-            self.say(
+            self.record(
                 Stage::Endpoints,
                 Ends,
                 said,
@@ -112,10 +115,12 @@ impl<'a> PathTrace<'a> {
                 object::name(service),
                 object::namespace(service)
             );
-            self.say(Stage::Endpoints, Ends, said, next);
+            self.record(Stage::Endpoints, Ends, said, next);
         } else {
             let why = match choice {
-                SelectionReason::Ending => "terminating, but no other endpoint is ready".to_owned(),
+                SelectionReason::Terminating => {
+                    "terminating, but no other endpoint is ready".to_owned()
+                }
                 _ if policy == Some("Local") => {
                     format!("ready on {home}, as its internalTrafficPolicy is Local")
                 }
@@ -136,7 +141,7 @@ impl<'a> PathTrace<'a> {
     fn server(&self, backend: &Backend<'_>) -> Server<'a> {
         let named = backend.endpoint.target_ref.as_ref().and_then(|it| it.name.as_deref());
         let is_it = |pod: &&Value| {
-            !has_ended(pod)
+            !has_terminated(pod)
                 && named.is_none_or(|name| object::name(pod) == name)
                 && addresses(pod).any(|it| it == backend.address)
         };
@@ -153,10 +158,10 @@ impl<'a> PathTrace<'a> {
             ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), address)
         };
         let is_node = self.facts.pod["spec"]["hostNetwork"] == true;
-        if is_node && server.node == self.home() {
+        if is_node && server.node == self.client_node() {
             return Verdict { egress: PolicyDecision::Open, ingress: PolicyDecision::Open };
         }
-        let from = self.home_address(from.is_ipv6()).filter(|_| is_node).unwrap_or(from);
+        let from = self.client_node_address(from.is_ipv6()).filter(|_| is_node).unwrap_or(from);
         let to = server.pod.map_or_else(
             || ConnectionEnd::address(server.at.ip()),
             |pod| party(pod, server.at.ip()),
@@ -172,7 +177,7 @@ impl<'a> PathTrace<'a> {
         from: (IpAddr, Protocol),
     ) -> Vec<Server<'a>> {
         if self.facts.policies.is_none() {
-            self.say(
+            self.record(
                 stage,
                 Unknown,
                 "you are not allowed to read the NetworkPolicies of both namespaces".to_owned(),
@@ -202,7 +207,7 @@ impl<'a> PathTrace<'a> {
         }
         if !denied.is_empty() {
             let (said, next) = self.denial(stage, &isolating, &denied);
-            self.say(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
+            self.record(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
         } else if allowing.is_empty() {
             self.passes(stage, "no policy restricts this traffic".to_owned());
         } else {
@@ -233,7 +238,7 @@ impl<'a> PathTrace<'a> {
     }
 
     fn nodes(&mut self, servers: &[Server<'_>]) {
-        let home = self.home();
+        let home = self.client_node();
         let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
         for server in servers {
             *by_node.entry(&server.node).or_default() += 1;
@@ -254,7 +259,7 @@ impl<'a> PathTrace<'a> {
             return;
         }
         if self.facts.nodes.is_none() {
-            self.say(
+            self.record(
                 Stage::Node,
                 Unknown,
                 "you are not allowed to read nodes".to_owned(),
@@ -263,31 +268,31 @@ impl<'a> PathTrace<'a> {
             return;
         }
         let away = by_node.values().sum::<usize>();
-        let mut well = Vec::new();
+        let mut healthy = Vec::new();
         for (node, behind) in [(home, away)].into_iter().chain(by_node) {
             let Some((is_cut_off, said)) = self.fault(node) else {
-                well.extend((node != home).then_some(node));
+                healthy.extend((node != home).then_some(node));
                 continue;
             };
             let outcome = if is_cut_off && behind == servers.len() { Ends } else { Partly };
-            self.say(Stage::Node, outcome, said, format!("Run `podium why node/{node}`"));
+            self.record(Stage::Node, outcome, said, format!("Run `podium why node/{node}`"));
         }
-        let is_hidden = |name: &str| {
+        let is_behind_nat = |name: &str| {
             self.node(name).is_some_and(|it| object::label(it, BEHIND_NAT) == Some("true"))
         };
-        let (hidden, well): (Vec<&str>, Vec<&str>) =
-            well.into_iter().partition(|node| is_hidden(home) && is_hidden(node));
+        let (hidden, healthy): (Vec<&str>, Vec<&str>) =
+            healthy.into_iter().partition(|node| is_behind_nat(home) && is_behind_nat(node));
         if !hidden.is_empty() {
             let said = format!(
                 "{home} and {} are behind NAT, and can reach each other only if they share the NAT gateway",
                 listed(&hidden)
             );
-            self.say(Stage::Node, Unknown, said, String::new());
+            self.record(Stage::Node, Unknown, said, String::new());
         }
-        if !well.is_empty() {
+        if !healthy.is_empty() {
             self.passes(
                 Stage::Node,
-                format!("the tunnel or route from {home} leads to {}: ready", listed(&well)),
+                format!("the tunnel or route from {home} leads to {}: ready", listed(&healthy)),
             );
         }
     }
@@ -297,19 +302,25 @@ impl<'a> PathTrace<'a> {
         let Some(node) = self.node(name) else {
             return Some((true, format!("there is no node {name}")));
         };
-        let told = |condition: &Value| text(condition, &["message"]).to_owned();
+        let message_of = |condition: &Value| text(condition, &["message"]).to_owned();
         let ready = condition(node, "Ready");
         if ready["status"] == "Unknown" {
-            return Some((true, format!("{name} is unreachable: {}", told(ready))));
+            return Some((true, format!("{name} is unreachable: {}", message_of(ready))));
         }
-        if let Some(it) = holds(node, "NetworkUnavailable") {
-            return Some((true, format!("the pod network of {name} is unavailable: {}", told(it))));
+        if let Some(it) = true_condition(node, "NetworkUnavailable") {
+            return Some((
+                true,
+                format!("the pod network of {name} is unavailable: {}", message_of(it)),
+            ));
         }
-        if let Some(it) = holds(node, "MTUTooLarge") {
-            return Some((false, format!("large packets of {name} may be lost: {}", told(it))));
+        if let Some(it) = true_condition(node, "MTUTooLarge") {
+            return Some((
+                false,
+                format!("large packets of {name} may be lost: {}", message_of(it)),
+            ));
         }
         (ready["status"] != "True")
-            .then(|| (false, format!("{name} is not ready: {}", told(ready))))
+            .then(|| (false, format!("{name} is not ready: {}", message_of(ready))))
     }
 }
 

@@ -8,11 +8,11 @@ use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
 
 use super::Outcome::{Ends, Unknown};
-use super::{PathTrace, Stage, addresses, has_ended, listed};
+use super::{PathTrace, Stage, addresses, has_terminated, listed};
 use crate::summary::text;
 
 /// Formats a port as kubectl does.
-fn shown(port: &ServicePort) -> String {
+fn format_port(port: &ServicePort) -> String {
     format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"))
 }
 
@@ -22,15 +22,23 @@ impl PathTrace<'_> {
         let pod = &self.facts.pod;
         let (name, namespace) = (object::name(pod), object::namespace(pod));
         let own: Vec<String> = addresses(pod).map(|it| it.to_string()).collect();
-        if own.is_empty() || has_ended(pod) {
-            let said = format!(
+        if own.is_empty() || has_terminated(pod) {
+            let message = format!(
                 "pod/{name} {}",
-                if has_ended(pod) { "has terminated" } else { "has no address yet" }
+                if has_terminated(pod) { "has terminated" } else { "has no address yet" }
             );
-            self.say(Stage::Pod, Ends, said, format!("Run `podium why pod/{name} -n {namespace}`"));
+            self.record(
+                Stage::Pod,
+                Ends,
+                message,
+                format!("Run `podium why pod/{name} -n {namespace}`"),
+            );
             return false;
         }
-        self.passes(Stage::Pod, format!("pod/{name} is {} on {}", own.join(" and "), self.home()));
+        self.passes(
+            Stage::Pod,
+            format!("pod/{name} is {} on {}", own.join(" and "), self.client_node()),
+        );
         true
     }
 
@@ -42,28 +50,28 @@ impl PathTrace<'_> {
         let is_alias = service["spec"]["type"] == "ExternalName";
         let policy = text(pod, &["spec", "dnsPolicy"]);
         if policy == "None" {
-            let said =
+            let message =
                 format!("resolution of {name} depends on the nameservers in the pod's dnsConfig");
-            self.say(Stage::Name, Unknown, said, String::new());
+            self.record(Stage::Name, Unknown, message, String::new());
         } else if policy == "Default"
             || (pod["spec"]["hostNetwork"] == true && policy != "ClusterFirstWithHostNet")
         {
-            let said = format!(
+            let message = format!(
                 "{name} does not resolve: with dnsPolicy {policy}, the pod uses its node's nameservers"
             );
-            self.say(
+            self.record(
                 Stage::Name,
                 Ends,
-                said,
+                message,
                 "Give the pod `dnsPolicy: ClusterFirstWithHostNet`".to_owned(),
             );
-        } else if let Some(policies) = self.kept_from_names() {
-            let said = format!(
+        } else if let Some(policies) = self.policies_blocking_dns() {
+            let message = format!(
                 "{name} does not resolve: networkpolicy {} blocks the pod's DNS queries",
                 listed(&policies)
             );
             let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
-            self.say(Stage::Name, Ends, said, next.to_owned());
+            self.record(Stage::Name, Ends, message, next.to_owned());
         } else {
             let is = match text(service, &["spec", "clusterIP"]) {
                 _ if is_alias => format!(
@@ -79,7 +87,7 @@ impl PathTrace<'_> {
     }
 
     /// Returns the NetworkPolicies that block the pod's access to the cluster DNS.
-    fn kept_from_names(&self) -> Option<Vec<String>> {
+    fn policies_blocking_dns(&self) -> Option<Vec<String>> {
         let pod = &self.facts.pod;
         let client = ConnectionEnd::pod(
             pod,
@@ -99,23 +107,23 @@ impl PathTrace<'_> {
     pub(super) fn ports(&mut self) -> Vec<ServicePort> {
         let all = list_at(&self.facts.service, &["spec", "ports"]).iter();
         let all: Vec<ServicePort> = all.filter_map(|port| object::from_value(port).ok()).collect();
-        let Some(asked) = &self.facts.port else {
+        let Some(requested) = &self.facts.port else {
             if all.is_empty() {
-                let said = "the Service defines no ports to trace".to_owned();
-                self.say(Stage::Port, Unknown, said, String::new());
+                let message = "the Service defines no ports to trace".to_owned();
+                self.record(Stage::Port, Unknown, message, String::new());
             }
             return all;
         };
         let is_meant = |port: &&ServicePort| {
-            port.name.as_ref() == Some(asked) || port.port.to_string() == *asked
+            port.name.as_ref() == Some(requested) || port.port.to_string() == *requested
         };
         let meant: Vec<ServicePort> = all.iter().filter(is_meant).cloned().collect();
         if meant.is_empty() {
             let next = format!(
                 "Add the port to the Service, or connect to an existing one: {}",
-                listed(&all.iter().map(shown).collect::<Vec<_>>())
+                listed(&all.iter().map(format_port).collect::<Vec<_>>())
             );
-            self.say(Stage::Port, Ends, format!("the Service has no port {asked}"), next);
+            self.record(Stage::Port, Ends, format!("the Service has no port {requested}"), next);
         }
         meant
     }
@@ -127,11 +135,12 @@ impl PathTrace<'_> {
             addresses(&self.facts.pod).find(|it| it.is_ipv6() == (family == "IPv6"))
         });
         let Some(from) = own.next() else {
-            let said = format!("{} is IPv6-only, and the pod has no IPv6 address", shown(port));
-            self.say(
+            let message =
+                format!("{} is IPv6-only, and the pod has no IPv6 address", format_port(port));
+            self.record(
                 Stage::Port,
                 Ends,
-                said,
+                message,
                 "Recreate the pod: it was created before IPv6 was enabled in the cluster"
                     .to_owned(),
             );
@@ -139,7 +148,7 @@ impl PathTrace<'_> {
         };
         self.passes(
             Stage::Port,
-            format!("{} is a port of the Service; the source address is {from}", shown(port)),
+            format!("{} is a port of the Service; the source address is {from}", format_port(port)),
         );
         Some(from)
     }

@@ -2,7 +2,7 @@
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::GIVEN;
+use podium_types::kinds::podium::address_pool::ADDRESS_ASSIGNED;
 use serde_json::{Value, json};
 
 use crate::fixture::{Fixture, condition, ready, says};
@@ -21,7 +21,10 @@ fn load_balancer_reports_missing_or_unannounced_address() {
     };
     serve(&mut world, json!({}));
     says(&world.at("service.web"), Reason::NoAddress, "no AddressPool selects it", "AddressPool");
-    serve(&mut world, json!({"conditions": [condition(GIVEN, "False", "192.0.2.7 is in use")]}));
+    serve(
+        &mut world,
+        json!({"conditions": [condition(ADDRESS_ASSIGNED, "False", "192.0.2.7 is in use")]}),
+    );
     says(&world.at("service.web"), Reason::NoAddress, "192.0.2.7 is in use", "addresspools");
     serve(&mut world, json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.8"}]}}));
     assert_eq!(world.listed(), [], "a cloud's");

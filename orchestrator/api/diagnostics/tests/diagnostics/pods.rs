@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::fixture::{Fixture, NO_TAG, ago, condition, pod, ready, says, unpulled, waiting};
 
-fn unplaced(nodes: &str) -> Value {
+fn unscheduled(nodes: &str) -> Value {
     let mut pod = waiting("", "");
     pod["spec"]["nodeName"] = json!("");
     let message = format!("0/3 nodes are available: {nodes}.");
@@ -131,9 +131,9 @@ fn pull_failure_is_attributed_to_unresponsive_nameservers() {
     silent["reason"] = json!("AllSilent");
     world.node("n1", &json!({}), &[silent]);
     says(&world.at("pod.a"), Reason::NameserversSilent, "node n1", "podium why node/n1");
-    let told = world.tenant().at("shop", "pod.a").expect("an answer");
-    says(&told, Reason::NameserversSilent, "node n1", "administrator");
-    assert!(!told.cause.contains("10.0.0.1"), "{told:?}");
+    let diagnosis = world.tenant().at("shop", "pod.a").expect("an answer");
+    says(&diagnosis, Reason::NameserversSilent, "node n1", "administrator");
+    assert!(!diagnosis.cause.contains("10.0.0.1"), "{diagnosis:?}");
 }
 
 #[test]
@@ -223,7 +223,7 @@ fn probe_failure_during_warm_up_is_not_a_warning() {
 
 #[test]
 fn unschedulable_cause_comes_from_the_closest_fitting_nodes() {
-    let mut large = unplaced("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu");
+    let mut large = unscheduled("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu");
     large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "8"}});
     says(
         &Fixture::with(large).at("pod.a"),
@@ -231,7 +231,7 @@ fn unschedulable_cause_comes_from_the_closest_fitting_nodes() {
         "no node has 8 of cpu left",
         "requests.cpu",
     );
-    let lonely = unplaced("3 node(s) didn't match pod anti-affinity rules");
+    let lonely = unscheduled("3 node(s) didn't match pod anti-affinity rules");
     says(
         &Fixture::with(lonely).at("pod.a"),
         Reason::NoNodeMatches,
@@ -243,7 +243,7 @@ fn unschedulable_cause_comes_from_the_closest_fitting_nodes() {
 #[test]
 fn taint_is_reported_only_for_nodes_the_pod_selects() {
     let asked = |host: &str| {
-        let mut pod = unplaced(
+        let mut pod = unscheduled(
             "1 node(s) had untolerated taint {gpu: big}, 2 node(s) didn't match Pod's node affinity/selector",
         );
         pod["spec"]["nodeSelector"] = json!({"host": host});
@@ -275,15 +275,15 @@ fn taint_is_reported_only_for_nodes_the_pod_selects() {
 fn host_port_holder_is_named_only_to_authorized_users() {
     let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
     let (mut late, mut early) =
-        (unplaced("3 node(s) didn't have free ports for the requested pod ports"), ready());
+        (unscheduled("3 node(s) didn't have free ports for the requested pod ports"), ready());
     late["spec"]["containers"][0]["ports"] = ports.clone();
     early["spec"]["containers"][0]["ports"] = ports;
     let mut world = Fixture::with(late);
     world.put(resources::PODS, "other/secret-plan", early);
     says(&world.at("pod.a"), Reason::PortTaken, "by pod other/secret-plan", "hostPort");
-    let told = world.tenant().at("shop", "pod.a").expect("an answer");
+    let diagnosis = world.tenant().at("shop", "pod.a").expect("an answer");
     assert_eq!(
-        told.cause,
+        diagnosis.cause,
         "Pod a is not scheduled: hostPort 8080 is taken on every eligible node."
     );
 }

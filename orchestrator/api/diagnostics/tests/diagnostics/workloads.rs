@@ -21,12 +21,12 @@ fn pods_with_one_cause_are_merged_and_listed_before_their_service() {
     serve(&mut world, "web", &json!(80));
     let all = world.look().survey("").troubles;
     let because = format!("the registry has no image shop:1 ({NO_TAG}).");
-    let told: Vec<_> = all.iter().map(|it| (it.severity, it.cause.clone())).collect();
+    let diagnosis: Vec<_> = all.iter().map(|it| (it.severity, it.cause.clone())).collect();
     let expected = [
         format!("100 pods of Deployment web do not start: {because}"),
         format!("Service web has no ready endpoints, because its pods do not start: {because}"),
     ];
-    assert_eq!(told, expected.map(|it| (Severity::Critical, it)));
+    assert_eq!(diagnosis, expected.map(|it| (Severity::Critical, it)));
     assert_eq!(all[0].affected, 100);
     assert_eq!(world.at("namespace.shop").reason, Reason::ImageNotFound);
 }
@@ -97,8 +97,8 @@ fn rejected_pod_creation_is_reported_while_pods_are_missing() {
         world.event("web-1", "FailedCreate", &message, 2);
         says(&world.at("deployment.web"), reason, cause, next);
         says(&world.at("service.web"), reason, "Deployment web cannot create its pods", next);
-        let told = world.tenant().at("shop", "deployment.web").expect("an answer");
-        assert!(!told.next.contains("checks"), "{told:?}");
+        let diagnosis = world.tenant().at("shop", "deployment.web").expect("an answer");
+        assert!(!diagnosis.next.contains("checks"), "{diagnosis:?}");
         world.put(resources::PODS, "shop/a", ready());
         assert_eq!(world.at("deployment.web").reason, Reason::Fine);
     }

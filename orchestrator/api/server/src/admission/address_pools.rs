@@ -77,8 +77,11 @@ fn check_api(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
 
 pub(super) fn overlap(field: &str, own: &[OwnedRange], others: &[OwnedRange]) -> Option<Cause> {
     own.iter().find_map(|(span, _)| {
-        let (other, whose) = others.iter().find(|(other, _)| other.overlaps(*span))?;
-        Some(invalid(field, &format!("\"{span}\": overlaps {other}, the addresses of {whose}")))
+        let (other, range_owner) = others.iter().find(|(other, _)| other.overlaps(*span))?;
+        Some(invalid(
+            field,
+            &format!("\"{span}\": overlaps {other}, the addresses of {range_owner}"),
+        ))
     })
 }
 
@@ -88,9 +91,9 @@ pub(super) fn invalid(field: &str, why: &str) -> Cause {
 }
 
 /// Returns the ranges of all pools except the named one.
-pub(super) fn pools(review: AdmissionRequest<'_>, but: &str) -> Vec<OwnedRange> {
+pub(super) fn pools(review: AdmissionRequest<'_>, except: &str) -> Vec<OwnedRange> {
     let pools = all(review, &resources::ADDRESS_POOLS);
-    pools.iter().filter(|pool| object::name(pool) != but).flat_map(of_pool).collect()
+    pools.iter().filter(|pool| object::name(pool) != except).flat_map(of_pool).collect()
 }
 
 fn of_pool(pool: &Value) -> Vec<OwnedRange> {
@@ -103,8 +106,8 @@ fn of_range(range: &Value) -> Vec<OwnedRange> {
     services.chain(service_cidr::pod_range(range).and_then(|it| owned(it, "pods"))).collect()
 }
 
-pub(super) fn owned(range: Cidr, whose: &str) -> Option<OwnedRange> {
-    Some((AddressRange::network(&range.to_string())?, whose.to_owned()))
+pub(super) fn owned(range: Cidr, range_owner: &str) -> Option<OwnedRange> {
+    Some((AddressRange::network(&range.to_string())?, range_owner.to_owned()))
 }
 
 pub(super) fn all(review: AdmissionRequest<'_>, resource: &GroupResource) -> Vec<Value> {

@@ -35,14 +35,14 @@ impl MutatingPlugin for CertificateRequests {
                     };
                 }
             }
-            note_times(request, review.old, &json!(review.now.time()));
+            default_condition_times(request, review.old, &json!(review.now.time()));
             Ok(())
         })
     }
 }
 
 /// Defaults `lastUpdateTime` and `lastTransitionTime` on each condition.
-fn note_times(request: &mut Value, old: Option<&Value>, now: &Value) {
+fn default_condition_times(request: &mut Value, old: Option<&Value>, now: &Value) {
     let known = old.map(|old| object::list_at(old, &["status", "conditions"])).unwrap_or_default();
     let conditions = request.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten() {

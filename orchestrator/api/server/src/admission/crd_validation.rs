@@ -14,7 +14,7 @@ use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
 /// Expressions checked per evaluator call. The largest CRDs have hundreds.
-const TOGETHER: usize = 16;
+const BATCH_SIZE: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
 pub struct CrdValidationRules;
@@ -31,7 +31,7 @@ impl ValidatingPlugin for CrdValidationRules {
             let causes = match version.and_then(|version| version.rules.as_ref()) {
                 _ if review.operation == Operation::Delete => return Ok(()),
                 Some(schema) => expressions.judge(schema, object, review.old).await,
-                None if is_definition(review) => check(review, object).await,
+                None if is_crd(review) => check(review, object).await,
                 None => return Ok(()),
             };
             match causes {
@@ -50,7 +50,7 @@ impl ValidatingPlugin for CrdValidationRules {
     }
 }
 
-fn is_definition(review: AdmissionRequest<'_>) -> bool {
+fn is_crd(review: AdmissionRequest<'_>) -> bool {
     *review.resource.stored_as() == resources::CUSTOM_RESOURCE_DEFINITIONS
         && review.subresource.is_empty()
 }
@@ -66,10 +66,10 @@ async fn check(
     let (fields, texts): (Vec<_>, Vec<_>) = new.unzip();
     let mut causes = Vec::new();
     // The CEL time limit applies per evaluator call.
-    for (fields, texts) in fields.chunks(TOGETHER).zip(texts.chunks(TOGETHER)) {
-        let flaws =
+    for (fields, texts) in fields.chunks(BATCH_SIZE).zip(texts.chunks(BATCH_SIZE)) {
+        let errors =
             review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;
-        causes.extend(fields.iter().zip(texts).zip(flaws).filter_map(|((field, text), flaw)| {
+        causes.extend(fields.iter().zip(texts).zip(errors).filter_map(|((field, text), flaw)| {
             let message = format!("Invalid value: {text:?}: {}", flaw?);
             Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
         }));

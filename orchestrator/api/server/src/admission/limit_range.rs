@@ -31,7 +31,8 @@ impl MutatingPlugin for LimitRanger {
             if review.creates(&resources::PODS) {
                 let limits = limits(review.state, review.namespace);
                 let of_containers = limits.iter().filter(|limit| limit["type"] == "Container");
-                let given: Vec<String> = of_containers.flat_map(|it| complete(pod, it)).collect();
+                let given: Vec<String> =
+                    of_containers.flat_map(|it| apply_defaults(pod, it)).collect();
                 if !given.is_empty() {
                     let note = format!("LimitRanger plugin set: {}", given.join("; "));
                     object::set_annotation(pod, ANNOTATION, Some(&note));
@@ -46,11 +47,11 @@ impl ValidatingPlugin for LimitRanger {
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
-        asking: &'a Value,
+        incoming: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let resource = review.resource.stored_as();
-            let is_resized = |old| storage::requested(old) != storage::requested(asking);
+            let is_resized = |old| storage::requested(old) != storage::requested(incoming);
             let check = if *resource == resources::PODS
                 && (review.is_creation() || review.subresource == RESIZE)
             {
@@ -63,14 +64,14 @@ impl ValidatingPlugin for LimitRanger {
                 return Ok(());
             };
             let limits = limits(review.state, review.namespace);
-            let broken: Vec<String> =
-                limits.iter().flat_map(|limit| check(asking, limit)).collect();
-            let why = match broken.as_slice() {
+            let violations: Vec<String> =
+                limits.iter().flat_map(|limit| check(incoming, limit)).collect();
+            let why = match violations.as_slice() {
                 [] => return Ok(()),
                 [one] => one.clone(),
                 many => format!("[{}]", many.join(", ")),
             };
-            Err(Status::forbidden(&review.resource.names, object::name(asking), &why))
+            Err(Status::forbidden(&review.resource.names, object::name(incoming), &why))
         })
     }
 }
@@ -84,7 +85,7 @@ fn limits(state: &View, namespace: &str) -> Vec<Value> {
 }
 
 /// Applies default requests and limits to containers and returns a description of each change.
-fn complete(pod: &mut Value, limit: &Value) -> Vec<String> {
+fn apply_defaults(pod: &mut Value, limit: &Value) -> Vec<String> {
     let mut given = Vec::new();
     let spec = object::child_mut(object::map_of(pod), "spec");
     for (list, what) in CONTAINERS {
@@ -121,7 +122,7 @@ fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Ve
 /// Returns a pod's violations of one LimitRange item.
 fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     let spec = object::at(pod, &["spec"]);
-    let asked: Vec<(ResourceAmounts, ResourceAmounts)> = match limit["type"].as_str() {
+    let requested: Vec<(ResourceAmounts, ResourceAmounts)> = match limit["type"].as_str() {
         Some("Pod") => {
             vec![(RequirementKind::Requests.of_pod(spec), RequirementKind::Limits.of_pod(spec))]
         }
@@ -138,14 +139,14 @@ fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
         _ => Vec::new(),
     };
     let of = limit["type"].as_str().unwrap_or_default();
-    asked.iter().flat_map(|(requests, limits)| check_one(of, limit, requests, limits)).collect()
+    requested.iter().flat_map(|(requests, limits)| check_one(of, limit, requests, limits)).collect()
 }
 
 /// Returns a PVC's violations of one LimitRange item. The PVC's request also counts as its limit.
 fn check_claim(claim: &Value, limit: &Value) -> Vec<String> {
     const OF: &str = "PersistentVolumeClaim";
-    let asked = amounts(object::at(claim, &["spec", "resources", "requests"]));
-    if limit["type"] == OF { check_one(OF, limit, &asked, &asked) } else { Vec::new() }
+    let requested = amounts(object::at(claim, &["spec", "resources", "requests"]));
+    if limit["type"] == OF { check_one(OF, limit, &requested, &requested) } else { Vec::new() }
 }
 
 fn check_one(
@@ -154,16 +155,16 @@ fn check_one(
     requests: &ResourceAmounts,
     limits: &ResourceAmounts,
 ) -> Vec<String> {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for (name, least) in amounts(&limit["min"]) {
         let rule = format!("minimum {name} usage per {of} is {least}");
         match (requests.get(&name), limits.get(&name)) {
-            (None, _) => broken.push(format!("{rule}.  No request is specified")),
+            (None, _) => violations.push(format!("{rule}.  No request is specified")),
             (Some(request), _) if *request < least => {
-                broken.push(format!("{rule}, but request is {request}"));
+                violations.push(format!("{rule}, but request is {request}"));
             }
             (_, Some(limit)) if *limit < least => {
-                broken.push(format!("{rule}, but limit is {limit}"));
+                violations.push(format!("{rule}, but limit is {limit}"));
             }
             _ => {}
         }
@@ -171,34 +172,36 @@ fn check_one(
     for (name, most) in amounts(&limit["max"]) {
         let rule = format!("maximum {name} usage per {of} is {most}");
         match (requests.get(&name), limits.get(&name)) {
-            (_, None) => broken.push(format!("{rule}.  No limit is specified")),
+            (_, None) => violations.push(format!("{rule}.  No limit is specified")),
             (_, Some(limit)) if *limit > most => {
-                broken.push(format!("{rule}, but limit is {limit}"));
+                violations.push(format!("{rule}, but limit is {limit}"));
             }
             (Some(request), _) if *request > most => {
-                broken.push(format!("{rule}, but request is {request}"));
+                violations.push(format!("{rule}, but request is {request}"));
             }
             _ => {}
         }
     }
     for (name, most) in amounts(&limit["maxLimitRequestRatio"]) {
         let rule = format!("{name} max limit to request ratio per {of} is {most}");
-        let said =
+        let nonzero =
             |amounts: &ResourceAmounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
-        match (said(requests), said(limits)) {
+        match (nonzero(requests), nonzero(limits)) {
             (None, _) => {
-                broken.push(format!("{rule}, but no request is specified or request is 0"));
+                violations.push(format!("{rule}, but no request is specified or request is 0"));
             }
-            (_, None) => broken.push(format!("{rule}, but no limit is specified or limit is 0")),
+            (_, None) => {
+                violations.push(format!("{rule}, but no limit is specified or limit is 0"))
+            }
             (Some(request), Some(limit)) => {
                 let ratio = ratio(limit, request);
                 if ratio > ratio_of(most) {
-                    broken.push(format!("{rule}, but provided ratio is {ratio:.6}"));
+                    violations.push(format!("{rule}, but provided ratio is {ratio:.6}"));
                 }
             }
         }
     }
-    broken
+    violations
 }
 
 #[allow(

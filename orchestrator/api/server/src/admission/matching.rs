@@ -42,19 +42,19 @@ impl MatchCriteria {
 
     /// Parses a `MatchResources`: a policy's `matchConstraints` or a binding's `matchResources`. Null or omitted fields match everything.
     #[must_use]
-    pub fn of_resources(said: &Value) -> Self {
-        let selector = |field: &str| match &said[field] {
+    pub fn of_resources(spec: &Value) -> Self {
+        let selector = |field: &str| match &spec[field] {
             Value::Null => LabelSelector::everything(),
             selector => {
                 LabelSelector::from_object(selector).unwrap_or_else(|_| LabelSelector::nothing())
             }
         };
         Self {
-            rules: Some(Rule::all(&said["resourceRules"])).filter(|rules| !rules.is_empty()),
-            excluded: Rule::all(&said["excludeResourceRules"]),
+            rules: Some(Rule::all(&spec["resourceRules"])).filter(|rules| !rules.is_empty()),
+            excluded: Rule::all(&spec["excludeResourceRules"]),
             namespaces: selector("namespaceSelector"),
             objects: selector("objectSelector"),
-            equivalent: said["matchPolicy"] != "Exact",
+            equivalent: spec["matchPolicy"] != "Exact",
         }
     }
 

@@ -52,9 +52,9 @@ impl ValidatingPlugin for NodeLimits {
                 let why = format!("node {node:?} {why}");
                 Status::forbidden(&review.resource.names, object::name(object), &why)
             })?;
-            let makes_event = review.creates(&resources::EVENTS);
-            self.spend(node, makes_event, review.now.monotonic).map_err(|wait| {
-                Status::too_often(
+            let creates_event = review.creates(&resources::EVENTS);
+            self.spend(node, creates_event, review.now.monotonic).map_err(|wait| {
+                Status::retry_after(
                     format!("node {node:?} exceeded its write rate limit; retry later"),
                     wait,
                 )
@@ -64,14 +64,14 @@ impl ValidatingPlugin for NodeLimits {
 }
 
 impl NodeLimits {
-    fn spend(&self, node: &str, makes_event: bool, now: Duration) -> Result<(), Duration> {
+    fn spend(&self, node: &str, creates_event: bool, now: Duration) -> Result<(), Duration> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
             // Drop nodes whose buckets are full. With thousands of nodes, this scan is too costly to run on every write.
-            nodes.retain(|_, budgets| !budgets.is_whole(now));
+            nodes.retain(|_, budgets| !budgets.is_full(now));
         }
         let budgets = nodes.entry(node.to_owned()).or_default();
-        if makes_event {
+        if creates_event {
             budgets.new_events.spend(NEW_EVENTS, now)?;
         }
         budgets.writes.spend(WRITES, now)
@@ -106,8 +106,8 @@ struct Budgets {
 }
 
 impl Budgets {
-    fn is_whole(&self, now: Duration) -> bool {
-        self.writes.whole_at <= now && self.new_events.whole_at <= now
+    fn is_full(&self, now: Duration) -> bool {
+        self.writes.full_at <= now && self.new_events.full_at <= now
     }
 }
 
@@ -121,18 +121,18 @@ struct Rate {
 /// A token bucket, represented by the time at which it is full again.
 #[derive(Debug, Clone, Copy, Default)]
 struct TokenBucket {
-    whole_at: Duration,
+    full_at: Duration,
 }
 
 impl TokenBucket {
     /// Takes a token, or returns the time until one is available.
     fn spend(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
-        let missing = self.whole_at.saturating_sub(now).saturating_add(rate.interval);
+        let missing = self.full_at.saturating_sub(now).saturating_add(rate.interval);
         let most = rate.interval.saturating_mul(rate.burst);
         if missing > most {
             return Err(missing.saturating_sub(most));
         }
-        self.whole_at = now.saturating_add(missing);
+        self.full_at = now.saturating_add(missing);
         Ok(())
     }
 }

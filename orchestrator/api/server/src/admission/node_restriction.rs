@@ -197,7 +197,7 @@ fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), Stri
         ReplicatedVolume::deserialize(volume)
             .map_err(|error| format!("can not write a malformed ReplicatedVolume: {error}"))
     };
-    transition::check_record(&read(old)?, node, &read(new)?.status).map_err(str::to_owned)
+    transition::check_status(&read(old)?, node, &read(new)?.status).map_err(str::to_owned)
 }
 
 fn check_lease(node: &str, lease: &Value) -> Result<(), String> {

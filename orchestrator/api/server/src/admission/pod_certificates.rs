@@ -47,13 +47,13 @@ impl ValidatingPlugin for PodCertificates {
             }
             let checked = match review.operation {
                 Operation::Create => {
-                    check_maker(review, &request["spec"]).map_err(|why| {
+                    check_requester(review, &request["spec"]).map_err(|why| {
                         Status::forbidden(&review.resource.names, object::name(request), &why)
                     })?;
                     key_of(request).map(drop)
                 }
                 Operation::Update if review.old.and_then(chain_of).is_none() => {
-                    check_answer(request, review.now.wall)
+                    check_issued_certificate(request, review.now.wall)
                 }
                 Operation::Update | Operation::Delete | Operation::Connect => Ok(()),
             };
@@ -63,14 +63,14 @@ impl ValidatingPlugin for PodCertificates {
 }
 
 /// Verifies the requesting node and its pod. Nodes on voters are not exempt.
-fn check_maker(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String> {
-    let said = |field: &str| spec[field].as_str().unwrap_or_default();
+fn check_requester(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String> {
+    let spec_field = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());
-    let Some(node) = node.filter(|node| *node == said("nodeName")) else {
+    let Some(node) = node.filter(|node| *node == spec_field("nodeName")) else {
         return Err("spec.nodeName: only that node may ask for certificates of its pods".into());
     };
     let find = |resource: GroupResource, namespace: &str, what: &str| {
-        let (name, uid) = (said(&format!("{what}Name")), said(&format!("{what}UID")));
+        let (name, uid) = (spec_field(&format!("{what}Name")), spec_field(&format!("{what}UID")));
         let record = review.state.get(&ObjectKey::new(resource, namespace, name).storage_key());
         let found = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
         let found = found.filter(|found| object::uid(found) == uid);
@@ -112,7 +112,7 @@ fn chain_of(request: &Value) -> Option<&str> {
     object::str_at(request, &["status", "certificateChain"]).filter(|chain| !chain.is_empty())
 }
 
-fn check_answer(request: &Value, now: Timestamp) -> Result<(), FieldError> {
+fn check_issued_certificate(request: &Value, now: Timestamp) -> Result<(), FieldError> {
     let Some(chain) = chain_of(request) else { return Ok(()) };
     let blocks = pem::read(chain).map_err(|error| (CHAIN, error.to_string()))?;
     let mut certificates = Vec::new();

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::address_pools::{all, invalid, overlap, owned, pools};
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::pipeline::PodRange;
-use crate::pipeline::pod_cidrs::given;
+use crate::pipeline::pod_cidrs::allocated;
 use crate::status::Status;
 
 const FIELD: &str = "spec.cidr";
@@ -39,7 +39,7 @@ impl ValidatingPlugin for PodNetworkAdmission {
             let name = object::name(network);
             if review.operation == Operation::Delete {
                 let refuse = |why: String| Status::forbidden(&review.resource.names, name, &why);
-                return left_out(review, pods.cidr).map(refuse).map_or(Ok(()), Err);
+                return excluded_pod_cidr(review, pods.cidr).map(refuse).map_or(Ok(()), Err);
             }
             let cause = pod_network::cidr(network).and_then(|cidr| check(review, pods, cidr));
             cause.map_or(Ok(()), |it| Err(Status::invalid(&review.resource.kind, name, &[it])))
@@ -49,11 +49,11 @@ impl ValidatingPlugin for PodNetworkAdmission {
 
 fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
     let refuse = |why: String| invalid(FIELD, &format!("\"{cidr}\": {why}"));
-    if !cidr.holds(pods.cidr) {
+    if !cidr.contains(pods.cidr) {
         return Some(refuse(format!("must contain {}, the config's cluster.podCIDR", pods.cidr)));
     }
-    if pods.network(review.state).holds(cidr) {
-        return left_out(review, cidr).map(refuse);
+    if pods.network(review.state).contains(cidr) {
+        return excluded_pod_cidr(review, cidr).map(refuse);
     }
     let ranges = all(review, &resources::SERVICE_CIDRS);
     let services = ranges.iter().flat_map(service_cidr::ranges);
@@ -65,8 +65,8 @@ fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cau
 }
 
 /// Returns an error message if a node's pod CIDR is outside `network`.
-fn left_out(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
-    let part = given(review.state).find(|part| !network.holds(*part))?;
+fn excluded_pod_cidr(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
+    let part = allocated(review.state).find(|part| !network.contains(*part))?;
     Some(format!("a node has {part} for its pods, which is not in {network}"))
 }
 
@@ -78,7 +78,7 @@ fn machine_in(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
         let node: Value = serde_json::from_slice(&record.value).ok()?;
         let addresses = object::list_at(&node, &["status", "addresses"]).iter();
         let mut addresses = addresses.filter_map(|it| it["address"].as_str()?.parse().ok());
-        let address: Ipv4Addr = addresses.find(|address| network.gives(*address))?;
+        let address: Ipv4Addr = addresses.find(|address| network.is_allocatable(*address))?;
         Some(format!("contains {address}, the address of node {}", object::name(&node)))
     })
 }

@@ -29,7 +29,7 @@ use level::{Policy, Standard};
 pub use level::Level;
 
 /// Pod subresources that cannot add privileges.
-const HARMLESS_PARTS: [&str; 8] =
+const EXEMPT_SUBRESOURCES: [&str; 8] =
     ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
 /// Paths at which workload kinds have their pod template.
 const TEMPLATES: [&[&str]; 3] =
@@ -40,14 +40,14 @@ const PODS_MAX: usize = 3000;
 
 #[derive(Debug)]
 pub struct PodSecurity {
-    otherwise: Level,
+    default_level: Level,
 }
 
 impl PodSecurity {
     /// Creates the plugin with the default level for unlabelled namespaces.
     #[must_use]
-    pub fn new(otherwise: Level) -> Self {
-        Self { otherwise }
+    pub fn new(default_level: Level) -> Self {
+        Self { default_level }
     }
 }
 
@@ -68,7 +68,9 @@ impl PodSecurity {
         }
         let resource = review.resource.stored_as();
         if *resource == resources::PODS {
-            if HARMLESS_PARTS.contains(&review.subresource) || !asks_anew(review.old, object) {
+            if EXEMPT_SUBRESOURCES.contains(&review.subresource)
+                || !is_significant_update(review.old, object)
+            {
                 return Ok(());
             }
             return self.check_pod(review, object, true);
@@ -95,7 +97,7 @@ impl PodSecurity {
     ) -> Result<(), Status> {
         let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
         let labels = record.map(|record| labels_of(record)).unwrap_or_default();
-        let (policy, _) = Policy::read(&labels, self.otherwise);
+        let (policy, _) = Policy::read(&labels, self.default_level);
         let pod = Pod::of(pod);
         let find = |standard: Standard| checks::find(&pod, standard);
         if is_pod && let Some(found) = find(policy.enforce) {
@@ -127,8 +129,8 @@ impl PodSecurity {
             object::labels(of).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
         };
         let name = object::name(namespace);
-        let (policy, causes) = Policy::read(&labels(namespace), self.otherwise);
-        let before = review.old.map(|old| Policy::read(&labels(old), self.otherwise));
+        let (policy, causes) = Policy::read(&labels(namespace), self.default_level);
+        let before = review.old.map(|old| Policy::read(&labels(old), self.default_level));
         let is_known = before.as_ref().is_some_and(|(_, before)| *before == causes);
         if !causes.is_empty() && !is_known {
             return Err(Status::invalid(&review.resource.kind, name, &causes));
@@ -194,7 +196,7 @@ fn labels_of(record: &Record) -> BTreeMap<String, String> {
 }
 
 /// Returns true if the pod is new or its containers or images changed. All other relevant fields are immutable.
-fn asks_anew(old: Option<&Value>, new: &Value) -> bool {
+fn is_significant_update(old: Option<&Value>, new: &Value) -> bool {
     let Some(old) = old else { return true };
     let images = |pod| -> Vec<(String, String)> {
         let text = |container: &Value, field: &str| {

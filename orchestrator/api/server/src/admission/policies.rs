@@ -59,7 +59,7 @@ impl Policies {
         state.range(&bindings).next()?;
         let policies = ObjectKey::prefix(policies, None);
         let records = || state.range(&policies).chain(state.range(&bindings));
-        Some(self.0.recall(&policies, records, |_| {
+        Some(self.0.get_or_parse(&policies, records, |_| {
             let read = |it: &Arc<Record>| Arc::new(PolicyObject::read(it, "matchConstraints"));
             let known: Vec<_> = state.range(&policies).map(read).collect();
             let bind = |record: &Arc<Record>| {
@@ -104,7 +104,7 @@ impl DynamicPlugin for Policies {
         Box::pin(async move { validation::validate(&all, review, object).await })
     }
 
-    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool {
+    fn may_block(&self, state: &View, resource: &Resource) -> bool {
         let may_match = |it: &BoundPolicy| {
             it.policy.criteria.may_match_new(resource)
                 && it.binding.criteria.may_match_new(resource)
@@ -139,7 +139,7 @@ impl BoundPolicy {
     }
 
     /// Builds the denial. `what` is the name that Kubernetes' messages use for this kind of policy.
-    fn refusal(&self, review: AdmissionRequest<'_>, what: &str, reason: &str, why: &str) -> Status {
+    fn denial(&self, review: AdmissionRequest<'_>, what: &str, reason: &str, why: &str) -> Status {
         let (policy, binding) = (&self.policy.name, &self.binding.name);
         let why = format!("{what} '{policy}' with binding '{binding}' denied request: {why}");
         let (code, reason) = match reason {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authorization::rbac::RbacAuthorizer;
-use crate::authorization::{Attributes, Decision, Subject, may_everything};
+use crate::authorization::{Attributes, Decision, Subject, is_superuser};
 use crate::status::Status;
 
 /// About 25,000 permissions. The `admin` role has a few hundred.
@@ -39,8 +39,8 @@ impl NoEscalation {
         let is_role = [resources::CLUSTER_ROLES, resources::ROLES].contains(resource);
         let is_binding =
             [resources::CLUSTER_ROLE_BINDINGS, resources::ROLE_BINDINGS].contains(resource);
-        let gives = review.operation != Operation::Delete && (is_role || is_binding);
-        if !gives || may_everything(review.user) || is_let_go(review.old, object) {
+        let grants = review.operation != Operation::Delete && (is_role || is_binding);
+        if !grants || is_superuser(review.user) || only_gc_fields_changed(review.old, object) {
             return Ok(());
         }
         if is_role { self.check_role(review, object) } else { self.check_binding(review, object) }
@@ -55,8 +55,8 @@ impl NoEscalation {
         let rules: Vec<PolicyRule> =
             serde_json::from_value(role["rules"].clone()).unwrap_or_default();
         self.check_rules(review, role, &rules)?;
-        let gathers = |role: &Value| !role["aggregationRule"].is_null();
-        if (gathers(role) || review.old.is_some_and(gathers))
+        let is_aggregated = |role: &Value| !role["aggregationRule"].is_null();
+        if (is_aggregated(role) || review.old.is_some_and(is_aggregated))
             && !self.lacks(review, &everything()).is_empty()
         {
             // The future rules of an aggregated role are unpredictable.
@@ -75,7 +75,8 @@ impl NoEscalation {
         if self.may(review, "bind", &resource, &role.name) {
             return Ok(());
         }
-        let Some(rules) = self.roles.rules_behind(&role, review.namespace, review.state) else {
+        let Some(rules) = self.roles.rules_for_role_ref(&role, review.namespace, review.state)
+        else {
             let resource = GroupResource::named(&resource.group, singular);
             return Err(Status::not_found(&resource, &role.name));
         };
@@ -144,7 +145,7 @@ fn everything() -> [PolicyRule; 2] {
 }
 
 /// Returns true if only garbage collection fields changed: owner references and finalizers.
-fn is_let_go(old: Option<&Value>, new: &Value) -> bool {
+fn only_gc_fields_changed(old: Option<&Value>, new: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();
         for field in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {

@@ -28,7 +28,8 @@ impl MutatingPlugin for RuntimeClasses {
             if name.is_empty() || !review.creates(&resources::PODS) {
                 return Ok(());
             }
-            let given = class(name, review.state).and_then(|class| give(&class, &mut pod["spec"]));
+            let given =
+                class(name, review.state).and_then(|class| apply_class(&class, &mut pod["spec"]));
             given.map_err(|why| Status::forbidden(&review.resource.names, object::name(pod), &why))
         })
     }
@@ -46,7 +47,7 @@ fn class(name: &str, state: &View) -> Result<Value, String> {
     }
 }
 
-fn give(class: &Value, spec: &mut Value) -> Result<(), String> {
+fn apply_class(class: &Value, spec: &mut Value) -> Result<(), String> {
     let overhead = &class["overhead"]["podFixed"];
     if spec.get("overhead").is_some_and(|own| amounts(own) != amounts(overhead)) {
         return Err("spec.overhead does not match the overhead of its RuntimeClass".to_owned());

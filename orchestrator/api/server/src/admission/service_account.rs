@@ -16,7 +16,7 @@ use crate::authentication::tokens::{self, POD_SECONDS};
 use crate::status::Status;
 
 /// Path where in-cluster clients expect their token.
-const PLACE: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Name prefix that identifies an existing API access volume, as in a copied pod.
 const VOLUME_PREFIX: &str = "kube-api-access-";
 /// The volume name is fixed so that pods from one template stay identical.
@@ -35,7 +35,7 @@ impl MutatingPlugin for ServiceAccounts {
             if !review.creates(&resources::PODS) {
                 return Ok(());
             }
-            let name = settle_name(pod);
+            let name = default_account_name(pod);
             let account = match account(review.state, review.namespace, &name) {
                 Some(account) => account,
                 // The default account is created a few milliseconds after its namespace.
@@ -52,8 +52,8 @@ impl MutatingPlugin for ServiceAccounts {
             let wanted = |object| object::at(object, &["automountServiceAccountToken"]).as_bool();
             let is_wanted = wanted(&pod["spec"]).or(wanted(&account)).unwrap_or(true);
             let spec = object::child_mut(object::map_of(pod), "spec");
-            if is_wanted && tokens::are_given(review.state) {
-                give_access(spec);
+            if is_wanted && tokens::are_enabled(review.state) {
+                mount_token_volume(spec);
             }
             let secrets = object::list_at(&account, &["imagePullSecrets"]);
             let has = spec.get("imagePullSecrets").and_then(Value::as_array);
@@ -65,7 +65,7 @@ impl MutatingPlugin for ServiceAccounts {
     }
 }
 
-fn settle_name(pod: &mut Value) -> String {
+fn default_account_name(pod: &mut Value) -> String {
     let named = |field| object::str_at(pod, &["spec", field]).filter(|name| !name.is_empty());
     // `serviceAccount` is the deprecated alias.
     let name = named("serviceAccountName").or_else(|| named("serviceAccount"));
@@ -82,7 +82,7 @@ fn account(state: &View, namespace: &str, name: &str) -> Option<Value> {
     serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
 }
 
-fn give_access(spec: &mut Map<String, Value>) {
+fn mount_token_volume(spec: &mut Map<String, Value>) {
     let volumes = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
     let mut names = volumes.filter_map(|volume| object::str_at(volume, &["name"]));
     let present = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
@@ -91,10 +91,10 @@ fn give_access(spec: &mut Map<String, Value>) {
     for list in ["initContainers", "containers"] {
         for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
             let mounts = object::list_at(container, &["volumeMounts"]);
-            if mounts.iter().any(|mount| mount["mountPath"] == PLACE) {
+            if mounts.iter().any(|mount| mount["mountPath"] == MOUNT_PATH) {
                 continue;
             }
-            let mount = json!({"name": name, "readOnly": true, "mountPath": PLACE});
+            let mount = json!({"name": name, "readOnly": true, "mountPath": MOUNT_PATH});
             push(object::map_of(container), "volumeMounts", mount);
             is_mounted = true;
         }

@@ -45,7 +45,7 @@ impl ValidatingPlugin for StorageClassAdmission {
                 && review
                     .old
                     .is_some_and(|old| storage::requested(claim) > storage::requested(old));
-            if !grows || may_grow(review.state, storage::class_of(claim)) {
+            if !grows || allows_expansion(review.state, storage::class_of(claim)) {
                 return Ok(());
             }
             let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
@@ -61,7 +61,7 @@ fn default_class(state: &View) -> Option<Value> {
     classes.filter(storage::is_default).min_by_key(|it| Reverse(object::creation_timestamp(it)))
 }
 
-fn may_grow(state: &View, class: &str) -> bool {
+fn allows_expansion(state: &View, class: &str) -> bool {
     let key = ObjectKey::new(resources::STORAGE_CLASSES, "", class).storage_key();
     let class = state.get(&key).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
     class.is_some_and(|class| object::bool_at(&class, &["allowVolumeExpansion"]))

@@ -70,7 +70,7 @@ impl VersionGate {
             return None;
         }
         let prefix = ObjectKey::prefix(&resources::MACHINES, None);
-        let machines = self.machines.recall(
+        let machines = self.machines.get_or_parse(
             &prefix,
             || state.range(&prefix),
             |records| {

@@ -32,7 +32,7 @@ use response::{ExpectedResponse, Verdict};
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
 /// Response size limit: fits a base64 patch that replaces the largest possible object.
-const ANSWER_BYTES: usize = 3 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Webhooks(DecodeCache<Vec<Webhook>>);
@@ -50,7 +50,7 @@ struct Webhook {
     version: &'static str,
     mutates: bool,
     fails_open: bool,
-    is_asked_again: bool,
+    reinvokes: bool,
 }
 
 impl Webhooks {
@@ -59,13 +59,13 @@ impl Webhooks {
         let read = |records: &[Arc<Record>]| {
             let mut all = Vec::new();
             for record in records {
-                let said: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+                let config: Value = serde_json::from_slice(&record.value).unwrap_or_default();
                 let read = |webhook| Webhook::read(&record.key, webhook, *resource == MUTATING);
-                all.extend(object::list_at(&said, &["webhooks"]).iter().map(read));
+                all.extend(object::list_at(&config, &["webhooks"]).iter().map(read));
             }
             all
         };
-        self.0.recall(&prefix, || state.range(&prefix), read)
+        self.0.get_or_parse(&prefix, || state.range(&prefix), read)
     }
 }
 
@@ -92,43 +92,44 @@ impl DynamicPlugin for Webhooks {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let (all, mut asked) = (self.all(review.state, &VALIDATING), Vec::new());
+            let (all, mut calls) = (self.all(review.state, &VALIDATING), Vec::new());
             for webhook in &*all {
                 if let Some(version) = webhook.criteria.matches(review, object) {
-                    asked.push(webhook.validate(review, version, object));
+                    calls.push(webhook.validate(review, version, object));
                 }
             }
-            join_all(asked).await.into_iter().collect()
+            join_all(calls).await.into_iter().collect()
         })
     }
 
-    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool {
+    fn may_block(&self, state: &View, resource: &Resource) -> bool {
         let is_for_it = |webhook: &Webhook| webhook.criteria.may_match_new(resource);
         [MUTATING, VALIDATING].iter().any(|kind| self.all(state, kind).iter().any(is_for_it))
     }
 }
 
 impl Webhook {
-    fn read(configuration: &str, said: &Value, mutates: bool) -> Self {
-        let name = said["name"].as_str().unwrap_or_default().to_owned();
-        let seconds = said["timeoutSeconds"].as_u64().unwrap_or(10);
-        let mut callee = WebhookTarget::of(&said["clientConfig"]);
+    fn read(configuration: &str, config: &Value, mutates: bool) -> Self {
+        let name = config["name"].as_str().unwrap_or_default().to_owned();
+        let seconds = config["timeoutSeconds"].as_u64().unwrap_or(10);
+        let mut callee = WebhookTarget::of(&config["clientConfig"]);
         let (ServerLocation::Service { path: end, .. } | ServerLocation::Url(end)) =
             &mut callee.place;
         *end = format!("{end}?timeout={seconds}s");
-        let mut versions = object::list_at(said, &["admissionReviewVersions"]).iter();
-        let version = versions.find_map(|said| REVIEW_VERSIONS.into_iter().find(|it| said == it));
+        let mut versions = object::list_at(config, &["admissionReviewVersions"]).iter();
+        let version =
+            versions.find_map(|config| REVIEW_VERSIONS.into_iter().find(|it| config == it));
         Self {
             full_name: format!("{configuration}/{name}"),
             name,
-            criteria: MatchCriteria::of_webhook(said),
-            conditions: object::list_at(said, &["matchConditions"]).to_vec(),
+            criteria: MatchCriteria::of_webhook(config),
+            conditions: object::list_at(config, &["matchConditions"]).to_vec(),
             callee,
             time: Duration::from_secs(seconds),
             version: version.unwrap_or(REVIEW_VERSIONS[0]),
             mutates,
-            fails_open: said["failurePolicy"] == "Ignore",
-            is_asked_again: said["reinvocationPolicy"] == "IfNeeded",
+            fails_open: config["failurePolicy"] == "Ignore",
+            reinvokes: config["reinvocationPolicy"] == "IfNeeded",
         }
     }
 
@@ -139,15 +140,15 @@ impl Webhook {
         rounds: &mut Reinvocation,
     ) -> Result<(), Status> {
         let Some(version) = self.criteria.matches(review, object) else { return Ok(()) };
-        let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
-        if let Some(patch) = self.ask(review, &seen).await? {
+        let Some(seen) = self.versioned_view(review, version, object).await? else { return Ok(()) };
+        if let Some(patch) = self.invoke(review, &seen).await? {
             let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
             let changed = bounded_json_patch::apply(&seen.object, patch, FailedTest::IsAnError);
             let changed = changed.map_err(|why| unfit(format!("returned a patch that {why}")))?;
-            seen.put_back(review, changed, object, rounds).await.map_err(unfit)?;
+            seen.apply_mutation(review, changed, object, rounds).await.map_err(unfit)?;
         }
-        if self.is_asked_again {
-            rounds.ask_again(&self.full_name, object);
+        if self.reinvokes {
+            rounds.record_output(&self.full_name, object);
         }
         Ok(())
     }
@@ -158,19 +159,19 @@ impl Webhook {
         version: Resource,
         object: &Value,
     ) -> Result<(), Status> {
-        let Some(seen) = self.see(review, version, object).await? else { return Ok(()) };
-        self.ask(review, &seen).await.map(drop)
+        let Some(seen) = self.versioned_view(review, version, object).await? else { return Ok(()) };
+        self.invoke(review, &seen).await.map(drop)
     }
 
     /// Returns the webhook's view of a matched request, or `None` if its match conditions exclude it.
-    async fn see(
+    async fn versioned_view(
         &self,
         review: AdmissionRequest<'_>,
         version: Resource,
         object: &Value,
     ) -> Result<Option<VersionedRequest>, Status> {
         let seen = VersionedRequest::of(review, version, object).await?;
-        match seen.meets(review, &self.conditions).await {
+        match seen.matches_conditions(review, &self.conditions).await {
             Ok(met) => Ok(met.then_some(seen)),
             Err(_) if self.fails_open => Ok(None),
             Err(why) => Err(Status::forbidden(&review.resource.names, review.name, &why)),
@@ -178,7 +179,7 @@ impl Webhook {
     }
 
     /// Calls the webhook and returns its patch, if any.
-    async fn ask(
+    async fn invoke(
         &self,
         review: AdmissionRequest<'_>,
         seen: &VersionedRequest,
@@ -224,8 +225,8 @@ impl Webhook {
             Request { uid: &uid, rest: &seen.request, object: &seen.object, old_object: &seen.old };
         let body = AdmissionReview { kind: "AdmissionReview", api_version: &api_version, request };
         let body = serde_json::to_vec(&body).map_err(|error| error.to_string())?;
-        let patience = CallLimits { time: self.time, answer_bytes: ANSWER_BYTES };
-        let answer = review.pipeline.outside().callbacks.post(&self.callee, body.into(), patience);
+        let limits = CallLimits { time: self.time, response_bytes_max: RESPONSE_BYTES_MAX };
+        let answer = review.pipeline.outside().callbacks.post(&self.callee, body.into(), limits);
         let answer = answer.await.map_err(|error| self.failure(&error))?;
         let question = ExpectedResponse {
             name: &self.name,

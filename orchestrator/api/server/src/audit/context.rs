@@ -29,7 +29,7 @@ const URI_BYTES: usize = 128 * 1024;
 /// URI size limit for all other requests and for failed execs. Padded URIs could otherwise push other events out of the log.
 const SHORT_URI_BYTES: usize = 1024;
 /// The status code that proxies log when the client disconnects before the response.
-const GONE: u16 = 499;
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// The client of a request.
 pub(crate) struct Origin<'a> {
@@ -57,18 +57,18 @@ pub(crate) struct AuditContext {
     code: Option<u16>,
     /// The buffered response body, if the audit level needs it and it is within the size limit.
     answer: Option<Vec<u8>>,
-    answer_object: Option<Value>,
+    response_object: Option<Value>,
 }
 
 impl Origin<'_> {
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unauthenticated(&self) -> bool {
         self.user.is_none_or(User::is_anonymous)
     }
 
     /// Builds the event fields that are known when the request arrives.
     fn event(&self, asked: &RequestInfo, id: &str, now: &str) -> Value {
         let is_exec = asked.object.as_ref().is_some_and(|it| it.subresource == "exec");
-        let is_short = self.is_stranger() || !is_exec;
+        let is_short = self.is_unauthenticated() || !is_exec;
         let uri = cut(self.uri, if is_short { SHORT_URI_BYTES } else { URI_BYTES });
         let mut event = json!({
             "kind": "Event", "apiVersion": "audit.k8s.io/v1", "auditID": id,
@@ -98,8 +98,9 @@ impl AuditContext {
         left_out: u64,
     ) -> Self {
         let object = asked.object.as_ref();
-        let goes_on = asked.goes_on();
-        let has_objects = verdict.level >= Level::Request && !goes_on && !origin.is_stranger();
+        let goes_on = asked.is_long_running();
+        let has_objects =
+            verdict.level >= Level::Request && !goes_on && !origin.is_unauthenticated();
         let objects =
             object.filter(|_| has_objects).and_then(|it| ObjectRedaction::of(it, &verdict));
         let mut notes = AuditAnnotations { objects, ..AuditAnnotations::default() };
@@ -114,13 +115,13 @@ impl AuditContext {
             notes: Arc::new(Mutex::new(notes)),
             is_secret: object.is_some_and(is_secret),
             code: None,
-            answer_object: None,
+            response_object: None,
             auditor,
             setup,
             verdict,
             goes_on,
         };
-        witness.tell(Stage::RequestReceived);
+        witness.emit(Stage::RequestReceived);
         witness
     }
 
@@ -135,42 +136,42 @@ impl AuditContext {
     }
 
     /// Records the response status. Returns true if the body must be tracked too.
-    pub(crate) fn answered(&mut self, code: u16) -> bool {
+    pub(crate) fn response_started(&mut self, code: u16) -> bool {
         self.code = Some(code);
         if self.goes_on {
-            self.tell(Stage::ResponseStarted);
+            self.emit(Stage::ResponseStarted);
         }
         self.goes_on || self.answer.is_some()
     }
 
     /// Buffers a chunk of the response body.
-    pub(crate) fn see(&mut self, piece: &[u8]) {
+    pub(crate) fn record_chunk(&mut self, piece: &[u8]) {
         match &mut self.answer {
             Some(seen) if seen.len() + piece.len() <= OBJECT_BYTES => seen.extend_from_slice(piece),
-            Some(_) => self.miss_answer(),
+            Some(_) => self.discard_response(),
             None => {}
         }
     }
 
     /// Discards a response body that is too large for an event.
-    pub(crate) fn miss_answer(&mut self) {
+    pub(crate) fn discard_response(&mut self) {
         if self.answer.take().is_some() {
             self.notes().is_truncated = true;
         }
     }
 
     /// Finishes the response body and decodes it with `read`.
-    pub(crate) fn read_answer(&mut self, read: impl FnOnce(&Bytes) -> Option<Value>) {
+    pub(crate) fn decode_response(&mut self, read: impl FnOnce(&Bytes) -> Option<Value>) {
         let objects = self.notes().objects;
         let object = self.answer.take().and_then(|seen| read(&seen.into()));
-        self.answer_object = object.zip(objects).and_then(|(object, how)| how.keep(object));
+        self.response_object = object.zip(objects).and_then(|(object, how)| how.keep(object));
     }
 
     fn notes(&self) -> MutexGuard<'_, AuditAnnotations> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, stage: Stage) {
+    fn emit(&self, stage: Stage) {
         if self.verdict.omitted.contains(&stage) {
             return;
         }
@@ -188,9 +189,9 @@ impl AuditContext {
         }
         for (key, value) in &notes.annotations {
             // Webhooks cannot overwrite the server's own annotations.
-            let said = &mut event["annotations"][key];
-            if said.is_null() {
-                *said = json!(value);
+            let annotation = &mut event["annotations"][key];
+            if annotation.is_null() {
+                *annotation = json!(value);
             }
         }
         // The machine log gets metadata only: it is copied elsewhere and more users can read it.
@@ -200,7 +201,7 @@ impl AuditContext {
         self.auditor.send(&brief, &event);
         event["level"] = json!(self.verdict.level);
         for (field, object) in
-            [("requestObject", &notes.body), ("responseObject", &self.answer_object)]
+            [("requestObject", &notes.body), ("responseObject", &self.response_object)]
         {
             if let Some(object) = object {
                 event[field] = object.clone();
@@ -210,7 +211,7 @@ impl AuditContext {
     }
 
     fn add_outcome(&self, event: &mut Value, notes: &AuditAnnotations) {
-        let code = self.code.unwrap_or(GONE);
+        let code = self.code.unwrap_or(CLIENT_CLOSED_REQUEST);
         let mut status = json!({"metadata": {}, "code": code});
         if code >= 400 {
             status["status"] = json!("Failure");
@@ -248,6 +249,6 @@ impl AuditContext {
 
 impl Drop for AuditContext {
     fn drop(&mut self) {
-        self.tell(Stage::ResponseComplete);
+        self.emit(Stage::ResponseComplete);
     }
 }

@@ -16,20 +16,21 @@ use super::{Auditor, files};
 use crate::webhook_client::{CallError, CallLimits};
 
 /// Batching delay. Events arrive in bursts, and no request waits for their delivery.
-const GATHERING: Duration = Duration::from_millis(200);
+const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Maximum retry backoff.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Audit webhook call limits. Only the response status matters.
-const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(30), answer_bytes: 64 * 1024 };
+const WEBHOOK_LIMITS: CallLimits =
+    CallLimits { time: Duration::from_secs(30), response_bytes_max: 64 * 1024 };
 /// Time allowed for flushing at shutdown: enough for a few batches.
-const CLOSING_TIME: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A batch delivery error.
 enum Failure {
     /// A retry may succeed.
-    Passing(String),
+    Transient(String),
     /// The batch will never be accepted.
-    Final(String),
+    Permanent(String),
 }
 
 impl Auditor {
@@ -38,9 +39,9 @@ impl Auditor {
         let mut text = None;
         for sink in sinks {
             let text = text.get_or_insert_with(|| line(event)).clone();
-            if self.queue(sink.place()).push(sink, event, text) {
+            if self.queue(sink.queue_index()).push(sink, event, text) {
                 self.busy.send_modify(|busy| *busy += 1);
-                self.home.spawn(Arc::clone(self).serve(sink.place()));
+                self.runtime.spawn(Arc::clone(self).serve(sink.queue_index()));
             }
         }
     }
@@ -48,7 +49,7 @@ impl Auditor {
     /// Waits briefly for the queues to drain, then disables retries.
     pub(crate) async fn close(&self) {
         let mut busy = self.busy.subscribe();
-        if timeout(CLOSING_TIME, busy.wait_for(|busy| *busy == 0)).await.is_err() {
+        if timeout(FLUSH_TIMEOUT, busy.wait_for(|busy| *busy == 0)).await.is_err() {
             tracing::warn!("shutting down with undelivered audit events");
         }
         self.closed.send_replace(true);
@@ -60,9 +61,9 @@ impl Auditor {
 
     async fn serve(self: Arc<Self>, place: usize) {
         loop {
-            sleep(GATHERING).await;
+            sleep(BATCH_DELAY).await;
             let Some((sink, batch)) = self.queue(place).take() else { break };
-            if !self.insist(Arc::clone(&sink), &batch).await {
+            if !self.deliver_with_retry(Arc::clone(&sink), &batch).await {
                 self.queue(place).count_dropped(&sink, batch.len());
             }
         }
@@ -70,12 +71,12 @@ impl Auditor {
     }
 
     /// Delivers a batch with retries and returns whether it was accepted.
-    async fn insist(&self, mut sink: Arc<Sink>, batch: &[Bytes]) -> bool {
-        let (mut pause, mut closed) = (GATHERING, self.closed.subscribe());
+    async fn deliver_with_retry(&self, mut sink: Arc<Sink>, batch: &[Bytes]) -> bool {
+        let (mut pause, mut closed) = (BATCH_DELAY, self.closed.subscribe());
         loop {
             match self.deliver(&sink, batch).await {
                 Ok(()) => return true,
-                Err(Failure::Final(why)) => {
+                Err(Failure::Permanent(why)) => {
                     tracing::warn!(
                         sink = sink.name(),
                         why,
@@ -83,24 +84,26 @@ impl Auditor {
                     );
                     return false;
                 }
-                Err(Failure::Passing(why)) if pause == GATHERING => {
+                Err(Failure::Transient(why)) if pause == BATCH_DELAY => {
                     tracing::warn!(
                         sink = sink.name(),
                         why,
                         "cannot deliver audit events; retrying"
                     );
                 }
-                Err(Failure::Passing(_)) => {}
+                Err(Failure::Transient(_)) => {}
             }
             if timeout(pause, closed.wait_for(|closed| *closed)).await.is_ok() {
                 return false;
             }
-            pause = PAUSE_MAX.min(pause.saturating_mul(2));
+            pause = BACKOFF_MAX.min(pause.saturating_mul(2));
             let Some(setup) = self.setup() else { return false };
-            let Some(heir) = setup.sinks.iter().find(|it| it.place() == sink.place()) else {
+            let Some(current_sink) =
+                setup.sinks.iter().find(|it| it.queue_index() == sink.queue_index())
+            else {
                 return false;
             };
-            sink = Arc::clone(heir);
+            sink = Arc::clone(current_sink);
         }
     }
 
@@ -109,17 +112,17 @@ impl Auditor {
         let written = match sink {
             Sink::Webhook(callee) => {
                 let callbacks = &self.environment.callbacks;
-                return match callbacks.post(callee, list(batch), PATIENCE).await {
+                return match callbacks.post(callee, list(batch), WEBHOOK_LIMITS).await {
                     Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),
                     Err(error @ CallError::Refused(400 | 413 | 422)) => {
-                        Err(Failure::Final(error.to_string()))
+                        Err(Failure::Permanent(error.to_string()))
                     }
-                    Err(error) => Err(Failure::Passing(error.to_string())),
+                    Err(error) => Err(Failure::Transient(error.to_string())),
                 };
             }
             Sink::File(room) => {
                 let nowhere =
-                    || Failure::Final("this server has no audit log directory".to_owned());
+                    || Failure::Permanent("this server has no audit log directory".to_owned());
                 let (folder, room) = (self.folder.get().ok_or_else(nowhere)?.clone(), *room);
                 spawn_blocking(move || files::append(&folder, room, &lines))
             }
@@ -130,8 +133,8 @@ impl Auditor {
                 Ok(())
             }),
         };
-        let written = written.await.map_err(|error| Failure::Final(error.to_string()))?;
-        written.map_err(|error| Failure::Passing(error.to_string()))
+        let written = written.await.map_err(|error| Failure::Permanent(error.to_string()))?;
+        written.map_err(|error| Failure::Transient(error.to_string()))
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, Take};
 use tokio::task::spawn_blocking;
 
 /// Read chunk size.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Log retention limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,25 +30,25 @@ pub(super) struct RetentionLimits {
 pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
     let files = spawn_blocking(move || open_all(&folder)).await??;
     let pieces = |(file, bytes): (File, u64)| {
-        stream::try_unfold(tokio::fs::File::from_std(file).take(bytes), next_piece)
+        stream::try_unfold(tokio::fs::File::from_std(file).take(bytes), next_chunk)
     };
     Ok(stream::iter(files).map(pieces).map(Ok::<_, io::Error>).try_flatten().boxed())
 }
 
 /// Appends either all of the lines or none.
-pub(super) fn append(folder: &Path, room: RetentionLimits, lines: &[Bytes]) -> io::Result<()> {
+pub(super) fn append(folder: &Path, retention: RetentionLimits, lines: &[Bytes]) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut text = lines.join(&b'\n');
     text.push(b'\n');
     let numbers = numbers(folder)?;
     let mut number = numbers.last().copied().unwrap_or(1);
     let (mut file, mut bytes) = open(folder, number)?;
-    if bytes > 0 && bytes.saturating_add(text.len() as u64) > room.file_bytes {
+    if bytes > 0 && bytes.saturating_add(text.len() as u64) > retention.file_bytes {
         number = number.saturating_add(1);
         (file, bytes) = open(folder, number)?;
     }
     // Delete before writing, to free space on a full disk.
-    for old in numbers.into_iter().filter(|old| number.saturating_sub(*old) > room.backups) {
+    for old in numbers.into_iter().filter(|old| number.saturating_sub(*old) > retention.backups) {
         fs::remove_file(path(folder, old))?;
     }
     // A partial line would corrupt the next one. If truncation fails too, `open` terminates the line.
@@ -72,10 +72,10 @@ fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
 
 /// Opens all log files and returns their lengths. Open files stay readable even if rotation deletes them.
 fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
-    let numbers = unless_gone(numbers(folder))?.unwrap_or_default();
+    let numbers = ignore_not_found(numbers(folder))?.unwrap_or_default();
     let mut files = Vec::new();
     for number in numbers {
-        if let Some(file) = unless_gone(File::open(path(folder, number)))? {
+        if let Some(file) = ignore_not_found(File::open(path(folder, number)))? {
             let bytes = file.metadata()?.len();
             files.push((file, bytes));
         }
@@ -83,15 +83,15 @@ fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
     Ok(files)
 }
 
-async fn next_piece(
+async fn next_chunk(
     mut file: Take<tokio::fs::File>,
 ) -> io::Result<Option<(Bytes, Take<tokio::fs::File>)>> {
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let mut piece = Vec::with_capacity(CHUNK_BYTES);
     let bytes = file.read_buf(&mut piece).await?;
     Ok((bytes > 0).then(|| (piece.into(), file)))
 }
 
-fn unless_gone<Found>(found: io::Result<Found>) -> io::Result<Option<Found>> {
+fn ignore_not_found<Found>(found: io::Result<Found>) -> io::Result<Option<Found>> {
     match found {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         found => found.map(Some),

@@ -8,7 +8,7 @@ use crate::request_info::Object;
 /// Larger objects are omitted, because a few of them would fill a queue.
 pub(super) const OBJECT_BYTES: usize = 256 * 1024;
 /// Placeholder for a redacted token.
-const HIDDEN: &str = "[redacted]";
+const REDACTED: &str = "[redacted]";
 
 /// Options for recording the objects of one request.
 #[derive(Debug, Clone, Copy)]
@@ -28,7 +28,7 @@ impl ObjectRedaction {
     /// Returns the redacted object, or `None` if it is too large.
     pub(super) fn keep(self, mut object: Value) -> Option<Value> {
         if self.have_tokens {
-            hide_tokens(&mut object);
+            redact_tokens(&mut object);
         }
         if self.omit_managed_fields {
             omit_managed_fields(&mut object);
@@ -62,7 +62,7 @@ fn names(object: &Object) -> (&str, &str, &str) {
 
 /// Redacts tokens at any depth, since a Table nests its objects. Also drops annotations and messages: `kubectl apply` copies the object
 /// into an annotation, and an error may quote it.
-fn hide_tokens(object: &mut Value) {
+fn redact_tokens(object: &mut Value) {
     let mut waiting = vec![object];
     while let Some(value) = waiting.pop() {
         match value {
@@ -70,7 +70,7 @@ fn hide_tokens(object: &mut Value) {
             Value::Object(fields) => {
                 fields.retain(|name, _| !matches!(name.as_str(), "annotations" | "message"));
                 if let Some(token) = fields.get_mut("token") {
-                    *token = HIDDEN.into();
+                    *token = REDACTED.into();
                 }
                 waiting.extend(fields.values_mut());
             }

@@ -26,18 +26,18 @@ pub(super) struct Queue {
     waiting: VecDeque<(Arc<Sink>, Bytes)>,
     bytes: usize,
     /// Whether a task is draining the queue.
-    is_served: bool,
+    is_draining: bool,
     /// Events dropped since the server started.
     dropped: u64,
     /// The drop count last reported in an audit event.
-    mentioned: u64,
+    annotated_drops: u64,
     /// The drop count last reported in the machine log.
-    said: u64,
+    logged_drops: u64,
 }
 
 impl Sink {
     /// Returns the index of the sink's queue.
-    pub(super) fn place(&self) -> usize {
+    pub(super) fn queue_index(&self) -> usize {
         match self {
             Self::File(_) => 0,
             Self::Webhook(_) => 1,
@@ -77,20 +77,20 @@ impl Queue {
             self.count_dropped(sink, 1);
             return false;
         }
-        if self.mentioned < self.dropped {
+        if self.annotated_drops < self.dropped {
             let mut event = event.clone();
             event["annotations"]["podium.dev/dropped"] = self.dropped.to_string().into();
-            (text, self.mentioned) = (line(&event), self.dropped);
+            (text, self.annotated_drops) = (line(&event), self.dropped);
         }
         self.bytes += text.len();
         self.waiting.push_back((Arc::clone(sink), text));
-        !std::mem::replace(&mut self.is_served, true)
+        !std::mem::replace(&mut self.is_draining, true)
     }
 
     /// Takes the next batch for a single sink. On `None`, the drain task must exit.
     pub(super) fn take(&mut self) -> Option<(Arc<Sink>, Vec<Bytes>)> {
         let Some((sink, first)) = self.waiting.pop_front() else {
-            (self.is_served, self.waiting) = (false, VecDeque::new());
+            (self.is_draining, self.waiting) = (false, VecDeque::new());
             return None;
         };
         let (mut bytes, mut batch) = (first.len(), vec![first]);
@@ -108,8 +108,8 @@ impl Queue {
     /// Counts dropped events. The total is logged whenever it doubles, and annotated on the next queued event.
     pub(super) fn count_dropped(&mut self, sink: &Sink, events: usize) {
         self.dropped = self.dropped.saturating_add(events as u64);
-        if self.dropped >= self.said.saturating_mul(2) {
-            self.said = self.dropped;
+        if self.dropped >= self.logged_drops.saturating_mul(2) {
+            self.logged_drops = self.dropped;
             tracing::warn!(sink = sink.name(), so_far = self.dropped, "audit events are dropped");
         }
     }

@@ -74,7 +74,7 @@ impl Administrators {
 
     /// Returns an epoch that changes with each revocation, or `None` before the first.
     #[must_use]
-    pub fn era(&self) -> Option<String> {
+    pub fn revocation_epoch(&self) -> Option<String> {
         (!self.revoked.is_empty()).then(|| self.revoked.len().to_string())
     }
 
@@ -82,19 +82,23 @@ impl Administrators {
     ///
     /// # Errors
     /// Fails if the new key or the caller's key is revoked.
-    pub fn admit(&mut self, key: &AdminKey, asker: Option<&AdminKey>) -> Result<(), AdminKeyError> {
-        if asker.is_some_and(|asker| self.is_revoked(asker)) {
+    pub fn admit(
+        &mut self,
+        key: &AdminKey,
+        caller: Option<&AdminKey>,
+    ) -> Result<(), AdminKeyError> {
+        if caller.is_some_and(|caller| self.is_revoked(caller)) {
             return Err(AdminKeyError::Unknown);
         }
         if self.is_revoked(key) {
             return Err(AdminKeyError::Revoked);
         }
-        let (new, own) = (identity(&key.0), asker.map(|it| identity(&it.0)));
+        let (new, own) = (identity(&key.0), caller.map(|it| identity(&it.0)));
         self.admitted.retain(|it| *it != new);
         if self.admitted.len() >= ADMITTED_MAX
-            && let Some(place) = self.admitted.iter().position(|it| Some(it) != own.as_ref())
+            && let Some(index) = self.admitted.iter().position(|it| Some(it) != own.as_ref())
         {
-            self.admitted.remove(place);
+            self.admitted.remove(index);
         }
         self.admitted.push(new);
         Ok(())
@@ -106,13 +110,13 @@ impl Administrators {
     /// Fails if the caller's key is not an admin key.
     pub fn keep_only(
         &mut self,
-        asker: &AdminKey,
+        caller: &AdminKey,
         configured: &AdminKey,
     ) -> Result<(), AdminKeyError> {
-        if !self.include(asker, configured) {
+        if !self.include(caller, configured) {
             return Err(AdminKeyError::Unknown);
         }
-        let own = identity(&asker.0);
+        let own = identity(&caller.0);
         let all = self.fingerprints(configured);
         self.revoked.extend(all.into_iter().filter(|it| *it != own));
         self.admitted = vec![own];
@@ -134,7 +138,7 @@ mod tests {
         for new in [1, 2] {
             all.admit(&key(new), Some(&configured)).expect("admitted");
         }
-        assert_eq!((all.fingerprints(&configured).len(), all.era()), (3, None));
+        assert_eq!((all.fingerprints(&configured).len(), all.revocation_epoch()), (3, None));
         assert_eq!(all.keep_only(&key(3), &configured), Err(AdminKeyError::Unknown));
         all.keep_only(&key(1), &configured).expect("it counts");
         assert_eq!(all.keep_only(&key(2), &configured), Err(AdminKeyError::Unknown));

@@ -84,7 +84,7 @@ fn roots(state: &View) -> Option<Vec<Vec<u8>>> {
 
 /// Returns true if a currently trusted root signed the certificate. Always true if the store has no CA, because the server then uses a
 /// fixed one.
-pub(crate) fn is_vouched_for(leaf: &CertificateDer<'_>, state: &View) -> bool {
+pub(crate) fn is_signed_by_trusted_ca(leaf: &CertificateDer<'_>, state: &View) -> bool {
     let Some(roots) = roots(state) else { return true };
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
     roots.iter().filter_map(|der| X509Certificate::from_der(der).ok()).any(|(_, root)| {
@@ -134,7 +134,7 @@ enum Trust {
     /// A single fixed CA.
     Fixed(Arc<dyn ClientCertVerifier>),
     /// The CA and admin keys in the store at handshake time.
-    OnRecord(Arc<dyn StoreHandle>),
+    Stored(Arc<dyn StoreHandle>),
 }
 
 impl std::fmt::Debug for Trust {
@@ -164,7 +164,7 @@ impl ClientVerifier {
         admin: AdminKey,
         provider: Arc<CryptoProvider>,
     ) -> Arc<Self> {
-        Arc::new(Self { trust: Trust::OnRecord(store), admin, provider })
+        Arc::new(Self { trust: Trust::Stored(store), admin, provider })
     }
 }
 
@@ -202,7 +202,7 @@ impl ClientCertVerifier for ClientVerifier {
                 return Ok(ClientCertVerified::assertion());
             }
             Trust::Fixed(cluster) => Arc::clone(cluster),
-            Trust::OnRecord(store) => {
+            Trust::Stored(store) => {
                 let state = store.local();
                 let counts = |key| Administrators::of(&state).include(&key, &self.admin);
                 if AdminKey::of(end_entity).is_some_and(counts) {

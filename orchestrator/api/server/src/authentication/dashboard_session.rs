@@ -18,12 +18,12 @@ pub(crate) const DEFAULT_SECONDS: u32 = 3600;
 pub(crate) const SECONDS_MAX: u32 = 12 * 3600;
 
 /// Explicit JWT type, which prevents confusion with other tokens (RFC 8725, 3.11).
-const FORM: &str = "podium-pass+jwt";
+const TOKEN_TYPE: &str = "podium-pass+jwt";
 /// User extra that holds the session's expiry. It appears in the audit log.
-const ENDS: &str = "podium.dev/pass-ends";
+const EXPIRY_EXTRA: &str = "podium.dev/pass-ends";
 
 /// Group, resource and subresource of everything that the dashboard shows.
-const SHOWN: [(&str, &str, &str); 17] = [
+const READABLE_RESOURCES: [(&str, &str, &str); 17] = [
     ("", "events", ""),
     ("", "namespaces", ""),
     ("", "nodes", ""),
@@ -54,26 +54,26 @@ struct SessionToken {
 }
 
 /// Issues a session token that expires at `exp`.
-pub(crate) fn give(keys: &Keys, user: &User, exp: i64) -> Result<String, KeyError> {
+pub(crate) fn issue(keys: &Keys, user: &User, exp: i64) -> Result<String, KeyError> {
     let User { name, groups, uid, .. } = user.clone();
-    keys.sign_as(FORM, &SessionToken { user: name, groups, uid, exp })
+    keys.sign_as(TOKEN_TYPE, &SessionToken { user: name, groups, uid, exp })
 }
 
 /// Returns the token's user, or `None` if the token is invalid or expired.
-pub(crate) fn open(keys: &Keys, text: &str, now: i64) -> Option<User> {
-    let SessionToken { user, groups, uid, exp } = keys.open_as(FORM, text)?;
-    let extra = BTreeMap::from([(ENDS.to_owned(), vec![exp.to_string()])]);
+pub(crate) fn verify(keys: &Keys, text: &str, now: i64) -> Option<User> {
+    let SessionToken { user, groups, uid, exp } = keys.verify_as(TOKEN_TYPE, text)?;
+    let extra = BTreeMap::from([(EXPIRY_EXTRA.to_owned(), vec![exp.to_string()])]);
     (now < exp).then(|| User { uid, extra, ..User::of(user, groups) })
 }
 
 /// Returns the expiry of the user's session, or `None` if the user has another kind of credential.
-pub(crate) fn end(user: &User) -> Option<i64> {
-    user.extra.get(ENDS)?.first()?.parse().ok()
+pub(crate) fn expiry(user: &User) -> Option<i64> {
+    user.extra.get(EXPIRY_EXTRA)?.first()?.parse().ok()
 }
 
 /// Returns true if a dashboard session may read this resource.
 pub(crate) fn reads(names: &GroupResource, subresource: &str) -> bool {
-    SHOWN.iter().any(|it| *it == (&*names.group, &*names.resource, subresource))
+    READABLE_RESOURCES.iter().any(|it| *it == (&*names.group, &*names.resource, subresource))
 }
 
 #[cfg(test)]
@@ -88,17 +88,17 @@ mod tests {
     #[test]
     fn session_token_expires_and_is_distinct_from_other_tokens() {
         let (keys, anna) = (keys(), User { uid: Some("7".to_owned()), ..User::admin() });
-        let pass = give(&keys, &anna, 100).expect("signed");
-        let user = open(&keys, &pass, 99).expect("it counts");
-        assert_eq!((end(&user), end(&anna)), (Some(100), None));
+        let pass = issue(&keys, &anna, 100).expect("signed");
+        let user = verify(&keys, &pass, 99).expect("it counts");
+        assert_eq!((expiry(&user), expiry(&anna)), (Some(100), None));
         assert_eq!(User { extra: BTreeMap::new(), ..user }, anna);
-        assert_eq!(open(&keys, &pass, 100), None);
-        assert_eq!(open(&self::keys(), &pass, 99), None, "another cluster's");
+        assert_eq!(verify(&keys, &pass, 100), None);
+        assert_eq!(verify(&self::keys(), &pass, 99), None, "another cluster's");
         assert_eq!(keys.open(&pass), None::<Claims>);
         let said =
             SessionToken { user: "admin".to_owned(), groups: Vec::new(), uid: None, exp: 100 };
         let other = keys.sign_as("JWT", &said).expect("signed");
-        assert_eq!(open(&keys, &other, 99), None, "the same words in another token");
+        assert_eq!(verify(&keys, &other, 99), None, "the same words in another token");
     }
 
     #[test]

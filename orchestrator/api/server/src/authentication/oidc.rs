@@ -58,7 +58,7 @@ pub(crate) enum SignInError {
 pub(crate) struct UnverifiedToken {
     pub(crate) error: SignInError,
     /// A pending key refresh that may still validate the token.
-    pub(crate) coming: Option<PendingFetch>,
+    pub(crate) pending_refresh: Option<PendingFetch>,
 }
 
 /// A successful token validation, with the provider and keys that it depends on.
@@ -76,7 +76,7 @@ pub(crate) struct OidcProviders {
     /// The issuer of service account tokens, which no provider may claim.
     cluster_issuer: String,
     /// Runtime for key fetches, which run off the thread for unauthenticated clients and survive client disconnects.
-    home: Handle,
+    runtime: Handle,
     prefix: String,
     read: DecodeCache<Vec<Arc<CachedProvider>>>,
     /// Key caches survive IdentityProvider updates, because the provider may be down at that time.
@@ -90,17 +90,17 @@ struct CachedProvider {
 
 impl From<SignInError> for UnverifiedToken {
     fn from(error: SignInError) -> Self {
-        Self { error, coming: None }
+        Self { error, pending_refresh: None }
     }
 }
 
 impl OidcProviders {
-    pub(crate) fn new(environment: Environment, cluster_issuer: String, home: Handle) -> Self {
+    pub(crate) fn new(environment: Environment, cluster_issuer: String, runtime: Handle) -> Self {
         let prefix = ObjectKey::prefix(&resources::IDENTITY_PROVIDERS, Some(""));
         Self {
             environment,
             cluster_issuer,
-            home,
+            runtime,
             prefix,
             read: DecodeCache::default(),
             caches: Mutex::default(),
@@ -108,7 +108,7 @@ impl OidcProviders {
     }
 
     /// Authenticates a token without blocking. Cheap checks run first, since any client can send a token.
-    pub(crate) fn open(&self, text: &str) -> Result<VerifiedToken, UnverifiedToken> {
+    pub(crate) fn verify(&self, text: &str) -> Result<VerifiedToken, UnverifiedToken> {
         let (state, now) =
             (self.environment.store.local(), self.environment.clock.now().wall.as_second());
         let all = self.all(&state);
@@ -121,12 +121,12 @@ impl OidcProviders {
         let known = issuers.find(|it| it.provider.is_audience(&token.claims));
         let known = known.ok_or(SignInError::Audience)?;
         let expires = provider::lifetime(&token.claims, now)?;
-        let keys = known.cache.keys(&self.environment, &self.home);
+        let keys = known.cache.keys(&self.environment, &self.runtime);
         if !keys.has_signed(&token) {
             let error = known.cache.failure().map_or(SignInError::Signature, SignInError::Keys);
             return Err(UnverifiedToken {
                 error,
-                coming: known.cache.ask(&self.environment, &self.home),
+                pending_refresh: known.cache.refresh(&self.environment, &self.runtime),
             });
         }
         let user = known.provider.user(&token.claims)?;
@@ -137,31 +137,38 @@ impl OidcProviders {
     }
 
     /// Authenticates a token, waiting for a pending key refresh if needed.
-    pub(crate) async fn open_patiently(&self, text: &str) -> Result<VerifiedToken, SignInError> {
-        match self.open(text) {
-            Err(UnverifiedToken { coming: Some(coming), .. }) => {
-                coming.arrival().await;
-                self.open(text).map_err(|unproven| unproven.error)
+    pub(crate) async fn verify_with_refresh(
+        &self,
+        text: &str,
+    ) -> Result<VerifiedToken, SignInError> {
+        match self.verify(text) {
+            Err(UnverifiedToken { pending_refresh: Some(pending_refresh), .. }) => {
+                pending_refresh.wait().await;
+                self.verify(text).map_err(|unproven| unproven.error)
             }
             opened => opened.map_err(|unproven| unproven.error),
         }
     }
 
     /// Returns true if an earlier validation still holds. Otherwise the token must be validated again.
-    pub(crate) fn holds(&self, pass: &VerifiedToken) -> bool {
+    pub(crate) fn is_still_valid(&self, pass: &VerifiedToken) -> bool {
         let state = self.environment.store.local();
         self.environment.clock.now().wall.as_second() < pass.expires
             && self.all(&state).iter().any(|known| Arc::ptr_eq(known, &pass.provider))
-            && Arc::ptr_eq(&pass.provider.cache.keys(&self.environment, &self.home), &pass.keys)
+            && Arc::ptr_eq(&pass.provider.cache.keys(&self.environment, &self.runtime), &pass.keys)
             && !is_a_person(&pass.user, &state)
     }
 
     /// Returns all providers, sorted by name.
     fn all(&self, state: &View) -> Arc<Vec<Arc<CachedProvider>>> {
-        self.read.recall(&self.prefix, || state.range(&self.prefix), |records| self.know(records))
+        self.read.get_or_parse(
+            &self.prefix,
+            || state.range(&self.prefix),
+            |records| self.load(records),
+        )
     }
 
-    fn know(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
+    fn load(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *caches);
         let mut all = Vec::new();

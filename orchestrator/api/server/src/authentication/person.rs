@@ -17,8 +17,8 @@ pub const PEOPLE: &str = "podium:people";
 /// Returns false if the user has been deleted or revoked. Users that depend on no record are always valid.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
-    if has_administrators_pass(user) {
-        return user.uid == Administrators::of(state).era();
+    if has_admin_session(user) {
+        return user.uid == Administrators::of(state).revocation_epoch();
     }
     if !user.is_in(PEOPLE) {
         return true;
@@ -31,22 +31,22 @@ pub fn is_on_record(user: &User, state: &View) -> bool {
 
 /// Returns the store key of the record that can revoke this user, if any.
 pub(crate) fn record_of(user: &User) -> Option<String> {
-    if has_administrators_pass(user) {
+    if has_admin_session(user) {
         return Some(admin_keys::KEY.to_owned());
     }
     user.is_in(PEOPLE).then(|| storage_key(&user.name))
 }
 
 /// Returns the identity for a new dashboard session. An admin session is not tied to one key, so any key revocation invalidates it.
-pub(crate) fn for_pass(user: &User, state: &View) -> User {
+pub(crate) fn for_dashboard_session(user: &User, state: &View) -> User {
     match user.is_in(MASTERS) {
-        true => User { uid: Administrators::of(state).era(), ..user.clone() },
+        true => User { uid: Administrators::of(state).revocation_epoch(), ..user.clone() },
         false => user.clone(),
     }
 }
 
-fn has_administrators_pass(user: &User) -> bool {
-    user.is_in(MASTERS) && dashboard_session::end(user).is_some()
+fn has_admin_session(user: &User) -> bool {
+    user.is_in(MASTERS) && dashboard_session::expiry(user).is_some()
 }
 
 /// Returns the store key of a Person.

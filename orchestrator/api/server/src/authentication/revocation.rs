@@ -46,7 +46,7 @@ impl RevocationWatcher {
     }
 
     /// Notifies all connections of key changes, so that they share one store watch. Never returns.
-    pub(crate) async fn follow(self: Arc<Self>) {
+    pub(crate) async fn watch_keys(self: Arc<Self>) {
         let store = &self.store;
         loop {
             let seen = store.local().revision();
@@ -57,7 +57,7 @@ impl RevocationWatcher {
     }
 
     /// Returns the user and credential for a handshake's certificate chain, or `None` if it is no longer valid.
-    pub(crate) fn give(
+    pub(crate) fn authenticate(
         &self,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Option<(User, ConnectionCredential)> {
@@ -74,7 +74,7 @@ impl RevocationWatcher {
             return Some((User::admin(), ConnectionCredential::Key(key)));
         }
         let warrant = ConnectionCredential::Certificate(leaf.clone().into_owned());
-        (!administrators.is_revoked(&key) && self.holds(&warrant))
+        (!administrators.is_revoked(&key) && self.is_valid(&warrant))
             .then(|| (user_of(chain, &self.configured), warrant))
     }
 
@@ -84,22 +84,22 @@ impl RevocationWatcher {
     }
 
     /// Completes when the credential is revoked.
-    pub(crate) async fn ended(
+    pub(crate) async fn revoked(
         self: Arc<Self>,
         warrant: Arc<ConnectionCredential>,
         mut changes: watch::Receiver<()>,
     ) {
-        while changes.changed().await.is_ok() && self.holds(&warrant) {}
+        while changes.changed().await.is_ok() && self.is_valid(&warrant) {}
     }
 
-    fn holds(&self, warrant: &ConnectionCredential) -> bool {
+    fn is_valid(&self, warrant: &ConnectionCredential) -> bool {
         let state = self.store.local();
         match warrant {
             ConnectionCredential::Key(key) => {
                 Administrators::of(&state).include(key, &self.configured)
             }
             ConnectionCredential::Certificate(leaf) => {
-                client_certificate::is_vouched_for(leaf, &state)
+                client_certificate::is_signed_by_trusted_ca(leaf, &state)
             }
             ConnectionCredential::Tokens(None) => true,
             ConnectionCredential::Tokens(Some(signer)) => {

@@ -36,7 +36,7 @@ pub const SECONDS_MAX: i64 = 365 * 24 * 3600;
 
 /// Returns true if the cluster has signing keys. Only clusters that predate token support lack them.
 #[must_use]
-pub fn are_given(state: &View) -> bool {
+pub fn are_enabled(state: &View) -> bool {
     state.get(KEY).is_some()
 }
 
@@ -44,7 +44,7 @@ pub fn are_given(state: &View) -> bool {
 ///
 /// # Errors
 /// Fails if the random number generator fails.
-pub fn beginning(id: TransactionId) -> Result<Transaction, KeyError> {
+pub fn initial_keys(id: TransactionId) -> Result<Transaction, KeyError> {
     let value = Keys::make()?.into();
     let operations = vec![Operation::Put { key: KEY.into(), value }];
     Ok(Transaction { id, guards: vec![Guard::Absent(KEY.into())], operations })

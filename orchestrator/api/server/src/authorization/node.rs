@@ -62,96 +62,96 @@ pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<
 }
 
 /// Authorizes a node's request. The error is a human-readable reason, or empty.
-pub(super) fn may(
+pub(super) fn authorize(
     node: &str,
     verb: &str,
-    asked: NodeRequest<'_>,
+    request: NodeRequest<'_>,
     state: &View,
 ) -> Result<(), String> {
     let reads = matches!(verb, "get" | "list" | "watch");
     let changes = matches!(verb, "update" | "patch");
     let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
     // Console logs and the proxy subresource are for users only.
-    let is_object = matches!(asked.subresource, "" | "status");
-    let resource = asked.resource.stored_as();
+    let is_object = matches!(request.subresource, "" | "status");
+    let resource = request.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
-        return match changes && asked.name != node {
+        return match changes && request.name != node {
             true => Err(format!("node '{node}' may only change its own")),
             false => only(is_object && (reads || changes)),
         };
     }
     if *resource == resources::SERVICE_ACCOUNTS {
         // The bound pod is in the request body, so admission checks it.
-        let token = (asked.subresource, verb) == ("token", "create");
-        return only(token || (asked.subresource.is_empty() && reads));
+        let token = (request.subresource, verb) == ("token", "create");
+        return only(token || (request.subresource.is_empty() && reads));
     }
     if CLUSTER_WIDE.contains(resource) {
         return only(is_object && reads);
     }
-    if *resource == resources::LEASES && asked.namespace == namespace::NODE_LEASES {
+    if *resource == resources::LEASES && request.namespace == namespace::NODE_LEASES {
         return match verb {
             // The name is in the request body, so admission checks it.
             "create" => Ok(()),
-            _ if asked.name == node => only(reads || changes || verb == "delete"),
+            _ if request.name == node => only(reads || changes || verb == "delete"),
             _ => Err("can only access node lease with the same name as the requesting node".into()),
         };
     }
     if *resource == resources::EVENTS {
         return match verb {
             // A node reads an Event before incrementing its count.
-            "get" => read_event(node, asked, state),
+            "get" => read_event(node, request, state),
             _ => only(verb == "create" || changes),
         };
     }
     if *resource == resources::PODS {
-        return match (asked.subresource, verb) {
-            ("" | "status", "get") => read_bound(node, asked, state),
-            ("", "list" | "watch") => select_bound(node, asked),
+        return match (request.subresource, verb) {
+            ("" | "status", "get") => read_bound(node, request, state),
+            ("", "list" | "watch") => select_bound(node, request),
             ("", "delete") | ("status", "update" | "patch") => Ok(()),
             _ => Err(String::new()),
         };
     }
     if *resource == resources::ALLOTMENTS {
-        return match (asked.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => read_bound(node, asked, state),
+        return match (request.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_bound(node, request, state),
             _ => Err(String::new()),
         };
     }
     if *resource == resources::REPLICATED_VOLUMES {
-        return match (asked.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => read_copied(node, asked, state),
+        return match (request.subresource, verb) {
+            ("", "get") | ("status", "update" | "patch") => read_copied(node, request, state),
             _ => Err(String::new()),
         };
     }
     if *resource == resources::POD_CERTIFICATE_REQUESTS {
-        return match (asked.subresource, verb) {
+        return match (request.subresource, verb) {
             // The pod is in the request body, so admission checks it.
             ("", "create") => Ok(()),
-            ("", "get") => read_bound(node, asked, state),
-            ("", "list" | "watch") => select_bound(node, asked),
+            ("", "get") => read_bound(node, request, state),
+            ("", "list" | "watch") => select_bound(node, request),
             _ => Err(String::new()),
         };
     }
     let referred = match References::may_include(resource) {
-        true => read_reference(node, reads, asked, state),
+        true => read_reference(node, reads, request, state),
         false => Err(String::new()),
     };
-    referred.or_else(|why| storage::allows(node, verb, asked, state).then_some(()).ok_or(why))
+    referred.or_else(|why| storage::allows(node, verb, request, state).then_some(()).ok_or(why))
 }
 
 /// Allows reading a single named object while a pod on the node references it.
 fn read_reference(
     node: &str,
     reads: bool,
-    asked: NodeRequest<'_>,
+    request: NodeRequest<'_>,
     state: &View,
 ) -> Result<(), String> {
     if !reads {
         return Err("can only read resources of this type".into());
     }
-    match single(asked).as_deref() {
+    match single(request).as_deref() {
         None => Err("can only read single resources of this type, by their names".into()),
-        Some(name) if refers(node, NodeRequest { name, ..asked }, state) => Ok(()),
+        Some(name) if refers(node, NodeRequest { name, ..request }, state) => Ok(()),
         Some(_) => Err(unrelated(node)),
     }
 }
@@ -161,24 +161,24 @@ fn unrelated(node: &str) -> String {
 }
 
 /// Returns the name of the single requested object, from the path or, as in watches, from the field selector.
-fn single(asked: NodeRequest<'_>) -> Option<String> {
-    if !asked.name.is_empty() {
-        return Some(asked.name.to_owned());
+fn single(request: NodeRequest<'_>) -> Option<String> {
+    if !request.name.is_empty() {
+        return Some(request.name.to_owned());
     }
-    let selector = FieldSelector::parse(asked.resource, asked.fields).ok()?;
+    let selector = FieldSelector::parse(request.resource, request.fields).ok()?;
     let name = selector.exact("metadata.name").filter(|name| !name.is_empty())?;
-    (!asked.namespace.is_empty()).then(|| name.to_owned())
+    (!request.namespace.is_empty()).then(|| name.to_owned())
 }
 
 /// Allows reading a pod, PodCertificateRequest or Allotment that is bound to the node.
-fn read_bound(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
-    let key = ObjectKey::new(asked.resource.stored_as().clone(), asked.namespace, asked.name);
+fn read_bound(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(request.resource.stored_as().clone(), request.namespace, request.name);
     is_own(node, &key, state)
 }
 
 /// Allows reading a ReplicatedVolume that has a replica on the node or does not exist.
-fn read_copied(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
-    let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", asked.name);
+fn read_copied(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let volume: Value = serde_json::from_slice(&record.value).unwrap_or_default();
     if has_copy_on(&volume, node) { Ok(()) } else { Err(unrelated(node)) }
@@ -198,8 +198,8 @@ fn is_on(node: &str, stored: &[u8]) -> bool {
 }
 
 /// Allows reading Events about the node or its pods. This includes deleted pods, whose Events on the node came from the node itself.
-fn read_event(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), String> {
-    let key = ObjectKey::new(resources::EVENTS, asked.namespace, asked.name);
+fn read_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::EVENTS, request.namespace, request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let event: Value = serde_json::from_slice(&record.value).unwrap_or_default();
     let about = |field| object::str_at(&event, &["involvedObject", field]).unwrap_or_default();
@@ -212,21 +212,21 @@ fn read_event(node: &str, asked: NodeRequest<'_>, state: &View) -> Result<(), St
     }
 }
 
-fn select_bound(node: &str, asked: NodeRequest<'_>) -> Result<(), String> {
-    let selector = FieldSelector::parse(asked.resource, asked.fields);
+fn select_bound(node: &str, request: NodeRequest<'_>) -> Result<(), String> {
+    let selector = FieldSelector::parse(request.resource, request.fields);
     if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
         return Ok(());
     }
-    let what = &asked.resource.names.resource;
+    let what = &request.resource.names.resource;
     Err(format!("can only list/watch {what} with the field selector spec.nodeName={node}"))
 }
 
 /// Whether a pod on the node names the ConfigMap or Secret.
-fn refers(node: &str, asked: NodeRequest<'_>, state: &View) -> bool {
-    let prefix = ObjectKey::prefix(&resources::PODS, Some(asked.namespace));
+fn refers(node: &str, request: NodeRequest<'_>, state: &View) -> bool {
+    let prefix = ObjectKey::prefix(&resources::PODS, Some(request.namespace));
     state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
-        References::of(&pod["spec"]).include(asked.resource.stored_as(), asked.name)
+        References::of(&pod["spec"]).include(request.resource.stored_as(), request.name)
     })
 }
 
@@ -292,8 +292,8 @@ mod tests {
             "Lease" => namespace::NODE_LEASES,
             _ => "default",
         };
-        let asked = NodeRequest { resource: of(kind), subresource, namespace, name, fields };
-        may(node, verb, asked, &state())
+        let request = NodeRequest { resource: of(kind), subresource, namespace, name, fields };
+        authorize(node, verb, request, &state())
     }
 
     fn ask(verb: &str, kind: &str, path: &str) -> bool {
@@ -317,8 +317,8 @@ mod tests {
             }
             let (resource, subresource, name) = (of("Secret"), "", "");
             let (namespace, fields) = ("", "metadata.name=key,metadata.namespace=default");
-            let asked = NodeRequest { resource, subresource, namespace, name, fields };
-            assert!(may("n1", verb, asked, &state()).is_err(), "in all namespaces");
+            let request = NodeRequest { resource, subresource, namespace, name, fields };
+            assert!(authorize("n1", verb, request, &state()).is_err(), "in all namespaces");
         }
         for verb in ["create", "update", "patch", "delete"] {
             assert!(!ask(verb, "Secret", "key"));

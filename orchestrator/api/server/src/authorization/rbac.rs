@@ -77,7 +77,7 @@ struct StoredBinding {
 }
 
 /// A view with only the default roles, used until a leader has created them.
-static BEGINNING: LazyLock<View> = LazyLock::new(|| {
+static BOOTSTRAP_VIEW: LazyLock<View> = LazyLock::new(|| {
     let put = |(key, object): (ObjectKey, Value)| Operation::Put {
         key: key.storage_key().into(),
         value: canonical::encode(&object).into(),
@@ -96,7 +96,7 @@ impl RbacAuthorizer {
         let Attributes { user, verb, subject, fields } = request;
         match subject {
             Subject::Path(path) => {
-                self.look(user, "", state, |rule| rule::allows_path(rule, verb, path))
+                self.evaluate(user, "", state, |rule| rule::allows_path(rule, verb, path))
             }
             Subject::Object { resource, subresource, namespace, name } => {
                 // A field selector on the name makes this a request for that single object.
@@ -107,12 +107,12 @@ impl RbacAuthorizer {
                 let (group, plural) = (&*resource.names.group, &*resource.names.resource);
                 let name = selected.unwrap_or(name);
                 let deed = ResourceAccess { verb, group, resource: plural, subresource, name };
-                self.look(user, namespace, state, |rule| rule::allows(rule, deed))
+                self.evaluate(user, namespace, state, |rule| rule::allows(rule, deed))
             }
         }
     }
 
-    fn look(
+    fn evaluate(
         &self,
         user: &User,
         namespace: &str,
@@ -158,7 +158,7 @@ impl RbacAuthorizer {
 
     /// Returns the rules of the role that a binding references, or `None` if it does not exist. An empty namespace means cluster scope.
     #[must_use]
-    pub fn rules_behind(
+    pub fn rules_for_role_ref(
         &self,
         role: &RoleRef,
         namespace: &str,
@@ -176,11 +176,12 @@ impl RbacAuthorizer {
         mut will_do: impl FnMut(&RoleKey, Option<&[PolicyRule]>) -> bool,
     ) -> bool {
         let bindings = ObjectKey::prefix(&resources::CLUSTER_ROLE_BINDINGS, Some(""));
-        let state = if state.range(&bindings).next().is_some() { state } else { &BEGINNING };
+        let state = if state.range(&bindings).next().is_some() { state } else { &BOOTSTRAP_VIEW };
         let in_namespace = || ObjectKey::prefix(&resources::ROLE_BINDINGS, Some(namespace));
         let places = [Some(bindings), (!namespace.is_empty()).then(in_namespace)];
         for place in places.into_iter().flatten() {
-            let bindings = self.bindings.recall(&place, || state.range(&place), Bindings::read);
+            let bindings =
+                self.bindings.get_or_parse(&place, || state.range(&place), Bindings::read);
             for role in bindings.of(user) {
                 let rules = self.rules_at(&role.stored, state);
                 if will_do(role, rules.as_ref().map(|rules| rules.as_slice())) {
@@ -193,7 +194,7 @@ impl RbacAuthorizer {
 
     fn rules_at(&self, role: &str, state: &View) -> Option<Arc<Vec<PolicyRule>>> {
         let record = state.get(role)?;
-        Some(self.rules.recall(
+        Some(self.rules.get_or_parse(
             role,
             || iter::once(record),
             |records| {

@@ -22,7 +22,7 @@ impl Authorizer for ClusterAuthorizer {
 
     fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
         let all = || vec!["*".to_owned()];
-        if may_everything(user) {
+        if is_superuser(user) {
             let on_objects = ResourceRule {
                 verbs: all(),
                 api_groups: all(),
@@ -63,7 +63,7 @@ impl Authorizer for ClusterAuthorizer {
 
 impl ClusterAuthorizer {
     fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
-        if may_everything(request.user) {
+        if is_superuser(request.user) {
             return Decision::Allow;
         }
         let reason = match decide_for_node(request, state) {
@@ -98,14 +98,14 @@ fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
         return Some(Verdict::Unknown(reason));
     }
     let asked = NodeRequest { resource, subresource, namespace, name, fields: request.fields };
-    Some(match node::may(node, request.verb, asked, state) {
+    Some(match node::authorize(node, request.verb, asked, state) {
         Ok(()) => Verdict::Allowed,
         Err(reason) => Verdict::Refused(reason),
     })
 }
 
 /// Returns true for superusers, whose permissions do not depend on any object.
-pub(crate) fn may_everything(user: &User) -> bool {
+pub(crate) fn is_superuser(user: &User) -> bool {
     user.is_in(MASTERS) || user.is_in(INTERNAL)
 }
 

@@ -46,7 +46,7 @@ pub const FRONT_PROXY: &str = "front-proxy-client";
 pub const FRONT_PROXY_AUTHORITY: &str = "/podium/front-proxy";
 
 /// Delay after a failed write. The store does not recover any faster.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Front-proxy credentials, which make aggregated servers trust this server's identity headers.
 pub trait FrontProxy: Send + Sync {
@@ -68,7 +68,7 @@ pub struct Aggregator {
     catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
     /// Per-namespace limit on autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
-    inquiries: KeyedSemaphore<8>,
+    metric_queries: KeyedSemaphore<8>,
 }
 
 impl Aggregator {
@@ -81,14 +81,14 @@ impl Aggregator {
             registrations: DecodeCache::default(),
             catalogues: Mutex::default(),
             connections: proxy::Connections::new(),
-            inquiries: KeyedSemaphore::default(),
+            metric_queries: KeyedSemaphore::default(),
         })
     }
 
     /// Monitors all registered servers. Never returns.
     pub async fn run(self: Arc<Self>, front: Arc<dyn FrontProxy>) {
         let front = self.front.get_or_init(|| front);
-        tokio::join!(self.attend_all(), self.keep_fixtures(&**front));
+        tokio::join!(self.monitor_all(), self.keep_fixtures(&**front));
     }
 
     /// Returns the aggregated server, if any, for a resource path or OpenAPI path.
@@ -105,7 +105,7 @@ impl Aggregator {
         let view = self.pipeline.store().local();
         let record = view.get(&api_service::key(group, version).storage_key())?;
         // A version that contains a dot could form the name of a different APIService.
-        self.read(record).filter(|it| it.is_in_force() && it.group == group)
+        self.read(record).filter(|it| it.is_active() && it.group == group)
     }
 
     /// Returns all Service-backed APIServices, sorted by name.
@@ -115,7 +115,11 @@ impl Aggregator {
 
     fn read(&self, record: &Arc<Record>) -> Option<Arc<Registration>> {
         let read = |_: &[Arc<Record>]| Registration::read(record).map(Arc::new);
-        Option::clone(&self.registrations.recall(&record.key, || std::iter::once(record), read))
+        Option::clone(&self.registrations.get_or_parse(
+            &record.key,
+            || std::iter::once(record),
+            read,
+        ))
     }
 
     fn catalogues(&self) -> MutexGuard<'_, BTreeMap<String, DiscoveryCache>> {
@@ -129,7 +133,7 @@ impl Aggregator {
 
 impl Registration {
     /// Returns true if requests go to this server. Podium's built-in implementation serves until the server is available.
-    fn is_in_force(&self) -> bool {
+    fn is_active(&self) -> bool {
         self.is_available || self.group != REPLACEABLE
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn end(
     if let Ok(id) = HeaderValue::from_str(witness.id()) {
         reply.headers_mut().insert("audit-id", id);
     }
-    if !witness.answered(reply.status().as_u16()) {
+    if !witness.response_started(reply.status().as_u16()) {
         return reply;
     }
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -58,7 +58,7 @@ pub(super) fn end(
     }
     if reply.headers().contains_key(CONTENT_ENCODING) {
         // Only large responses are compressed.
-        witness.miss_answer();
+        witness.discard_response();
     }
     let is_yaml = reply.headers().get(CONTENT_TYPE).is_some_and(|it| it == "application/yaml");
     reply.map(|body| AuditedBody { body, is_yaml, witness }.boxed_unsync())
@@ -82,7 +82,7 @@ impl hyper::body::Body for AuditedBody {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
         if let Some(piece) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
-            this.witness.see(piece);
+            this.witness.record_chunk(piece);
         }
         Poll::Ready(frame)
     }
@@ -99,7 +99,7 @@ impl hyper::body::Body for AuditedBody {
 impl Drop for AuditedBody {
     fn drop(&mut self) {
         let is_yaml = self.is_yaml;
-        self.witness.read_answer(|seen| match is_yaml {
+        self.witness.decode_response(|seen| match is_yaml {
             true => body::lenient_yaml(seen),
             false => serde_json::from_slice::<Value>(seen).ok(),
         });

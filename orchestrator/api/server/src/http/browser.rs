@@ -43,19 +43,19 @@ pub(super) struct Requester<'a> {
 
 impl Server {
     /// Handles one request from any client, applying the browser protections.
-    pub(super) async fn meet(
+    pub(super) async fn handle_with_browser_checks(
         &self,
         request: Request<Incoming>,
         asked: &RequestInfo,
-        asker: Requester<'_>,
+        caller: Requester<'_>,
     ) -> Reply {
-        let Requester { user, memory, .. } = asker;
-        if let Some(reply) = self.answer_at_once(&request, asker) {
+        let Requester { user, memory, .. } = caller;
+        if let Some(reply) = self.intercept(&request, caller) {
             request_body::discard(request.into_body(), user, self.clients.limits.refused_body)
                 .await;
             return reply;
         }
-        let is_fenced = is_browser(&request) && (user.is_anonymous() || !is_passed_on(&request));
+        let is_fenced = is_browser(&request) && (user.is_anonymous() || !is_proxied(&request));
         let mut reply = self.handle(request, asked, user, memory).await;
         if is_fenced {
             // Append to the pod's own policy. Browsers enforce all of them.
@@ -63,24 +63,28 @@ impl Server {
             headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         }
-        match dashboard_session::end(user) {
-            Some(end) => self.while_pass_counts(reply, user, end),
+        match dashboard_session::expiry(user) {
+            Some(end) => self.until_session_expires(reply, user, end),
             None => reply,
         }
     }
 
     /// Returns `None` if the request should go on to the API.
-    fn answer_at_once(&self, request: &Request<Incoming>, asker: Requester<'_>) -> Option<Reply> {
+    fn intercept(&self, request: &Request<Incoming>, caller: Requester<'_>) -> Option<Reply> {
         if let Some(file) = dashboard::answer(request) {
             return Some(file);
         }
-        let refusal = if asker.is_certified && is_foreign(request) {
+        let refusal = if caller.is_certified && is_cross_site(request) {
             Status::not_allowed(
                 "cross-site request rejected: another site initiated it; enter the address in the browser directly",
             )
         } else if request.uri().path() == sessions::PATH {
-            return Some(self.give_pass(request, asker).unwrap_or_else(|it| response::status(&it)));
-        } else if dashboard_session::end(asker.user).is_some() && !self.is_for_a_pass(request) {
+            return Some(
+                self.issue_session_token(request, caller)
+                    .unwrap_or_else(|it| response::status(&it)),
+            );
+        } else if dashboard_session::expiry(caller.user).is_some() && !self.session_allows(request)
+        {
             Status::not_allowed(
                 "a dashboard session can only read the resources that the dashboard shows",
             )
@@ -100,13 +104,13 @@ fn is_browser<Body>(request: &Request<Body>) -> bool {
     header(request, SITE).is_some() || agent.starts_with("Mozilla/")
 }
 
-fn is_passed_on<Body>(request: &Request<Body>) -> bool {
+fn is_proxied<Body>(request: &Request<Body>) -> bool {
     request.headers().contains_key("x-forwarded-for")
 }
 
 /// Returns true for a cross-site browser request. WebSocket libraries also send an origin, which may be arbitrary.
-fn is_foreign<Body>(request: &Request<Body>) -> bool {
-    if !is_browser(request) || is_passed_on(request) {
+fn is_cross_site<Body>(request: &Request<Body>) -> bool {
+    if !is_browser(request) || is_proxied(request) {
         return false;
     }
     if let Some(site) = header(request, SITE) {

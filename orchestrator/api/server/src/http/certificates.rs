@@ -28,8 +28,8 @@ impl Server {
         if object::deletion_timestamp(&person).is_some() {
             return Err(Status::not_found(&path.resource.names, &path.name));
         }
-        let nobody = || Status::service_unavailable("this server does not issue certificates");
-        let certifier = self.certifier.get().ok_or_else(nobody)?;
+        let unavailable = || Status::service_unavailable("this server does not issue certificates");
+        let certifier = self.certifier.get().ok_or_else(unavailable)?;
         let certificate = certifier.certify_person(&path.name, object::uid(&person), &request)?;
         Ok(response::text(201, certificate))
     }

@@ -14,16 +14,16 @@ use super::{RequestContext, Server};
 use crate::status::Status;
 
 /// Limits concurrent diagnosis runs.
-static LOOKS: Semaphore = Semaphore::const_new(2);
+static DIAGNOSIS_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Runs a diagnosis on a blocking thread. It holds its permit until done, even if the client disconnects.
-async fn aside<T: Send + 'static>(
-    look: impl FnOnce() -> Result<T, Status> + Send + 'static,
+async fn run_blocking<T: Send + 'static>(
+    diagnose: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let place = LOOKS.acquire().await.map_err(Status::internal)?;
+    let place = DIAGNOSIS_PERMITS.acquire().await.map_err(Status::internal)?;
     let taken = spawn_blocking(move || {
         let _place = place;
-        contain(crate::panics::COMPONENT, look).map_err(Status::internal)?
+        contain(crate::panics::COMPONENT, diagnose).map_err(Status::internal)?
     });
     taken.await.map_err(Status::internal)?
 }
@@ -40,12 +40,13 @@ impl Server {
         let target = path.target();
         let view = self.view(context, &target)?;
         if !path.name.is_empty() {
-            let look = self.pipeline.trouble(context.user, &target).await?;
-            let trouble = aside(look).await?;
+            let diagnose = self.pipeline.trouble(context.user, &target).await?;
+            let trouble = run_blocking(diagnose).await?;
             return Ok(view.object(200, Some(&path.resource), &trouble));
         }
-        let look = self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
-        let listing = aside(look).await?;
+        let diagnose =
+            self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
+        let listing = run_blocking(diagnose).await?;
         let more = listing.remaining.map(|more| format!("{more} more troubles are left out"));
         let mut reply = view.list(Arc::clone(&path.resource), listing);
         response::warn(&mut reply, more.as_slice());

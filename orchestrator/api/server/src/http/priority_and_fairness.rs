@@ -75,7 +75,7 @@ struct AllocatorState {
     policy: Option<Arc<Policy>>,
     last_ticket: u64,
     /// Wakers of queued requests. Dropping one wakes its request.
-    bells: BTreeMap<RequestId, oneshot::Sender<()>>,
+    wakers: BTreeMap<RequestId, oneshot::Sender<()>>,
 }
 
 /// A request's flow control classification.
@@ -95,12 +95,12 @@ struct Seat {
 
 impl FlowController {
     pub(super) fn new(seating: SeatLimits) -> Self {
-        let hall = Dispatcher::new(seating.seats, seating.patience);
+        let hall = Dispatcher::new(seating.seats, seating.min_hold);
         let books = Mutex::new(AllocatorState {
             hall,
             policy: None,
             last_ticket: 0,
-            bells: BTreeMap::new(),
+            wakers: BTreeMap::new(),
         });
         let kinds = [resources::FLOW_SCHEMAS, resources::PRIORITY_LEVELS];
         Self {
@@ -137,7 +137,7 @@ impl FlowController {
             return Classification::default();
         };
         let records = || self.prefixes.iter().flat_map(|prefix| state.range(prefix));
-        let policy = self.policy.recall("", records, Policy::read);
+        let policy = self.policy.get_or_parse("", records, Policy::read);
         let Some(schema) = policy.classify(asked) else { return Classification::default() };
         let Schema { name, uid, level, level_uid, .. } = schema;
         let uids = [uid, level_uid].map(|uid| HeaderValue::from_str(uid).ok());
@@ -146,7 +146,7 @@ impl FlowController {
         }
         let ticket = self.desk.with(|books, now| {
             if !books.policy.as_ref().is_some_and(|known| Arc::ptr_eq(known, &policy)) {
-                books.hall.follow(&policy, now);
+                books.hall.reconfigure(&policy, now);
                 books.policy = Some(Arc::clone(&policy));
             }
             books.last_ticket = books.last_ticket.saturating_add(1);
@@ -162,11 +162,11 @@ impl FlowController {
 
 impl SeatAllocator {
     /// Runs a closure under the lock, then wakes newly seated requests.
-    fn with<Done>(&self, deed: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
+    fn with<Done>(&self, action: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
         let mut books = self.books.lock().unwrap_or_else(PoisonError::into_inner);
-        let done = deed(&mut books, self.origin.elapsed());
-        let AllocatorState { hall, bells, .. } = &mut *books;
-        hall.called().for_each(|ticket| drop(bells.remove(&ticket)));
+        let done = action(&mut books, self.origin.elapsed());
+        let AllocatorState { hall, wakers, .. } = &mut *books;
+        hall.take_dispatched().for_each(|ticket| drop(wakers.remove(&ticket)));
         done
     }
 }
@@ -178,10 +178,10 @@ impl Classification {
     /// 429 if its queue is full, or it has waited too long.
     pub(super) async fn begin(&self) -> Result<(), Status> {
         let Some(seat) = &self.seat else { return Ok(()) };
-        let (level, counts, came) = (&seat.claim.level, &seat.desk.counts, Instant::now());
+        let (level, counts, arrived) = (&seat.claim.level, &seat.desk.counts, Instant::now());
         let (reason, why) = match timeout(seat.desk.seating.wait, seat.take(true)).await {
             Ok(true) => {
-                counts.began(level, came.elapsed());
+                counts.began(level, arrived.elapsed());
                 return Ok(());
             }
             Ok(false) => ("queue-full", "has no capacity for the request"),
@@ -192,7 +192,7 @@ impl Classification {
         let message = format!(
             "Too many requests, please try again later: the priority level {level:?} {why}"
         );
-        Err(Status::too_often(message, Duration::ZERO))
+        Err(Status::retry_after(message, Duration::ZERO))
     }
 
     /// Runs the request's future, holding seats for each poll.
@@ -224,7 +224,7 @@ impl Classification {
         };
         seat.leave();
         reply.map(|body| {
-            let rest = SeatedBody { body, seat: Some(seat), made: VecDeque::new() };
+            let rest = SeatedBody { body, seat: Some(seat), produced: VecDeque::new() };
             let pieces =
                 stream::unfold(rest, |mut rest| async { Some((rest.next().await?, rest)) });
             StreamBody::new(pieces).boxed_unsync()
@@ -235,18 +235,18 @@ impl Classification {
 impl Seat {
     /// Waits for seats. Returns false if a new request is rejected.
     async fn take(&self, is_new: bool) -> bool {
-        let (entry, bell) = self.desk.with(|books, now| {
+        let (entry, wakeup) = self.desk.with(|books, now| {
             let entry = books.hall.enter(&self.claim, is_new, now);
-            let bell = (entry == DispatchResult::Waiting).then(|| {
-                let (ring, bell) = oneshot::channel();
-                books.bells.insert(self.claim.ticket, ring);
-                bell
+            let wakeup = (entry == DispatchResult::Waiting).then(|| {
+                let (ring, wakeup) = oneshot::channel();
+                books.wakers.insert(self.claim.ticket, ring);
+                wakeup
             });
-            (entry, bell)
+            (entry, wakeup)
         });
-        if let Some(mut bell) = bell {
-            while timeout(self.desk.seating.patience, &mut bell).await.is_err() {
-                self.desk.with(|books, now| books.hall.call(now));
+        if let Some(mut wakeup) = wakeup {
+            while timeout(self.desk.seating.min_hold, &mut wakeup).await.is_err() {
+                self.desk.with(|books, now| books.hall.dispatch(now));
             }
         }
         if entry != DispatchResult::Refused && self.claim.width > 1 {
@@ -266,7 +266,7 @@ impl Seat {
 
     fn leave(&self) {
         self.desk.with(|books, now| {
-            books.bells.remove(&self.claim.ticket);
+            books.wakers.remove(&self.claim.ticket);
             books.hall.leave(self.claim.ticket, now);
         });
     }
@@ -286,32 +286,32 @@ struct SeatedBody {
     body: Body,
     /// `None` once the initial content has been produced.
     seat: Option<Seat>,
-    made: VecDeque<BodyFrame>,
+    produced: VecDeque<BodyFrame>,
 }
 
 impl SeatedBody {
     async fn next(&mut self) -> BodyFrame {
-        if let Some(seat) = self.seat.take_if(|_| self.made.is_empty()) {
+        if let Some(seat) = self.seat.take_if(|_| self.produced.is_empty()) {
             seat.take(false).await;
-            let has_more = poll_fn(|task| Poll::Ready(seat.working(|| self.make(task)))).await;
+            let has_more = poll_fn(|task| Poll::Ready(seat.working(|| self.produce(task)))).await;
             seat.leave();
             self.seat = has_more.then_some(seat);
         }
-        match self.made.pop_front() {
+        match self.produced.pop_front() {
             Some(piece) => piece,
             None => self.body.frame().await,
         }
     }
 
     /// Produces frames up to the unsent data limit. Returns true if more may be ready.
-    fn make(&mut self, task: &mut task::Context<'_>) -> bool {
+    fn produce(&mut self, task: &mut task::Context<'_>) -> bool {
         let mut bytes = 0;
         while bytes < UNSENT_BYTES {
             let Poll::Ready(piece) = Pin::new(&mut self.body).poll_frame(task) else {
                 return false;
             };
             let length = piece.as_ref().and_then(|it| Some(it.as_ref().ok()?.data_ref()?.len()));
-            self.made.push_back(piece);
+            self.produced.push_back(piece);
             let Some(length) = length else { return false };
             bytes += length;
         }

@@ -14,7 +14,9 @@ use crate::pipeline::Target;
 use crate::status::Status;
 
 use super::connection::clients::MemoryPermit;
-use super::connection::limits::{BODY_BYTES, BODY_WEIGHT, REFUSED_BYTES, REFUSED_STRANGER_BYTES};
+use super::connection::limits::{
+    BODY_BYTES, BODY_WEIGHT, DRAIN_BYTES, UNAUTHENTICATED_DRAIN_BYTES,
+};
 use super::content::body;
 use super::{RequestContext, Server};
 
@@ -36,8 +38,8 @@ impl Server {
         };
         let late = || Err(Status::timeout("the body of the request did not arrive in time"));
         let received = received.unwrap_or_else(|_| late()).and_then(|body| {
-            let has_room = context.memory.grow(self.weight_beside(target, &body));
-            if has_room { Ok(body) } else { Err(Status::busy()) }
+            let reserved = context.memory.grow(self.stored_object_cost(target, &body));
+            if reserved { Ok(body) } else { Err(Status::busy()) }
         });
         match &received {
             Ok(bytes) => {
@@ -51,7 +53,7 @@ impl Server {
     }
 
     /// Estimates memory beyond the body. Even a tiny patch decodes the entire object and holds it during webhook calls.
-    fn weight_beside(&self, target: &Target<'_>, body: &[u8]) -> usize {
+    fn stored_object_cost(&self, target: &Target<'_>, body: &[u8]) -> usize {
         /// The base request reservation covers smaller objects.
         const LARGE_BYTES: usize = 16 * 1024;
         if target.name.is_empty() {
@@ -99,7 +101,7 @@ pub(super) async fn discard(
     user: &User,
     time: Duration,
 ) {
-    let most_bytes = if user.is_anonymous() { REFUSED_STRANGER_BYTES } else { REFUSED_BYTES };
+    let most_bytes = if user.is_anonymous() { UNAUTHENTICATED_DRAIN_BYTES } else { DRAIN_BYTES };
     let rest = async {
         let mut read_bytes = 0;
         while read_bytes < most_bytes {
@@ -125,7 +127,7 @@ mod tests {
     async fn rejected_unauthenticated_body_is_barely_read() {
         let piece = Bytes::from(vec![b'x'; 16 * 1024]);
         for (user, most_bytes) in
-            [(User::anonymous(), REFUSED_STRANGER_BYTES), (User::admin(), REFUSED_BYTES)]
+            [(User::anonymous(), UNAUTHENTICATED_DRAIN_BYTES), (User::admin(), DRAIN_BYTES)]
         {
             let sent = AtomicUsize::new(0);
             let endless = stream::repeat_with(|| {

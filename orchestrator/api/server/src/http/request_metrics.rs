@@ -24,7 +24,7 @@ use crate::request_info::{Object, RequestInfo, ServedBy};
 use counts::{Counts, RequestLabels};
 
 /// The status code that proxies log when the client disconnects before the response.
-const GONE: u16 = 499;
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 /// Size limit for client-controlled strings in a span. No valid name is longer.
 const TEXT_BYTES: usize = 256;
 /// Non-resource path prefixes that get their own label.
@@ -55,8 +55,11 @@ pub(super) fn begin<Content>(
     user: Option<&User>,
 ) -> RequestTimer {
     let user = user.filter(|user| !user.is_anonymous());
-    let mut class =
-        RequestLabels { verb: verb(asked), goes_on: asked.goes_on(), ..RequestLabels::default() };
+    let mut class = RequestLabels {
+        verb: verb(asked),
+        is_long_running: asked.is_long_running(),
+        ..RequestLabels::default()
+    };
     match &asked.object {
         Some(object) if user.is_some() => {
             name(&mut class, asked, object, &server.pipeline.resources());
@@ -70,7 +73,7 @@ pub(super) fn begin<Content>(
     let meter = Arc::clone(&server.meter);
     let span = meter.spans.get().zip(user).and_then(|it| span(it, request, asked, &class));
     meter.counts.begin(&class);
-    RequestTimer { meter, class, began: Instant::now(), code: GONE, span }
+    RequestTimer { meter, class, began: Instant::now(), code: CLIENT_CLOSED_REQUEST, span }
 }
 
 impl RequestTimer {
@@ -125,7 +128,7 @@ fn name(class: &mut RequestLabels, asked: &RequestInfo, object: &Object, resourc
     };
     let Object { api_group, api_version, .. } = object;
     let served = resources.find(api_group, api_version, &object.resource);
-    if served.is_some() || asked.reader == ServedBy::Another {
+    if served.is_some() || asked.reader == ServedBy::Aggregated {
         (class.group, class.version) = (api_group.clone(), api_version.clone());
     }
     served.map_or(OTHER, |_| &object.resource).clone_into(&mut class.resource);
@@ -163,7 +166,7 @@ fn span<Content>(
         name: format!("{} {about}", class.verb),
         began: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
         time: Duration::ZERO,
-        code: GONE,
+        code: CLIENT_CLOSED_REQUEST,
         attributes: attributes.map(|(key, text)| (key, cut(text, TEXT_BYTES).to_owned())).collect(),
     }))
 }

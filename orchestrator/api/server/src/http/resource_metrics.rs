@@ -23,9 +23,9 @@ use crate::status::Status;
 pub(super) mod text;
 
 /// Machines queried concurrently per request. Each takes a connection.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// Maximum unresponsive machines to report. Each takes a header.
-const MOST_NAMED: usize = 8;
+const REPORTED_FAILURES_MAX: usize = 8;
 
 impl Server {
     pub(super) async fn metrics(
@@ -41,7 +41,7 @@ impl Server {
             .authorize_target(context.user, if is_one { "get" } else { "list" }, &target)
             .await?;
         let view = self.view(context, &target)?;
-        let mut listing = self.meant(context, path).await?;
+        let mut listing = self.selected_objects(context, path).await?;
         let silent = self.measure(path, &mut listing).await?;
         if is_one {
             let unknown = || Status::not_found(&path.resource.names, &path.name);
@@ -52,14 +52,14 @@ impl Server {
             return Ok(view.object(200, Some(&path.resource), metrics));
         }
         let silent: Vec<String> =
-            silent.into_iter().take(MOST_NAMED).map(|it| it.message).collect();
+            silent.into_iter().take(REPORTED_FAILURES_MAX).map(|it| it.message).collect();
         let mut reply = view.list(Arc::clone(&path.resource), listing);
         response::warn(&mut reply, &silent);
         Ok(reply)
     }
 
     /// Lists the Nodes or Pods that a request selects.
-    async fn meant(
+    async fn selected_objects(
         &self,
         context: &RequestContext<'_>,
         path: &ResourcePath,
@@ -97,7 +97,7 @@ impl Server {
         let ask = |(name, places): (String, Vec<usize>)| async move {
             (machines.usage(&name, StatsDetail::Load).await, places)
         };
-        let mut answers = stream::iter(places).map(ask).buffer_unordered(AT_ONCE);
+        let mut answers = stream::iter(places).map(ask).buffer_unordered(CONCURRENCY);
         let of = if are_pods { pod_metrics::of } else { node_metrics::of };
         let (mut found, mut silent) = (BTreeMap::<usize, Value>::new(), Vec::new());
         while let Some((answer, places)) = answers.next().await {

@@ -89,7 +89,7 @@ pub(super) fn text(code: u16, text: impl Into<Bytes>) -> Reply {
 }
 
 /// The 404 response for an unknown path.
-pub(super) fn nowhere() -> Reply {
+pub(super) fn not_found() -> Reply {
     text(404, "404 page not found\n")
 }
 
@@ -134,7 +134,7 @@ pub(super) fn quoted(hash: &str) -> HeaderValue {
 }
 
 /// Returns true if `If-None-Match` matches the ETag.
-pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+pub(super) fn matches_etag(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     let tag = tag.to_str().unwrap_or_default();
     let texts = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
     let mut known = texts.flat_map(|text| text.split(',')).map(str::trim);
@@ -145,11 +145,11 @@ pub(super) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
 /// Adds `Warning` headers.
 pub(super) fn warn(reply: &mut Reply, warnings: &[String]) {
     /// Some clients reject headers larger than twice this size.
-    const MOST_BYTES: usize = 32 * 1024;
+    const WARNING_BYTES_MAX: usize = 32 * 1024;
     let mut bytes = 0;
     for warning in warnings {
         bytes += warning.len();
-        if bytes > MOST_BYTES {
+        if bytes > WARNING_BYTES_MAX {
             break;
         }
         let text: String = warning.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();

@@ -22,7 +22,7 @@ pub(super) enum Route {
     Resource(ResourcePath),
     OpenApi,
     /// The OpenAPI v2 document.
-    OlderOpenApi,
+    OpenApiV2,
     OpenApiDocument {
         group: String,
         version: String,
@@ -38,7 +38,7 @@ pub(super) enum Route {
     Health(String),
     /// An unknown resource in a served group version.
     NoResource,
-    Nowhere,
+    NotFound,
 }
 
 /// A path of a resource.
@@ -77,7 +77,7 @@ impl ResourcePath {
 
     /// Returns true for proxy subresources.
     pub(super) fn is_proxy(&self) -> bool {
-        self.subresource.as_ref().is_some_and(|part| leads_on(part.action))
+        self.subresource.as_ref().is_some_and(|part| is_proxy_action(part.action))
     }
 
     /// Splits a proxy path into the API prefix and the unmodified backend path.
@@ -96,7 +96,7 @@ impl ResourcePath {
     }
 
     /// Returns true if the machine itself serves the request, instead of its API object.
-    pub(super) fn asks_machine(&self) -> bool {
+    pub(super) fn is_machine_request(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
         matches!(
             action,
@@ -157,11 +157,11 @@ impl Route {
             ["apis", group] => Self::Group((*group).to_owned()),
             ["api", version, rest @ ..] => Self::in_group(resources, "", version, rest),
             ["apis", group, version, rest @ ..] => Self::in_group(resources, group, version, rest),
-            ["openapi", "v2"] => Self::OlderOpenApi,
+            ["openapi", "v2"] => Self::OpenApiV2,
             ["openapi", "v3"] => Self::OpenApi,
             ["openapi", "v3", "api", version] => Self::document("", version),
             ["openapi", "v3", "apis", group, version] => Self::document(group, version),
-            _ => Self::Nowhere,
+            _ => Self::NotFound,
         }
     }
 
@@ -171,7 +171,7 @@ impl Route {
 
     fn in_group(resources: &Resources, group: &str, version: &str, rest: &[&str]) -> Self {
         if !resources.group_versions().contains(&(group, version)) {
-            return Self::Nowhere;
+            return Self::NotFound;
         }
         let find = |resource: &str| resources.find(group, version, resource);
         let (namespace, rest) = match rest {
@@ -191,7 +191,7 @@ impl Route {
         };
         let Some(row) = find(resource) else { return Self::NoResource };
         let subresource = part.and_then(|part| row.subresource(part)).cloned();
-        if goes_on && !subresource.as_ref().is_some_and(|part| leads_on(part.action)) {
+        if goes_on && !subresource.as_ref().is_some_and(|part| is_proxy_action(part.action)) {
             return Self::NoResource;
         }
         let misplaced = (!row.namespaced() && !namespace.is_empty())
@@ -208,7 +208,7 @@ impl Route {
     }
 }
 
-fn leads_on(action: Action) -> bool {
+fn is_proxy_action(action: Action) -> bool {
     matches!(action, Action::PodProxy | Action::ServiceProxy | Action::NodeProxy)
 }
 
@@ -278,9 +278,9 @@ mod tests {
 
     #[test]
     fn unknown_paths_and_unknown_resources_are_distinguished() {
-        assert_eq!(parse("/apis/foo/v1/x"), Route::Nowhere);
-        assert_eq!(parse("/api/v2"), Route::Nowhere);
-        assert_eq!(parse("/metrics/more"), Route::Nowhere);
+        assert_eq!(parse("/apis/foo/v1/x"), Route::NotFound);
+        assert_eq!(parse("/api/v2"), Route::NotFound);
+        assert_eq!(parse("/metrics/more"), Route::NotFound);
         for path in [
             "/api/v1/gadgets",
             "/api/v1/pods/p",

@@ -48,7 +48,7 @@ impl WatchMemory {
         selector_bytes: usize,
     ) -> Self {
         let wanted = Some((watches.clone(), WATCH_BYTES + selector_bytes * BODY_WEIGHT));
-        Self { own: request.hand_over(), wanted, place: None }
+        Self { own: request.transfer(), wanted, place: None }
     }
 
     /// Returns true if the move has not been attempted yet.
@@ -57,22 +57,25 @@ impl WatchMemory {
     }
 
     /// Moves the watch to the idle pool, if possible.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn mark_idle(&mut self) {
         let Some((watches, bytes)) = self.wanted.take() else { return };
-        self.place = watches.take(self.own.who().clone(), bytes);
+        self.place = watches.take(self.own.owner().clone(), bytes);
         if self.place.is_some() {
-            drop(self.own.hand_over());
+            drop(self.own.transfer());
         }
     }
 
     /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Returns `None` if the client is not
     /// reading.
-    pub(super) async fn room(&self, bytes: usize) -> Option<impl FnOnce(Bytes) -> Bytes + use<>> {
+    pub(super) async fn reserve(
+        &self,
+        bytes: usize,
+    ) -> Option<impl FnOnce(Bytes) -> Bytes + use<>> {
         let (mut memory, mut pauses) = (None, 0..PAUSES);
         let bytes = bytes + EVENT_BYTES;
         while let Some(place) = &self.place {
             // Fall back to the idle pool, so that a client that exhausts its class cannot terminate others' watches.
-            memory = self.own.beside(bytes).or_else(|| place.beside(bytes));
+            memory = self.own.sibling(bytes).or_else(|| place.sibling(bytes));
             if memory.is_some() {
                 break;
             }
@@ -99,14 +102,14 @@ mod tests {
         let [first, second] = [(); 2].map(|()| {
             let mut quiet =
                 WatchMemory::new(&client.take(String::new(), 400).expect("room"), &watches, 0);
-            quiet.settle();
+            quiet.mark_idle();
             quiet
         });
         assert_eq!((client.taken(), watches.taken()), (400, WATCH_BYTES), "one has found no place");
-        let line = first.room(100).await.expect("room")(Bytes::from("line"));
+        let line = first.reserve(100).await.expect("room")(Bytes::from("line"));
         assert_eq!(client.taken(), 500 + EVENT_BYTES);
-        assert!(first.room(100).now_or_never().is_none(), "the next one waits");
-        assert!(second.room(100).now_or_never().is_some());
+        assert!(first.reserve(100).now_or_never().is_none(), "the next one waits");
+        assert!(second.reserve(100).now_or_never().is_some());
         drop((line, first, second));
         assert_eq!((client.taken(), watches.taken()), (0, 0));
     }

@@ -91,7 +91,7 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     let events = BodyStream::new(watch.into_body());
     crate::panics::spawn(async move {
         match socket.await {
-            Ok(socket) => websocket::tell(socket, events.filter_map(message)).await,
+            Ok(socket) => websocket::send_all(socket, events.filter_map(message)).await,
             Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
         }
     });
@@ -139,14 +139,14 @@ impl WatchStream {
                         return Some(self.line(&bookmark));
                     }
                 }
-                () = std::future::ready(()), if may_settle => self.memory.settle(),
+                () = std::future::ready(()), if may_settle => self.memory.mark_idle(),
             }
         }
     }
 
     /// Encodes an event once memory is reserved. Otherwise the watch closes before the event, and the client resumes there.
     async fn counted(&mut self, event: &WatchEvent) -> Option<Bytes> {
-        let count = self.memory.room(event.object.stored_bytes()).await?;
+        let count = self.memory.reserve(event.object.stored_bytes()).await?;
         Some(count(self.line(event)))
     }
 

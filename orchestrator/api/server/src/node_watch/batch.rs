@@ -16,7 +16,7 @@ pub struct WatchBatch {
     /// The node's revision after the update.
     pub revision: Revision,
     /// True for a full snapshot that replaces the node's state. Only a stream's first update is one.
-    pub is_whole: bool,
+    pub is_snapshot: bool,
     /// The changes in order. Empty for a heartbeat.
     pub pieces: Vec<BatchPart>,
 }
@@ -51,7 +51,7 @@ impl WatchBatch {
     #[must_use]
     pub fn into_news(self) -> Vec<CacheUpdate> {
         let changes = self.pieces.iter().flat_map(BatchPart::changes);
-        if !self.is_whole {
+        if !self.is_snapshot {
             let changes = changes.cloned().collect();
             return vec![CacheUpdate::Changes { revision: self.revision, changes }];
         }
@@ -109,19 +109,19 @@ impl SharedChanges {
         &self.digests
     }
 
-    pub(super) fn insert(&mut self, place: usize, change: CacheChange) {
+    pub(super) fn insert(&mut self, index: usize, change: CacheChange) {
         self.packed.take();
         self.bytes += size(&change);
-        if projection::is_digested(key_of(&change)) {
+        if projection::is_trimmed(key_of(&change)) {
             self.digests.insert(Arc::clone(key_of(&change)));
         }
-        self.changes.insert(place, change);
+        self.changes.insert(index, change);
     }
 
     /// Removes a change. Keys in the batch must be unique.
-    pub(super) fn remove(&mut self, place: usize) -> CacheChange {
+    pub(super) fn remove(&mut self, index: usize) -> CacheChange {
         self.packed.take();
-        let change = self.changes.remove(place);
+        let change = self.changes.remove(index);
         self.bytes -= size(&change);
         self.digests.remove(key_of(&change));
         change
@@ -131,8 +131,8 @@ impl SharedChanges {
 impl FromIterator<CacheChange> for SharedChanges {
     fn from_iter<I: IntoIterator<Item = CacheChange>>(changes: I) -> Self {
         let mut parcel = Self::default();
-        for (place, change) in changes.into_iter().enumerate() {
-            parcel.insert(place, change);
+        for (index, change) in changes.into_iter().enumerate() {
+            parcel.insert(index, change);
         }
         parcel
     }

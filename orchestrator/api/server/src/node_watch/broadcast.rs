@@ -104,18 +104,18 @@ impl BroadcastLog {
         self.log_bytes += self.open.bytes();
         self.log.push_back((first, Arc::new(std::mem::take(&mut self.open))));
         while self.log_bytes > LOG_BYTES.max(self.pages_bytes) {
-            self.forget_oldest();
+            self.drop_oldest();
         }
     }
 
     /// Trims log batches before change `number`.
-    pub(super) fn forget_before(&mut self, number: u64) {
+    pub(super) fn trim_before(&mut self, number: u64) {
         while self.log.front().is_some_and(|(first, parcel)| end_of(*first, parcel) <= number) {
-            self.forget_oldest();
+            self.drop_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn drop_oldest(&mut self) {
         self.log_bytes -= self.log.pop_front().map_or(0, |(_, parcel)| parcel.bytes());
     }
 

@@ -7,9 +7,9 @@ use podium_types::object::{self, list_at};
 use serde_json::Value;
 
 /// Maximum peers returned. Each one that is busy or cannot serve costs a handshake before the fallback to the registry.
-const NAMED: usize = 3;
+const PEERS_MAX: usize = 3;
 /// Maximum Nodes scanned, one or two megabytes per query. All nodes may query for an image that none has.
-const LOOKED_AT: usize = 512;
+const SCANNED_NODES_MAX: usize = 512;
 
 /// Returns a few Ready nodes that list an image. Starts after `asker` in name order, to spread the load.
 #[must_use]
@@ -17,12 +17,12 @@ pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     let own = ObjectKey::new(resources::NODES, "", asker).storage_key();
     let earlier = view.range(&prefix).take_while(|it| *it.key < *own);
-    let others = view.range_after(&prefix, &own).chain(earlier).take(LOOKED_AT);
+    let others = view.range_after(&prefix, &own).chain(earlier).take(SCANNED_NODES_MAX);
     // A substring search is much cheaper than parsing hundreds of Nodes.
     let listed = format!("\"{image}\"");
     let having = others.filter(|it| str::from_utf8(&it.value).is_ok_and(|it| it.contains(&listed)));
     let nodes = having.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());
-    nodes.filter(is_ready).take(NAMED).map(|node| object::name(&node).to_owned()).collect()
+    nodes.filter(is_ready).take(PEERS_MAX).map(|node| object::name(&node).to_owned()).collect()
 }
 
 fn is_ready(node: &Value) -> bool {

@@ -21,7 +21,7 @@ pub(super) fn prefixes() -> [&'static str; 2] {
 }
 
 /// Returns true if the object at this key is sent trimmed.
-pub(super) fn is_digested(key: &str) -> bool {
+pub(super) fn is_trimmed(key: &str) -> bool {
     prefixes().iter().any(|prefix| key.starts_with(prefix))
 }
 

@@ -61,6 +61,7 @@ impl PvcDependencies {
 }
 
 fn brought(claim: &str, node: &str, view: &View) -> Keys {
-    let keys = ObjectKey::parse(claim).map(|claim| pvcs::brought(&claim, node, &lookup(view)));
+    let keys =
+        ObjectKey::parse(claim).map(|claim| pvcs::related_objects(&claim, node, &lookup(view)));
     keys.into_iter().flatten().map(|key| key.storage_key().into()).collect()
 }

@@ -38,9 +38,9 @@ pub(super) struct Router {
     nodes: BTreeMap<String, NodeSubscription>,
     followers: BTreeMap<FollowerId, Follower>,
     /// Subscribers of each individually watched key.
-    naming: BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
+    key_watchers: BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
     /// Subscribers with [`NodeDetail::Whole`].
-    thorough: BTreeSet<FollowerId>,
+    full_detail: BTreeSet<FollowerId>,
     /// Wakers of subscribers with updates, invoked after the router's lock is released.
     woken: Vec<Waker>,
 }
@@ -71,8 +71,8 @@ impl Router {
             view,
             nodes: BTreeMap::new(),
             followers: BTreeMap::new(),
-            naming: BTreeMap::new(),
-            thorough: BTreeSet::new(),
+            key_watchers: BTreeMap::new(),
+            full_detail: BTreeSet::new(),
             woken: Vec::new(),
         }
     }
@@ -113,14 +113,14 @@ impl Router {
         if let Some(address) = NodeTarget::of(key) {
             return self.readdress(key, address, before);
         }
-        if projection::is_digested(key) {
+        if projection::is_trimmed(key) {
             self.digest(key);
         } else if COMMON.iter().any(|it| key.starts_with(it)) || self.certificates.include(key) {
             self.common.set(key, self.view.get(key).cloned());
         }
-        self.tell_naming(key, NodeScope::touch);
+        self.notify_key_watchers(key, NodeScope::touch);
         if let Some(claim) = pvcs::holder(key, &self.view) {
-            self.tell_naming(&claim, NodeScope::touch);
+            self.notify_key_watchers(&claim, NodeScope::touch);
         }
     }
 
@@ -130,9 +130,9 @@ impl Router {
         if digest.as_ref().map(|it| &it.value) != self.common.get(key).map(|it| &it.value) {
             self.common.set(key, digest);
         }
-        let tell = if is_there { NodeScope::touch } else { NodeScope::withdraw };
-        for id in &self.thorough {
-            touch(self.followers.get_mut(id), &mut self.woken, |share| tell(share, key));
+        let build_update = if is_there { NodeScope::touch } else { NodeScope::withdraw };
+        for id in &self.full_detail {
+            touch(self.followers.get_mut(id), &mut self.woken, |share| build_update(share, key));
         }
     }
 
@@ -143,14 +143,14 @@ impl Router {
                 self.common.set(&secret, self.view.get(&secret).cloned());
             } else {
                 self.common.set(&secret, None);
-                self.tell_naming(&secret, NodeScope::lose);
+                self.notify_key_watchers(&secret, NodeScope::lose);
             }
         }
     }
 
-    fn tell_naming(&mut self, key: &Arc<str>, tell: fn(&mut NodeScope, &Arc<str>)) {
-        for id in self.naming.get(key).into_iter().flatten() {
-            touch(self.followers.get_mut(id), &mut self.woken, |share| tell(share, key));
+    fn notify_key_watchers(&mut self, key: &Arc<str>, build_update: fn(&mut NodeScope, &Arc<str>)) {
+        for id in self.key_watchers.get(key).into_iter().flatten() {
+            touch(self.followers.get_mut(id), &mut self.woken, |share| build_update(share, key));
         }
     }
 
@@ -190,15 +190,15 @@ impl Router {
         self.followers.insert(id, Follower { share, cursor: None, is_touched: true, waker: None });
         self.nodes.entry(node.to_owned()).or_default().followers.push(id);
         if detail == NodeDetail::Whole {
-            self.thorough.insert(id);
+            self.full_detail.insert(id);
         }
     }
 
     pub(super) fn leave(&mut self, id: FollowerId) {
         let Some(Follower { share, .. }) = self.followers.remove(&id) else { return };
-        self.thorough.remove(&id);
+        self.full_detail.remove(&id);
         for key in share.named() {
-            note_naming(&mut self.naming, key, id, false);
+            note_naming(&mut self.key_watchers, key, id, false);
         }
         if let Some(node) = self.nodes.get_mut(share.node()) {
             node.followers.retain(|other| *other != id);
@@ -207,7 +207,7 @@ impl Router {
     }
 
     /// Returns true if there are common changes since the last broadcast.
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_pending_changes(&self) -> bool {
         self.common.end() > self.announced.0
     }
 
@@ -216,7 +216,7 @@ impl Router {
         self.common.seal();
         self.announced = (self.common.end(), self.view.revision());
         let slowest = self.followers.values().filter_map(|follower| follower.cursor).min();
-        self.common.forget_before(slowest.unwrap_or(u64::MAX));
+        self.common.trim_before(slowest.unwrap_or(u64::MAX));
         self.woken.extend(self.followers.values_mut().filter_map(|it| it.waker.take()));
     }
 
@@ -229,11 +229,11 @@ impl Router {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
         let (end, revision) = self.announced;
         match follower.cursor.filter(|_| !follower.is_touched) {
-            None => self.tell(id).map(Some),
+            None => self.build_update(id).map(Some),
             // Stop at the last broadcast, so that all nodes share the same batches.
             Some(cursor) if cursor < end => {
                 let pieces = follower.logged(&self.common, cursor, end)?;
-                Ok(Some(WatchBatch { revision, is_whole: false, pieces }))
+                Ok(Some(WatchBatch { revision, is_snapshot: false, pieces }))
             }
             Some(_) => {
                 follower.waker = Some(waker.clone());
@@ -243,7 +243,7 @@ impl Router {
     }
 
     /// Builds the update that brings a node to the router's revision.
-    pub(super) fn tell(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
+    pub(super) fn build_update(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
         let addressed = &self.nodes.get(follower.share.node()).ok_or(FeedError::Ended)?.keys;
         let sources = Sources { view: &self.view, addressed, certificates: &self.certificates };
@@ -262,11 +262,11 @@ impl Router {
         (follower.cursor, follower.is_touched) = (Some(end), false);
         let (own, renamed) = follower.share.changes(sources);
         for key in &renamed {
-            note_naming(&mut self.naming, key, id, follower.share.named().contains(key));
+            note_naming(&mut self.key_watchers, key, id, follower.share.named().contains(key));
         }
         pieces.push(BatchPart::Own(own));
         pieces.retain(|piece| !piece.changes().is_empty());
-        Ok(WatchBatch { revision: self.view.revision(), is_whole, pieces })
+        Ok(WatchBatch { revision: self.view.revision(), is_snapshot: is_whole, pieces })
     }
 }
 
@@ -289,25 +289,25 @@ impl Follower {
 fn touch(
     follower: Option<&mut Follower>,
     woken: &mut Vec<Waker>,
-    tell: impl FnOnce(&mut NodeScope),
+    build_update: impl FnOnce(&mut NodeScope),
 ) {
     if let Some(follower) = follower {
-        tell(&mut follower.share);
+        build_update(&mut follower.share);
         follower.is_touched = true;
         woken.extend(follower.waker.take());
     }
 }
 
 fn note_naming(
-    naming: &mut BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
+    key_watchers: &mut BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
     key: &Arc<str>,
     id: FollowerId,
     names: bool,
 ) {
     if names {
-        naming.entry(Arc::clone(key)).or_default().insert(id);
-    } else if naming.get_mut(key).is_some_and(|all| all.remove(&id) && all.is_empty()) {
-        naming.remove(key);
+        key_watchers.entry(Arc::clone(key)).or_default().insert(id);
+    } else if key_watchers.get_mut(key).is_some_and(|all| all.remove(&id) && all.is_empty()) {
+        key_watchers.remove(key);
     }
 }
 

@@ -123,7 +123,7 @@ impl NodeScope {
     fn holds_whole(&self, key: &Arc<str>) -> bool {
         match self.detail {
             NodeDetail::Digests => self.itself.contains(key),
-            NodeDetail::Whole => projection::is_digested(key),
+            NodeDetail::Whole => projection::is_trimmed(key),
         }
     }
 

@@ -20,9 +20,9 @@ use crate::Pipeline;
 use crate::planted_bugs::Bug;
 
 /// Interval for heartbeats on an idle stream, and for checking that this voter is not partitioned.
-pub const REMINDER: Duration = Duration::from_secs(3);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Send and receive timeout: one heartbeat interval plus the store read that may precede it.
-pub const PATIENCE: Duration = Duration::from_secs(15);
+pub const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Reconnect delay. Another voter is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
@@ -30,9 +30,9 @@ pub const RETRY: Duration = Duration::from_millis(500);
 /// second; with few, immediately.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
 /// Delay between store polls, which batches bursts and lets other tasks run.
-const GATHERING: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Records indexed between yields when the first node subscribes: a few milliseconds.
-const STRETCH: usize = 512;
+const SCAN_BATCH: usize = 512;
 
 /// The reason why a stream closed. The node may try another voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -119,7 +119,7 @@ impl NodeWatches {
     async fn read<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
             let revision = self.catch_up();
-            sleep(GATHERING).await;
+            sleep(BATCH_DELAY).await;
             if let Ok(mut watch) = self.0.store.watch(ROOT, revision)
                 && matches!(watch.next().await, Err(WatchError::Closed))
             {
@@ -131,7 +131,7 @@ impl NodeWatches {
     /// Broadcasts common changes, immediately if the stream was idle. Never returns.
     async fn announce<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
-            self.until(Router::has_news).await;
+            self.until(Router::has_pending_changes).await;
             self.with(Router::announce);
             sleep(PAUSE_EACH.saturating_mul(u32::try_from(self.followers()).unwrap_or(u32::MAX)))
                 .await;
@@ -142,7 +142,7 @@ impl NodeWatches {
     /// router is dropped.
     async fn confirm<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
-            sleep(REMINDER).await;
+            sleep(HEARTBEAT_INTERVAL).await;
             let idle = self.lock().take_if(|router| router.followers() == 0);
             if idle.is_some() {
                 return;
@@ -186,9 +186,9 @@ impl NodeWatches {
         let (done, woken, is_for_reader) = {
             let mut router = self.lock();
             let router = router.as_mut()?;
-            let before = (router.has_news(), router.followers() > 0);
+            let before = (router.has_pending_changes(), router.followers() > 0);
             let done = work(router);
-            (done, router.woken(), before != (router.has_news(), router.followers() > 0))
+            (done, router.woken(), before != (router.has_pending_changes(), router.followers() > 0))
         };
         woken.into_iter().for_each(std::task::Waker::wake);
         if is_for_reader {
@@ -210,15 +210,15 @@ impl NodeWatch {
     /// Fails once the stream is closed.
     pub async fn next(&mut self, pause: impl Future<Output = ()>) -> Result<WatchBatch, FeedError> {
         let (feeds, id) = (&self.feeds, self.id);
-        let news = poll_fn(|context| {
+        let update = poll_fn(|context| {
             let polled = feeds.with(|router| router.poll(id, context.waker()));
             polled.unwrap_or(Err(FeedError::Ended)).transpose().map_or(Poll::Pending, Poll::Ready)
         });
-        match select(pin!(news), pin!(pause)).await {
+        match select(pin!(update), pin!(pause)).await {
             Either::Left((telling, _)) => telling,
             Either::Right(_) => {
                 feeds.catch_up();
-                feeds.with(|router| router.tell(id)).unwrap_or(Err(FeedError::Ended))
+                feeds.with(|router| router.build_update(id)).unwrap_or(Err(FeedError::Ended))
             }
         }
     }
@@ -235,7 +235,7 @@ async fn first_router(view: View) -> Router {
     let (mut router, nothing) = (Router::new(view), View::default());
     for (count, key) in router.first_keys().iter().enumerate() {
         router.learn(key, &nothing);
-        if count % STRETCH == STRETCH - 1 {
+        if count % SCAN_BATCH == SCAN_BATCH - 1 {
             let mut was_asked = false;
             let next_turn = poll_fn(|context| match std::mem::replace(&mut was_asked, true) {
                 true => Poll::Ready(()),

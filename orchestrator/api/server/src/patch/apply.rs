@@ -29,7 +29,7 @@ pub struct ApplyRequest<'a> {
     /// The field manager.
     pub author: FieldManager<'a>,
     /// The applied configuration (a partial object).
-    pub said: &'a Value,
+    pub configuration: &'a Value,
     /// Whether to take ownership of conflicting fields.
     pub force: bool,
 }
@@ -51,27 +51,28 @@ pub fn apply(
     definition: &ResourceDefinition,
     live: &Value,
     managers: &Managers,
-    saying: &ApplyRequest<'_>,
+    request: &ApplyRequest<'_>,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
     let kind = &definition.forms[0].kind;
-    let before = managers.is_empty().then(|| before_first(definition, live, &saying.author));
+    let before = managers.is_empty().then(|| before_first(definition, live, &request.author));
     let managers = before.as_ref().unwrap_or(managers);
-    let (mut applied, managers) = match put(kind, live, managers, saying, &FieldSet::default()) {
-        Err(_) if saying.author.name == KUBECTL => {
+    let (mut applied, managers) = match put(kind, live, managers, request, &FieldSet::default()) {
+        Err(_) if request.author.name == KUBECTL => {
             // kubectl owns the unchanged fields of its last client-side apply.
             let own = last_applied(kind, live).unwrap_or_default();
-            put(kind, live, managers, saying, &own)?
+            put(kind, live, managers, request, &own)?
         }
         done => done?,
     };
-    if saying.author.name == KUBECTL
+    if request.author.name == KUBECTL
         && object::annotation(&applied, LAST_APPLIED).is_some_and(|text| !text.is_empty())
     {
-        let mut said = saying.said.clone();
-        if let Some(Value::Object(annotations)) = said.pointer_mut("/metadata/annotations") {
+        let mut configuration = request.configuration.clone();
+        if let Some(Value::Object(annotations)) = configuration.pointer_mut("/metadata/annotations")
+        {
             annotations.remove(LAST_APPLIED);
         }
-        object::set_annotation(&mut applied, LAST_APPLIED, Some(&format!("{said}\n")));
+        object::set_annotation(&mut applied, LAST_APPLIED, Some(&format!("{configuration}\n")));
     }
     Ok((applied, managers))
 }
@@ -81,9 +82,9 @@ pub fn apply(
 pub fn owner_of_new(
     definition: &ResourceDefinition,
     author: &FieldManager<'_>,
-    said: &Value,
+    configuration: &Value,
 ) -> Managers {
-    let entry = Entry::new(author, true, fields_of(&definition.forms[0].kind, said));
+    let entry = Entry::new(author, true, fields_of(&definition.forms[0].kind, configuration));
     Managers(vec![entry].into_iter().filter(|entry| !entry.fields.is_empty()).collect())
 }
 
@@ -93,17 +94,18 @@ fn before_first(
     live: &Value,
     author: &FieldManager<'_>,
 ) -> Managers {
-    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
-    let told = tell(kind, apart, ManagerOperation::Written, live).unwrap_or_default();
-    let told = if author.part == "status" { told.status } else { told.main };
+    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
+    let field_sets =
+        tell(kind, has_status_subresource, ManagerOperation::Written, live).unwrap_or_default();
+    let field_sets = if author.part == "status" { field_sets.status } else { field_sets.main };
     let author = FieldManager { name: BEFORE_FIRST, ..*author };
-    Managers(vec![Entry::new(&author, false, FieldSet::of_told(&told))])
+    Managers(vec![Entry::new(&author, false, FieldSet::of_told(&field_sets))])
 }
 
 /// Returns the field set of an applied configuration. Traversing an in-memory value cannot fail.
-fn fields_of(kind: &Kind, said: &Value) -> FieldSet {
-    let told = tell(kind, false, ManagerOperation::Said, said);
-    told.map(|told| FieldSet::of_told(&told.main)).unwrap_or_default()
+fn fields_of(kind: &Kind, configuration: &Value) -> FieldSet {
+    let field_sets = tell(kind, false, ManagerOperation::Applied, configuration);
+    field_sets.map(|field_sets| FieldSet::of_told(&field_sets.main)).unwrap_or_default()
 }
 
 /// Applies a configuration, ignoring conflicts on the fields in `own`.
@@ -111,24 +113,24 @@ fn put(
     kind: &Kind,
     live: &Value,
     managers: &Managers,
-    saying: &ApplyRequest<'_>,
+    request: &ApplyRequest<'_>,
     own: &FieldSet,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
-    let ApplyRequest { author, said, force } = saying;
+    let ApplyRequest { author, configuration, force } = request;
     let mut managers = managers.clone();
-    let fields = fields_of(kind, said);
+    let fields = fields_of(kind, configuration);
     let last = managers.applied_by(author);
 
-    let place = Cursor::root(&kind.schema);
-    let mut applied = merge(place, live, said);
+    let cursor = Cursor::root(&kind.schema);
+    let mut applied = merge(cursor, live, configuration);
     if let Some(last) = &last {
         let mut owned = fields.clone();
         managers.0.iter().for_each(|entry| owned.unite(&entry.fields));
         // Keep `metadata` even if no manager owns it.
         owned.put("f:metadata".to_owned(), FieldSet::this());
-        prune(place, &mut applied, &last.fields, &owned);
+        prune(cursor, &mut applied, &last.fields, &owned);
         // Pruning also removed containers that were applied as empty, so merge again.
-        applied = merge(place, &applied, said);
+        applied = merge(cursor, &applied, configuration);
     }
 
     let changes = Changes::of(kind, live, &applied);
@@ -136,7 +138,7 @@ fn put(
     for entry in managers.0.iter().filter(|entry| entry.manager != super::IMAGE_MANAGER) {
         let mut common = entry.fields.common(&changes.written);
         common.subtract(own);
-        let manager = entry.shown(kind.api_version());
+        let manager = entry.display(kind.api_version());
         let conflict = |field| Conflict { manager: manager.clone(), field };
         conflicts.extend(common.paths().into_iter().map(conflict));
     }
@@ -157,15 +159,15 @@ fn put(
 /// Returns the fields of the last client-side apply that are still unchanged.
 fn last_applied(kind: &Kind, live: &Value) -> Option<FieldSet> {
     let text = object::annotation(live, LAST_APPLIED)?;
-    let said: Value = serde_json::from_str(text).ok()?;
-    if said["apiVersion"] != *kind.api_version() {
+    let configuration: Value = serde_json::from_str(text).ok()?;
+    if configuration["apiVersion"] != *kind.api_version() {
         return None;
     }
-    let said = check(kind, said, FieldValidation::Ignore).ok()?.object;
-    let mut fields = fields_of(kind, &said);
-    let since = Changes::of(kind, &said, live);
+    let configuration = check(kind, configuration, FieldValidation::Ignore).ok()?.object;
+    let mut fields = fields_of(kind, &configuration);
+    let since = Changes::of(kind, &configuration, live);
     fields.subtract(&since.written);
-    fields.forget(&since.gone);
+    fields.forget(&since.removed);
     Some(fields)
 }
 

@@ -5,11 +5,11 @@ use json_patch::{AddOperation, Patch, PatchOperation};
 use serde_json::Value;
 
 /// Maximum number of operations, as in Kubernetes.
-const MOST_STEPS: usize = 10_000;
+const OPERATIONS_MAX: usize = 10_000;
 /// Limit on copied and moved bytes. Larger than a full object as counted by [`measure`].
 const CARRIED_BYTES: usize = 8 * 1024 * 1024;
 /// Depth limit. Stored objects must stay within the parser's 128 levels, even inside a list.
-const MOST_LEVELS: usize = 100;
+const DEPTH_MAX: usize = 100;
 
 /// Handling of a failed `test` operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub(crate) fn apply(
     if before.is_null() {
         return Err("modifies the object, which is not supported for this operation".into());
     }
-    if patch.0.len() > MOST_STEPS {
-        return Err(format!("has more than {MOST_STEPS} operations"));
+    if patch.0.len() > OPERATIONS_MAX {
+        return Err(format!("has more than {OPERATIONS_MAX} operations"));
     }
     let (mut object, mut carried) = (before.clone(), 0);
     for step in patch.0 {
@@ -44,7 +44,7 @@ pub(crate) fn apply(
         let (bytes, levels) = put.map(measure).unwrap_or_default();
         carried += if is_carried { bytes } else { 0 };
         let path = step.path().as_str();
-        if carried > CARRIED_BYTES || levels + path.matches('/').count() > MOST_LEVELS {
+        if carried > CARRIED_BYTES || levels + path.matches('/').count() > DEPTH_MAX {
             return Err("makes the object too large or too deep".into());
         }
         let done = json_patch::patch(&mut object, std::slice::from_ref(&step));

@@ -19,7 +19,7 @@ use super::field_set::serialize::{ManagerOperation, SerializedFields, tell};
 use super::managers::{Entry, FieldManager, Managers};
 
 /// Prefix of a serialized compact list. Full entries start with their API version.
-pub(crate) const BEGINNING: &[u8] = br#"[{"manager":"#;
+pub(crate) const COMPACT_PREFIX: &[u8] = br#"[{"manager":"#;
 
 const STATUS: &str = "status";
 
@@ -41,7 +41,7 @@ pub(crate) fn made_by(manager: &str) -> Value {
 }
 
 /// Returns true if the entries are compact.
-fn is_brief(entries: &Value) -> bool {
+fn is_compact(entries: &Value) -> bool {
     entries
         .get(0)
         .is_some_and(|entry| entry.get("manager").is_some() && entry.get("operation").is_none())
@@ -54,7 +54,7 @@ pub(crate) fn touched(
     author: &FieldManager<'_>,
     changed: impl FnOnce() -> bool,
 ) -> Option<Value> {
-    if !is_brief(entries) || !matches!(author.part, "" | STATUS) {
+    if !is_compact(entries) || !matches!(author.part, "" | STATUS) {
         return None;
     }
     let mut list = entries.as_array()?.clone();
@@ -77,12 +77,13 @@ pub(crate) fn touched(
 /// Returns the field managers of a stored object.
 #[must_use]
 pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
-    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
     let entries = object::at(object, &["metadata", "managedFields"]);
-    if !is_brief(entries) {
+    if !is_compact(entries) {
         return Managers::read(kind.api_version(), entries).unwrap_or_default();
     }
-    let told = tell(kind, apart, ManagerOperation::Written, object).unwrap_or_default();
+    let told =
+        tell(kind, has_status_subresource, ManagerOperation::Written, object).unwrap_or_default();
     let created = object::str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
     let entry = |entry: &Value| {
         let CompactEntry { manager, subresource, time } = CompactEntry::deserialize(entry).ok()?;
@@ -96,20 +97,23 @@ pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers 
 
 /// Returns the `metadata.managedFields` to store, compact if that is lossless.
 #[must_use]
-pub(crate) fn noted(
+pub(crate) fn to_stored(
     definition: &ResourceDefinition,
     managers: &Managers,
     object: &Value,
 ) -> Option<Value> {
-    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
     let in_full = || managers.to_json(kind.api_version());
     let of = |part: &str| managers.0.iter().filter(|entry| entry.part == part).count() <= 1;
-    let plain =
-        |entry: &Entry| !entry.applies && (entry.part.is_empty() || apart && entry.part == STATUS);
+    let plain = |entry: &Entry| {
+        !entry.applies && (entry.part.is_empty() || has_status_subresource && entry.part == STATUS)
+    };
     if managers.is_empty() || !managers.0.iter().all(plain) || !of("") || !of(STATUS) {
         return in_full();
     }
-    let Ok(told) = tell(kind, apart, ManagerOperation::Written, object) else { return in_full() };
+    let Ok(told) = tell(kind, has_status_subresource, ManagerOperation::Written, object) else {
+        return in_full();
+    };
     let all = |entry: &Entry| FieldSet::of_told(of_part(&told, &entry.part)) == entry.fields;
     if !managers.0.iter().all(all) {
         return in_full();
@@ -132,15 +136,17 @@ pub(crate) fn noted(
 
 /// Returns the entries of a new object. `asked` is the submitted object and `object` the server's result.
 #[must_use]
-pub(crate) fn noted_of_new(
+pub(crate) fn stored_for_new(
     definition: &ResourceDefinition,
     author: &FieldManager<'_>,
     asked: &Value,
     object: &Value,
 ) -> Option<Value> {
-    let (kind, apart) = (&definition.forms[0].kind, definition.has_status());
+    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
     let told = |object: &Value| {
-        tell(kind, apart, ManagerOperation::Written, object).unwrap_or_default().main
+        tell(kind, has_status_subresource, ManagerOperation::Written, object)
+            .unwrap_or_default()
+            .main
     };
     let fields = told(asked);
     if fields == told(object) {
@@ -153,14 +159,14 @@ pub(crate) fn noted_of_new(
 /// Expands compact entries to full JSON for the serialized object in `bytes`.
 pub(crate) fn in_full(
     kind: &Kind,
-    apart: bool,
+    has_status_subresource: bool,
     entries: &[u8],
     bytes: &[u8],
     created: &str,
 ) -> Option<String> {
     let entries: Vec<CompactEntry<'_>> = serde_json::from_slice(entries).ok()?;
     let object = &mut serde_json::Deserializer::from_slice(bytes);
-    let told = tell(kind, apart, ManagerOperation::Written, object).ok()?;
+    let told = tell(kind, has_status_subresource, ManagerOperation::Written, object).ok()?;
     let mut text = "[".to_owned();
     for CompactEntry { manager, subresource, time } in &entries {
         let fields = of_part(&told, subresource);

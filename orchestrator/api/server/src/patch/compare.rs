@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::field_set::FieldSet;
 use super::field_set::path_element;
-use super::field_set::serialize::NOBODYS;
+use super::field_set::serialize::UNOWNED_METADATA;
 
 /// The differences of two objects of a kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub(super) struct Changes {
     /// Added or modified fields.
     pub(super) written: FieldSet,
     /// Removed fields, including their descendants.
-    pub(super) gone: FieldSet,
+    pub(super) removed: FieldSet,
 }
 
 /// Returns true if two objects differ in any ownable field.
@@ -29,7 +29,7 @@ pub(crate) fn differ(old: &Value, new: &Value) -> bool {
     };
     let none = Map::new();
     let metadata = |object| metadata_of(object).unwrap_or(&none);
-    !same(metadata(old), metadata(new), &NOBODYS) || !same(old, new, &["metadata"])
+    !same(metadata(old), metadata(new), &UNOWNED_METADATA) || !same(old, new, &["metadata"])
 }
 
 impl Changes {
@@ -41,10 +41,10 @@ impl Changes {
         let (root, mut changes) = (Cursor::root(&kind.schema), Self::default());
         changes.compare_fields(root, old, new, &["apiVersion", "kind", "metadata"]);
         let none = Map::new();
-        if let Some(place) = root.field("metadata") {
+        if let Some(cursor) = root.field("metadata") {
             let mut below = Self::default();
             let metadata = |object| metadata_of(object).unwrap_or(&none);
-            below.compare_fields(place, metadata(old), metadata(new), &NOBODYS);
+            below.compare_fields(cursor, metadata(old), metadata(new), &UNOWNED_METADATA);
             changes.put(path_element::field("metadata"), below);
         }
         changes
@@ -52,37 +52,37 @@ impl Changes {
 
     /// Whether nothing has changed.
     pub(super) fn is_empty(&self) -> bool {
-        self.written.is_empty() && self.gone.is_empty()
+        self.written.is_empty() && self.removed.is_empty()
     }
 
     fn put(&mut self, step: String, below: Self) {
-        if !below.gone.is_empty() {
-            self.gone.put(step.clone(), below.gone);
+        if !below.removed.is_empty() {
+            self.removed.put(step.clone(), below.removed);
         }
         self.written.put(step, below.written);
     }
 
-    fn compare(&mut self, place: Cursor<'_>, old: &Value, new: &Value) {
+    fn compare(&mut self, cursor: Cursor<'_>, old: &Value, new: &Value) {
         if old == new {
             return;
         }
-        match (place.parts(), old, new) {
+        match (cursor.parts(), old, new) {
             (
                 Granularity::Fields | Granularity::Entries | Granularity::Any,
                 Value::Object(old),
                 Value::Object(new),
-            ) => self.compare_fields(place, old, new, &[]),
+            ) => self.compare_fields(cursor, old, new, &[]),
             (Granularity::Values, Value::Array(old), Value::Array(new)) => {
                 for value in new.iter().filter(|value| !old.contains(value)) {
                     self.written.put(path_element::value(value), FieldSet::this());
                 }
                 for value in old.iter().filter(|value| !new.contains(value)) {
-                    self.gone.put(path_element::value(value), FieldSet::this());
+                    self.removed.put(path_element::value(value), FieldSet::this());
                 }
             }
             (Granularity::Items(keys), Value::Array(old), Value::Array(new)) => {
                 let step = |item: &Value| path_element::item(keys, item);
-                self.compare_items(place, &by_step(old, step), &by_step(new, step));
+                self.compare_items(cursor, &by_step(old, step), &by_step(new, step));
             }
             _ => self.written.unite(&FieldSet::this()),
         }
@@ -90,56 +90,56 @@ impl Changes {
 
     fn compare_fields(
         &mut self,
-        place: Cursor<'_>,
+        cursor: Cursor<'_>,
         old: &Map<String, Value>,
         new: &Map<String, Value>,
         except: &[&str],
     ) {
-        let parts = place.parts();
+        let parts = cursor.parts();
         let below = |name: &str| match parts {
-            Granularity::Any => Some(place),
-            _ => place.field(name),
+            Granularity::Any => Some(cursor),
+            _ => cursor.field(name),
         };
         let ours = |name: &str| !except.contains(&name);
         for (name, value) in new.iter().filter(|(name, _)| ours(name)) {
             // Fields unknown to this release have no owner.
-            let Some(place) = below(name) else { continue };
+            let Some(cursor) = below(name) else { continue };
             let mut changes = Self::default();
             match old.get(name) {
-                Some(before) => changes.compare(place, before, value),
+                Some(before) => changes.compare(cursor, before, value),
                 None => {
                     changes.written =
-                        FieldSet::of_value(place, parts != Granularity::Fields, value);
+                        FieldSet::of_value(cursor, parts != Granularity::Fields, value);
                 }
             }
             self.put(path_element::field(name), changes);
         }
         for name in old.keys().filter(|name| ours(name) && !new.contains_key(*name)) {
-            self.gone.put(path_element::field(name), FieldSet::this());
+            self.removed.put(path_element::field(name), FieldSet::this());
         }
     }
 
     fn compare_items(
         &mut self,
-        place: Cursor<'_>,
+        cursor: Cursor<'_>,
         old: &BTreeMap<String, Vec<&Value>>,
         new: &BTreeMap<String, Vec<&Value>>,
     ) {
-        let Some(place) = place.item() else { return };
+        let Some(cursor) = cursor.item() else { return };
         for (step, items) in new {
             let mut changes = Self::default();
             match (old.get(step).map(Vec::as_slice), &items[..]) {
-                (Some([old]), [new]) => changes.compare(place, old, new),
+                (Some([old]), [new]) => changes.compare(cursor, old, new),
                 // Items with duplicate keys are treated as one.
                 (Some(old), new) if old != new => changes.written = FieldSet::this(),
                 (Some(_), _) => {}
-                (None, [new, ..]) => changes.written = FieldSet::of_value(place, true, new),
+                (None, [new, ..]) => changes.written = FieldSet::of_value(cursor, true, new),
                 (None, []) => {}
             }
             self.put(step.clone(), changes);
         }
         for step in old.keys().filter(|step| !new.contains_key(*step)) {
-            self.gone.put(step.clone(), FieldSet::this());
+            self.removed.put(step.clone(), FieldSet::this());
         }
     }
 }

@@ -18,33 +18,33 @@ use serde_json::{Map, Value};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
     /// Whether this node is a member.
-    own: bool,
+    is_member: bool,
     /// Children by path element. None is empty.
-    below: BTreeMap<String, FieldSet>,
+    children: BTreeMap<String, FieldSet>,
 }
 
 /// The empty set.
-pub(super) static NONE: FieldSet = FieldSet { own: false, below: BTreeMap::new() };
+pub(super) static NONE: FieldSet = FieldSet { is_member: false, children: BTreeMap::new() };
 
 impl FieldSet {
     /// Returns the set that contains only this node.
     pub(super) fn this() -> Self {
-        Self { own: true, below: BTreeMap::new() }
+        Self { is_member: true, children: BTreeMap::new() }
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.own && self.below.is_empty()
+        !self.is_member && self.children.is_empty()
     }
 
     /// Returns true if this node is a member.
     pub(super) fn has_this(&self) -> bool {
-        self.own
+        self.is_member
     }
 
     /// Returns the subset under a path element.
-    pub(super) fn behind(&self, step: &str) -> &Self {
-        self.below.get(step).unwrap_or(&NONE)
+    pub(super) fn child(&self, step: &str) -> &Self {
+        self.children.get(step).unwrap_or(&NONE)
     }
 
     /// Adds a subset under a path element.
@@ -52,9 +52,9 @@ impl FieldSet {
         if fields.is_empty() {
             return;
         }
-        match self.below.entry(step) {
-            Entry::Vacant(place) => {
-                place.insert(fields);
+        match self.children.entry(step) {
+            Entry::Vacant(cursor) => {
+                cursor.insert(fields);
             }
             Entry::Occupied(mut present) => present.get_mut().unite(&fields),
         }
@@ -62,20 +62,20 @@ impl FieldSet {
 
     /// Set union, in place.
     pub fn unite(&mut self, other: &Self) {
-        self.own |= other.own;
-        for (step, fields) in &other.below {
-            match self.below.get_mut(step) {
+        self.is_member |= other.is_member;
+        for (step, fields) in &other.children {
+            match self.children.get_mut(step) {
                 Some(present) => present.unite(fields),
-                None => drop(self.below.insert(step.clone(), fields.clone())),
+                None => drop(self.children.insert(step.clone(), fields.clone())),
             }
         }
     }
 
     /// Set difference, in place.
     pub fn subtract(&mut self, other: &Self) {
-        self.own &= !other.own;
-        self.below.retain(|step, fields| {
-            if let Some(other) = other.below.get(step) {
+        self.is_member &= !other.is_member;
+        self.children.retain(|step, fields| {
+            if let Some(other) = other.children.get(step) {
                 fields.subtract(other);
             }
             !fields.is_empty()
@@ -84,8 +84,8 @@ impl FieldSet {
 
     /// Removes the given paths and all their descendants.
     pub(super) fn forget(&mut self, gone: &Self) {
-        self.below.retain(|step, fields| match gone.below.get(step) {
-            Some(gone) if gone.own => false,
+        self.children.retain(|step, fields| match gone.children.get(step) {
+            Some(gone) if gone.is_member => false,
             Some(gone) => {
                 fields.forget(gone);
                 !fields.is_empty()
@@ -98,10 +98,13 @@ impl FieldSet {
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
         let both = |(step, fields): (&String, &Self)| {
-            let common = fields.common(other.below.get(step)?);
+            let common = fields.common(other.children.get(step)?);
             (!common.is_empty()).then(|| (step.clone(), common))
         };
-        Self { own: self.own && other.own, below: self.below.iter().filter_map(both).collect() }
+        Self {
+            is_member: self.is_member && other.is_member,
+            children: self.children.iter().filter_map(both).collect(),
+        }
     }
 
     /// Returns all paths in display form, such as `.spec.containers[name="c"].image`.
@@ -113,11 +116,11 @@ impl FieldSet {
     }
 
     fn add_paths(&self, way: &str, paths: &mut Vec<String>) {
-        if self.own {
+        if self.is_member {
             paths.push(way.to_owned());
         }
-        for (step, fields) in &self.below {
-            fields.add_paths(&format!("{way}{}", path_element::shown(step)), paths);
+        for (step, fields) in &self.children {
+            fields.add_paths(&format!("{way}{}", path_element::display(step)), paths);
         }
     }
 
@@ -125,10 +128,10 @@ impl FieldSet {
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut map = Map::new();
-        if self.own && !self.below.is_empty() {
+        if self.is_member && !self.children.is_empty() {
             map.insert(".".to_owned(), Value::Object(Map::new()));
         }
-        map.extend(self.below.iter().map(|(step, fields)| (step.clone(), fields.to_json())));
+        map.extend(self.children.iter().map(|(step, fields)| (step.clone(), fields.to_json())));
         Value::Object(map)
     }
 
@@ -144,14 +147,14 @@ impl FieldSet {
     }
 
     /// Returns the fields of a written value. `entry` is true inside a list or map.
-    pub(super) fn of_value(place: Cursor<'_>, entry: bool, value: &Value) -> Self {
-        let told = serialize::tell_value(place, entry, value);
+    pub(super) fn of_value(cursor: Cursor<'_>, entry: bool, value: &Value) -> Self {
+        let told = serialize::value_field_set(cursor, entry, value);
         told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
     /// The root is never a member, so a top-level `{}` is the empty set.
     fn of_root(self) -> Self {
-        Self { own: false, ..self }
+        Self { is_member: false, ..self }
     }
 }
 
@@ -175,7 +178,7 @@ impl<'de> Visitor<'de> for Tree {
         while let Some(text) = map.next_key::<String>()? {
             if text == "." {
                 map.next_value::<IgnoredAny>()?;
-                fields.own = true;
+                fields.is_member = true;
                 continue;
             }
             let step = path_element::read(text).ok_or_else(|| {
@@ -183,7 +186,7 @@ impl<'de> Visitor<'de> for Tree {
             })?;
             fields.put(step, map.next_value()?);
         }
-        fields.own |= fields.below.is_empty();
+        fields.is_member |= fields.children.is_empty();
         Ok(fields)
     }
 }
@@ -236,11 +239,11 @@ mod tests {
         let places = prop::collection::vec(prop::collection::vec("[ab]", 1..4), 0..6);
         places.prop_map(|places| {
             let mut set = FieldSet::default();
-            for place in places {
+            for cursor in places {
                 let at_end = FieldSet::this();
-                let whole = place.iter().rev().fold(at_end, |below, name| {
+                let whole = cursor.iter().rev().fold(at_end, |children, name| {
                     let mut fields = FieldSet::default();
-                    fields.put(format!("f:{name}"), below);
+                    fields.put(format!("f:{name}"), children);
                     fields
                 });
                 set.unite(&whole);

@@ -12,7 +12,7 @@ use super::compare::Changes;
 use super::field_set::FieldSet;
 
 /// Maximum number of Update entries; the oldest are merged into one. Apply entries are never merged.
-const MOST_WRITERS: usize = 10;
+const UPDATE_ENTRIES_MAX: usize = 10;
 /// The manager name of the merged entry.
 const ANCIENT: &str = "ancient-changes";
 const APPLY: &str = "Apply";
@@ -91,7 +91,7 @@ impl Entry {
     }
 
     /// Formats the manager for messages: `"m1"`, or `"m1" with subresource "status" using v1` for an Update.
-    pub(super) fn shown(&self, api_version: &str) -> String {
+    pub(super) fn display(&self, api_version: &str) -> String {
         let part = match self.part.as_str() {
             "" => String::new(),
             part => format!(" with subresource {part:?}"),
@@ -130,7 +130,7 @@ impl Managers {
     }
 
     /// Records an update. Returns true if it changed anything.
-    pub fn note(
+    pub fn record_update(
         &mut self,
         kind: &Kind,
         author: &FieldManager<'_>,
@@ -162,7 +162,7 @@ impl Managers {
     pub(super) fn take(&mut self, changes: &Changes) {
         for entry in &mut self.0 {
             entry.fields.subtract(&changes.written);
-            entry.fields.forget(&changes.gone);
+            entry.fields.forget(&changes.removed);
         }
         self.0.retain(|entry| !entry.fields.is_empty());
     }
@@ -174,7 +174,7 @@ impl Managers {
     }
 
     fn forget_ancient(&mut self) {
-        while self.0.iter().filter(|entry| !entry.applies).count() > MOST_WRITERS {
+        while self.0.iter().filter(|entry| !entry.applies).count() > UPDATE_ENTRIES_MAX {
             let by_age = |entry: &Entry| (entry.applies, entry.time.clone(), entry.manager.clone());
             self.0.sort_by_key(by_age);
             let mut oldest = self.0.remove(0);
@@ -201,7 +201,7 @@ mod tests {
 
     fn written(name: &str) -> Changes {
         let written = FieldSet::from_json(&json!({"f:data": {format!("f:{name}"): {}}}));
-        Changes { written: written.expect("FieldsV1"), gone: FieldSet::default() }
+        Changes { written: written.expect("FieldsV1"), removed: FieldSet::default() }
     }
 
     #[test]

@@ -9,157 +9,161 @@ use serde_json::Value;
 use super::field_set::{FieldSet, path_element};
 
 /// Merges an applied value into a live one. Structs, maps and non-atomic lists are merged; everything else is replaced.
-pub(super) fn merge(place: Cursor<'_>, live: &Value, said: &Value) -> Value {
-    match (place.parts(), live, said) {
+pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value {
+    match (cursor.parts(), live, applied) {
         (
             parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
             Value::Object(live),
-            Value::Object(said),
+            Value::Object(applied),
         ) => {
             let mut merged = live.clone();
-            for (name, said) in said {
-                let below = if parts == Granularity::Any { Some(place) } else { place.field(name) };
+            for (name, applied) in applied {
+                let below =
+                    if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
                 let value = match (below, live.get(name)) {
-                    (Some(place), Some(live)) => merge(place, live, said),
-                    _ => said.clone(),
+                    (Some(cursor), Some(live)) => merge(cursor, live, applied),
+                    _ => applied.clone(),
                 };
                 merged.insert(name.clone(), value);
             }
             Value::Object(merged)
         }
-        (Granularity::Values, Value::Array(live), Value::Array(said)) => {
-            Value::Array(woven(live, said, path_element::value, |_, said| said.clone()))
+        (Granularity::Values, Value::Array(live), Value::Array(applied)) => {
+            Value::Array(merge_lists(live, applied, path_element::value, |_, applied| {
+                applied.clone()
+            }))
         }
-        (Granularity::Items(keys), Value::Array(live), Value::Array(said)) => {
-            let both = |live: &Value, said: &Value| match place.item() {
-                Some(place) => merge(place, live, said),
-                None => said.clone(),
+        (Granularity::Items(keys), Value::Array(live), Value::Array(applied)) => {
+            let both = |live: &Value, applied: &Value| match cursor.item() {
+                Some(cursor) => merge(cursor, live, applied),
+                None => applied.clone(),
             };
-            Value::Array(woven(live, said, |item| path_element::item(keys, item), both))
+            Value::Array(merge_lists(live, applied, |item| path_element::item(keys, item), both))
         }
-        _ => said.clone(),
+        _ => applied.clone(),
     }
 }
 
 /// Merges an admission policy's ApplyConfiguration. Policies know too little about an object to replace atomic lists or maps.
-pub(crate) fn added(kind: &Kind, live: &Value, said: &Value) -> Result<Value, String> {
+pub(crate) fn added(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
     let root = Cursor::root(&kind.schema);
-    if let Some(way) = find_replaced(root, live, said) {
-        return Err(format!("may not mutate atomic arrays, maps or structs: {way}"));
+    if let Some(path) = find_replaced(root, live, applied) {
+        return Err(format!("may not mutate atomic arrays, maps or structs: {path}"));
     }
-    duplicate(kind, said).map_or_else(|| Ok(merge(root, live, said)), Err)
+    duplicate(kind, applied).map_or_else(|| Ok(merge(root, live, applied)), Err)
 }
 
-fn find_replaced(place: Cursor<'_>, live: &Value, said: &Value) -> Option<String> {
-    match (place.parts(), live, said) {
+fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<String> {
+    match (cursor.parts(), live, applied) {
         (
             parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
             _,
-            Value::Object(said),
-        ) => said.iter().find_map(|(name, said)| {
-            let below = if parts == Granularity::Any { place } else { place.field(name)? };
-            Some(format!(".{name}{}", find_replaced(below, live.get(name)?, said)?))
+            Value::Object(applied),
+        ) => applied.iter().find_map(|(name, applied)| {
+            let below = if parts == Granularity::Any { cursor } else { cursor.field(name)? };
+            Some(format!(".{name}{}", find_replaced(below, live.get(name)?, applied)?))
         }),
-        (Granularity::Items(keys), Value::Array(live), Value::Array(said)) => {
+        (Granularity::Items(keys), Value::Array(live), Value::Array(applied)) => {
             let live: BTreeMap<_, _> =
                 live.iter().map(|it| (path_element::item(keys, it), it)).collect();
-            said.iter().find_map(|said| {
-                let step = path_element::item(keys, said);
-                let below = find_replaced(place.item()?, live.get(&step)?, said)?;
-                Some(format!("{}{below}", path_element::shown(&step)))
+            applied.iter().find_map(|applied| {
+                let step = path_element::item(keys, applied);
+                let below = find_replaced(cursor.item()?, live.get(&step)?, applied)?;
+                Some(format!("{}{below}", path_element::display(&step)))
             })
         }
         (Granularity::Values, ..) => None,
-        _ => ((live.is_array() || live.is_object()) && live != said).then(String::new),
+        _ => ((live.is_array() || live.is_object()) && live != applied).then(String::new),
     }
 }
 
 /// Merges two lists. Applied items keep their order. Each other item stays before the next shared item that it preceded.
-fn woven(
+fn merge_lists(
     live: &[Value],
-    said: &[Value],
+    applied: &[Value],
     step: impl Fn(&Value) -> String,
     both: impl Fn(&Value, &Value) -> Value,
 ) -> Vec<Value> {
-    let said_steps: Vec<String> = said.iter().map(&step).collect();
+    let applied_steps: Vec<String> = applied.iter().map(&step).collect();
     let mut places = BTreeMap::new();
-    for (place, item) in live.iter().enumerate() {
-        places.entry(step(item)).or_insert(place);
+    for (cursor, item) in live.iter().enumerate() {
+        places.entry(step(item)).or_insert(cursor);
     }
-    let all_said: BTreeSet<&String> = said_steps.iter().collect();
+    let all_said: BTreeSet<&String> = applied_steps.iter().collect();
     let is_said = |item: &Value| all_said.contains(&step(item));
     // For each applied item, the live index of the first shared item at or after it.
-    let mut ends = vec![live.len(); said.len() + 1];
-    for (index, step) in said_steps.iter().enumerate().rev() {
+    let mut ends = vec![live.len(); applied.len() + 1];
+    for (index, step) in applied_steps.iter().enumerate().rev() {
         ends[index] = places.get(step).copied().unwrap_or(ends[index + 1]);
     }
     let mut others = live.iter().enumerate().filter(|(_, item)| !is_said(item)).peekable();
-    let mut woven = Vec::with_capacity(live.len() + said.len());
-    for (index, item) in said.iter().enumerate() {
-        while let Some((_, other)) = others.next_if(|(place, _)| *place < ends[index]) {
-            woven.push(other.clone());
+    let mut merge_lists = Vec::with_capacity(live.len() + applied.len());
+    for (index, item) in applied.iter().enumerate() {
+        while let Some((_, other)) = others.next_if(|(cursor, _)| *cursor < ends[index]) {
+            merge_lists.push(other.clone());
         }
-        woven.push(match places.get(&said_steps[index]) {
-            Some(place) => both(&live[*place], item),
+        merge_lists.push(match places.get(&applied_steps[index]) {
+            Some(cursor) => both(&live[*cursor], item),
             None => item.clone(),
         });
     }
-    woven.extend(others.map(|(_, other)| other.clone()));
-    woven
+    merge_lists.extend(others.map(|(_, other)| other.clone()));
+    merge_lists
 }
 
 /// Removes fields that are in `last` but not in `owned`, and containers that become empty. Owning a field keeps its parent struct. A list
 /// item is removed entirely unless the item itself is owned.
-pub(super) fn prune(place: Cursor<'_>, value: &mut Value, last: &FieldSet, owned: &FieldSet) {
-    let parts = place.parts();
+pub(super) fn prune(cursor: Cursor<'_>, value: &mut Value, last: &FieldSet, owned: &FieldSet) {
+    let parts = cursor.parts();
     match (parts, value) {
         (Granularity::Fields | Granularity::Entries | Granularity::Any, Value::Object(map)) => {
             let is_struct = parts == Granularity::Fields;
             map.retain(|name, value| {
                 let step = path_element::field(name);
-                let (last, owned) = (last.behind(&step), owned.behind(&step));
+                let (last, owned) = (last.child(&step), owned.child(&step));
                 let is_in = |set: &FieldSet| set.has_this() || is_struct && !set.is_empty();
-                let below = if parts == Granularity::Any { Some(place) } else { place.field(name) };
+                let below =
+                    if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
                 (!is_in(last) || is_in(owned)) && keeps(below, value, last, owned)
             });
         }
         (Granularity::Values, Value::Array(items)) => items.retain(|value| {
             let step = path_element::value(value);
-            !last.behind(&step).has_this() || owned.behind(&step).has_this()
+            !last.child(&step).has_this() || owned.child(&step).has_this()
         }),
         (Granularity::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
             let step = path_element::item(keys, item);
-            let (last, owned) = (last.behind(&step), owned.behind(&step));
-            (!last.has_this() || owned.has_this()) && keeps(place.item(), item, last, owned)
+            let (last, owned) = (last.child(&step), owned.child(&step));
+            (!last.has_this() || owned.has_this()) && keeps(cursor.item(), item, last, owned)
         }),
         _ => {}
     }
 }
 
 /// Prunes a value and returns whether anything remains.
-fn keeps(place: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &FieldSet) -> bool {
-    let Some(place) = place.filter(|_| !last.is_empty()) else { return true };
+fn keeps(cursor: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &FieldSet) -> bool {
+    let Some(cursor) = cursor.filter(|_| !last.is_empty()) else { return true };
     let is_empty = |value: &Value| match value {
         Value::Object(map) => map.is_empty(),
         Value::Array(items) => items.is_empty(),
         _ => false,
     };
     let was_empty = is_empty(value);
-    prune(place, value, last, owned);
+    prune(cursor, value, last, owned);
     was_empty || !is_empty(value)
 }
 
 /// Reports duplicate keys in a non-atomic list, which would make ownership ambiguous.
-pub(crate) fn duplicate(kind: &Kind, said: &Value) -> Option<String> {
-    find_duplicate(Cursor::root(&kind.schema), said, "")
+pub(crate) fn duplicate(kind: &Kind, applied: &Value) -> Option<String> {
+    find_duplicate(Cursor::root(&kind.schema), applied, "")
 }
 
-fn find_duplicate(place: Cursor<'_>, value: &Value, way: &str) -> Option<String> {
-    let parts = place.parts();
+fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<String> {
+    let parts = cursor.parts();
     let items = match value {
-        Value::Object(map) if !matches!(parts, Granularity::Whole | Granularity::Any) => {
+        Value::Object(map) if !matches!(parts, Granularity::Atomic | Granularity::Any) => {
             return map.iter().find_map(|(name, value)| {
-                find_duplicate(place.field(name)?, value, &format!("{way}.{name}"))
+                find_duplicate(cursor.field(name)?, value, &format!("{path}.{name}"))
             });
         }
         Value::Array(items) => items,
@@ -172,10 +176,10 @@ fn find_duplicate(place: Cursor<'_>, value: &Value, way: &str) -> Option<String>
             Granularity::Items(keys) => path_element::item(keys, item),
             _ => return None,
         };
-        let shown = path_element::shown(&step);
+        let shown = path_element::display(&step);
         if !seen.insert(step) {
-            return Some(format!("{way}: duplicate entries for key {shown}"));
+            return Some(format!("{path}: duplicate entries for key {shown}"));
         }
-        find_duplicate(place.item()?, item, &format!("{way}{shown}"))
+        find_duplicate(cursor.item()?, item, &format!("{path}{shown}"))
     })
 }

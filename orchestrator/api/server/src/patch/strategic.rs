@@ -38,13 +38,13 @@ fn malformed(why: impl Into<String>) -> PatchError {
 }
 
 fn merge_objects(
-    place: Option<Cursor<'_>>,
+    cursor: Option<Cursor<'_>>,
     object: &Map<String, Value>,
     patch: &Map<String, Value>,
 ) -> Result<Map<String, Value>, PatchError> {
     match patch.get(DIRECTIVE).map(Value::as_str) {
         None | Some(Some("merge")) => {}
-        Some(Some("replace")) => return merge_fields(place, &Map::new(), patch),
+        Some(Some("replace")) => return merge_fields(cursor, &Map::new(), patch),
         Some(Some("delete")) => return Ok(Map::new()),
         Some(other) => {
             return Err(malformed(format!(
@@ -53,11 +53,11 @@ fn merge_objects(
             )));
         }
     }
-    merge_fields(place, object, patch)
+    merge_fields(cursor, object, patch)
 }
 
 fn merge_fields(
-    place: Option<Cursor<'_>>,
+    cursor: Option<Cursor<'_>>,
     object: &Map<String, Value>,
     patch: &Map<String, Value>,
 ) -> Result<Map<String, Value>, PatchError> {
@@ -74,9 +74,9 @@ fn merge_fields(
         if field.starts_with('$') {
             continue;
         }
-        let place = place.and_then(|place| place.field(field));
+        let cursor = cursor.and_then(|cursor| cursor.field(field));
         match merge_value(
-            place,
+            cursor,
             object.get(field),
             merged.get(field),
             value,
@@ -93,7 +93,7 @@ fn merge_fields(
             && let (Some(order), Some(Value::Array(list))) =
                 (order_of(patch, field)?, merged.get(field))
         {
-            let key = place.and_then(|place| place.field(field)).and_then(Cursor::merge_key);
+            let key = cursor.and_then(|cursor| cursor.field(field)).and_then(Cursor::merge_key);
             let live = object.get(field).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
             let sorted = in_order(list.clone(), order, live, key);
             merged.insert(field.to_owned(), Value::Array(sorted));
@@ -117,7 +117,7 @@ fn order_of<'p>(
 ///
 /// `live` is the field before the patch, and `present` is the field after the patch's deletions.
 fn merge_value(
-    place: Option<Cursor<'_>>,
+    cursor: Option<Cursor<'_>>,
     live: Option<&Value>,
     present: Option<&Value>,
     patch: &Value,
@@ -129,15 +129,15 @@ fn merge_value(
             let deleted = patch.get(DIRECTIVE).is_some_and(|directive| directive == "delete");
             let empty = Map::new();
             let object = present.and_then(Value::as_object).unwrap_or(&empty);
-            let merged = merge_objects(place, object, patch)?;
+            let merged = merge_objects(cursor, object, patch)?;
             Ok((!deleted).then_some(Value::Object(merged)))
         }
         Value::Array(patch) => {
             let present = present.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
             let live = live.and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-            let merges = place.is_some_and(|place| place.strategy() == Strategy::Merge);
-            let merged = match place {
-                Some(place) if merges => merge_lists(place, present, patch, order, live)?,
+            let merges = cursor.is_some_and(|cursor| cursor.strategy() == Strategy::Merge);
+            let merged = match cursor {
+                Some(cursor) if merges => merge_lists(cursor, present, patch, order, live)?,
                 Some(_) | None => without_directives(patch),
             };
             Ok(Some(Value::Array(merged)))
@@ -152,13 +152,13 @@ fn without_directives(patch: &[Value]) -> Vec<Value> {
 }
 
 fn merge_lists(
-    place: Cursor<'_>,
+    cursor: Cursor<'_>,
     present: &[Value],
     patch: &[Value],
     order: Option<&[Value]>,
     live: &[Value],
 ) -> Result<Vec<Value>, PatchError> {
-    let Some(key) = place.merge_key() else {
+    let Some(key) = cursor.merge_key() else {
         let mut merged: Vec<Value> = present.to_vec();
         let new: Vec<_> = patch.iter().filter(|item| !merged.contains(item)).cloned().collect();
         merged.extend(new);
@@ -194,10 +194,10 @@ fn merge_lists(
             (None, Some(at)) => {
                 let empty = Map::new();
                 let object = merged[at].as_object().unwrap_or(&empty);
-                merged[at] = Value::Object(merge_objects(place.item(), object, fields)?);
+                merged[at] = Value::Object(merge_objects(cursor.item(), object, fields)?);
             }
             (None, None) => {
-                merged.push(Value::Object(merge_objects(place.item(), &Map::new(), fields)?));
+                merged.push(Value::Object(merge_objects(cursor.item(), &Map::new(), fields)?));
             }
         }
     }

@@ -156,7 +156,7 @@ pub trait ValidatingPlugin: Send + Sync {
 /// User-configured admission (webhooks and policies). Sees every non-exempt request, including bindings, evictions and connections. Use
 /// [`crate::admission::matching`] to interpret the object.
 pub trait DynamicPlugin: Send + Sync {
-    /// Mutates the object through [`crate::admission::matching::VersionedRequest::put_back`], or rejects it. Called once per reinvocation
+    /// Mutates the object through [`crate::admission::matching::VersionedRequest::apply_mutation`], or rejects it. Called once per reinvocation
     /// round.
     fn mutate<'a>(
         &'a self,
@@ -173,7 +173,7 @@ pub trait DynamicPlugin: Send + Sync {
     ) -> BoxFuture<'a, Result<(), Status>>;
 
     /// Returns true if creating this resource may block on an external call.
-    fn may_hold_up(&self, state: &View, resource: &Resource) -> bool;
+    fn may_block(&self, state: &View, resource: &Resource) -> bool;
 }
 
 /// The admission chains.

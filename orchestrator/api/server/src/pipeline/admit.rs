@@ -15,7 +15,7 @@ use crate::status::Status;
 impl Pipeline {
     /// Returns a pipeline without webhooks and policies, for objects that must exist before those can run.
     #[must_use]
-    pub fn unhindered(&self) -> Self {
+    pub fn without_dynamic_admission(&self) -> Self {
         let mut pipeline = self.clone();
         pipeline.admission.configured.clear();
         pipeline
@@ -43,7 +43,7 @@ impl Pipeline {
             for stage in self.configured(review) {
                 stage.mutate(review, object, &mut rounds).await?;
             }
-            if !rounds.goes_on() {
+            if !rounds.needs_reinvocation() {
                 return Ok(rounds.has_changed());
             }
         }
@@ -97,7 +97,7 @@ impl Pipeline {
             user,
             operation: if options.is_some() { Operation::Create } else { Operation::Connect },
             resource: &target.resource,
-            subresource: target.part_name(),
+            subresource: target.subresource_name(),
             namespace: target.namespace,
             name: target.name,
             old: None,
@@ -114,8 +114,8 @@ impl Pipeline {
     }
 
     /// Returns true if creating this resource may block on an external call.
-    pub(super) fn may_be_held_up(&self, state: &View, resource: &Resource) -> bool {
-        self.admission.configured.iter().any(|stage| stage.may_hold_up(state, resource))
+    pub(super) fn admission_may_block(&self, state: &View, resource: &Resource) -> bool {
+        self.admission.configured.iter().any(|stage| stage.may_block(state, resource))
     }
 
     fn configured(&self, review: AdmissionRequest<'_>) -> &[std::sync::Arc<dyn DynamicPlugin>] {

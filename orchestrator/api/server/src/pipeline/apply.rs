@@ -9,8 +9,7 @@ use super::create::{complete, other_name};
 use super::read::check_verb;
 use super::update::UpdatedObject;
 use super::{
-    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, decode, managed_fields,
-    scale,
+    ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, decode, managed_fields, scale,
 };
 use crate::authentication::User;
 use crate::patch::{self, ApplyRequest, FieldManager};
@@ -31,9 +30,9 @@ impl Pipeline {
     ) -> Result<(WriteResult, bool), Status> {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
-        let said = said(target, input, options)?;
+        let said = configuration(target, input, options)?;
         let mut refused = Status::modified(&target.resource.names, target.name);
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let present = self.view().await?.get(&target.key()).is_some();
             if present {
                 match self.apply_to_present(user, target, &said, force, options).await {
@@ -56,15 +55,16 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        said: &Decoded,
+        configuration: &Decoded,
         force: bool,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
         let definition = &target.resource.definition;
-        let (said, warnings) = (of_part(target, &said.object), &said.warnings);
+        let (configuration, warnings) =
+            (of_part(target, &configuration.object), &configuration.warnings);
         let (name, time) = (managed_fields::name(user, options), self.now().time());
-        let author = FieldManager { name, part: target.part_name(), time: &time };
-        let saying = ApplyRequest { author, said: &said, force };
+        let author = FieldManager { name, part: target.subresource_name(), time: &time };
+        let saying = ApplyRequest { author, configuration: &configuration, force };
         let wanted = |stored: &Value, _: &Value| {
             let managers = patch::managers_of(definition, stored);
             let applied = patch::apply(definition, stored, &managers, &saying);
@@ -79,13 +79,13 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        said: &Decoded,
+        configuration: &Decoded,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let (names, definition) = (&target.resource.names, &target.resource.definition);
-        let uid = object::uid(&said.object);
+        let uid = object::uid(&configuration.object);
         if !uid.is_empty() {
             let why = format!(
                 "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
@@ -95,8 +95,9 @@ impl Pipeline {
         let time = self.now().time();
         let author =
             FieldManager { name: managed_fields::name(user, options), part: "", time: &time };
-        let owners = patch::owner_of_new(definition, &author, &of_part(target, &said.object));
-        let mut wanted = said.clone();
+        let owners =
+            patch::owner_of_new(definition, &author, &of_part(target, &configuration.object));
+        let mut wanted = configuration.clone();
         complete(target, &mut wanted.object)?;
         let noted = owners.to_json(definition.forms[0].kind.api_version());
         managed_fields::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
@@ -105,7 +106,11 @@ impl Pipeline {
 }
 
 /// Decodes the applied configuration. Unknown fields cannot be owned, so they are always rejected.
-fn said(target: &Target<'_>, input: Input, options: &WriteOptions) -> Result<Decoded, Status> {
+fn configuration(
+    target: &Target<'_>,
+    input: Input,
+    options: &WriteOptions,
+) -> Result<Decoded, Status> {
     let kind = target.kind();
     let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
     let unknown: Vec<String> = warnings
@@ -147,13 +152,15 @@ fn untyped(target: &Target<'_>, kind: &Kind, why: &str) -> Status {
 }
 
 /// Restricts an applied configuration to the target subresource, as a full object in storage version.
-fn of_part(target: &Target<'_>, said: &Value) -> Value {
+fn of_part(target: &Target<'_>, configuration: &Value) -> Value {
     let kind = &target.resource.definition.forms[0].kind;
-    let status = target.part_name() == "status";
+    let status = target.subresource_name() == "status";
     let mut part = match (target.action(), target.resource.conversion()) {
-        (Some(Action::Scale), _) => scale::said(&target.resource.definition, said),
-        (_, Some(conversion)) => (conversion.to_storage)(said),
-        (_, None) => said.clone(),
+        (Some(Action::Scale), _) => {
+            scale::applied_configuration(&target.resource.definition, configuration)
+        }
+        (_, Some(conversion)) => (conversion.to_storage)(configuration),
+        (_, None) => configuration.clone(),
     };
     let map = object::map_of(&mut part);
     if status {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::served_object::parse;
 use super::write::PendingWrite;
-use super::{Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, decode};
+use super::{ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::User;
 use crate::host_traits;
 use crate::planted_bugs::Bug;
@@ -51,7 +51,7 @@ impl Pipeline {
 
     /// Binds as many leading pods as fit in one transaction and returns their results.
     async fn bind_some(&self, bindings: &[Binding]) -> Vec<Result<u64, Status>> {
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = match self.view().await {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); bindings.len()],
@@ -83,7 +83,7 @@ impl Pipeline {
             if write.is_full() {
                 break;
             }
-            host_traits::take_turns(answers.len()).await;
+            host_traits::yield_periodically(answers.len()).await;
             let _blame = panic_containment::blame(&binding.pod);
             let bound = self.put_on_node(binding, &Value::Null, view, &mut write);
             answers.push(bound.map(|()| 0));
@@ -113,7 +113,7 @@ impl Pipeline {
             node: node.to_owned(),
         };
         let annotations = object::at(&object, &["metadata", "annotations"]);
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let mut write = PendingWrite::default();
             self.put_on_node(&binding, annotations, &view, &mut write)?;
@@ -152,7 +152,7 @@ impl Pipeline {
         let mut pod = parse(record);
         let (name, present) = (&key.name, object::uid(&pod));
         if !uid.is_empty() && uid != present {
-            return Err(Status::other_uid(&key.resource, name, uid, present));
+            return Err(Status::uid_mismatch(&key.resource, name, uid, present));
         }
         if object::deletion_timestamp(&pod).is_some() {
             return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
@@ -173,7 +173,7 @@ impl Pipeline {
         if overwrites {
             write.guard(Guard::Exists(record.key.clone()));
         } else {
-            write.rest_on(record);
+            write.guard_unchanged(record);
         }
         write.put(record.key.clone(), canonical::encode(&pod));
         Ok(())

@@ -34,13 +34,13 @@ use crate::status::Status;
 
 const CLAIMS: &str = "/claims/cluster-ip/";
 /// Maximum size of the static band: the first addresses of a range, preferred for explicit requests.
-const MOST_STATIC: u32 = 256;
+const STATIC_BAND_MAX: u32 = 256;
 /// Minimum size of the static band. Between the bounds, it is a sixteenth of the range.
-const FEWEST_STATIC: u32 = 16;
+const STATIC_BAND_MIN: u32 = 16;
 /// Random probes before a linear scan. One succeeds unless the range is nearly full.
-const GUESSES: usize = 16;
+const RANDOM_PROBES: usize = 16;
 /// Multiplier for deriving further random numbers: odd, with about half of its bits set.
-const STIR: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+const MIX_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 /// Returns the claim key of an address.
 pub(super) fn claim(address: &str) -> String {
@@ -60,7 +60,7 @@ pub(super) fn record_key(address: &str) -> Arc<str> {
 /// Returns the size of a range's static band.
 fn static_count(range: Cidr) -> u32 {
     let size = range.last_offset();
-    (size / 16).clamp(FEWEST_STATIC, MOST_STATIC).min(size / 2)
+    (size / 16).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX).min(size / 2)
 }
 
 /// An active range and its ServiceCIDR record.
@@ -165,14 +165,14 @@ impl<'a> Allocator<'a> {
             })
         };
         let guesses = std::iter::successors(Some(self.random), |before| {
-            Some(before.rotate_left(64).wrapping_mul(STIR))
+            Some(before.rotate_left(64).wrapping_mul(MIX_MULTIPLIER))
         });
         let all = (0..size).map(|step| self.random % size + step);
         // Use the static band last, to keep it for explicit requests.
         let named = ranges
             .iter()
             .flat_map(|range| (1..=static_count(*range)).map(|offset| range.at(offset)));
-        let mut candidates = guesses.take(GUESSES).chain(all).filter_map(nth).chain(named);
+        let mut candidates = guesses.take(RANDOM_PROBES).chain(all).filter_map(nth).chain(named);
         candidates.find(|address| self.is_free(*address))
     }
 
@@ -191,7 +191,7 @@ impl<'a> Allocator<'a> {
         if self.owned.contains(&claim(given)) {
             return None;
         }
-        let why = if !self.ranges.iter().any(|range| range.gives(address)) {
+        let why = if !self.ranges.iter().any(|range| range.is_allocatable(address)) {
             let ranges: Vec<String> =
                 self.ranges_of(address.is_ipv6()).iter().map(Cidr::to_string).collect();
             format!(
@@ -216,18 +216,23 @@ impl Pipeline {
         view: &View,
         write: &mut PendingWrite,
     ) {
-        let gives =
-            |range: Cidr| address.parse::<IpAddr>().is_ok_and(|address| range.gives(address));
+        let gives = |range: Cidr| {
+            address.parse::<IpAddr>().is_ok_and(|address| range.is_allocatable(address))
+        };
         let ranges = ranges(&self.config, view);
         if let Some((_, Some(record))) = ranges.into_iter().find(|(range, _)| gives(*range)) {
-            write.rest_on(&record);
+            write.guard_unchanged(&record);
         }
         let (namespace, name) = (object::namespace(service), object::name(service));
-        let mut told = ip_address::of_service(address, namespace, name);
-        object::set_metadata(&mut told, "uid", Some(json!(host_traits::uid(self.ids.random()))));
-        object::set_metadata(&mut told, "creationTimestamp", Some(json!(self.now().time())));
+        let mut ip_address = ip_address::of_service(address, namespace, name);
+        object::set_metadata(
+            &mut ip_address,
+            "uid",
+            Some(json!(host_traits::uid(self.ids.random()))),
+        );
+        object::set_metadata(&mut ip_address, "creationTimestamp", Some(json!(self.now().time())));
         // Overwrite any stale IPAddress left by an older release, which frees addresses without deleting it.
-        write.put(record_key(address), canonical::encode(&told));
+        write.put(record_key(address), canonical::encode(&ip_address));
     }
 }
 
@@ -268,7 +273,7 @@ pub(super) fn settle_holder(
             write.guard(Guard::Absent(key.clone()));
             write.put(key, owner.as_bytes().to_vec());
         }
-        (None, Some(_), Some(holder)) => write.rest_on(holder),
+        (None, Some(_), Some(holder)) => write.guard_unchanged(holder),
         (Some(_), None, Some(holder)) if holder.value == owner.as_bytes() => write.delete(key),
         _ => {}
     }

@@ -15,7 +15,7 @@ use super::served_object::parse;
 use super::store_capacity::{self, Growth};
 use super::write::PendingWrite;
 use super::{
-    Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, allocation, decode,
+    ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, allocation, decode,
     managed_fields,
 };
 use crate::authentication::User;
@@ -29,8 +29,8 @@ use crate::status::Status;
 /// Maximum `generateName` prefix that leaves space for the suffix.
 const LONGEST_PREFIX: usize = 253 - 5;
 /// Initial and maximum number of objects admitted concurrently when admission may block.
-const ASKED_AT_FIRST: usize = 4;
-const ASKED_AT_MOST: usize = 64;
+const ADMISSION_BATCH_MIN: usize = 4;
+const ADMISSION_BATCH_MAX: usize = 64;
 /// Message text that identifies an aborted CEL expression, regardless of status code.
 const CANCELLED: &str = "operation cancelled";
 /// Metadata fields that clients cannot set on create.
@@ -100,7 +100,7 @@ impl Pipeline {
         let generated = object::name(&wanted).is_empty();
         let (names, name) = (&target.resource.names, object::name(&wanted));
         let mut busy = Status::conflict(names, name, "too many concurrent writes; try again");
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let mut write = PendingWrite::default();
             let drafted = self.draft_new(user, target, &wanted, &view, options, &mut write).await;
@@ -138,7 +138,7 @@ impl Pipeline {
     ) -> Vec<Result<u64, Status>> {
         let mut answers = Vec::with_capacity(objects.len());
         while answers.len() < objects.len() {
-            let together = (2 * answers.len()).clamp(ASKED_AT_FIRST, ASKED_AT_MOST);
+            let together = (2 * answers.len()).clamp(ADMISSION_BATCH_MIN, ADMISSION_BATCH_MAX);
             let rest = &objects[answers.len()..];
             answers.extend(self.create_first(user, target, rest, together).await);
         }
@@ -153,14 +153,14 @@ impl Pipeline {
         objects: &[Value],
         together: usize,
     ) -> Vec<Result<u64, Status>> {
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = match self.view().await {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); objects.len()],
             };
             let mut write = PendingWrite::default();
-            let answers = if self.may_be_held_up(&view, &target.resource) {
-                self.add_asked(user, target, (objects, together), &view, &mut write).await
+            let answers = if self.admission_may_block(&view, &target.resource) {
+                self.add_admitted_batch(user, target, (objects, together), &view, &mut write).await
             } else {
                 self.add_each(user, target, objects, &view, &mut write).await
             };
@@ -192,7 +192,7 @@ impl Pipeline {
             if write.is_full() {
                 break;
             }
-            host_traits::take_turns(answers.len()).await;
+            host_traits::yield_periodically(answers.len()).await;
             answers.push(match self.admit_one(user, target, object, view).await {
                 Ok(admitted) => {
                     self.enter_new(user, target, admitted, view, write).await.map(|_| 0)
@@ -204,7 +204,7 @@ impl Pipeline {
     }
 
     /// Admits a group of objects before charging any, so that the quota lock is not held during webhook calls.
-    async fn add_asked(
+    async fn add_admitted_batch(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -349,10 +349,15 @@ impl Pipeline {
         self.charge(target, view, (None, Some(&object)), write).await?;
 
         let quota = self.store_quota();
-        write.end_at(store_capacity::limit(quota, user, resource.stored_as(), Growth::New));
+        write.limit_store_size(store_capacity::limit(
+            quota,
+            user,
+            resource.stored_as(),
+            Growth::New,
+        ));
         write.guard(Guard::Absent(key.clone()));
         if let Some(namespace) = namespace {
-            write.rest_on(namespace);
+            write.guard_unchanged(namespace);
         }
         write.put(key.clone(), encoded);
         let created = (None, Some(&object));
@@ -427,7 +432,7 @@ impl Pipeline {
 
 /// Sets the namespace from the path, converts to storage version and applies defaults.
 pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
-    settle_place(target, object)?;
+    reconcile_with_path(target, object)?;
     if let Some(conversion) = target.resource.conversion() {
         *object = (conversion.to_storage)(object);
     }
@@ -436,7 +441,7 @@ pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), St
 }
 
 /// Rejects an object whose name or namespace differs from the path.
-fn settle_place(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+fn reconcile_with_path(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     if object::resource_version(object).is_some() {
         return Err(Status::bad_request(
             "resourceVersion should not be set on objects to be created",

@@ -70,12 +70,12 @@ impl Pipeline {
             return Ok(canonical::encode(object));
         }
         let definition = view.get(&definition_key(resource.stored_as()));
-        write.rest_on(definition.ok_or_else(Status::no_such_resource)?);
+        write.guard_unchanged(definition.ok_or_else(Status::no_such_resource)?);
         let mut converter = self.converter(resource)?;
         let (kind, is_new) =
             (&converter.kind, view.get(&target.key_of(object::name(object))).is_none());
-        if is_new && kind.is_ending {
-            return Err(Status::kind_ends(&resource.names));
+        if is_new && kind.is_terminating {
+            return Err(Status::crd_terminating(&resource.names));
         }
         if !kind.has(resource) {
             return Err(Status::redefined());
@@ -86,7 +86,7 @@ impl Pipeline {
         converter.into = Arc::clone(kind.stored().ok_or_else(Status::no_such_resource)?);
         let mut object = object.clone();
         converter.objects(slice::from_mut(&mut object)).await?;
-        crd_conversion::fit(&converter.into, &mut object);
+        crd_conversion::prune_and_default(&converter.into, &mut object);
         Ok(canonical::encode(&object))
     }
 
@@ -99,7 +99,7 @@ impl Pipeline {
         }
         let resources = self.resources();
         let all = resources.custom_kinds().map(|kind| &kind.outline);
-        let standing = CrdSummary::read(object).among(all, &self.now().time());
+        let standing = CrdSummary::read(object).compute_status(all, &self.now().time());
         let status = object::child_mut(object::map_of(object), "status");
         status.insert("acceptedNames".to_owned(), json!(standing.accepted_names));
         status.insert("conditions".to_owned(), standing.conditions.into());
@@ -107,7 +107,11 @@ impl Pipeline {
 }
 
 /// Blocks removal of a CRD that still has objects, which would become unreadable and undeletable.
-pub(super) fn check_end(target: &Target<'_>, view: &View, object: &Value) -> Result<(), Status> {
+pub(super) fn check_crd_removal(
+    target: &Target<'_>,
+    view: &View,
+    object: &Value,
+) -> Result<(), Status> {
     let is_held = object::finalizers(object).any(|finalizer| finalizer == FINALIZER);
     let is_definition = *target.resource.stored_as() == CUSTOM_RESOURCE_DEFINITIONS;
     if !is_definition || is_held || object::deletion_timestamp(object).is_none() {

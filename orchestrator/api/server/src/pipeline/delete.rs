@@ -22,7 +22,7 @@ use super::evict::DisruptionCheck;
 use super::read::check_verb;
 use super::served_object::parse;
 use super::write::PendingWrite;
-use super::{DeleteOptions, ListOptions, MOST_ATTEMPTS, Pipeline, ServedObject, Target};
+use super::{ATTEMPTS_MAX, DeleteOptions, ListOptions, Pipeline, ServedObject, Target};
 use crate::authentication::User;
 use crate::pipeline::admission_chain::{
     AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
@@ -148,7 +148,7 @@ impl Pipeline {
             let why = "this namespace may not be deleted";
             return Err(Status::forbidden(&resource.names, target.name, why));
         }
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&resource.names, target.name));
@@ -166,7 +166,7 @@ impl Pipeline {
             };
 
             let mut write = PendingWrite::default();
-            write.rest_on(&record);
+            write.guard_unchanged(&record);
             if let Some(disrupt) = disrupt {
                 disrupt(&view, &mut stored, &mut write)?;
             }
@@ -249,7 +249,7 @@ impl Pipeline {
             && uid != object::uid(stored)
             && !self.config.bugs.has(Bug::DeleteIgnoresUid)
         {
-            return Err(Status::other_uid(names, target.name, uid, object::uid(stored)));
+            return Err(Status::uid_mismatch(names, target.name, uid, object::uid(stored)));
         }
         if let Some(version) = &options.resource_version
             && *version != record.mod_revision.to_string()
@@ -310,11 +310,11 @@ impl DeleteOptions {
 pub(super) fn is_finished(resource: &Resource, object: &Value) -> bool {
     object::deletion_timestamp(object).is_some()
         && object::deletion_grace_period_seconds(object).unwrap_or_default() == 0
-        && !waits(resource, object)
+        && !has_finalizers(resource, object)
 }
 
 /// Returns true if finalizers block removal.
-fn waits(resource: &Resource, object: &Value) -> bool {
+fn has_finalizers(resource: &Resource, object: &Value) -> bool {
     let emptying = resource.definition.deletion == Deletion::Namespace
         && !object::list_at(object, &["spec", "finalizers"]).is_empty();
     emptying || object::finalizers(object).next().is_some()
@@ -335,7 +335,7 @@ fn plan(
     {
         object::add_finalizer(&mut object, naming::FINALIZER);
     }
-    let waits = waits(resource, &object);
+    let waits = has_finalizers(resource, &object);
     let grace = grace_seconds(resource, &object, options);
     match object::deletion_timestamp(stored) {
         Some(when) => {

@@ -50,9 +50,10 @@ impl Pipeline {
         target: &Target<'_>,
     ) -> Result<PendingDiagnosis<ServedObject>, Status> {
         self.authorize_target(user, "get", target).await?;
-        let (sight, resource) = (self.sight(user, target).await?, Arc::clone(&target.resource));
+        let (snapshot, resource) =
+            (self.snapshot(user, target).await?, Arc::clone(&target.resource));
         let (namespace, name) = (target.namespace.to_owned(), target.name.to_owned());
-        Ok(Box::new(move || match sight.look().at(&namespace, &name) {
+        Ok(Box::new(move || match snapshot.look().at(&namespace, &name) {
             Ok(trouble) => Ok(ServedObject::made(resource, trouble.to_object())),
             Err(LookupError::NotFound) => Err(Status::not_found(&resource.names, &name)),
             Err(LookupError::Hidden) => {
@@ -74,22 +75,22 @@ impl Pipeline {
         let labels = labels.map_err(|error| Status::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&target.resource, &options.field_selector);
         let fields = fields.map_err(|error| Status::bad_request(error.to_string()))?;
-        let sight = self.sight(user, target).await?;
+        let snapshot = self.snapshot(user, target).await?;
         let (resource, namespace) = (Arc::clone(&target.resource), target.namespace.to_owned());
         Ok(Box::new(move || {
-            let survey = sight.look().survey(&namespace);
+            let survey = snapshot.look().survey(&namespace);
             let objects = survey.troubles.iter().map(Trouble::to_object);
             let selected = objects.filter(|it| labels.matches(it) && fields.matches(it));
             Ok(Listing {
                 items: selected.map(|it| ServedObject::made(Arc::clone(&resource), it)).collect(),
-                revision: sight.view.revision().0,
+                revision: snapshot.view.revision().0,
                 continue_token: None,
                 remaining: (survey.more > 0).then_some(survey.more as u64),
             })
         }))
     }
 
-    async fn sight(&self, user: &User, target: &Target<'_>) -> Result<DiagnosisInputs, Status> {
+    async fn snapshot(&self, user: &User, target: &Target<'_>) -> Result<DiagnosisInputs, Status> {
         let subject = Subject::Object {
             resource: &target.resource,
             subresource: "",
@@ -99,7 +100,7 @@ impl Pipeline {
         let decision = self.decide(Attributes { user, verb: "list", subject, fields: "" }).await?;
         let read = match &self.leaders {
             None => Ok(self.store.read().await),
-            Some(leaders) => match select(self.store.read(), leaders.silent()).await {
+            Some(leaders) => match select(self.store.read(), leaders.leader_lost()).await {
                 Either::Left((view, _)) => Ok(view),
                 Either::Right((silence, _)) => Err(silence),
             },
@@ -111,7 +112,7 @@ impl Pipeline {
             Ok(view) => (view, None),
             Err(silence) => (self.store.local(), Some(silence)),
         };
-        let (now, store_is_full) = (self.now().wall, !self.has_room());
+        let (now, store_is_full) = (self.now().wall, !self.is_within_quota());
         let (sees_all, pods) = (decision == Decision::Allow, self.config.pods);
         let pod_network = pods.map(|pods| pods.network(&view));
         Ok(DiagnosisInputs { view, silence, sees_all, now, store_is_full, pod_network })

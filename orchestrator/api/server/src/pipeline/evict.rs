@@ -18,7 +18,7 @@ use crate::authentication::User;
 use crate::status::Status;
 
 /// Limit on evictions that the PDB controller has not confirmed. Exceeding it suggests that the controller is down.
-const MOST_UNCONFIRMED: usize = 2000;
+const UNCONFIRMED_MAX: usize = 2000;
 const REFUSED: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
 /// Hook that can reject a deletion, or amend the object and the transaction.
@@ -38,15 +38,16 @@ impl Pipeline {
         if !named.is_empty() && named != target.name {
             return Err(Status::bad_request("name in URL does not match name in Eviction object"));
         }
-        let said = self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
-        decoded.warnings.extend(said);
+        let admission_warnings =
+            self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
+        decoded.warnings.extend(admission_warnings);
         let wanted = object::at(&decoded.object, &["deleteOptions"]);
         let mut delete = DeleteOptions::from_object(wanted)?;
         delete.dry_run |= options.dry_run;
         let pod = Target { subresource: None, ..target.clone() };
         let now = self.now().time();
         let disrupt = |view: &View, pod: &mut Value, write: &mut PendingWrite| {
-            blame(pod, &now);
+            mark_disruption_target(pod, &now);
             disrupt(view, pod, &now, write)
         };
         let deleted = self.delete_disrupting(user, &pod, &delete, Some(&disrupt)).await?;
@@ -56,7 +57,7 @@ impl Pipeline {
 }
 
 /// Sets the DisruptionTarget condition, which a Job's pod failure policy may match.
-fn blame(pod: &mut Value, now: &str) {
+fn mark_disruption_target(pod: &mut Value, now: &str) {
     let is_over = matches!(object::str_at(pod, &["status", "phase"]), Some("Succeeded" | "Failed"));
     let mut conditions = object::list_at(pod, &["status", "conditions"]).to_vec();
     if is_over || conditions.iter().any(|condition| condition["type"] == DISRUPTED) {
@@ -137,13 +138,13 @@ fn spend(
     let left = count("disruptionsAllowed").saturating_sub(1);
     let status = object::child_mut(object::map_of(&mut budget), "status");
     let disrupted = object::child_mut(status, "disruptedPods");
-    if disrupted.len() >= MOST_UNCONFIRMED {
+    if disrupted.len() >= UNCONFIRMED_MAX {
         let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
         return Err(Status::forbidden(&resources::POD_DISRUPTION_BUDGETS, &name, why));
     }
     disrupted.insert(pod.to_owned(), json!(now));
     status.insert("disruptionsAllowed".to_owned(), json!(left));
-    write.rest_on(record);
+    write.guard_unchanged(record);
     write.put(record.key.clone(), canonical::encode(&budget));
     Ok(())
 }

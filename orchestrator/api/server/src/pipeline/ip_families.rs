@@ -65,11 +65,12 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
 /// Defaults a Service's `ipFamilyPolicy` and `ipFamilies`, and drops released `clusterIPs`. `old` is the stored spec or null, and `dual` is
 /// true in a dual-stack cluster.
 pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Cause> {
-    let is_alone = spec["clusterIP"] == "None"
+    let is_headless_without_selector = spec["clusterIP"] == "None"
         && spec["selector"].as_object().is_none_or(serde_json::Map::is_empty);
     let policy =
         [&*spec, old].into_iter().find_map(|it| it[POLICY].as_str().filter(|it| !it.is_empty()));
-    let policy = policy.unwrap_or(if is_alone { REQUIRE } else { SINGLE }).to_owned();
+    let policy =
+        policy.unwrap_or(if is_headless_without_selector { REQUIRE } else { SINGLE }).to_owned();
     spec[POLICY] = json!(policy);
     inherit(spec, old);
     // Existing Services keep their families when the cluster becomes dual-stack.
@@ -83,7 +84,7 @@ pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Ca
     let implied = addresses.take_while(|it| *it != "None").skip(families.len());
     families.extend(implied.map(|it| json!(if it.contains(':') { IPV6 } else { IPV4 })));
     // A headless Service without a selector may use any family, since its endpoints are user-managed.
-    let has_both = dual || is_alone;
+    let has_both = dual || is_headless_without_selector;
     if !has_both && policy == REQUIRE {
         let why = "this cluster is not configured for dual-stack services";
         return Err(invalid("spec.ipFamilyPolicy", &json!(policy), why));

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use super::served_object::parse;
 use super::write::PendingWrite;
-use super::{MOST_ATTEMPTS, Pipeline, WriteOptions};
+use super::{ATTEMPTS_MAX, Pipeline, WriteOptions};
 use crate::authentication::User;
 use crate::status::Status;
 
@@ -74,7 +74,7 @@ pub enum JoinError {
     },
     /// The machine needs an administrator's approval.
     #[error("it waits for `podium machine approve {name} --fingerprint {fingerprint}`")]
-    Waits {
+    PendingApproval {
         /// The machine's name.
         name: String,
         /// The fingerprint of the machine's key.
@@ -82,7 +82,7 @@ pub enum JoinError {
     },
     /// Too many machines are pending approval.
     #[error("{WAITING_MAX} machines wait for approval already")]
-    Crowded,
+    TooManyPending,
     /// An API error.
     #[error(transparent)]
     Refused(#[from] Status),
@@ -103,7 +103,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Returns store errors. The caller should retry.
-    pub async fn found_token(&self) -> Result<(), Status> {
+    pub async fn ensure_founding_token(&self) -> Result<(), Status> {
         let target = self.collection(&resources::JOIN_TOKENS, "")?;
         while self.store.local().get(FOUNDED).is_none() {
             let (view, mut write) = (self.view().await?, PendingWrite::default());
@@ -119,7 +119,7 @@ impl Pipeline {
                     "spec": {"right": VOTER, "expires": time::print_time(end)},
                 });
                 let options = WriteOptions::default();
-                self.draft_new(&doorkeeper(), &target, &token, &view, &options, &mut write).await?;
+                self.draft_new(&join_user(), &target, &token, &view, &options, &mut write).await?;
             }
             self.commit(write).await?;
         }
@@ -131,9 +131,9 @@ impl Pipeline {
     /// # Errors
     /// Fails if the machine is rejected or pending approval.
     pub async fn admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
-        self.found_token().await?;
+        self.ensure_founding_token().await?;
         let target = self.collection(&resources::MACHINES, "")?;
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let (view, mut write) = (self.view().await?, PendingWrite::default());
             let present = view.get(&target.key_of(&application.name));
             let machine = present.map(|record| parse(record));
@@ -147,10 +147,10 @@ impl Pipeline {
                 }
             };
             if let Some(record) = present {
-                write.rest_on(record);
+                write.guard_unchanged(record);
                 write.put(record.key.clone(), canonical::encode(&machine));
             } else {
-                let (user, options) = (doorkeeper(), WriteOptions::default());
+                let (user, options) = (join_user(), WriteOptions::default());
                 self.draft_new(&user, &target, &machine, &view, &options, &mut write).await?;
             }
             if let Outcome::Committed { .. } = self.commit(write).await? {
@@ -195,7 +195,7 @@ fn decide(
             }
             Some(_) if is_approved => {}
             Some(_) => return Err(waits(application)),
-            None if waiting(view) >= WAITING_MAX => return Err(JoinError::Crowded),
+            None if waiting(view) >= WAITING_MAX => return Err(JoinError::TooManyPending),
             None => {
                 let JoinAttempt { fingerprint, address, .. } = application;
                 let hardware = format!("a machine with the token {}", object::name(&token));
@@ -232,7 +232,7 @@ fn find_token(application: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Va
 
 /// Counts one use of a token. Unlimited tokens are not written, so thousands of machines can join concurrently.
 fn spend(record: &Record, write: &mut PendingWrite) {
-    write.rest_on(record);
+    write.guard_unchanged(record);
     let mut token = parse(record);
     if join_token::uses_left(&token).is_some() {
         let status = json!({"used": join_token::used(&token).saturating_add(1)});
@@ -269,7 +269,7 @@ pub(super) fn settle(
             write.guard(Guard::Absent(key));
             continue;
         };
-        write.rest_on(record);
+        write.guard_unchanged(record);
         let mut token = parse(record);
         if str_at(&token, &["spec", "revoked"]).is_none() {
             let reason = format!("it is on the disk of {name}, which was {how}");
@@ -295,10 +295,10 @@ fn mentions(record: &Record, words: &str) -> bool {
 
 fn waits(application: &JoinAttempt) -> JoinError {
     let JoinAttempt { name, fingerprint, .. } = application.clone();
-    JoinError::Waits { name, fingerprint }
+    JoinError::PendingApproval { name, fingerprint }
 }
 
-fn doorkeeper() -> User {
+fn join_user() -> User {
     User::system("joining")
 }
 

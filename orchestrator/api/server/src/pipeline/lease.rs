@@ -14,7 +14,7 @@ impl Pipeline {
     /// Sets a node Lease's renew time to the last heartbeat. Other objects are unchanged.
     pub(super) fn renewed(&self, resource: &Arc<Resource>, served: ServedObject) -> ServedObject {
         let Some(beats) =
-            self.beats.as_ref().filter(|_| *resource.stored_as() == resources::LEASES)
+            self.heartbeats.as_ref().filter(|_| *resource.stored_as() == resources::LEASES)
         else {
             return served;
         };

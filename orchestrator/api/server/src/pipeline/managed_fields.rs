@@ -42,7 +42,7 @@ impl Owners {
     pub(super) fn note(self, definition: &ResourceDefinition, object: &mut Value) {
         let noted = match self {
             Self::Noted(noted) => noted,
-            Self::Known(managers) => compact_managers::noted(definition, &managers, object),
+            Self::Known(managers) => compact_managers::to_stored(definition, &managers, object),
         };
         note(object, noted);
     }
@@ -59,7 +59,7 @@ pub(super) fn take(object: &mut Value) -> Option<Value> {
 }
 
 /// Sets the full managed fields of `stored` on its client view.
-pub(super) fn tell(definition: &ResourceDefinition, stored: &Value, present: &mut Value) {
+pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, present: &mut Value) {
     let managers = compact_managers::managers_of(definition, stored);
     note(present, managers.to_json(definition.forms[0].kind.api_version()));
 }
@@ -80,13 +80,13 @@ pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
 }
 
 impl Pipeline {
-    /// Returns the managers of a new object. `asked` is the defaulted request and `object` the result.
+    /// Returns the managers of a new object. `requested` is the defaulted request and `object` the result.
     pub(super) fn owners_of_new(
         &self,
         user: &User,
         options: &WriteOptions,
         definition: &ResourceDefinition,
-        (asked, object): (&Value, &Value),
+        (requested, object): (&Value, &Value),
     ) -> Option<Value> {
         let name = name(user, options);
         if user.is_cluster() {
@@ -94,7 +94,7 @@ impl Pipeline {
         }
         let created = object::str_at(object, &["metadata", "creationTimestamp"]);
         let author = FieldManager { name, part: "", time: created.unwrap_or_default() };
-        compact_managers::noted_of_new(definition, &author, asked, object)
+        compact_managers::stored_for_new(definition, &author, requested, object)
     }
 
     /// Returns the managers after a change from `stored` to `object`. `sent` holds client-supplied managed fields.
@@ -108,8 +108,11 @@ impl Pipeline {
     ) -> Owners {
         let definition = &target.resource.definition;
         let (present, time) = (noted(stored), self.now().time());
-        let author =
-            FieldManager { name: name(user, options), part: target.part_name(), time: &time };
+        let author = FieldManager {
+            name: name(user, options),
+            part: target.subresource_name(),
+            time: &time,
+        };
         if user.is_cluster()
             && let Some(present) = present
             && let Some(touched) =
@@ -134,7 +137,7 @@ impl Pipeline {
         if managers.is_empty() {
             return Owners::Noted(None);
         }
-        managers.note(kind, &author, stored, object);
+        managers.record_update(kind, &author, stored, object);
         Owners::Known(managers)
     }
 }

@@ -39,7 +39,7 @@ impl PodRange {
     /// Returns the effective pod network.
     pub(crate) fn network(self, view: &View) -> Cidr {
         let record = view.get(&pod_network::key().storage_key());
-        pod_network::in_force(self.cidr, record.map(|record| &record.value[..]))
+        pod_network::effective(self.cidr, record.map(|record| &record.value[..]))
     }
 
     /// Iterates over all node subnets, starting at `from` and wrapping around.
@@ -47,7 +47,7 @@ impl PodRange {
         clippy::arithmetic_side_effects,
         reason = "the node prefix is validated, and `count` is not 0"
     )]
-    fn parts(self, network: Cidr, from: u128) -> impl Iterator<Item = Cidr> {
+    fn subnets(self, network: Cidr, from: u128) -> impl Iterator<Item = Cidr> {
         let count = 1u64 << self.node_prefix.saturating_sub(network.prefix()).min(31);
         let size = 1u32.checked_shl(32 - u32::from(self.node_prefix)).unwrap_or_default();
         let from = (from % u128::from(count)) as u64;
@@ -56,15 +56,15 @@ impl PodRange {
     }
 
     /// Returns subnets in probe order. `taken` is the number allocated, capped at [`FEW`].
-    fn offers(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
+    fn candidates(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
         let (first, from) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
-        self.parts(self.cidr, 0).take(first).chain(self.parts(network, from))
+        self.subnets(self.cidr, 0).take(first).chain(self.subnets(network, from))
     }
 
     fn free(self, view: &View, random: u128) -> Result<Cidr, Cause> {
-        let (network, taken) = (self.network(view), given(view).take(FEW).count());
+        let (network, taken) = (self.network(view), allocated(view).take(FEW).count());
         let is_free = |part: &Cidr| view.get(&claim(&part.to_string())).is_none();
-        self.offers(network, taken, random).find(is_free).ok_or_else(|| {
+        self.candidates(network, taken, random).find(is_free).ok_or_else(|| {
             let why = format!(
                 "cannot allocate a pod CIDR: {network} is full; a PodNetwork makes it larger, see `podium why pod-network`"
             );
@@ -79,7 +79,7 @@ pub(super) fn claim(part: &str) -> String {
 }
 
 /// Returns the allocated IPv4 subnets.
-pub(crate) fn given(view: &View) -> impl Iterator<Item = Cidr> {
+pub(crate) fn allocated(view: &View) -> impl Iterator<Item = Cidr> {
     view.range(CLAIMS).filter_map(|record| part_of(&record.key))
 }
 
@@ -114,7 +114,7 @@ pub(super) fn fill(
             continue;
         }
         let network = pods.network(view);
-        let part = text.parse::<Cidr>().ok().filter(|part| network.holds(*part));
+        let part = text.parse::<Cidr>().ok().filter(|part| network.contains(*part));
         if part.is_none_or(|part| part.prefix() != pods.node_prefix || part.to_string() != text) {
             let why = format!("must be a /{} of {network}", pods.node_prefix);
             return Err(invalid("spec.podCIDRs", range, &why));
@@ -127,7 +127,7 @@ pub(super) fn fill(
 }
 
 fn twin(part: &Value, view: &View) -> Option<String> {
-    Some(ip_families::ipv6_pods(view)?.twin(part.as_str()?.parse().ok()?)?.to_string())
+    Some(ip_families::ipv6_pods(view)?.embed_ipv4(part.as_str()?.parse().ok()?)?.to_string())
 }
 
 /// Adds guards that serialize PodNetwork changes with allocations outside the configured network.
@@ -139,12 +139,12 @@ pub(super) fn settle<'a>(
     write: &mut PendingWrite,
 ) {
     let mut rest_on = |key: &str| match view.get(key) {
-        Some(record) => write.rest_on(record),
+        Some(record) => write.guard_unchanged(record),
         None => write.guard(Guard::Absent(key.into())),
     };
     if *resource == resources::POD_NETWORKS {
         rest_on(LAST_BEYOND);
-    } else if claimed.any(|claim| part_of(claim).is_some_and(|part| !pods.cidr.holds(part))) {
+    } else if claimed.any(|claim| part_of(claim).is_some_and(|part| !pods.cidr.contains(part))) {
         rest_on(&pod_network::key().storage_key());
         write.put(LAST_BEYOND.into(), owner.as_bytes().to_vec());
     }
@@ -163,14 +163,14 @@ mod tests {
     #[test]
     fn pod_cidrs_are_allocated_lowest_first() {
         let pods = PodRange { cidr: cidr("10.244.0.0/16"), node_prefix: 24 };
-        let parts = |network| pods.parts(cidr(network), 0).collect::<Vec<_>>();
-        let all = parts("10.244.0.0/16");
+        let subnets = |network| pods.subnets(cidr(network), 0).collect::<Vec<_>>();
+        let all = subnets("10.244.0.0/16");
         assert_eq!(
             (all.len(), all[0], all[255]),
             (256, cidr("10.244.0.0/24"), cidr("10.244.255.0/24"))
         );
-        assert_eq!(parts("10.244.0.0/24"), [cidr("10.244.0.0/24")]);
-        assert_eq!(parts("10.0.0.0/8").len(), 65536);
+        assert_eq!(subnets("10.244.0.0/24"), [cidr("10.244.0.0/24")]);
+        assert_eq!(subnets("10.0.0.0/8").len(), 65536);
     }
 
     #[test]
@@ -180,13 +180,13 @@ mod tests {
         let mut random = 1_u128;
         for node in 0..1 << 14 {
             random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
-            let mut offers = pods.offers(network, node.min(FEW), random >> 64).enumerate();
-            let (tried, part) = offers.find(|(_, part)| !taken.contains(part)).expect("a part");
-            assert!(if node < FEW { pods.cidr } else { network }.holds(part), "{part}");
+            let mut candidates = pods.candidates(network, node.min(FEW), random >> 64).enumerate();
+            let (tried, part) = candidates.find(|(_, part)| !taken.contains(part)).expect("a part");
+            assert!(if node < FEW { pods.cidr } else { network }.contains(part), "{part}");
             looks += if (FEW..10_000).contains(&node) { tried + 1 } else { 0 };
             taken.insert(part);
         }
         assert!(looks < 100_000, "{looks}");
-        assert!(pods.offers(network, FEW, 7).all(|part| taken.contains(&part)));
+        assert!(pods.candidates(network, FEW, 7).all(|part| taken.contains(&part)));
     }
 }

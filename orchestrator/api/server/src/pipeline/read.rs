@@ -66,15 +66,15 @@ impl Selection {
 
     /// Matches a record that is already in the served version.
     pub(super) fn matches(&self, record: &Arc<Record>) -> bool {
-        self.looks_at(record, true)
+        self.evaluate(record, true)
     }
 
     /// Returns true if a record may match, as far as is known before conversion.
     pub(super) fn may_match(&self, record: &Arc<Record>) -> bool {
-        self.looks_at(record, is_current(&self.resource, record))
+        self.evaluate(record, is_current(&self.resource, record))
     }
 
-    fn looks_at(&self, record: &Arc<Record>, fields: bool) -> bool {
+    fn evaluate(&self, record: &Arc<Record>, fields: bool) -> bool {
         if self.is_everything() {
             return true;
         }
@@ -246,7 +246,7 @@ impl Pipeline {
                 let view = self.view().await?;
                 let current = view.revision();
                 if current < Revision(version) {
-                    return Err(Status::from_the_future(version, current.0));
+                    return Err(Status::resource_version_too_large(version, current.0));
                 }
                 Ok(view)
             }

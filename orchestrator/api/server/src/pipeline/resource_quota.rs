@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::served_object::parse;
 use super::write::PendingWrite;
-use super::{MOST_ATTEMPTS, Pipeline, Target};
+use super::{ATTEMPTS_MAX, Pipeline, Target};
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
@@ -72,7 +72,7 @@ impl Pipeline {
         };
         let is_quota = *resource == resources::RESOURCE_QUOTAS;
         if is_quota && new.is_some_and(|quota| !is_counted(quota)) {
-            write.rest_on(namespace);
+            write.guard_unchanged(namespace);
             write.put(namespace.key.clone(), namespace.value.clone());
         }
         if let (Some(old), Some(new)) = (old, new)
@@ -80,7 +80,7 @@ impl Pipeline {
         {
             return Ok(());
         }
-        write.rest_on(namespace);
+        write.guard_unchanged(namespace);
         if write.turn.is_none() {
             write.turn = self.turns.take(view, target.namespace).await;
         }
@@ -102,7 +102,7 @@ impl Pipeline {
         }
         for (record, quota) in changed {
             if !careless {
-                write.rest_on(record);
+                write.guard_unchanged(record);
             }
             write.put(record.key.clone(), quota.encode());
         }
@@ -111,14 +111,14 @@ impl Pipeline {
 
     /// Computes usage for a namespace's uncounted quotas. On failure, the next write in the namespace does it.
     pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let mut write = PendingWrite::default();
             write.turn = self.turns.take(&self.view().await?, namespace).await;
             let view = self.view().await?;
             for record in view.range(&quota::prefix(namespace)) {
                 let quota = self.quota(record, &write, &view);
                 if quota.changed {
-                    write.rest_on(record);
+                    write.guard_unchanged(record);
                     write.put(record.key.clone(), quota.encode());
                 }
             }
@@ -155,7 +155,7 @@ impl Pipeline {
             if quota::concerns(&hard, &resource.names) {
                 let prefix = ObjectKey::prefix(&resource.names, Some(object::namespace(quota)));
                 for object in view.range(&prefix).map(|record| parse(record)) {
-                    add(&mut used, quota::taken(spec, &resource.names, &object));
+                    add(&mut used, quota::charged(spec, &resource.names, &object));
                 }
             }
         }
@@ -196,7 +196,7 @@ impl Quota {
         new: Option<&Value>,
     ) -> Result<(), String> {
         let spec = object::at(&self.object, &["spec"]);
-        let taken = |object| quota::taken(spec, resource, object);
+        let taken = |object| quota::charged(spec, resource, object);
         let (before, after) =
             (old.map(taken).unwrap_or_default(), new.map(taken).unwrap_or_default());
         if before == after {
@@ -205,7 +205,7 @@ impl Quota {
         let name = object::name(&self.object);
         let hard = amounts(object::at(spec, &["hard"]));
         if let Some(pod) = new.filter(|_| old.is_none() && *resource == resources::PODS)
-            && let Some(missing) = quota::unsaid(&hard, object::at(pod, &["spec"]))
+            && let Some(missing) = quota::unspecified(&hard, object::at(pod, &["spec"]))
         {
             return Err(format!("failed quota: {name}: must specify {missing}"));
         }

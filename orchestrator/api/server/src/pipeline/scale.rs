@@ -19,8 +19,8 @@ pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
     }
     let (wanted, present, selector) = match paths(definition) {
         Some(paths) => (
-            Scale::read(object, &paths.wanted_path),
-            Scale::read(object, &paths.present_path),
+            Scale::read(object, &paths.spec_replicas_path),
+            Scale::read(object, &paths.status_replicas_path),
             Scale::read(object, &paths.selector_path).as_str().unwrap_or_default().to_owned(),
         ),
         None => (&object["spec"]["replicas"], &object["status"]["replicas"], selector(object)),
@@ -34,7 +34,7 @@ pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
 
 /// Returns the Scale for a read. A missing replicas field is an error, not zero.
 pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<Value, Status> {
-    match paths(definition).map(|paths| &paths.wanted_path) {
+    match paths(definition).map(|paths| &paths.spec_replicas_path) {
         Some(path) if Scale::read(object, path).is_null() => {
             Err(Status::internal(format!("the spec replicas field {path:?} does not exist")))
         }
@@ -46,22 +46,22 @@ pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<V
 pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
-    ask(definition, &mut object, replicas.into());
+    set_replicas(definition, &mut object, replicas.into());
     object
 }
 
 /// Converts an applied Scale into an applied configuration of its parent.
-pub(super) fn said(definition: &ResourceDefinition, scale: &Value) -> Value {
+pub(super) fn applied_configuration(definition: &ResourceDefinition, scale: &Value) -> Value {
     let mut object = json!({"metadata": scale["metadata"], "spec": {}});
     if let Some(replicas) = object::i64_at(scale, &["spec", "replicas"]) {
-        ask(definition, &mut object, replicas.into());
+        set_replicas(definition, &mut object, replicas.into());
     }
     object
 }
 
-fn ask(definition: &ResourceDefinition, object: &mut Value, replicas: Value) {
+fn set_replicas(definition: &ResourceDefinition, object: &mut Value, replicas: Value) {
     if let Some(paths) = paths(definition) {
-        paths.ask(object, replicas);
+        paths.set_replicas(object, replicas);
         crd::prune(definition, object);
     } else {
         object::child_mut(object::map_of(object), "spec").insert("replicas".to_owned(), replicas);

@@ -20,7 +20,7 @@ impl Pipeline {
         stored: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
-        let Some((verb, what)) = deed(target, stored, new) else { return Ok(()) };
+        let Some((verb, what)) = signer_verb(target, stored, new) else { return Ok(()) };
         let signer = object::str_at(stored.unwrap_or(new), &["spec", "signerName"]);
         let Some(signer) = signer.filter(|signer| !signer.is_empty()) else { return Ok(()) };
         let domain = signer.split('/').next().unwrap_or_default();
@@ -39,7 +39,7 @@ impl Pipeline {
 }
 
 /// Returns the signer verb that a write needs, and the noun for its message.
-fn deed(
+fn signer_verb(
     target: &Target<'_>,
     stored: Option<&Value>,
     new: &Value,
@@ -48,12 +48,14 @@ fn deed(
     if *resource == resources::CLUSTER_TRUST_BUNDLES {
         // Controllers without signer permissions manage owners and finalizers. Labels are protected because they select the bundle for
         // pods.
-        let said: [&[&str]; 3] = [&["spec"], &["metadata", "labels"], &["metadata", "annotations"]];
-        let is_same = |old| said.iter().all(|path| object::at(old, path) == object::at(new, path));
+        let protected_paths: [&[&str]; 3] =
+            [&["spec"], &["metadata", "labels"], &["metadata", "annotations"]];
+        let is_same =
+            |old| protected_paths.iter().all(|path| object::at(old, path) == object::at(new, path));
         return (!stored.is_some_and(is_same)).then_some(("attest", "bundles"));
     }
     let requests = [resources::CERTIFICATE_SIGNING_REQUESTS, resources::POD_CERTIFICATE_REQUESTS];
-    match target.part_name() {
+    match target.subresource_name() {
         _ if !requests.contains(resource) => None,
         "" => None,
         APPROVAL => Some(("approve", "requests")),

@@ -12,13 +12,14 @@ use crate::patch::compact_managers;
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
     let (mut out, metadata) = up_to_version(bytes, revision)?;
     let mut rest = metadata;
-    if let Some(list) = behind(bytes, metadata, b"\"managedFields\":")
-        && bytes[list..].starts_with(compact_managers::BEGINNING)
+    if let Some(list) = offset_after(bytes, metadata, b"\"managedFields\":")
+        && bytes[list..].starts_with(compact_managers::COMPACT_PREFIX)
     {
         let end = list + length(&bytes[list..])?;
-        let created = behind(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
-            std::str::from_utf8(bytes[start..].split(|byte| *byte == b'"').next()?).ok()
-        });
+        let created =
+            offset_after(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
+                std::str::from_utf8(bytes[start..].split(|byte| *byte == b'"').next()?).ok()
+            });
         let (kind, apart) = (&resource.kind, resource.definition.has_status());
         let created = created.unwrap_or_default();
         let managers = compact_managers::in_full(kind, apart, &bytes[list..end], bytes, created)?;
@@ -39,7 +40,7 @@ pub(super) fn in_brief(bytes: &[u8], revision: u64) -> Option<Vec<u8>> {
 
 /// Returns the output up to the resourceVersion, and the input offset to continue from.
 fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)> {
-    let metadata = behind(bytes, 1, b"\"metadata\":{")?;
+    let metadata = offset_after(bytes, 1, b"\"metadata\":{")?;
     let version =
         revision.map(|revision| format!("\"resourceVersion\":\"{revision}\"")).unwrap_or_default();
     let comma = if version.is_empty() || bytes.get(metadata) == Some(&b'}') { "" } else { "," };
@@ -52,13 +53,13 @@ fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)
 
 /// The top-level `metadata` in the bytes of an object.
 pub(super) fn metadata(bytes: &[u8]) -> Option<&[u8]> {
-    let start = behind(bytes, 1, b"\"metadata\":")?;
+    let start = offset_after(bytes, 1, b"\"metadata\":")?;
     bytes.get(start..start + length(&bytes[start..])?)
 }
 
 /// Returns the offset after `field` in the object whose brace precedes `start`. `field` is the quoted name, the colon and any known start
 /// of the value.
-fn behind(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
+fn offset_after(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     let mut depth = 0_usize;
     let mut at = start;
     while let Some(byte) = bytes.get(at) {

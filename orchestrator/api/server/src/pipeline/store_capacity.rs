@@ -102,27 +102,27 @@ impl CapacityAlarm {
     }
 
     /// Updates the alarm after a write and logs transitions.
-    pub(super) fn look(&self, view: &View, quota: u64) {
+    pub(super) fn observe(&self, view: &View, quota: u64) {
         self.settle(view, quota, false);
     }
 
     /// Builds the error for a write that exceeds its limit.
-    pub(super) fn refuse(&self, view: &View, quota: u64, limit: u64) -> Status {
+    pub(super) fn reject(&self, view: &View, quota: u64, limit: u64) -> Status {
         let largest = self.settle(view, quota, limit >= quota);
         Status::store_full(view.bytes() as u64, limit, &largest)
     }
 
     fn settle(&self, view: &View, quota: u64, is_refused: bool) -> String {
         let used = view.bytes() as u64;
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let level = if is_refused { Level::Full } else { told.level.next(used, quota) };
-        let before = std::mem::replace(&mut told.level, level);
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let level = if is_refused { Level::Full } else { state.level.next(used, quota) };
+        let before = std::mem::replace(&mut state.level, level);
         // This scans all keys, so recompute only after a significant change.
-        if level > Level::Ample && used.abs_diff(told.counted_at) > quota / 16 {
-            told.largest = largest(view);
-            told.counted_at = used;
+        if level > Level::Ample && used.abs_diff(state.counted_at) > quota / 16 {
+            state.largest = largest(view);
+            state.counted_at = used;
         }
-        let (used, largest) = (mebibytes(used), told.largest.clone());
+        let (used, largest) = (mebibytes(used), state.largest.clone());
         let quota = mebibytes(quota);
         match level {
             _ if level == before => {}

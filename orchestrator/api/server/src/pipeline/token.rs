@@ -43,12 +43,12 @@ impl Pipeline {
         let Some(account) = view.get(&target.key()).map(|record| parse(record)) else {
             return Err(Status::not_found(&target.resource.names, target.name));
         };
-        let said = Warnings::default();
+        let admission_warnings = Warnings::default();
         let review = AdmissionRequest {
             user,
             operation: AdmissionOperation::Create,
             resource: &target.resource,
-            subresource: target.part_name(),
+            subresource: target.subresource_name(),
             namespace: target.namespace,
             name: target.name,
             options: Options::Write(options),
@@ -56,13 +56,13 @@ impl Pipeline {
             state: &view,
             now: self.now(),
             dry_run: options.dry_run,
-            warnings: &said,
+            warnings: &admission_warnings,
             pipeline: self,
         };
         // Admission sees the request before defaulting.
         self.mutate(review, &mut request).await?;
         self.admit(review, &request).await?;
-        warnings.extend(said.take());
+        warnings.extend(admission_warnings.take());
         self.settle_request(target, &mut request)?;
         let claims = self.claims(target, &request, &account, &view)?;
         let asked = object::i64_at(&request, &["spec", "expirationSeconds"]).unwrap_or_default();
@@ -163,7 +163,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// The outer error is the store's; the inner one is the validation result.
-    pub async fn check_token_anew(
+    pub async fn check_token_fresh(
         &self,
         claims: &Claims,
     ) -> Result<Result<(), TokenError>, Status> {
@@ -186,10 +186,10 @@ impl Pipeline {
         let wanted: Vec<String> = wanted.filter_map(Value::as_str).map(str::to_owned).collect();
         let opened = self.token_keys().and_then(|keys| keys.open(token));
         let checked = match &opened {
-            None => self.review_outsider(token, wanted).await,
+            None => self.review_oidc_token(token, wanted).await,
             Some(claims) => match audiences(claims, &wanted) {
                 Ok(audiences) => self
-                    .check_token_anew(claims)
+                    .check_token_fresh(claims)
                     .await?
                     .map(|()| (service_account::user(claims), audiences)),
                 Err(error) => Err(error),
@@ -211,13 +211,13 @@ impl Pipeline {
     }
 
     /// Reviews an OIDC token. It is valid only for the API audience.
-    async fn review_outsider(
+    async fn review_oidc_token(
         &self,
         token: &str,
         wanted: Vec<String>,
     ) -> Result<(User, Vec<String>), String> {
         let opened = match &self.providers {
-            Some(providers) => providers.open_patiently(token).await,
+            Some(providers) => providers.verify_with_refresh(token).await,
             None => Err(SignInError::Unknown),
         };
         let user = opened.map_err(|error| error.to_string())?.user;

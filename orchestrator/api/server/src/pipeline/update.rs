@@ -17,7 +17,7 @@ use super::store_capacity::{self, Growth};
 use super::version_skew::Skew;
 use super::write::PendingWrite;
 use super::{
-    FieldValidation, Input, MOST_ATTEMPTS, Pipeline, Target, WriteOptions, WriteResult, allocation,
+    ATTEMPTS_MAX, FieldValidation, Input, Pipeline, Target, WriteOptions, WriteResult, allocation,
     custom_resources, decode, delete, managed_fields, resource_quota, scale,
 };
 use crate::authentication::User;
@@ -92,11 +92,11 @@ impl Pipeline {
         let kind = target.kind();
         let validation = options.field_validation;
         let wanted = |stored: &Value, present: &Value| {
-            if !patch.names_managers() {
+            if !patch.touches_managed_fields() {
                 return apply_patch(kind, present, patch, validation);
             }
             let mut present = present.clone();
-            managed_fields::tell(&target.resource.definition, stored, &mut present);
+            managed_fields::expand(&target.resource.definition, stored, &mut present);
             apply_patch(kind, &present, patch, validation)
         };
         let undecoded = |present: &Value| patch.apply(kind, present).ok();
@@ -112,7 +112,7 @@ impl Pipeline {
         wanted: &UpdateFn<'_>,
         undecoded: &Undecoded<'_>,
     ) -> Result<WriteResult, Status> {
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&target.resource.names, target.name));
@@ -150,7 +150,7 @@ impl Pipeline {
                 Growth::By(managed_fields::growth(&encoded, &record.value, &draft, &stored));
             self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
             let (quota, stored_as) = (self.store_quota(), target.resource.stored_as());
-            write.end_at(store_capacity::limit(quota, user, stored_as, growth));
+            write.limit_store_size(store_capacity::limit(quota, user, stored_as, growth));
             let stays = !delete::is_finished(&target.resource, &draft);
             let change = (Some(&stored), stays.then_some(&draft));
             self.charge(target, &view, change, &mut write).await?;
@@ -182,7 +182,7 @@ impl Pipeline {
         check_namespace(target, object)?;
         let (uid, present_uid) = (object::uid(object), object::uid(present));
         if !uid.is_empty() && uid != present_uid {
-            return Err(Status::other_uid(names, target.name, uid, present_uid));
+            return Err(Status::uid_mismatch(names, target.name, uid, present_uid));
         }
         // Clients send 0, which no object has, to mean unset.
         match object::resource_version(object).filter(|version| *version != "0") {
@@ -236,7 +236,7 @@ impl Pipeline {
             user,
             operation: AdmissionOperation::Update,
             resource,
-            subresource: target.part_name(),
+            subresource: target.subresource_name(),
             namespace: target.namespace,
             name: target.name,
             options: Options::Write(options),
@@ -254,10 +254,12 @@ impl Pipeline {
             owners = owners.of_mutated(user, &resource.definition, stored);
         }
         self.establish(target, &mut object);
-        custom_resources::check_end(target, view, &object)?;
+        custom_resources::check_crd_removal(target, view, &object)?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let causes = match part {
-            Some(part) => validation::update_part(&resource.definition, part, &object, stored),
+            Some(part) => {
+                validation::update_subresource(&resource.definition, part, &object, stored)
+            }
             None => validation::update(&resource.definition, &object, stored),
         };
         if !causes.is_empty() {
@@ -283,7 +285,7 @@ impl Pipeline {
         if self.config.bugs.has(Bug::UpdateIgnoresResourceVersion) {
             write.guard(Guard::Exists(key.clone()));
         } else {
-            write.rest_on(record);
+            write.guard_unchanged(record);
         }
         let stays = !delete::is_finished(&target.resource, draft);
         self.settle_claims(stored_as, &key, (Some(stored), stays.then_some(draft)), view, write);

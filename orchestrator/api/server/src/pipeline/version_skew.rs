@@ -33,7 +33,9 @@ impl Skew {
             .and_then(|record| MachineVersion::of(&record.value));
         match version.map(|it| it.reported) {
             Some(it) if it < Version::current() => Self::Older(it),
-            Some(it) if it > Version::current() && target.part_name() == "status" => Self::Newer,
+            Some(it) if it > Version::current() && target.subresource_name() == "status" => {
+                Self::Newer
+            }
             _ => Self::None,
         }
     }

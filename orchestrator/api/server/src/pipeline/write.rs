@@ -9,7 +9,7 @@ use super::resource_quota::QuotaGuard;
 use crate::pipeline::admission_chain::Warnings;
 
 /// Half of the store's limit, to keep the latency of a batch's first write low.
-const MOST_OPERATIONS: usize = 512;
+const OPERATIONS_MAX: usize = 512;
 /// Size at which a transaction is full. One more object of any size still fits.
 const FULL_BYTES: usize = TRANSACTION_LIMIT_BYTES / 2;
 
@@ -34,12 +34,12 @@ impl PendingWrite {
     }
 
     /// Requires the record to be unchanged at commit.
-    pub(super) fn rest_on(&mut self, record: &Record) {
+    pub(super) fn guard_unchanged(&mut self, record: &Record) {
         self.guard(Guard::At(record.key.clone(), record.mod_revision));
     }
 
     /// Sets the store size limit. The lowest limit wins.
-    pub(super) fn end_at(&mut self, limit: Option<u64>) {
+    pub(super) fn limit_store_size(&mut self, limit: Option<u64>) {
         self.limit = self.limit.into_iter().chain(limit).min();
     }
 
@@ -69,6 +69,6 @@ impl PendingWrite {
 
     /// Returns true if further writes need a new transaction.
     pub(super) fn is_full(&self) -> bool {
-        self.operations.len() >= MOST_OPERATIONS || self.bytes >= FULL_BYTES
+        self.operations.len() >= OPERATIONS_MAX || self.bytes >= FULL_BYTES
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct SeatRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DispatchResult {
     Seated,
-    /// Queued until [`Dispatcher::called`] returns it.
+    /// Queued until [`Dispatcher::take_dispatched`] returns it.
     Waiting,
     Refused,
 }
@@ -55,11 +55,11 @@ pub(crate) enum DispatchResult {
 pub(crate) struct Dispatcher {
     seats: u64,
     /// Minimum time that a request keeps its seats, even if idle.
-    patience: Duration,
+    min_hold: Duration,
     levels: BTreeMap<Arc<str>, PriorityLevel>,
     waiting: BTreeMap<RequestId, (Arc<str>, QueuePosition)>,
     seated: BTreeMap<RequestId, ExecutingRequest>,
-    called: Vec<RequestId>,
+    take_dispatched: Vec<RequestId>,
 }
 
 #[derive(Debug)]
@@ -72,13 +72,13 @@ struct ExecutingRequest {
 }
 
 impl Dispatcher {
-    pub(crate) fn new(seats: u64, patience: Duration) -> Self {
+    pub(crate) fn new(seats: u64, min_hold: Duration) -> Self {
         let (levels, waiting, seated) = Default::default();
-        Self { seats, patience, levels, waiting, seated, called: Vec::new() }
+        Self { seats, min_hold, levels, waiting, seated, take_dispatched: Vec::new() }
     }
 
     /// Redistributes seats for a new policy. Requests of a deleted level continue without seats.
-    pub(crate) fn follow(&mut self, policy: &Policy, now: Duration) {
+    pub(crate) fn reconfigure(&mut self, policy: &Policy, now: Duration) {
         self.divide(&policy.levels, now);
     }
 
@@ -87,7 +87,7 @@ impl Dispatcher {
         self.seated.retain(|_, sitting| levels.contains_key(&sitting.level));
         self.waiting.retain(|ticket, (level, _)| {
             let stays = levels.contains_key(level);
-            self.called.extend((!stays).then_some(*ticket));
+            self.take_dispatched.extend((!stays).then_some(*ticket));
             stays
         });
         let shares = levels.values().map(|terms| terms.shares).sum::<u64>().max(1);
@@ -96,7 +96,7 @@ impl Dispatcher {
             level.terms = *terms;
             level.nominal = self.seats.saturating_mul(terms.shares).div_ceil(shares).max(1);
         }
-        self.call(now);
+        self.dispatch(now);
     }
 
     /// Requests seats for a new or resuming request.
@@ -109,7 +109,7 @@ impl Dispatcher {
         let Some(level) = self.levels.get_mut(&claim.level) else { return DispatchResult::Seated };
         let place = level.push(claim.ticket, claim.flow, claim.width);
         self.waiting.insert(claim.ticket, (Arc::clone(&claim.level), place));
-        self.call(now);
+        self.dispatch(now);
         if !self.waiting.contains_key(&claim.ticket) {
             return DispatchResult::Seated;
         }
@@ -128,7 +128,7 @@ impl Dispatcher {
         {
             level.withdraw(place);
         }
-        self.call(now);
+        self.dispatch(now);
     }
 
     /// Records whether a thread is running the request.
@@ -154,18 +154,18 @@ impl Dispatcher {
     }
 
     /// Drains the requests that were seated since the last call.
-    pub(crate) fn called(&mut self) -> impl Iterator<Item = RequestId> {
-        self.called.drain(..)
+    pub(crate) fn take_dispatched(&mut self) -> impl Iterator<Item = RequestId> {
+        self.take_dispatched.drain(..)
     }
 
     /// Dispatches all requests that fit. While any are queued, call this whenever a minimum hold time may have elapsed.
-    pub(crate) fn call(&mut self, now: Duration) {
+    pub(crate) fn dispatch(&mut self, now: Duration) {
         self.fill(now);
         if self.waiting.is_empty() {
             return;
         }
         let is_idle =
-            |it: &ExecutingRequest| !it.is_working && now.saturating_sub(it.since) >= self.patience;
+            |it: &ExecutingRequest| !it.is_working && now.saturating_sub(it.since) >= self.min_hold;
         let idle: Vec<RequestId> =
             self.seated.iter().filter(|(_, it)| is_idle(it)).map(|(ticket, _)| *ticket).collect();
         if !idle.is_empty() {
@@ -183,7 +183,7 @@ impl Dispatcher {
                 place.ticket,
                 ExecutingRequest { level, place, since: now, is_working: false },
             );
-            self.called.push(place.ticket);
+            self.take_dispatched.push(place.ticket);
         }
     }
 

@@ -95,9 +95,9 @@ impl Policy {
     }
 
     /// Returns the first matching schema, or `catch-all` for a user without groups.
-    pub(crate) fn classify(&self, asked: RequestDigest<'_>) -> Option<&Schema> {
+    pub(crate) fn classify(&self, request: RequestDigest<'_>) -> Option<&Schema> {
         let matches =
-            |schema: &&Schema| schema.spec.rules.iter().flatten().any(|it| asked.is_in(it));
+            |schema: &&Schema| schema.spec.rules.iter().flatten().any(|it| request.is_in(it));
         let last = || self.schemas.iter().find(|schema| schema.name == builtin::CATCH_ALL);
         self.schemas.iter().find(matches).or_else(last)
     }
@@ -119,10 +119,10 @@ fn terms(spec: &Value) -> LevelConfig {
 
 impl Schema {
     /// Returns the request's flow distinguisher.
-    pub(crate) fn distinguisher<'a>(&self, asked: RequestDigest<'a>) -> &'a str {
+    pub(crate) fn distinguisher<'a>(&self, request: RequestDigest<'a>) -> &'a str {
         let method = self.spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
-        match (method, asked.about) {
-            (Some("ByUser"), _) => &asked.user.name,
+        match (method, request.about) {
+            (Some("ByUser"), _) => &request.user.name,
             (Some("ByNamespace"), RequestTarget::Objects { namespace, .. }) => namespace,
             _ => "",
         }
@@ -242,9 +242,9 @@ mod tests {
             (&bob, "get", RequestTarget::Path("/versions"), "global-default", "bob"),
             (&User::of("lone", Vec::new()), "get", status, "catch-all", "lone"),
         ] {
-            let asked = RequestDigest { user, verb, about };
-            let found = policy.classify(asked).expect("a schema");
-            assert_eq!((&*found.name, found.distinguisher(asked)), (name, flow), "{asked:?}");
+            let request = RequestDigest { user, verb, about };
+            let found = policy.classify(request).expect("a schema");
+            assert_eq!((&*found.name, found.distinguisher(request)), (name, flow), "{request:?}");
         }
     }
 
@@ -252,9 +252,9 @@ mod tests {
     fn empty_configuration_exempts_only_administrators() {
         let policy = Policy::read(&[]);
         let is_exempt = |user: User| {
-            let asked =
+            let request =
                 RequestDigest { user: &user, verb: "get", about: RequestTarget::Path("/api") };
-            policy.classify(asked).map(|schema| schema.is_exempt)
+            policy.classify(request).map(|schema| schema.is_exempt)
         };
         assert_eq!([User::admin(), account("a", "b")].map(is_exempt), [Some(true), Some(false)]);
     }

@@ -107,8 +107,8 @@ impl PriorityLevel {
         }
         // Narrow requests may overtake the wide one if it will still fit once the earlier wide requests finish.
         let narrowly = self.used.saturating_sub(self.used_widely);
-        let has_room = self.used < capacity && narrowly.saturating_add(first.width) < capacity;
-        self.first(|width| width == 1).filter(|_| has_room)
+        let has_capacity = self.used < capacity && narrowly.saturating_add(first.width) < capacity;
+        self.first(|width| width == 1).filter(|_| has_capacity)
     }
 
     /// Returns the queue head with the earliest virtual finish time.

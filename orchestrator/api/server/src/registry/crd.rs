@@ -14,7 +14,7 @@ pub struct RegisteredCrd {
     /// Names and status.
     pub outline: CrdSummary,
     /// Whether the CRD is terminating.
-    pub is_ending: bool,
+    pub is_terminating: bool,
     /// Hash of everything that the versions derive from.
     digest: [u8; 32],
     /// Served and unserved versions. Empty until the CRD is established.
@@ -26,11 +26,11 @@ impl RegisteredCrd {
     pub(super) fn read(record: &Arc<Record>, before: Option<&Self>) -> Self {
         let mut definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let outline = CrdSummary::read(&definition);
-        let is_ending = object::deletion_timestamp(&definition).is_some();
+        let is_terminating = object::deletion_timestamp(&definition).is_some();
         let mut kind = Self {
             record: Arc::clone(record),
             outline,
-            is_ending,
+            is_terminating,
             digest: [0; 32],
             versions: Vec::new(),
         };

@@ -10,7 +10,7 @@ pub(crate) struct KeyedSemaphore<const PLACES: usize>(Mutex<BTreeMap<String, Arc
 
 impl<const PLACES: usize> KeyedSemaphore<PLACES> {
     /// Waits for a permit for `name`. Dropping the result releases it.
-    pub(crate) async fn enter(&self, name: &str) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn acquire(&self, name: &str) -> Option<OwnedSemaphorePermit> {
         let gate = {
             let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             gates.retain(|_, gate| Arc::strong_count(gate) > 1);

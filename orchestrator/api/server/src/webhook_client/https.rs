@@ -40,11 +40,11 @@ use super::{
 use crate::streams::{Connection, PodStreams};
 
 /// Concurrent calls per server; further calls queue. At 50 ms latency this exceeds the store's commit rate.
-const CALLS_OF_SERVER: usize = 64;
+const CALLS_PER_SERVER: usize = 64;
 /// Connections to the pods of one node: half of a machine's per-peer limit, leaving the rest for the store and `kubectl exec`.
-const LINES_OF_NODE: usize = 128;
+const CONNECTIONS_PER_NODE: usize = 128;
 /// Concurrent dials per node: half of a machine's per-peer handshake limit.
-const OPENINGS_OF_NODE: usize = 8;
+const DIALS_PER_NODE: usize = 8;
 /// Delay before also dialling the next pod, since the first pod's machine may have failed undetected.
 const HEAD_START: Duration = Duration::from_millis(250);
 /// When a direct connection is tried beside a proxy that has not responded; well within the 5 s of an OIDC request.
@@ -52,7 +52,7 @@ const PROXY_HEAD_START: Duration = Duration::from_secs(2);
 /// The limit of Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;
 /// How many pods of a Service are tried for one call.
-const MOST_TRIED: usize = 8;
+const ENDPOINTS_TRIED_MAX: usize = 8;
 
 pub struct HttpsClient {
     doors: EndpointResolver,
@@ -60,11 +60,11 @@ pub struct HttpsClient {
     /// Additional trusted CAs, in PEM.
     own_authorities: String,
     proxy: Proxy,
-    kept: ConnectionPool,
+    pool: ConnectionPool,
     answers: ResponseBudget,
-    calls: KeyedSemaphore<CALLS_OF_SERVER>,
-    lines: KeyedSemaphore<LINES_OF_NODE>,
-    openings: KeyedSemaphore<OPENINGS_OF_NODE>,
+    calls: KeyedSemaphore<CALLS_PER_SERVER>,
+    lines: KeyedSemaphore<CONNECTIONS_PER_NODE>,
+    openings: KeyedSemaphore<DIALS_PER_NODE>,
 }
 
 /// A connection to a verified server.
@@ -80,7 +80,7 @@ enum Reply {
 }
 
 impl HttpsClient {
-    /// Creates a client that resolves Services from this store. They are unreachable until [`HttpsClient::reach_pods_by`] is called.
+    /// Creates a client that resolves Services from this store. They are unreachable until [`HttpsClient::set_pod_dialer`] is called.
     #[must_use]
     pub fn new(store: Arc<dyn StoreHandle>) -> Self {
         Self {
@@ -88,7 +88,7 @@ impl HttpsClient {
             streams: OnceLock::new(),
             own_authorities: String::new(),
             proxy: Proxy::from_env(),
-            kept: ConnectionPool::default(),
+            pool: ConnectionPool::default(),
             answers: ResponseBudget::default(),
             calls: KeyedSemaphore::default(),
             lines: KeyedSemaphore::default(),
@@ -109,7 +109,7 @@ impl HttpsClient {
     }
 
     /// Sets the pod dialer, once. The dialer depends on the pipeline, so it is created later.
-    pub fn reach_pods_by(&self, streams: Arc<dyn PodStreams>) {
+    pub fn set_pod_dialer(&self, streams: Arc<dyn PodStreams>) {
         let _ = self.streams.set(streams);
     }
 
@@ -149,19 +149,19 @@ impl HttpsClient {
         most_bytes: usize,
     ) -> Result<Reply, CallError> {
         let address = Address::of(&callee.place)?;
-        let _turn = self.calls.enter(&address.authority).await;
+        let _turn = self.calls.acquire(&address.authority).await;
         let doors = self.routes(&callee.place, &address)?;
-        let server = ConnectionPool::server(&address, callee, &call.manners);
+        let server = ConnectionPool::server(&address, callee, &call.tls_options);
         let mut answered = None;
-        if let Some(mut line) = self.kept.take(&server, &doors) {
+        if let Some(mut line) = self.pool.take(&server, &doors) {
             // The server may have closed the pooled connection.
             answered = ask(&mut line, request(&address, call)?).await.ok().map(|it| (line, it));
         }
         let (line, response) = match answered {
             Some(answered) => answered,
             None => {
-                let opened = self.open(&address, &doors, callee, (&call.manners, true)).await?;
-                let mut line = speak(opened).await?;
+                let opened = self.open(&address, &doors, callee, (&call.tls_options, true)).await?;
+                let mut line = start_http(opened).await?;
                 let response = ask(&mut line, request(&address, call)?).await?;
                 (line, response)
             }
@@ -177,7 +177,7 @@ impl HttpsClient {
             return Err(CallError::Refused(response.status().as_u16()));
         }
         let body = self.answers.read(response.into_body(), most_bytes).await?;
-        self.kept.keep(server, line);
+        self.pool.keep(server, line);
         Ok(Reply::Body(body))
     }
 
@@ -199,7 +199,7 @@ impl HttpsClient {
             }
         };
         let (mut tried, mut attempts) = (0, FuturesUnordered::new());
-        let doors = &doors[..doors.len().min(MOST_TRIED)];
+        let doors = &doors[..doors.len().min(ENDPOINTS_TRIED_MAX)];
         let is_proxied = matches!(doors.first(), Some(Destination::Proxied(_)));
         let head_start = if is_proxied { PROXY_HEAD_START } else { HEAD_START };
         let mut failure = None;
@@ -238,8 +238,8 @@ impl HttpsClient {
                     streams.ok_or_else(|| unreachable("this server cannot connect to pods"))?;
                 let pod = self.doors.pod(namespace, name, address)?;
                 let node = str_at(&pod, &["spec", "nodeName"]).unwrap_or_default();
-                let place = if counted { self.lines.enter(node).await } else { None };
-                let _opening = self.openings.enter(node).await;
+                let place = if counted { self.lines.acquire(node).await } else { None };
+                let _opening = self.openings.acquire(node).await;
                 let reached = streams.reach(&pod, *port).await;
                 Ok((reached.map_err(unreachable)?, place))
             }
@@ -264,7 +264,7 @@ impl WebhookClient for HttpsClient {
         patience: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
-            let answer = self.exchange(callee, &call, patience.answer_bytes);
+            let answer = self.exchange(callee, &call, patience.response_bytes_max);
             timeout(patience.time, answer).await.map_err(|_| CallError::TooSlow(patience.time))?
         })
     }
@@ -304,7 +304,7 @@ fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
 }
 
 /// Starts HTTP on a connection. The connection closes when its sender is dropped.
-async fn speak(
+async fn start_http(
     OpenConnection { door, connection, place }: OpenConnection,
 ) -> Result<PooledConnection, CallError> {
     let stream = TokioIo::new(tokio::io::join(connection.reader, connection.writer));

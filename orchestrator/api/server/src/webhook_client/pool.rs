@@ -17,9 +17,9 @@ use super::resolver::{Address, Destination};
 use super::{TlsOptions, WebhookTarget};
 
 /// Pool size. Each connection takes about 50 kB. The longest-idle one is evicted first.
-const MOST_KEPT: usize = 64;
+const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Idle timeout, shorter than that of most servers.
-const IDLE_TIME: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An HTTP connection, closed on drop.
 pub(super) struct PooledConnection {
@@ -70,7 +70,7 @@ impl ConnectionPool {
         let shown = manners.certificate.as_ref().and_then(|it| it.cert.first());
         let shown: &[u8] = shown.map_or(&[], |certificate| certificate);
         let mut hash = Sha256::new();
-        let any = [u8::from(manners.trusts_anybody)];
+        let any = [u8::from(manners.insecure_skip_verify)];
         for part in [address.host.as_bytes(), &callee.authorities, shown, &any] {
             hash.update(part.len().to_le_bytes());
             hash.update(part);
@@ -89,10 +89,10 @@ impl ConnectionPool {
 
     pub(super) fn keep(&self, server: PoolKey, line: PooledConnection) {
         let mut idle = lock(&self.0);
-        if idle.lines.len() >= MOST_KEPT {
+        if idle.lines.len() >= IDLE_CONNECTIONS_MAX {
             idle.lines.remove(0);
         }
-        idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIME)));
+        idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIMEOUT)));
         if !std::mem::replace(&mut idle.is_swept, true) {
             tokio::spawn(sweep(Arc::downgrade(&self.0)));
         }
@@ -105,13 +105,13 @@ fn lock(idle: &Mutex<IdleConnections>) -> MutexGuard<'_, IdleConnections> {
 
 /// Closes expired connections until the pool is empty.
 async fn sweep(idle: Weak<Mutex<IdleConnections>>) {
-    let next_end = |idle: Arc<Mutex<IdleConnections>>| {
+    let next_expiry = |idle: Arc<Mutex<IdleConnections>>| {
         let (mut idle, now) = (lock(&idle), Instant::now());
         idle.lines.retain(|(.., end)| *end > now);
         idle.is_swept = !idle.lines.is_empty();
         idle.lines.first().map(|(.., end)| *end)
     };
-    while let Some(end) = idle.upgrade().and_then(next_end) {
+    while let Some(end) = idle.upgrade().and_then(next_expiry) {
         sleep_until(end).await;
     }
 }

@@ -84,12 +84,13 @@ impl EndpointResolver {
         };
         let slices = ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace));
         let records = || std::iter::once(service).chain(state.range(&slices));
-        let doors = self.memory.recall(&address.authority, records, |it| ready(it, *port));
-        let mut doors = Result::clone(&doors).map_err(unreachable)?;
-        let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(doors.len());
-        let nobody = || unreachable(format!("no endpoints available for service {name:?}"));
-        doors.rotate_left(first.ok_or_else(nobody)?);
-        Ok(doors)
+        let endpoints =
+            self.memory.get_or_parse(&address.authority, records, |it| ready(it, *port));
+        let mut endpoints = Result::clone(&endpoints).map_err(unreachable)?;
+        let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len());
+        let no_endpoints = || unreachable(format!("no endpoints available for service {name:?}"));
+        endpoints.rotate_left(first.ok_or_else(no_endpoints)?);
+        Ok(endpoints)
     }
 
     /// Returns an endpoint's pod, if it has the address that the EndpointSlice lists.

@@ -17,7 +17,7 @@ pub(crate) fn connector(
     manners: &TlsOptions,
 ) -> Result<TlsConnector, CallError> {
     let trust = match authorities {
-        _ if manners.trusts_anybody => TrustStore::skip_verify(),
+        _ if manners.insecure_skip_verify => TrustStore::skip_verify(),
         [] => TrustStore::system().and(own),
         pem => TrustStore::only(pem).map_err(|_| {
             unreachable("unable to load root certificates: unable to parse bytes as PEM block")

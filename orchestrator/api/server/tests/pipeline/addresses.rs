@@ -48,10 +48,10 @@ fn every_cluster_ip_has_an_ipaddress_object() {
         );
         let external = json!({"spec": {"type": "ExternalName", "externalName": "x.example", "clusterIP": null, "clusterIPs": null, "ports": null}});
         world.merge(&service_key("a"), "", external).await.expect("patched");
-        assert_eq!(told_of(world.get(&address_key("10.96.0.77")).await).0, 404);
+        assert_eq!(error_of(world.get(&address_key("10.96.0.77")).await).0, 404);
         world.create(resources::SERVICES, at("b", "10.96.0.77")).await.expect("created");
         world.delete(&service_key("b"), &DeleteOptions::default()).await.expect("deleted");
-        assert_eq!(told_of(world.get(&address_key("10.96.0.77")).await).0, 404);
+        assert_eq!(error_of(world.get(&address_key("10.96.0.77")).await).0, 404);
     });
 }
 
@@ -63,7 +63,7 @@ fn cluster_ip_has_exactly_one_owner() {
             world.create(resources::IP_ADDRESSES, held(address, resource, name)).await
         };
         create("10.96.0.77", "gateways", "g").await.expect("a user's");
-        let refused = told_of(world.create(resources::SERVICES, at("a", "10.96.0.77")).await);
+        let refused = error_of(world.create(resources::SERVICES, at("a", "10.96.0.77")).await);
         assert!(refused.2.ends_with("provided IP is already allocated"), "{refused:?}");
         let none = DeleteOptions::default();
         world.delete(&address_key("10.96.0.77"), &none).await.expect("deleted");
@@ -71,9 +71,9 @@ fn cluster_ip_has_exactly_one_owner() {
 
         // The IPAddress is only a view. The Service keeps the address without it.
         world.delete(&address_key("10.96.0.77"), &none).await.expect("deleted");
-        assert_eq!(told_of(world.create(resources::SERVICES, at("b", "10.96.0.77")).await).0, 422);
-        assert_eq!(told_of(create("10.96.0.77", "gateways", "g").await).1, "AlreadyExists");
-        assert_eq!(told_of(create("10.96.0.77", "services", "b").await).1, "AlreadyExists");
+        assert_eq!(error_of(world.create(resources::SERVICES, at("b", "10.96.0.77")).await).0, 422);
+        assert_eq!(error_of(create("10.96.0.77", "gateways", "g").await).1, "AlreadyExists");
+        assert_eq!(error_of(create("10.96.0.77", "services", "b").await).1, "AlreadyExists");
         create("10.96.0.77", "services", "a").await.expect("as it was");
     });
 }
@@ -93,7 +93,7 @@ fn added_service_cidr_allocates_until_deleted() {
         for name in ["a", "b", "c", "d", "e"] {
             assert!(address(name).await.expect("one is free").starts_with("10.96.0."));
         }
-        let full = told_of::<String>(address("f").await);
+        let full = error_of::<String>(address("f").await);
         assert!(full.2.ends_with("range is full"), "{full:?}");
 
         world
@@ -105,7 +105,7 @@ fn added_service_cidr_allocates_until_deleted() {
             .create(resources::SERVICES, at("g", "203.0.113.10"))
             .await
             .expect("one that is named");
-        let outside = told_of(world.create(resources::SERVICES, at("h", "192.0.2.1")).await);
+        let outside = error_of(world.create(resources::SERVICES, at("h", "192.0.2.1")).await);
         assert!(outside.2.ends_with("10.96.0.0/29, 203.0.113.0/24"), "{outside:?}");
 
         // The finalizer keeps the range while an address is in use, but it allocates no more.
@@ -115,9 +115,9 @@ fn added_service_cidr_allocates_until_deleted() {
             going["metadata"]["finalizers"],
             json!(["networking.k8s.io/service-cidr-finalizer"])
         );
-        assert_eq!(told_of::<String>(address("h").await).0, 422);
+        assert_eq!(error_of::<String>(address("h").await).0, 422);
         assert_eq!(
-            told_of(world.create(resources::SERVICES, at("h", "203.0.113.11")).await).0,
+            error_of(world.create(resources::SERVICES, at("h", "203.0.113.11")).await).0,
             422
         );
         let labels = json!({"metadata": {"labels": {"a": "b"}}});
@@ -134,7 +134,7 @@ fn service_cidrs_are_validated() {
         };
         let world = Fixture::with(Config { pods: Some(pods), ..Config::default() }).await;
         let refused = async |cidr: &str| {
-            told_of(world.create(resources::SERVICE_CIDRS, range("r", cidr)).await).2
+            error_of(world.create(resources::SERVICE_CIDRS, range("r", cidr)).await).2
         };
         for (cidr, why) in [
             ("10.0.0.0/8", "overlaps the pods' addresses 10.244.0.0/16"),
@@ -148,7 +148,7 @@ fn service_cidrs_are_validated() {
         }
         let message = "ServiceCIDR.networking.k8s.io \"kubernetes\" is invalid: spec.cidrs: Invalid value: [\"203.0.113.0/24\"]: field is immutable";
         let other = json!({"spec": {"cidrs": ["203.0.113.0/24"]}});
-        assert_eq!(told_of(world.merge(&range_key("kubernetes"), "", other).await).2, message);
+        assert_eq!(error_of(world.merge(&range_key("kubernetes"), "", other).await).2, message);
         let bare = json!({"metadata": {"finalizers": null}});
         let kept = world.merge(&range_key("kubernetes"), "", bare).await.expect("patched").object;
         assert_eq!(object::finalizers(&kept).count(), 1, "it is protected as long as it stays");
@@ -168,7 +168,7 @@ fn allocations_of_an_older_release_are_kept() {
         let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
         world.store.submit(transaction).await.expect("as the version before left it");
 
-        assert_eq!(told_of(world.create(resources::SERVICES, at("b", "10.96.0.77")).await).0, 422);
+        assert_eq!(error_of(world.create(resources::SERVICES, at("b", "10.96.0.77")).await).0, 422);
         world.create(resources::SERVICES, service("c")).await.expect("the config's range counts");
         let labels = json!({"metadata": {"labels": {"a": "b"}}});
         world.merge(&service_key("a"), "", labels).await.expect("changed");
@@ -212,7 +212,7 @@ fn families(service: &Value) -> String {
 fn ipv6_is_enabled_once_and_permanently() {
     block_on(async {
         let world = Fixture::new().await;
-        let refused = async |range| told_of(world.create(resources::SERVICE_CIDRS, range).await).2;
+        let refused = async |range| error_of(world.create(resources::SERVICE_CIDRS, range).await).2;
         for (pods, why) in [
             ("fd00:96::/64", "overlaps the pods' addresses fd00:96::/64"),
             ("fd00:244::/112", "at most 96 bits, (e.g. fd00:10:244::/64)"),
@@ -226,9 +226,9 @@ fn ipv6_is_enabled_once_and_permanently() {
         assert!(second.ends_with("from fd00:244::/64 already"), "{second}");
         world.create(resources::SERVICE_CIDRS, range("r", "fd00:97::/112")).await.expect("more");
         let bare = json!({"metadata": {"annotations": null}});
-        assert_eq!(told_of(world.merge(&range_key("ipv6"), "", bare).await).0, 422);
+        assert_eq!(error_of(world.merge(&range_key("ipv6"), "", bare).await).0, 422);
         let none = DeleteOptions::default();
-        assert_eq!(told_of(world.delete(&range_key("ipv6"), &none).await).0, 403);
+        assert_eq!(error_of(world.delete(&range_key("ipv6"), &none).await).0, 403);
     });
 }
 
@@ -243,8 +243,8 @@ fn service_gets_requested_families_that_the_cluster_supports() {
         let require = json!({"ipFamilyPolicy": "RequireDualStack"});
         let only = json!({"ipFamilies": ["IPv6"]});
         assert_eq!(families(&make("early", &prefer).await.expect("made")), "4");
-        assert!(told_of(make("a", &require).await).2.ends_with("for dual-stack services"));
-        assert!(told_of(make("a", &only).await).2.ends_with("not configured on this cluster"));
+        assert!(error_of(make("a", &require).await).2.ends_with("for dual-stack services"));
+        assert!(error_of(make("a", &only).await).2.ends_with("not configured on this cluster"));
 
         add_ipv6(&world).await;
         let turned = json!({"ipFamilyPolicy": "RequireDualStack", "clusterIP": "fd00:96::7"});
@@ -265,7 +265,7 @@ fn service_gets_requested_families_that_the_cluster_supports() {
             (json!({"ipFamilies": ["IPv4", "IPv6"]}), "multiple IP families are specified"),
             (json!({"ipFamilies": ["IPv6"], "clusterIP": "10.96.0.77"}), "by `ipFamilies[0]`"),
         ] {
-            let message = told_of(make("f", &spec).await).2;
+            let message = error_of(make("f", &spec).await).2;
             assert!(message.ends_with(why), "{message}");
         }
         let labels = json!({"metadata": {"labels": {"a": "b"}}});
@@ -293,10 +293,10 @@ fn secondary_family_follows_policy_and_primary_is_fixed() {
             json!({"clusterIPs": ["10.96.0.77", "fd00:96::7"]}),
             json!({"ipFamilies": ["IPv6", "IPv4"]}),
         ] {
-            assert_eq!(told_of(change(spec.clone()).await).0, 422, "{spec}");
+            assert_eq!(error_of(change(spec.clone()).await).0, 422, "{spec}");
         }
         let one = change(json!({"ipFamilyPolicy": "SingleStack"})).await.expect("one");
         assert_eq!(one["spec"]["clusterIPs"], json!(["10.96.0.77"]));
-        assert_eq!(told_of(world.get(&second).await).0, 404);
+        assert_eq!(error_of(world.get(&second).await).0, 404);
     });
 }

@@ -76,8 +76,8 @@ async fn policy_denies_only_where_and_while_bound() {
     let binding = json!({"matchResources": {"namespaceSelector": selector}});
     let world = bound(&about("deployments", &validations), &binding).await;
     let said = "deployments.apps \"a\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: wants more than 1";
-    assert_eq!(told_of(deploy(&world, "a", 1).await), (422, "Invalid", said.to_owned()));
-    let (code, _, said) = told_of(deploy(&world, "a", 9).await);
+    assert_eq!(error_of(deploy(&world, "a", 1).await), (422, "Invalid", said.to_owned()));
+    let (code, _, said) = error_of(deploy(&world, "a", 9).await);
     assert!(code == 403 && said.contains("failed expression: namespaceObject"), "{said}");
     deploy(&world, "a", 2).await.expect("as it should be");
     let elsewhere = json!({"metadata": {"namespace": "kube-system"}, "spec": {"replicas": 1}});

@@ -53,7 +53,7 @@ fn addresses_follow_the_type_of_a_service() {
         second["spec"]["clusterIP"] = json!("10.96.0.77");
         let message = "Service \"b\" is invalid: spec.clusterIPs: Invalid value: [\"10.96.0.77\"]: failed to allocate IP 10.96.0.77: provided IP is already allocated";
         assert_eq!(
-            told_of(world.create(resources::SERVICES, second.clone()).await),
+            error_of(world.create(resources::SERVICES, second.clone()).await),
             (422, "Invalid", message.to_owned())
         );
         let key = ObjectKey::new(resources::SERVICES, "default", "a");
@@ -178,7 +178,7 @@ impl podium_api::host_traits::HeartbeatSource for FakeHeartbeats {
 fn node_lease_reports_the_last_heartbeat_on_read() {
     block_on(async {
         let mut world = Fixture::new().await;
-        world.pipeline = world.pipeline.with_beats(std::sync::Arc::new(FakeHeartbeats));
+        world.pipeline = world.pipeline.with_heartbeats(std::sync::Arc::new(FakeHeartbeats));
         let stored = "2026-11-21T10:00:00.000000Z";
         let lease = |namespace: &str, name: &str| {
             json!({"metadata": {"name": name, "namespace": namespace},
@@ -244,7 +244,7 @@ fn pods_get_an_account_and_a_priority() {
         unknown["spec"]["priorityClassName"] = json!("nope");
         let message = "pods \"q\" is forbidden: no PriorityClass with name nope was found";
         assert_eq!(
-            told_of(world.create(resources::PODS, unknown).await),
+            error_of(world.create(resources::PODS, unknown).await),
             (403, "Forbidden", message.to_owned())
         );
     });

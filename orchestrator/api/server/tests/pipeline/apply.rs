@@ -151,7 +151,7 @@ fn subresources_have_separate_managers() {
         let said = json!({"spec": {"replicas": 1}});
         let refused = world.apply("hpa", &key, "scale", said.clone(), false).await;
         let why = "Apply failed with 1 conflict: conflict with \"three\" with subresource \"scale\" using apps/v1: .spec.replicas";
-        assert_eq!(told_of(refused), (409, "Conflict", why.to_owned()));
+        assert_eq!(error_of(refused), (409, "Conflict", why.to_owned()));
         let (scale, _) = world.apply("hpa", &key, "scale", said, true).await.expect("forced");
         assert_eq!(
             (&scale.object["kind"], &scale.object["spec"]["replicas"]),
@@ -194,7 +194,7 @@ fn apply_creates_shares_takes_over_and_prunes_fields() {
             json!([{"reason": "FieldManagerConflict", "message": "conflict with \"m1\"", "field": ".data.k"}])
         );
         let both = data(json!({"k": "2", "l": "2"}));
-        let message = told_of(world.apply("m2", &key, "", both, false).await).2;
+        let message = error_of(world.apply("m2", &key, "", both, false).await).2;
         assert_eq!(
             message,
             "Apply failed with 2 conflicts: conflicts with \"m1\":\n- .data.k\n- .data.l"

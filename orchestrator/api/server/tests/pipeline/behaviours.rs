@@ -23,7 +23,8 @@ fn watches_start_at_their_revision_and_see_the_same_events() {
             while heard.len() < count {
                 let event = watcher.next().await.expect("an event");
                 let object = event.object.value();
-                heard.push((told(&event), object::resource_version(&object).map(str::to_owned)));
+                heard
+                    .push((describe(&event), object::resource_version(&object).map(str::to_owned)));
             }
             heard
         };
@@ -60,7 +61,7 @@ fn finalizer_blocks_namespace_removal() {
         finalize(json!(["example.com/mine"])).await.expect("emptied");
         assert_eq!(world.get(&key).await.expect("kept")["status"]["phase"], "Terminating");
         finalize(json!([])).await.expect("let go");
-        assert_eq!(told_of(world.get(&key).await).0, 404);
+        assert_eq!(error_of(world.get(&key).await).0, 404);
     });
 }
 
@@ -102,7 +103,7 @@ fn priority_class_value_is_immutable() {
         world.create(resources::PRIORITY_CLASSES, class).await.expect("created");
         let key = ObjectKey::new(resources::PRIORITY_CLASSES, "", "c");
         for fixed in [json!({"value": 8}), json!({"preemptionPolicy": "Never"})] {
-            assert_eq!(told_of(world.merge(&key, "", fixed).await).0, 422);
+            assert_eq!(error_of(world.merge(&key, "", fixed).await).0, 422);
         }
         world.merge(&key, "", json!({"description": "other"})).await.expect("changed");
     });
@@ -131,7 +132,7 @@ fn empty_data_key_is_rejected() {
         for (resource, value) in [(resources::CONFIG_MAPS, "v"), (resources::SECRETS, "dg==")] {
             let object =
                 json!({"metadata": {"name": "c", "namespace": "default"}, "data": {"": value}});
-            assert_eq!(told_of(world.create(resource, object).await).0, 422);
+            assert_eq!(error_of(world.create(resource, object).await).0, 422);
         }
     });
 }
@@ -160,10 +161,10 @@ fn runtime_class_is_applied_and_needs_a_supported_handler() {
         assert_eq!(rich["nodeSelector"], scheduling["nodeSelector"]);
         assert!(object::list_at(&rich, &["tolerations"]).contains(&scheduling["tolerations"][0]));
         let plain = ObjectKey::new(resources::RUNTIME_CLASSES, "", "plain");
-        assert_eq!(told_of(world.merge(&plain, "", json!({"handler": "crun"})).await).0, 422);
+        assert_eq!(error_of(world.merge(&plain, "", json!({"handler": "crun"})).await).0, 422);
         world.delete(&plain, &DeleteOptions::default()).await.expect("deleted");
         for class in ["plain", "kata", "never"] {
-            assert_eq!(told_of(run("c", class).await).0, 403, "{class}");
+            assert_eq!(error_of(run("c", class).await).0, 403, "{class}");
         }
     });
 }

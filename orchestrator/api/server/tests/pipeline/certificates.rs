@@ -58,7 +58,7 @@ fn csr_decisions_require_signer_permission() {
         for (part, status, verb) in
             [("approval", approved, "approve"), ("status", certificate, "sign")]
         {
-            let (code, _, message) = told_of(decide("theirs", part, status).await);
+            let (code, _, message) = error_of(decide("theirs", part, status).await);
             let why =
                 format!("user not permitted to {verb} requests with signerName \"example.org/a\"");
             assert_eq!((code, message.ends_with(&why)), (403, true), "{message}");
@@ -96,7 +96,7 @@ fn trust_bundle_accepts_only_ca_certificates() {
             let anchors = format!("{}{second}", anchor());
             let made = world.create(resources::CLUSTER_TRUST_BUNDLES, bundle("b", "", &anchors));
             let changed = world.update(&key, bundle("roots", "", &anchors));
-            for (code, _, message) in [told_of(made.await), told_of(changed.await)] {
+            for (code, _, message) in [error_of(made.await), error_of(changed.await)] {
                 let cause = format!("spec.trustBundle: Invalid value: \"<value omitted>\": {why}");
                 assert_eq!((code, message.ends_with(&cause)), (422, true), "{message}");
             }
@@ -115,7 +115,7 @@ fn trust_bundle_writes_require_attest_permission() {
         make(bundle("plain", "", &anchor())).await.expect("of no signer");
         make(bundle("example.com:a:1", "example.com/a", &anchor())).await.expect("his signer's");
         let theirs = bundle("example.org:a:1", "example.org/a", &anchor());
-        let (code, _, message) = told_of(make(theirs.clone()).await);
+        let (code, _, message) = error_of(make(theirs.clone()).await);
         let why = "user not permitted to attest bundles with signerName \"example.org/a\"";
         assert_eq!((code, message.ends_with(why)), (403, true), "{message}");
 
@@ -156,7 +156,7 @@ fn bundles_are_read_by_service_accounts_and_nodes() {
             assert_eq!(listed.map(|it| it.items.len()).map_err(|it| it.code), found, "{user:?}");
             let (new, options) = (bundle("more", "", &anchor()), WriteOptions::default());
             let made = world.pipeline.create(&user, &all, new.into(), &options).await;
-            assert_eq!(told_of(made).0, 403, "{user:?}");
+            assert_eq!(error_of(made).0, 403, "{user:?}");
         }
         let prefix = ObjectKey::prefix(&resources::CLUSTER_TRUST_BUNDLES, None);
         let feeds = NodeWatches::new(&world.pipeline);

@@ -9,7 +9,7 @@ use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 use super::*;
 
 /// Builds a join request with key `[key]`. The token's public key is the `token` byte repeated 32 times; 0 selects the config's token.
-fn applies(name: &str, key: u8, token: u8) -> JoinAttempt {
+fn join_request(name: &str, key: u8, token: u8) -> JoinAttempt {
     JoinAttempt {
         name: name.to_owned(),
         key: vec![key],
@@ -51,7 +51,7 @@ fn token_enforces_its_use_limit_and_grants_its_role() {
     block_on(async {
         let world = Fixture::new().await;
         let key = token(&world, 1, json!({"uses": 2})).await;
-        let all: Vec<_> = (1..=9).map(|key| applies(&format!("n{key}"), key, 1)).collect();
+        let all: Vec<_> = (1..=9).map(|key| join_request(&format!("n{key}"), key, 1)).collect();
         let answers = join_all(all.iter().map(|it| world.pipeline.admit_machine(it))).await;
         let lucky: Vec<_> = all.iter().zip(&answers).filter(|(_, it)| it.is_ok()).collect();
         assert_eq!(lucky.len(), 2);
@@ -62,15 +62,15 @@ fn token_enforces_its_use_limit_and_grants_its_role() {
             (object::label(&again, LABEL), &again["spec"]["voting"]),
             (Some("t1"), &Value::Null)
         );
-        refused(&world, applies("n10", 10, 1), "the token t1 is used up").await;
-        refused(&world, applies("n10", 10, 2), "no such token").await;
+        refused(&world, join_request("n10", 10, 1), "the token t1 is used up").await;
+        refused(&world, join_request("n10", 10, 2), "no such token").await;
 
         let key = token(&world, 2, json!({"right": "Voter", "uses": 1})).await;
-        refused(&world, applies(&lucky[0].0.name, 10, 2), "belongs to another machine").await;
-        refused(&world, applies("No Name", 10, 2), "is invalid").await;
-        assert_eq!(admitted(&world, applies("n10", 10, 2)).await["spec"]["voting"], "Allowed");
+        refused(&world, join_request(&lucky[0].0.name, 10, 2), "belongs to another machine").await;
+        refused(&world, join_request("No Name", 10, 2), "is invalid").await;
+        assert_eq!(admitted(&world, join_request("n10", 10, 2)).await["spec"]["voting"], "Allowed");
         world.merge(&key, "", json!({"status": {"used": 0}})).await.expect("it changes nothing");
-        refused(&world, applies("n11", 11, 2), "used up").await;
+        refused(&world, join_request("n11", 11, 2), "used up").await;
     });
 }
 
@@ -78,18 +78,18 @@ fn token_enforces_its_use_limit_and_grants_its_role() {
 fn expired_token_is_rejected() {
     block_on(async {
         let world = Fixture::new().await;
-        let worker = JoinAttempt { may_vote: false, ..applies("n1", 1, 0) };
+        let worker = JoinAttempt { may_vote: false, ..join_request("n1", 1, 0) };
         assert!(admitted(&world, worker.clone()).await["spec"]["voting"].is_null());
         world.clock.advance(FOUNDING_LIFE.unsigned_abs().as_secs() - 60);
-        assert_eq!(admitted(&world, applies("n2", 2, 0)).await["spec"]["voting"], "Allowed");
+        assert_eq!(admitted(&world, join_request("n2", 2, 0)).await["spec"]["voting"], "Allowed");
         world.clock.advance(60);
-        refused(&world, applies("n3", 3, 0), "the token founding has expired").await;
+        refused(&world, join_request("n3", 3, 0), "the token founding has expired").await;
         admitted(&world, worker).await;
         world.delete(&founding(), &DeleteOptions::default()).await.expect("deleted");
-        refused(&world, applies("n3", 3, 0), "no such token").await;
+        refused(&world, join_request("n3", 3, 0), "no such token").await;
         let key = token(&world, 1, json!({})).await;
         world.merge(&key, "", json!({"spec": {"revoked": "lost"}})).await.expect("revoked");
-        refused(&world, applies("n3", 3, 1), "the token t1 was revoked: lost").await;
+        refused(&world, join_request("n3", 3, 1), "the token t1 was revoked: lost").await;
     });
 }
 
@@ -101,8 +101,8 @@ fn removed_machine_cannot_rejoin_with_old_or_new_key() {
             for number in [1, 2] {
                 token(&world, number, json!({})).await;
             }
-            admitted(&world, applies("stolen", 1, 1)).await;
-            admitted(&world, applies("honest", 2, 1)).await;
+            admitted(&world, join_request("stolen", 1, 1)).await;
+            admitted(&world, join_request("honest", 2, 1)).await;
             let (stolen, word) = (machine("stolen"), json!({"spec": {"voting": "Expelled"}}));
             if is_expelled {
                 world.merge(&stolen, "", word).await.expect("expelled");
@@ -110,15 +110,15 @@ fn removed_machine_cannot_rejoin_with_old_or_new_key() {
                 world.delete(&stolen, &DeleteOptions::default()).await.expect("deleted");
             }
             for name in ["stolen", "other"] {
-                refused(&world, applies(name, 1, 2), "was removed from the cluster").await;
+                refused(&world, join_request(name, 1, 2), "was removed from the cluster").await;
             }
             for token in [0, 1] {
-                refused(&world, applies("other", 3, token), "is on the disk of stolen").await;
+                refused(&world, join_request("other", 3, token), "is on the disk of stolen").await;
             }
-            admitted(&world, applies("honest", 2, 1)).await;
-            admitted(&world, applies("new", 4, 2)).await;
+            admitted(&world, join_request("honest", 2, 1)).await;
+            admitted(&world, join_request("new", 4, 2)).await;
             world.merge(&founding(), "", json!({"spec": {"revoked": null}})).await.expect("open");
-            admitted(&world, applies("replacement", 5, 0)).await;
+            admitted(&world, join_request("replacement", 5, 0)).await;
         });
     }
 }
@@ -130,14 +130,14 @@ fn approval_is_per_key_and_pending_joins_do_not_use_the_token() {
         token(&world, 1, json!({"approval": true, "uses": 1, "right": "Voter"})).await;
         for (name, key) in [("n1", 1), ("n1", 1), ("n2", 2)] {
             let words = format!("podium machine approve {name} --fingerprint f{key}");
-            refused(&world, applies(name, key, 1), &words).await;
+            refused(&world, join_request(name, key, 1), &words).await;
         }
         world.delete(&machine("n2"), &DeleteOptions::default()).await.expect("turned down");
         let yes = json!({"spec": {"newcomer": {"approved": true}}});
         world.merge(&machine("n1"), "", yes).await.expect("approved");
-        refused(&world, applies("n1", 3, 1), "belongs to another machine").await;
-        assert_eq!(admitted(&world, applies("n1", 1, 1)).await["spec"]["voting"], "Allowed");
-        refused(&world, applies("n2", 2, 1), "used up").await;
+        refused(&world, join_request("n1", 3, 1), "belongs to another machine").await;
+        assert_eq!(admitted(&world, join_request("n1", 1, 1)).await["spec"]["voting"], "Allowed");
+        refused(&world, join_request("n2", 2, 1), "used up").await;
     });
 }
 
@@ -145,7 +145,7 @@ fn approval_is_per_key_and_pending_joins_do_not_use_the_token() {
 fn node_cannot_change_its_token_label_or_proven_addresses() {
     block_on(async {
         let world = Fixture::new().await;
-        let own = admitted(&world, applies("n1", 1, 0)).await;
+        let own = admitted(&world, join_request("n1", 1, 0)).await;
         assert_eq!(object::annotation(&own, PROVEN_ADDRESSES), Some("10.0.0.1"));
         let (key, user) = (machine("n1"), User::node("n1", None));
         let target = world.pipeline.target(&key).expect("served");
@@ -159,7 +159,7 @@ fn node_cannot_change_its_token_label_or_proven_addresses() {
             json_patch::merge(&mut changed["metadata"], &metadata);
             let options = WriteOptions::default();
             let written = world.pipeline.update(&user, &target, changed.into(), &options).await;
-            let said = told_of(written).2;
+            let said = error_of(written).2;
             assert!(said.contains(words), "{said}");
         }
     });

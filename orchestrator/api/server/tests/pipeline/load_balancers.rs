@@ -21,7 +21,7 @@ fn address_pool_cannot_overlap_pools_or_cluster_ranges() {
             (resources::ADDRESS_POOLS, pool("inner", "10.96.0.64/28"), "Services"),
             (resources::SERVICE_CIDRS, range, "the AddressPool lan"),
         ] {
-            let (code, _, message) = told_of(world.create(resource, object).await);
+            let (code, _, message) = error_of(world.create(resource, object).await);
             assert!(code == 422 && message.ends_with(whose), "{message}");
         }
         let holder = json!({"namespace": "default", "name": "web", "uid": "u"});
@@ -29,7 +29,7 @@ fn address_pool_cannot_overlap_pools_or_cluster_ranges() {
         world.create(resources::ANNOUNCEMENTS, given).await.expect("created");
         let lan = ObjectKey::new(resources::ADDRESS_POOLS, "", "lan");
         let api = |address: &str| json!({"spec": {"apiAddress": address}});
-        let refusal = told_of(world.merge(&lan, "", api("192.0.2.200")).await).2;
+        let refusal = error_of(world.merge(&lan, "", api("192.0.2.200")).await).2;
         assert!(refusal.ends_with("already in use by Service default/web"), "{refusal}");
         world.merge(&lan, "", api("192.0.2.201")).await.expect("a pool does not overlap itself");
     });

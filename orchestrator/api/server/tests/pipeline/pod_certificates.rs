@@ -89,7 +89,7 @@ fn only_the_pods_node_may_create_an_accurate_request() {
         scene.ask(&node, "worker", &Value::Null).await.expect("its own pod");
         scene.ask(&User::system("node:n1"), "voter", &Value::Null).await.expect("its own pod");
         for user in [User::node("n2", None), User::system("node:n2"), User::admin()] {
-            let (code, _, message) = told_of(scene.ask(&user, "r", &Value::Null).await);
+            let (code, _, message) = error_of(scene.ask(&user, "r", &Value::Null).await);
             assert_eq!((code, message.contains("spec.nodeName: ")), (403, true), "{message}");
         }
         let mut forged = STANDARD.decode(scene.spec["stubPKCS10Request"].as_str().expect("text"));
@@ -108,7 +108,7 @@ fn only_the_pods_node_may_create_an_accurate_request() {
             (json!({"signerName": "example.com/b"}), 403, "signerName"),
             (json!({"stubPKCS10Request": forged}), 422, "stubPKCS10Request"),
         ] {
-            let (code, _, message) = told_of(scene.ask(&node, "r", &but).await);
+            let (code, _, message) = error_of(scene.ask(&node, "r", &but).await);
             let names_it = message.contains(&format!("spec.{field}: "));
             assert_eq!((code, names_it), (refusal, true), "{message}");
         }
@@ -133,7 +133,7 @@ fn node_reads_its_own_requests_and_cannot_sign_them() {
         let status = target.part("status").expect("a part");
         let patch = Patch::merge(issued(&scene.key)).expect("a patch");
         let answered = pipeline.patch(&n1, &status, &patch, &WriteOptions::default()).await;
-        assert_eq!(told_of(answered).0, 403);
+        assert_eq!(error_of(answered).0, 403);
     });
 }
 
@@ -170,12 +170,12 @@ fn signer_issues_only_its_own_requests_with_a_matching_key() {
             ("ours", but("certificateChain", "words"), 422, "must hold a certificate"),
             ("ours", but("notAfter", "2026-11-21T12:00:00Z"), 422, "status.notAfter: "),
         ] {
-            let (code, _, message) = told_of(answer(name, status).await);
+            let (code, _, message) = error_of(answer(name, status).await);
             assert_eq!((code, message.contains(why)), (refusal, true), "{message}");
         }
         answer("ours", good.clone()).await.expect("issued");
         scene.world.clock.advance(301);
-        let (_, _, message) = told_of(answer("late", good).await);
+        let (_, _, message) = error_of(answer("late", good).await);
         assert!(message.ends_with("must be within 300 seconds of now"), "{message}");
         let label = json!({"metadata": {"labels": {"a": "b"}}});
         scene.world.merge(&request_key("ours"), "", label).await.expect("it is not judged again");

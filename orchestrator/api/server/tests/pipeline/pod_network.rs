@@ -27,20 +27,20 @@ fn full_pod_network_expands_and_keeps_node_cidrs() {
         world.create(resources::POD_NETWORKS, network("10.240.0.0/12")).await.expect("larger");
         assert_eq!(join(&world, "n2").await.expect("room"), "10.244.1.0/24", "the config's first");
         world.delete(&key, &DeleteOptions::default()).await.expect("nobody has a part by it");
-        let full = told_of(join(&world, "n3").await).2;
+        let full = error_of(join(&world, "n3").await).2;
         assert!(full.contains("10.244.0.0/23 is full; a PodNetwork"), "{full}");
 
         world.create(resources::POD_NETWORKS, network("10.240.0.0/12")).await.expect("larger");
         assert_eq!(join(&world, "n3").await.expect("room"), "10.240.0.0/24");
         let smaller = world.merge(&key, "", network("10.244.0.0/16")).await;
         for message in
-            [told_of(smaller).2, told_of(world.delete(&key, &DeleteOptions::default()).await).2]
+            [error_of(smaller).2, error_of(world.delete(&key, &DeleteOptions::default()).await).2]
         {
             assert!(message.contains("a node has 10.240.0.0/24 for its pods"), "{message}");
         }
         world.merge(&key, "", network("10.192.0.0/10")).await.expect("larger again");
         let services = json!({"metadata": {"name": "r"}, "spec": {"cidrs": ["10.200.0.0/24"]}});
-        let message = told_of(world.create(resources::SERVICE_CIDRS, services).await).2;
+        let message = error_of(world.create(resources::SERVICE_CIDRS, services).await).2;
         assert!(message.ends_with("overlaps the pods' addresses 10.192.0.0/10"), "{message}");
     });
 }
@@ -59,7 +59,7 @@ fn pod_network_cannot_overlap_used_addresses() {
             ("10.244.0.0/10", "must be in canonical form (\"10.192.0.0/10\")"),
             ("fd00::/64", "(e.g. 10.192.0.0/10)"),
         ] {
-            let message = told_of(world.create(resources::POD_NETWORKS, network(cidr)).await).2;
+            let message = error_of(world.create(resources::POD_NETWORKS, network(cidr)).await).2;
             assert!(message.ends_with(why), "{message}");
         }
     });

@@ -7,7 +7,7 @@ use super::*;
 
 #[track_caller]
 fn assert_refused(answer: Result<WriteResult, Status>, words: &str) {
-    let (_, _, why) = told_of(answer);
+    let (_, _, why) = error_of(answer);
     assert!(why.contains(words), "{why}");
 }
 

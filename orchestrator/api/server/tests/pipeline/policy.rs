@@ -51,11 +51,11 @@ fn pods_have_the_priority_of_their_class_or_of_the_default_one() {
         assert_eq!(priority("b", None).await.expect("created"), (json!(7), json!("usual")));
         let critical = priority("c", Some("system-node-critical")).await.expect("created");
         assert_eq!(critical.0, json!(2_000_001_000));
-        let (code, _, why) = told_of(priority("d", Some("none")).await);
+        let (code, _, why) = error_of(priority("d", Some("none")).await);
         assert_eq!(code, 403);
         assert!(why.ends_with("no PriorityClass with name none was found"), "{why}");
         let second = world.create(resources::PRIORITY_CLASSES, class("other", 8)).await;
-        assert!(told_of(second).2.contains("usual is already marked as default"));
+        assert!(error_of(second).2.contains("usual is already marked as default"));
     });
 }
 
@@ -75,7 +75,7 @@ fn limit_range_defaults_containers_and_rejects_violations() {
         assert_eq!(made["metadata"]["annotations"]["kubernetes.io/limit-ranger"], note);
         let greedy = world.create(resources::PODS, pod_with("b", Some("2"))).await;
         let why = r#"pods "b" is forbidden: maximum cpu usage per Container is 1, but limit is 2"#;
-        assert_eq!(told_of(greedy), (403, "Forbidden", why.to_owned()));
+        assert_eq!(error_of(greedy), (403, "Forbidden", why.to_owned()));
     });
 }
 
@@ -91,10 +91,10 @@ fn quota_tracks_existing_created_and_deleted_objects() {
 
         let silent = world.create(resources::PODS, pod("b")).await;
         let why = r#"pods "b" is forbidden: failed quota: q: must specify requests.cpu for: c"#;
-        assert_eq!(told_of(silent), (403, "Forbidden", why.to_owned()));
+        assert_eq!(error_of(silent), (403, "Forbidden", why.to_owned()));
         let greedy = world.create(resources::PODS, pod_with("b", Some("950m"))).await;
         let why = r#"pods "b" is forbidden: exceeded quota: q, requested: requests.cpu=950m, used: requests.cpu=100m, limited: requests.cpu=1"#;
-        assert_eq!(told_of(greedy), (403, "Forbidden", why.to_owned()));
+        assert_eq!(error_of(greedy), (403, "Forbidden", why.to_owned()));
         world.create(resources::PODS, pod_with("b", Some(SOME))).await.expect("created");
         world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
         assert!(world.create(resources::DEPLOYMENTS, deployment("e")).await.is_err());

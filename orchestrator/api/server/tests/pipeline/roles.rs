@@ -77,7 +77,7 @@ fn roles_and_bindings_are_validated() {
     block_on(async {
         let world = Fixture::new().await;
         let refused =
-            async |resource, object: Value| told_of(world.create(resource, object).await).2;
+            async |resource, object: Value| error_of(world.create(resource, object).await).2;
         let role = json!({"metadata": {"name": "r", "namespace": "default"}, "rules": [{"verbs": [], "nonResourceURLs": ["/x"]}]});
         assert_eq!(
             refused(resources::ROLES, role).await,
@@ -90,7 +90,7 @@ fn roles_and_bindings_are_validated() {
         );
         let name = self::binding("system:discovery");
         let moved = world.merge(&name, "", json!({"roleRef": {"name": "view"}})).await;
-        assert!(told_of(moved).2.contains("cannot change roleRef"));
+        assert!(error_of(moved).2.contains("cannot change roleRef"));
     });
 }
 

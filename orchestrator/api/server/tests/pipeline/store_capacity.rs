@@ -15,14 +15,14 @@ async fn full() -> (Fixture, usize) {
     let world = Fixture::with(Config { store_bytes: Some(96 * 1024), ..Config::default() }).await;
     world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
     world.create(resources::PODS, pod("p")).await.expect("created");
-    assert!(world.pipeline.has_room());
+    assert!(world.pipeline.is_within_quota());
     for number in 0..10 {
         if let Err(status) = world.create(resources::CONFIG_MAPS, large(&number.to_string())).await
         {
             assert_eq!((status.code, status.reason), (507, "InsufficientStorage"));
             let what = "the store has no room for this: 0.0 of 0.0 MiB are used, most of it by configmaps (0.0 MiB)";
             assert!(status.message.starts_with(what), "{}", status.message);
-            assert!(!world.pipeline.has_room());
+            assert!(!world.pipeline.is_within_quota());
             return (world, number);
         }
     }
@@ -36,7 +36,7 @@ fn full_store_rejects_creation_and_growth() {
         let before = world.store.local().bytes();
         // Grow by more than the ConfigMap that did not fit.
         let more = json!({"data": {"b": "x".repeat(11_000)}});
-        assert_eq!(told_of(world.merge(&config_key("0"), "", more).await).0, 507);
+        assert_eq!(error_of(world.merge(&config_key("0"), "", more).await).0, 507);
         let target = world.pipeline.collection(&resources::PODS, "default").expect("served");
         let controller = User::system("controller:replicaset");
         let pods: Vec<Value> = (0..40).map(|number| pod(&number.to_string())).collect();
@@ -70,7 +70,7 @@ fn full_store_accepts_cluster_updates_and_deletes() {
             world.delete(&key, &DeleteOptions::default()).await.expect("deleted");
         }
         world.create(resources::CONFIG_MAPS, large("again")).await.expect("there is room again");
-        assert!(world.pipeline.has_room());
+        assert!(world.pipeline.is_within_quota());
     });
 }
 
@@ -91,7 +91,7 @@ fn node_events_are_size_limited_and_not_future_dated() {
         assert_eq!(made["firstTimestamp"], "2026-11-21T09:00:00Z");
         assert_eq!(made["lastTimestamp"], "2026-11-21T10:00:00Z");
         assert_eq!(made["series"]["lastObservedTime"], "2026-11-21T10:00:00.000000Z");
-        let (code, _, why) = told_of(create(event("f", 100_000)).await);
+        let (code, _, why) = error_of(create(event("f", 100_000)).await);
         assert_eq!((code, why.contains("the limit is 8192")), (403, true), "{why}");
     });
 }

@@ -10,7 +10,7 @@ use super::*;
 
 /// Creates the cluster's token-signing keys.
 async fn with_keys(world: &Fixture) {
-    let keys = tokens::beginning(TransactionId(1)).expect("keys");
+    let keys = tokens::initial_keys(TransactionId(1)).expect("keys");
     world.store.submit(keys).await.expect("committed");
 }
 
@@ -61,7 +61,7 @@ async fn review(world: &Fixture, token: &str, audiences: &[&str]) -> Value {
     world.create(names, question).await.expect("answered").object["status"].clone()
 }
 
-async fn counts(world: &Fixture, token: &str) -> bool {
+async fn is_valid(world: &Fixture, token: &str) -> bool {
     review(world, token, &[]).await["authenticated"] == true
 }
 
@@ -139,7 +139,7 @@ fn token_expires_by_time_and_with_its_bound_object() {
         let count = async || {
             let mut all = Vec::new();
             for token in &tokens {
-                all.push(counts(&world, token).await);
+                all.push(is_valid(&world, token).await);
             }
             all
         };
@@ -156,9 +156,9 @@ fn token_expires_by_time_and_with_its_bound_object() {
         assert_eq!(count().await, [false, false, false]);
 
         let last = ask(&world, &world.admin, "robot", json!({})).await.expect("a token");
-        assert!(counts(&world, &token(&last)).await);
+        assert!(is_valid(&world, &token(&last)).await);
         remove(&world, resources::SERVICE_ACCOUNTS, "robot").await;
-        assert!(!counts(&world, &token(&last)).await);
+        assert!(!is_valid(&world, &token(&last)).await);
     });
 }
 
@@ -218,7 +218,7 @@ fn invalid_token_requests_are_rejected() {
             ),
             ("default", other, 409, "does not match the UID in record"),
         ] {
-            let (found, _, text) = told_of(ask(&world, &world.admin, account, spec).await);
+            let (found, _, text) = error_of(ask(&world, &world.admin, account, spec).await);
             assert_eq!(found, code, "{text}");
             assert!(text.contains(message), "{text}");
         }
@@ -228,7 +228,7 @@ fn invalid_token_requests_are_rejected() {
         let old = Fixture::new().await;
         let account = json!({"metadata": {"name": "robot", "namespace": "default"}});
         old.create(resources::SERVICE_ACCOUNTS, account).await.expect("created");
-        assert_eq!(told_of(ask(&old, &old.admin, "robot", json!({})).await).0, 503);
+        assert_eq!(error_of(ask(&old, &old.admin, "robot", json!({})).await).0, 503);
     });
 }
 
@@ -259,12 +259,12 @@ fn node_gets_tokens_only_for_its_own_pods() {
                 "not found in pod spec volume",
             ),
         ] {
-            let (code, _, text) = told_of(ask(&world, &node, "robot", spec).await);
+            let (code, _, text) = error_of(ask(&world, &node, "robot", spec).await);
             assert_eq!(code, 403, "{text}");
             assert!(text.contains(why), "{text}");
         }
         let (code, ..) =
-            told_of(ask(&world, &User::authenticated("bob", []), "robot", json!({})).await);
+            error_of(ask(&world, &User::authenticated("bob", []), "robot", json!({})).await);
         assert_eq!(code, 403);
     });
 }
@@ -321,7 +321,7 @@ fn token_volume_is_mounted_unless_opted_out() {
         let mut unknown = pod("g");
         unknown["spec"]["serviceAccountName"] = json!("nobody");
         let message = "pods \"g\" is forbidden: error looking up service account default/nobody: serviceaccount \"nobody\" not found";
-        let refused = told_of(world.create(resources::PODS, unknown).await);
+        let refused = error_of(world.create(resources::PODS, unknown).await);
         assert_eq!(refused, (403, "Forbidden", message.to_owned()));
     });
 }

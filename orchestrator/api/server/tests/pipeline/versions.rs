@@ -80,7 +80,7 @@ fn new_field_is_rejected_until_every_machine_supports_it() {
         let create = || world.create(resources::PODS, with_strict_groups(pod("p")));
         let message = "pods \"p\" is forbidden: spec.securityContext.supplementalGroupsPolicy requires Podium 0.2.0 on every \
                        machine, but is not supported by n2 (0.1.0); upgrade or remove these machines first";
-        assert_eq!(told_of(create().await), (403, "Forbidden", message.to_owned()));
+        assert_eq!(error_of(create().await), (403, "Forbidden", message.to_owned()));
         set_version(&world, "n2", "0.2.0").await;
         create().await.expect("created");
     });
@@ -97,7 +97,7 @@ fn stored_workload_keeps_working_beside_an_older_machine() {
         }
         world.merge(&key("early"), "", strict.clone()).await.expect("patched");
         set_version(&world, "n1", "0.1.0").await;
-        assert_eq!(told_of(world.merge(&key("late"), "", strict).await).0, 403);
+        assert_eq!(error_of(world.merge(&key("late"), "", strict).await).0, 403);
         for (part, replicas) in [("", 3), ("scale", 4)] {
             let patch = json!({"spec": {"replicas": replicas}});
             world.merge(&key("early"), part, patch).await.expect("scaled");
@@ -122,7 +122,7 @@ fn provisioner_cannot_set_a_write_minimum_that_a_machine_would_ignore() {
         set_version(&world, "n1", "0.1.0").await;
         let object = json!({"metadata": {"name": "v", "annotations": {MIN_IN_SYNC: "2"}}, "spec": {"replicas": 2}});
         let step = Step::Create { resource: resources::REPLICATED_VOLUMES, object };
-        let (_, _, message) = told_of(
+        let (_, _, message) = error_of(
             step_executor::make(&world.pipeline, &User::system("controller:disks"), step).await,
         );
         assert!(message.contains("min-in-sync-copies] requires Podium 0.2.0"), "{message}");
@@ -143,7 +143,7 @@ fn kind_is_rejected_while_pre_release_machines_lack_it() {
             let key = ObjectKey::new(resources::MACHINES, "", format!("n{number}"));
             put(&world, &key, &json!({"status": {"version": "0.1.0"}})).await;
         }
-        let (_, _, message) = told_of(create("late").await);
+        let (_, _, message) = error_of(create("late").await);
         assert!(message.contains("kind NetworkPolicy requires Podium 0.1.0"), "{message}");
         assert!(message.contains("n5 (pre-release), and 2 more;"), "{message}");
         let key = ObjectKey::new(resources::NETWORK_POLICIES, "default", "early");

@@ -271,7 +271,7 @@ async fn issued_certificate_identifies_the_current_person() {
     assert_eq!(server.call("POST", &path, &[], body).await.0, 404);
     let user = server.create(PEOPLE_PATH, &json!({"metadata": {"name": "anna"}})).await;
     assert_eq!(server.call("POST", &path, &[], body).await.0, 503, "nobody signs");
-    server.server.certify_by(Arc::new(Echo));
+    server.server.set_certificate_signer(Arc::new(Echo));
     let uid = user["metadata"]["uid"].as_str().expect("a uid");
     let (code, _, text) = server.call("POST", &path, &[], body).await;
     assert_eq!((code, text), (201, format!("anna {uid} a request")));

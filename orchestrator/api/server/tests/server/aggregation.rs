@@ -61,7 +61,7 @@ impl Fixture {
         let front =
             TestFrontProxy { pems: [own.authority_pem(), server.pki.authority_pem()], certificate };
         let aggregator = Aggregator::new(server.pipeline.clone());
-        server.server.aggregate_by(Arc::clone(&aggregator));
+        server.server.set_aggregator(Arc::clone(&aggregator));
         tokio::spawn(Arc::clone(&aggregator).run(Arc::new(front)));
         let both = Self { server, aggregator, other };
         let mut settings = both.until(AUTHENTICATION, |it| it["data"].is_object()).await;

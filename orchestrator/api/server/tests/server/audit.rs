@@ -22,8 +22,8 @@ impl AuditedServer {
     async fn by(mut policy: Value) -> Self {
         let (server, disk) = (with_pod().await, tempfile::tempdir().expect("a folder"));
         let folder = disk.path().join("audit");
-        server.server.audit_into(folder.clone());
-        server.server.ask_machines_by(Arc::new(Machines::with_audit(folder)));
+        server.server.set_audit_directory(folder.clone());
+        server.server.set_machine_streams(Arc::new(Machines::with_audit(folder)));
         server.create("/apis/podium.dev/v1/machines", &json!({"metadata": {"name": "n1"}})).await;
         let reading = json!({"level": "None", "resources": [{"group": "podium.dev", "resources": ["machines/audit"]}]});
         policy["rules"].as_array_mut().expect("rules").insert(0, reading);
@@ -312,7 +312,7 @@ async fn write_is_audited_after_client_disconnect() {
 }
 
 fn items(hook: &Webhook) -> Vec<Value> {
-    hook.asked().iter().flat_map(|list| object::list_at(list, &["items"]).to_vec()).collect()
+    hook.requests().iter().flat_map(|list| object::list_at(list, &["items"]).to_vec()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -330,7 +330,7 @@ async fn audit_webhook_receives_backlog_after_an_outage() {
     server.get("/livez", &[]).await;
     hook.called(3).await;
     assert_eq!(
-        [&hook.asked()[0]["kind"], &hook.asked()[0]["apiVersion"]],
+        [&hook.requests()[0]["kind"], &hook.requests()[0]["apiVersion"]],
         ["EventList", "audit.k8s.io/v1"]
     );
     let paths: Vec<Value> = items(&hook).iter().map(|event| event["requestURI"].clone()).collect();
@@ -342,7 +342,7 @@ async fn audit_webhook_receives_backlog_after_an_outage() {
 async fn stalled_sinks_block_no_requests_and_drops_are_counted() {
     const WRITES: usize = 30;
     let (server, disk) = (server().await, tempfile::NamedTempFile::new().expect("a file"));
-    server.server.audit_into(disk.path().join("below-a-file"));
+    server.server.set_audit_directory(disk.path().join("below-a-file"));
     let hook = Webhook::start(|_| WebhookReply::Held(json!({}))).await;
     let webhook = json!({"clientConfig": hook.client_config()});
     begin(&server, json!({"policy": at_the_end("Request"), "webhook": webhook, "file": {}})).await;

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-use super::crds::{DEFINITIONS, GADGET, gadget, merge, names, read, told, version, watch};
+use super::crds::{DEFINITIONS, GADGET, gadget, merge, names, next_event, read, version, watch};
 use super::*;
 
 const V1: &str = "/apis/example.org/v1/namespaces/default/gadgets";
@@ -19,7 +19,7 @@ const V2: &str = "/apis/example.org/v2/namespaces/default/gadgets";
 struct Converter {
     asked: AtomicUsize,
     /// Tampers with each response.
-    lie: Mutex<fn(&mut Value)>,
+    tamper: Mutex<fn(&mut Value)>,
 }
 
 impl WebhookClient for Converter {
@@ -45,7 +45,7 @@ impl WebhookClient for Converter {
             };
         }
         review["response"] = json!({"uid": asked["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
-        self.lie.lock().expect("nobody panics")(&mut review["response"]);
+        self.tamper.lock().expect("nobody panics")(&mut review["response"]);
         Box::pin(async move {
             // Like a real remote call, do not complete immediately.
             tokio::task::yield_now().await;
@@ -64,7 +64,7 @@ fn versions(stored: &str) -> Value {
 }
 
 async fn prepared() -> (TestServer, Arc<Converter>) {
-    let converter = Arc::new(Converter { asked: AtomicUsize::new(0), lie: Mutex::new(|_| {}) });
+    let converter = Arc::new(Converter { asked: AtomicUsize::new(0), tamper: Mutex::new(|_| {}) });
     let with = |pipeline: podium_api::Pipeline| pipeline.with_callbacks(converter.clone());
     let server = TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), with).await;
     let mut definition = gadget();
@@ -138,7 +138,7 @@ async fn field_selectors_use_the_requested_version() {
     for happened in
         ["ADDED a1", "BOOKMARK ", "ADDED a2", "ADDED b1", "DELETED a2", "MODIFIED b1", "DELETED a1"]
     {
-        assert_eq!(told(&mut lines).await, happened);
+        assert_eq!(next_event(&mut lines).await, happened);
     }
     drop(lines);
     server.stop().await;
@@ -182,18 +182,18 @@ async fn invalid_conversion_fails_the_request_without_a_write() {
     let (server, converter) = prepared().await;
     let made = make(&server, "g", "a:1").await;
     let new = json!({"metadata": {"name": "new"}, "spec": {"host": "a", "port": "1"}});
-    for (lie, why) in lies {
-        *converter.lie.lock().expect("nobody panics") = lie;
+    for (tamper, why) in lies {
+        *converter.tamper.lock().expect("nobody panics") = tamper;
         let (code, _, text) = server.call("POST", V2, &[], &new.to_string()).await;
         assert!(
             code == 500 && text.contains("conversion webhook for") && text.contains(why),
             "{why}: {text}"
         );
         assert_eq!(server.get(V2, &[]).await.0, 500);
-        assert_eq!(told(&mut watch(&server, V2, "").await).await, "ERROR ");
+        assert_eq!(next_event(&mut watch(&server, V2, "").await).await, "ERROR ");
         assert_eq!(read(&server, V1).await["items"], json!([made]));
     }
-    *converter.lie.lock().expect("nobody panics") = |it| {
+    *converter.tamper.lock().expect("nobody panics") = |it| {
         let metadata = &mut it["convertedObjects"][0]["metadata"];
         (metadata["finalizers"], metadata["labels"]) =
             (json!(["example.org/for-ever"]), json!({"a": "b"}));
@@ -207,14 +207,14 @@ async fn invalid_conversion_fails_the_request_without_a_write() {
 /// A write (version, object, new value), or a change of the storage version.
 type Operation = (bool, u8, Option<(String, u16)>);
 
-fn deeds() -> impl Strategy<Value = Vec<Operation>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let place = prop::option::weighted(0.85, ("[a-z:\"\\\\é]{0,6}", any::<u16>()));
     prop::collection::vec((any::<bool>(), 0..4_u8, place), 60)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_round_trip_through_all_versions() {
-    let deeds = deeds().new_tree(&mut TestRunner::default()).expect("deeds").current();
+    let deeds = operations().new_tree(&mut TestRunner::default()).expect("deeds").current();
     let (server, _) = prepared().await;
     let mut places = std::collections::BTreeMap::new();
     let specs = |(host, port): &(String, u16)| {

@@ -51,7 +51,7 @@ pub(super) async fn watch(server: &TestServer, path: &str, query: &str) -> Lines
 }
 
 /// Returns the next watch event's type and object name.
-pub(super) async fn told(lines: &mut Lines) -> String {
+pub(super) async fn next_event(lines: &mut Lines) -> String {
     let event = lines.next().await.expect("an event");
     format!("{} {}", event["type"].as_str().expect("a type"), object::name(&event["object"]))
 }
@@ -140,9 +140,12 @@ async fn crds_support_create_list_update_delete_and_watch() {
     merge(&server, GADGET, json!({"metadata": {"finalizers": null}})).await;
     assert_eq!((server.get(GADGET, &[]).await.0, server.get(GADGETS, &[]).await.0), (404, 404));
     for happened in ["ADDED", "MODIFIED", "MODIFIED", "MODIFIED", "DELETED"] {
-        assert_eq!(told(&mut lines).await, format!("{happened} gadgets.example.org"));
+        assert_eq!(next_event(&mut lines).await, format!("{happened} gadgets.example.org"));
     }
-    assert_eq!([told(&mut gadgets).await, told(&mut gadgets).await], ["ADDED g", "DELETED g"]);
+    assert_eq!(
+        [next_event(&mut gadgets).await, next_event(&mut gadgets).await],
+        ["ADDED g", "DELETED g"]
+    );
     assert_eq!(gadgets.next().await, None, "the watch ends with the kind");
     drop(lines);
     server.stop().await;
@@ -159,7 +162,7 @@ async fn crd_defaults_apply_on_write_and_on_read() {
     let spec = async |name: &str| read(&server, &format!("{GADGETS}/{name}")).await["spec"].take();
     server.create(GADGETS, &json!({"metadata": {"name": "old"}, "spec": {"size": 1}})).await;
     let mut lines = watch(&server, GADGETS, "").await;
-    assert_eq!(told(&mut lines).await, "ADDED old");
+    assert_eq!(next_event(&mut lines).await, "ADDED old");
 
     define(json!({"a": {"type": "string", "default": "A"}})).await;
     assert_eq!(spec("old").await, json!({"a": "A"}));

@@ -59,7 +59,10 @@ async fn dashboard_assets_are_public_complete_and_cacheable() {
     let index = String::from_utf8_lossy(&get("/page/", &[]).await.2).into_owned();
     let named = index.split('"').filter(|it| it.ends_with(".js") || it.ends_with(".css"));
     let named: Vec<&str> = named.collect();
-    assert!((2..=Limits::default().strangers.streams as usize).contains(&named.len()), "{named:?}");
+    assert!(
+        (2..=Limits::default().unauthenticated.streams as usize).contains(&named.len()),
+        "{named:?}"
+    );
     let mut sent_bytes = 0;
     for name in named.iter().chain(&[""]) {
         let path = format!("/page/{name}");

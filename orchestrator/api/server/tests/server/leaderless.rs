@@ -71,7 +71,7 @@ impl StoreHandle for Voter {
 }
 
 impl LeaderMonitor for Voter {
-    fn silent(&self) -> BoxFuture<'_, Leaderless> {
+    fn leader_lost(&self) -> BoxFuture<'_, Leaderless> {
         let mut alone = self.alone.clone();
         Box::pin(async move {
             if alone.wait_for(|alone| *alone).await.is_err() {
@@ -149,7 +149,7 @@ impl Recovery for Echo {
         Box::pin(async { json!("asked") })
     }
 
-    fn go_on(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>> {
+    fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>> {
         Box::pin(async move { Ok(json!(lost)) })
     }
 }
@@ -160,7 +160,7 @@ async fn recovery_is_admin_only_and_needs_no_leader() {
     let server = led_by(&alone).await;
     let path = Echo.path();
     assert_eq!(server.get(path, &[]).await.0, 404);
-    server.server.recover_by(Arc::new(Echo));
+    server.server.set_recovery(Arc::new(Echo));
     let (code, _, text) = server.get(path, &[]).await;
     assert_eq!((code, parsed(&text)), (200, json!("asked")));
     let (code, _, text) = server.call("POST", &format!("{path}?lost=n2,n3"), &[], "").await;

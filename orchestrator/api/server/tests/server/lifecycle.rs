@@ -248,7 +248,7 @@ impl Kind<'_> {
         let updated = self.call("PUT", &one, &[], &object).await;
         assert_eq!(updated["metadata"]["annotations"], json!({"patched": "yes", "updated": "yes"}));
         if parts.contains(&"status") {
-            self.tell_status(&format!("{one}/status")).await;
+            self.check_status(&format!("{one}/status")).await;
         }
         let follow = format!("{}?watch=1&resourceVersion={since}&{CHOSEN}", self.collection);
         let mut events = Lines::of(self.server.admin(request("GET", &follow, &[], "")).await);
@@ -265,7 +265,7 @@ impl Kind<'_> {
     }
 
     /// A status is read, patched and replaced, and the rest of the object stays.
-    async fn tell_status(&self, path: &str) {
+    async fn check_status(&self, path: &str) {
         let before = self.call("GET", path, &[], &Value::Null).await;
         assert_eq!(before["kind"], self.row["kind"]);
         let patch = json!({"metadata": {"annotations": {"status": "patched"}}, "spec": null});

@@ -23,17 +23,17 @@ async fn within(limits: Limits) -> TestServer {
 
 /// Reads until the server closes the connection and returns the data.
 async fn rest(mut stream: impl AsyncRead + Unpin) -> String {
-    let mut said = Vec::new();
+    let mut received = Vec::new();
     // A read error also counts as a close.
-    let _ = timeout(DEADLINE, stream.read_to_end(&mut said)).await.expect("closed in time");
-    String::from_utf8_lossy(&said).into_owned()
+    let _ = timeout(DEADLINE, stream.read_to_end(&mut received)).await.expect("closed in time");
+    String::from_utf8_lossy(&received).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_anonymous_bodies_use_no_memory_and_block_nobody() {
     let mut limits = Limits { refused_body: SHORT, ..Limits::default() };
     // Raise the budget above the expected usage.
-    limits.strangers.memory_bytes = limits.administrators.memory_bytes;
+    limits.unauthenticated.memory_bytes = limits.administrators.memory_bytes;
     let server = within(limits).await;
     let mut head = format!("POST {CONFIG_MAPS} HTTP/1.1\r\nhost: localhost\r\n").into_bytes();
     head.extend_from_slice(b"content-length: 3000000\r\n\r\n{\"data\": {\"a\": \"");
@@ -67,7 +67,7 @@ async fn partial_anonymous_bodies_use_no_memory_and_block_nobody() {
     let refused = |answer: &&String| answer.starts_with("HTTP/1.1 401");
     assert!(answers.iter().flatten().filter(refused).count() > 0, "who writes on reads why");
     // An unauthenticated request is charged its base cost and nothing for its body.
-    assert!(most_bytes <= limits.strangers.connections.all * REQUEST_BYTES, "{most_bytes}");
+    assert!(most_bytes <= limits.unauthenticated.connections.all * REQUEST_BYTES, "{most_bytes}");
     assert!(served > 0);
     server.stop().await;
 }
@@ -106,9 +106,9 @@ async fn idle_and_slow_header_connections_are_closed() {
     assert_eq!(rest(server.reach([127, 0, 0, 1]).await).await, "", "not even TLS");
     server.stop().await;
     let limits = Limits::default();
-    let strangers = ClientLimits { idle: SHORT, ..limits.strangers };
+    let strangers = ClientLimits { idle: SHORT, ..limits.unauthenticated };
     let administrators = ClientLimits { idle: SHORT, ..limits.administrators };
-    let server = within(Limits { strangers, administrators, ..limits }).await;
+    let server = within(Limits { unauthenticated: strangers, administrators, ..limits }).await;
     for identity in [None, Some(server.pki.self_signed(true))] {
         let known = identity.is_some();
         let stream = server.connect(identity).await.expect("connected");
@@ -130,8 +130,8 @@ async fn idle_and_slow_header_connections_are_closed() {
 async fn members_connect_while_anonymous_slots_are_full() {
     let long = Duration::from_secs(3600);
     let limits = Limits::default();
-    let strangers = ClientLimits { idle: long, ..limits.strangers };
-    let server = within(Limits { handshake: long, strangers, ..limits }).await;
+    let strangers = ClientLimits { idle: long, ..limits.unauthenticated };
+    let server = within(Limits { handshake: long, unauthenticated: strangers, ..limits }).await;
     let mut silent = Vec::new();
     for number in 0..200_u8 {
         silent.push(server.reach([127, 0, 5, number / 2 + 1]).await);

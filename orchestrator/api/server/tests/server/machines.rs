@@ -142,7 +142,7 @@ async fn with_machine() -> (TestServer, Arc<Machines>) {
     server.create(MACHINES, &json!({"metadata": {"name": "n1"}})).await;
     let (code, _, _) = server.get(&format!("{MACHINES}/n1/report"), &[]).await;
     assert_eq!(code, 503, "nobody to ask yet");
-    server.server.ask_machines_by(machines.clone());
+    server.server.set_machine_streams(machines.clone());
     (server, machines)
 }
 

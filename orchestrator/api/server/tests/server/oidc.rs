@@ -138,7 +138,7 @@ impl Fixture {
         (code, parsed(&String::from_utf8_lossy(&body)))
     }
 
-    async fn counts(&mut self, token: &str) -> bool {
+    async fn is_accepted(&mut self, token: &str) -> bool {
         let (code, answer) = self.ask(token, "POST", IDENTITY).await;
         assert!(matches!(code, 201 | 401), "{answer}");
         code == 201
@@ -177,7 +177,7 @@ async fn oidc_token_authenticates_and_rbac_applies() {
         (json!({"sub": "system:node:n1"}), "reserved for cluster identities"),
     ] {
         let token = key.token(claims);
-        assert!(!world.counts(&token).await, "{why}");
+        assert!(!world.is_accepted(&token).await, "{why}");
         let error = world.review(&token, &[]).await["error"].to_string();
         assert!(error.contains(why), "{error}");
     }
@@ -191,21 +191,21 @@ async fn oidc_token_is_revalidated_on_an_open_connection() {
     let mut world = Fixture::with(&key).await;
     let [anna, bob] = ["anna", "bob"].map(|name| key.token(json!({"sub": name})));
     let short = key.token(json!({"exp": world.clock.now().wall.as_second() + 5}));
-    assert!(world.counts(&short).await);
+    assert!(world.is_accepted(&short).await);
     world.advance(5);
-    assert!(!world.counts(&short).await, "its time is over");
+    assert!(!world.is_accepted(&short).await, "its time is over");
 
-    assert!(world.counts(&bob).await);
+    assert!(world.is_accepted(&bob).await);
     world.server.create("/apis/podium.dev/v1/people", &json!({"metadata": {"name": "bob"}})).await;
-    assert!(!world.counts(&bob).await, "a Person has the name");
+    assert!(!world.is_accepted(&bob).await, "a Person has the name");
 
-    assert!(world.counts(&anna).await);
+    assert!(world.is_accepted(&anna).await);
     world.change(json!({"claimValidationRules": [{"claim": "hd", "requiredValue": "x"}]})).await;
-    assert!(!world.counts(&anna).await, "more is asked of it");
+    assert!(!world.is_accepted(&anna).await, "more is asked of it");
     world.change(json!({"claimValidationRules": null})).await;
-    assert!(world.counts(&anna).await);
+    assert!(world.is_accepted(&anna).await);
     assert_eq!(world.server.call("DELETE", &format!("{PROVIDERS}/id"), &[], "").await.0, 200);
-    assert!(!world.counts(&anna).await, "its provider is none any more");
+    assert!(!world.is_accepted(&anna).await, "its provider is none any more");
     world.server.stop().await;
 }
 
@@ -214,11 +214,11 @@ async fn key_refresh_is_rate_limited_and_cache_survives_outages() {
     let (old, new) = (Key::new("old"), Key::new("new"));
     let mut world = Fixture::with(&old).await;
     let (of_old, of_new) = (old.token(json!({})), new.token(json!({})));
-    assert!(world.counts(&of_old).await);
+    assert!(world.is_accepted(&of_old).await);
     world.publish(Value::Null);
     world.advance(INTERVAL_SECONDS);
     for id in (0..20).map(|number| number.to_string()).chain(["old".to_owned()]) {
-        assert!(!world.counts(&Key::new(&id).token(json!({}))).await);
+        assert!(!world.is_accepted(&Key::new(&id).token(json!({}))).await);
     }
     assert_eq!(world.keys.calls(), 2);
     world
@@ -226,19 +226,19 @@ async fn key_refresh_is_rate_limited_and_cache_survives_outages() {
             json!({"issuer": {"audiences": ["a", "podium"], "audienceMatchPolicy": "MatchAny"}}),
         )
         .await;
-    assert!(world.counts(&of_old).await);
+    assert!(world.is_accepted(&of_old).await);
 
     world.publish(json!([old.public(), new.public()]));
     world.advance(INTERVAL_SECONDS);
-    assert!(world.counts(&of_new).await && world.counts(&of_old).await);
+    assert!(world.is_accepted(&of_new).await && world.is_accepted(&of_old).await);
     assert_eq!(world.keys.calls(), 3);
 
     // A withdrawn key expires even if no unknown key triggers a refresh.
     world.publish(json!([new.public()]));
     world.advance(3600);
-    let withdrawn = async { while world.counts(&of_old).await {} };
+    let withdrawn = async { while world.is_accepted(&of_old).await {} };
     tokio::time::timeout(DEADLINE, withdrawn).await.expect("in time");
-    assert!(world.counts(&of_new).await);
+    assert!(world.is_accepted(&of_new).await);
     assert_eq!(world.keys.calls(), 4);
     world.server.stop().await;
 }

@@ -68,7 +68,7 @@ async fn with(seating: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuth
 
 /// Disables seat reclaiming and queue timeouts, so that a slow test machine does not trigger them.
 fn timeless() -> SeatLimits {
-    SeatLimits { patience: NEVER, wait: NEVER, ..Limits::default().seating }
+    SeatLimits { min_hold: NEVER, wait: NEVER, ..Limits::default().seating }
 }
 
 /// One user's connection.

@@ -126,7 +126,7 @@ async fn authenticated_request_joins_its_clients_trace() {
         fn write(&self, _: &mut Exposition, _: &View) {}
     }
     let (server, spans) = (server().await, Arc::new(Spans::default()));
-    server.server.observe_by(Arc::new(NoMetrics), Arc::clone(&spans));
+    server.server.set_telemetry(Arc::new(NoMetrics), Arc::clone(&spans));
     let parent = [("traceparent", "00-000000000000000000000000000000ab-00000000000000cd-01")];
     let path = format!("{CONFIG_MAPS}/c?pretty=canary");
     server.get(&path, &parent).await;

@@ -286,7 +286,7 @@ async fn node_proxy_serves_the_supported_kubelet_endpoints() {
     }
     let (code, _, _) = server.call("POST", &format!("{NODES}/n/proxy/pods"), &[], "").await;
     assert_eq!(code, 405);
-    server.server.ask_machines_by(Arc::new(machines::Machines::default()));
+    server.server.set_machine_streams(Arc::new(machines::Machines::default()));
     assert_eq!(get("n/proxy/healthz").await, (200, "ok".to_owned()));
     assert!(get("n/proxy/logs/machine.log?boot=-1").await.1.starts_with("n BootLog { boot: -1"));
     server.stop().await;

@@ -92,9 +92,12 @@ async fn token_request_accepts_protobuf() {
 async fn valid_token_promotes_the_connection() {
     let limits = Limits::default();
     let short = Duration::from_millis(300);
-    let strangers = ClientLimits { idle: short, ..limits.strangers };
-    let server =
-        TestServer::start_within(Limits { strangers, ..limits }, Arc::new(NoPodStreams)).await;
+    let strangers = ClientLimits { idle: short, ..limits.unauthenticated };
+    let server = TestServer::start_within(
+        Limits { unauthenticated: strangers, ..limits },
+        Arc::new(NoPodStreams),
+    )
+    .await;
     let header = enter(&server).await;
     let stream = TokioIo::new(server.connect(None).await.expect("connected"));
     let (mut sender, connection) =

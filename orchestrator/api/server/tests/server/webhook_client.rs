@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 use crate::webhook::{Webhook, WebhookReply};
 
-const PATIENCE: CallLimits = CallLimits { time: DEADLINE, answer_bytes: 1024 * 1024 };
+const CALL_LIMITS: CallLimits = CallLimits { time: DEADLINE, response_bytes_max: 1024 * 1024 };
 
 /// Fake pods backed by local ports. Connections to the pod named `dead` hang.
 pub(super) struct LocalPods;
@@ -56,7 +56,7 @@ pub(super) async fn serve(server: &TestServer, hook: &Webhook, name: &str, pods:
 }
 
 async fn post(server: &TestServer, callee: &WebhookTarget) -> Result<Value, String> {
-    let answer = server.pipeline.outside().callbacks.post(callee, "7".into(), PATIENCE).await;
+    let answer = server.pipeline.outside().callbacks.post(callee, "7".into(), CALL_LIMITS).await;
     answer.map(|body| serde_json::from_slice(&body).expect("JSON")).map_err(|it| it.to_string())
 }
 
@@ -79,7 +79,7 @@ async fn server_is_verified_by_name_and_ca_bundle() {
     let misnamed = WebhookTarget { place, ..callee.clone() };
     assert_fails(post(&server, &misnamed).await, "not valid for name");
     assert_eq!(hook.calls(), 1);
-    let careless = TlsOptions { trusts_anybody: true, ..TlsOptions::default() };
+    let careless = TlsOptions { insecure_skip_verify: true, ..TlsOptions::default() };
     let callbacks = &server.pipeline.outside().callbacks;
     assert!(callbacks.connect(&misnamed, &careless, DEADLINE).await.is_ok());
 
@@ -88,7 +88,7 @@ async fn server_is_verified_by_name_and_ca_bundle() {
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
         let own = params.self_signed(&key).expect("a certificate");
-        let hook = Webhook::showing(&own, &key, own.pem(), Value::clone).await;
+        let hook = Webhook::with_certificate(&own, &key, own.pem(), Value::clone).await;
         let answer = post(&server, &WebhookTarget::of(&hook.client_config())).await;
         match expected {
             None => assert_eq!(answer, Ok(json!(7)), "it is its own authority"),
@@ -124,11 +124,11 @@ async fn response_has_time_and_size_limits_and_no_redirects() {
     let (callee, short) = (WebhookTarget::of(&hook.client_config()), Duration::from_millis(100));
     for (body, time, error) in [
         ("\"hang\"", short, CallError::TooSlow(short)),
-        ("\"flood\"", DEADLINE, CallError::TooLarge(PATIENCE.answer_bytes)),
+        ("\"flood\"", DEADLINE, CallError::TooLarge(CALL_LIMITS.response_bytes_max)),
         ("\"move\"", DEADLINE, CallError::Refused(307)),
     ] {
         let callbacks = &server.pipeline.outside().callbacks;
-        let answer = callbacks.post(&callee, body.into(), CallLimits { time, ..PATIENCE }).await;
+        let answer = callbacks.post(&callee, body.into(), CallLimits { time, ..CALL_LIMITS }).await;
         assert_eq!(answer, Err(error));
     }
     server.stop().await;
@@ -173,7 +173,7 @@ async fn redirects_are_followed_on_request_and_only_to_https() {
         callee.authorities.extend(keys.authority.bytes());
         let call = WebhookRequest { follow_redirects, ..WebhookRequest::default() };
         let callbacks = &server.pipeline.outside().callbacks;
-        assert_eq!(callbacks.send(&callee, call, PATIENCE).await, expected);
+        assert_eq!(callbacks.send(&callee, call, CALL_LIMITS).await, expected);
     }
     server.stop().await;
 }
@@ -184,7 +184,9 @@ async fn url_uses_the_proxy_and_falls_back_to_direct() {
     const HOST: &str = "0.0.0.0";
     let own = rcgen::generate_simple_self_signed([HOST.to_owned()]).expect("a certificate");
     let start = |name: u8| {
-        Webhook::showing(&own.cert, &own.signing_key, own.cert.pem(), move |_: &Value| json!(name))
+        Webhook::with_certificate(&own.cert, &own.signing_key, own.cert.pem(), move |_: &Value| {
+            json!(name)
+        })
     };
     let (server, proxied, direct) = (server().await, start(1).await, start(2).await);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -211,7 +213,7 @@ async fn url_uses_the_proxy_and_falls_back_to_direct() {
         let proxy = Proxy::new(&format!("http://{login}@{address}"), &[except.to_owned()]);
         let https = HttpsClient::new(Arc::clone(server.pipeline.store())).with_proxy(proxy);
         assert_eq!(
-            https.send(&callee, WebhookRequest::default(), PATIENCE).await,
+            https.send(&callee, WebhookRequest::default(), CALL_LIMITS).await,
             Ok(expected.into())
         );
     }

@@ -74,13 +74,13 @@ impl TestServer {
         let store: Arc<dyn StoreHandle> = Arc::new(store);
         let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
         let https = HttpsClient::new(Arc::clone(&store));
-        https.reach_pods_by(Arc::clone(&streams));
+        https.set_pod_dialer(Arc::clone(&streams));
         let pipeline = Pipeline::new(store, clock, ids, Config::default())
             .with_callbacks(Arc::new(https))
             .with_expressions(Arc::new(crate::cel::pool(podium_cel::Limits::default())));
         bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("first objects");
 
-        let keys = tokens::beginning(TransactionId(1)).expect("keys");
+        let keys = tokens::initial_keys(TransactionId(1)).expect("keys");
         pipeline.store().submit(keys).await.expect("committed");
 
         let pki = Pki::new();

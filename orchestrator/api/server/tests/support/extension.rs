@@ -38,7 +38,7 @@ pub struct ExtensionState {
     /// The ConfigMap's data, and the pipeline for delegated authorization.
     pub cluster: OnceLock<(Value, Pipeline)>,
     /// The path and the headers of each request.
-    pub heard: Mutex<Vec<(String, HeaderMap)>>,
+    pub requests: Mutex<Vec<(String, HeaderMap)>>,
     /// While set, the server does not respond.
     pub hangs: AtomicBool,
     flunders: Mutex<Vec<Value>>,
@@ -60,7 +60,7 @@ impl ExtensionServer {
             authority,
             certificate: (own.der().clone(), key),
             cluster: OnceLock::new(),
-            heard: Mutex::default(),
+            requests: Mutex::default(),
             hangs: AtomicBool::new(false),
             flunders: Mutex::default(),
             events: broadcast::Sender::new(16),
@@ -70,7 +70,7 @@ impl ExtensionServer {
     /// Returns the last request whose path contains `part`.
     pub fn last(&self, part: &str) -> Option<(String, HeaderMap)> {
         self.0
-            .heard
+            .requests
             .lock()
             .expect("no panic")
             .iter()
@@ -124,7 +124,11 @@ impl ExtensionServer {
 
     async fn answer(self, request: Request<Incoming>) -> hyper::Result<Response<Body>> {
         let (mut head, body) = request.into_parts();
-        self.0.heard.lock().expect("no panic").push((head.uri.to_string(), head.headers.clone()));
+        self.0
+            .requests
+            .lock()
+            .expect("no panic")
+            .push((head.uri.to_string(), head.headers.clone()));
         if self.0.hangs.load(Ordering::Relaxed) {
             pending::<()>().await;
         }

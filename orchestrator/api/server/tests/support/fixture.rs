@@ -154,6 +154,6 @@ impl Fixture {
 }
 
 /// Formats a watch event, such as `ADDED a`.
-pub fn told(event: &WatchEvent) -> String {
+pub fn describe(event: &WatchEvent) -> String {
     format!("{} {}", event.kind.as_str(), podium_types::object::name(&event.object.value()))
 }

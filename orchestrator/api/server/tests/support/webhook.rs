@@ -55,7 +55,7 @@ pub struct Webhook {
 
 struct Shared {
     answer: Box<dyn Fn(&Value) -> WebhookReply + Send + Sync>,
-    asked: watch::Sender<Vec<Value>>,
+    requests: watch::Sender<Vec<Value>>,
     released: watch::Sender<bool>,
     connections: Mutex<JoinSet<()>>,
     accepted: AtomicUsize,
@@ -74,7 +74,7 @@ impl Webhook {
             (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
         let authority = params.self_signed(&signing).expect("a certificate").pem();
         let shown = Self::names().signed_by(&key, &Issuer::new(params, signing));
-        Self::showing(&shown.expect("a certificate"), &key, authority, answer).await
+        Self::with_certificate(&shown.expect("a certificate"), &key, authority, answer).await
     }
 
     /// Returns the server certificate's parameters.
@@ -83,7 +83,7 @@ impl Webhook {
     }
 
     /// Starts a server with this certificate.
-    pub async fn showing<A: Into<WebhookReply>>(
+    pub async fn with_certificate<A: Into<WebhookReply>>(
         certificate: &rcgen::Certificate,
         key: &KeyPair,
         authority: String,
@@ -101,7 +101,7 @@ impl Webhook {
         let port = listener.local_addr().expect("bound").port();
         let shared = Arc::new(Shared {
             answer: Box::new(move |body| answer(body).into()),
-            asked: watch::Sender::default(),
+            requests: watch::Sender::default(),
             released: watch::Sender::default(),
             connections: Mutex::default(),
             accepted: AtomicUsize::new(0),
@@ -118,18 +118,18 @@ impl Webhook {
     }
 
     /// The bodies of all requests so far.
-    pub fn asked(&self) -> Vec<Value> {
-        self.shared.asked.borrow().clone()
+    pub fn requests(&self) -> Vec<Value> {
+        self.shared.requests.borrow().clone()
     }
 
     pub fn calls(&self) -> usize {
-        self.shared.asked.borrow().len()
+        self.shared.requests.borrow().len()
     }
 
     /// Waits until the server has received `calls` requests.
     pub async fn called(&self, calls: usize) {
-        let mut asked = self.shared.asked.subscribe();
-        let enough = asked.wait_for(|asked| asked.len() >= calls);
+        let mut requests = self.shared.requests.subscribe();
+        let enough = requests.wait_for(|requests| requests.len() >= calls);
         tokio::time::timeout(Duration::from_secs(60), enough)
             .await
             .expect("in time")
@@ -185,7 +185,7 @@ async fn answer(shared: Arc<Shared>, request: Request<Incoming>) -> hyper::Resul
     let body = request.into_body().collect().await?.to_bytes();
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let answer = (shared.answer)(&body);
-    shared.asked.send_modify(|asked| asked.push(body));
+    shared.requests.send_modify(|requests| requests.push(body));
     let whole = |text: String| stream::iter([Bytes::from(text)]).boxed();
     let mut response = Response::builder();
     let (status, parts) = match answer {

@@ -7,7 +7,7 @@ use super::{METADATA, flag, list, number, object, own, text};
 
 /// The schemas, by unqualified type name.
 pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
-    sign_in().into_iter().chain(claims()).chain(audit()).chain(audit_policy())
+    identity_provider().into_iter().chain(claims()).chain(audit()).chain(audit_policy())
 }
 
 /// The schema of a top-level kind without a status.
@@ -27,15 +27,15 @@ fn texts(description: &str) -> Value {
     list(&json!({"type": "string"}), description)
 }
 
-fn several(name: &str, description: &str) -> Value {
+fn list_of(name: &str, description: &str) -> Value {
     list(&json!({"$ref": format!("#/$defs/dev.podium.v1.{name}")}), description)
 }
 
-fn refused() -> Value {
+fn unsupported() -> Value {
     text("Not supported by Podium yet.")
 }
 
-fn sign_in() -> [(&'static str, Value); 3] {
+fn identity_provider() -> [(&'static str, Value); 3] {
     let provider = kind(
         "IdentityProvider",
         "IdentityProvider is an OpenID Connect (OIDC) provider whose ID tokens the API server accepts. Permissions \
@@ -46,9 +46,9 @@ fn sign_in() -> [(&'static str, Value); 3] {
         "IdentityProviderSpec corresponds to one jwt entry in Kubernetes' AuthenticationConfiguration.",
         &json!({
             "issuer": own("TokenIssuer", "Issuer of the tokens."),
-            "claimValidationRules": several("ClaimRule", "Claims that every token must contain."),
+            "claimValidationRules": list_of("ClaimRule", "Claims that every token must contain."),
             "claimMappings": own("ClaimMappings", "Mapping from token claims to a user."),
-            "userValidationRules": several("UserRule", "Not supported by Podium yet."),
+            "userValidationRules": list_of("UserRule", "Not supported by Podium yet."),
         }),
     );
     let issuer = object(
@@ -59,7 +59,7 @@ fn sign_in() -> [(&'static str, Value); 3] {
             "certificateAuthority": text("PEM CA bundle that verifies the provider's certificate. Default: the machine's trusted CAs."),
             "audiences": texts("Accepted audiences. A token must match at least one."),
             "audienceMatchPolicy": text("MatchAny; required if there are several audiences."),
-            "egressSelectorType": refused(),
+            "egressSelectorType": unsupported(),
         }),
     );
     [("IdentityProvider", provider), ("IdentityProviderSpec", spec), ("TokenIssuer", issuer)]
@@ -69,23 +69,23 @@ fn claims() -> [(&'static str, Value); 6] {
     let rule = json!({
         "claim": text("Name of the claim."),
         "requiredValue": text("String value that the claim must have."),
-        "expression": refused(),
-        "message": refused(),
+        "expression": unsupported(),
+        "message": unsupported(),
     });
     let mappings = json!({
         "username": own("PrefixedClaim", "Claim that holds the username."),
         "groups": own("PrefixedClaim", "Claim that holds the user's groups, as a string or a list of strings."),
         "uid": own("PlainClaim", "Claim that holds the user's UID."),
-        "extra": several("ExtraClaim", "Not supported by Podium yet."),
+        "extra": list_of("ExtraClaim", "Not supported by Podium yet."),
     });
     let prefixed = json!({
         "claim": text("Name of the claim."),
         "prefix": text("Prefix for the claim's value. Required if claim is set, but may be empty."),
-        "expression": refused(),
+        "expression": unsupported(),
     });
-    let plain = json!({"claim": text("Name of the claim."), "expression": refused()});
-    let extra = json!({"key": refused(), "valueExpression": refused()});
-    let user = json!({"expression": refused(), "message": refused()});
+    let plain = json!({"claim": text("Name of the claim."), "expression": unsupported()});
+    let extra = json!({"key": unsupported(), "valueExpression": unsupported()});
+    let user = json!({"expression": unsupported(), "message": unsupported()});
     [
         ("ClaimRule", object("ClaimRule is a claim that every token must contain.", &rule)),
         ("ClaimMappings", object("ClaimMappings maps token claims to user attributes.", &mappings)),
@@ -155,7 +155,7 @@ fn audit_policy() -> [(&'static str, Value); 3] {
         "apiVersion": text("audit.k8s.io/v1, or empty."),
         "kind": text("Policy, or empty."),
         "metadata": {"$ref": METADATA, "description": "Accepted for compatibility with audit policy files, and ignored."},
-        "rules": several("AuditRule", "Audit rules. The first match applies, and a request that matches none is not logged."),
+        "rules": list_of("AuditRule", "Audit rules. The first match applies, and a request that matches none is not logged."),
         "omitStages": stages,
         "omitManagedFields": flag("Whether managedFields are omitted from logged objects."),
     });
@@ -164,7 +164,7 @@ fn audit_policy() -> [(&'static str, Value); 3] {
         "users": texts("Usernames to match. Empty matches all."),
         "userGroups": texts("Matches users in any of these groups. Empty matches all."),
         "verbs": texts("Verbs to match. Empty matches all."),
-        "resources": several("AuditResources", "Resources to match. Empty matches all."),
+        "resources": list_of("AuditResources", "Resources to match. Empty matches all."),
         "namespaces": texts("Namespaces to match; an empty string means cluster scope. An empty list matches all."),
         "nonResourceURLs": texts("Non-resource URL paths to match. A path may end with *."),
         "omitStages": stages,

@@ -13,10 +13,10 @@ pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
         "the handle of the volume",
         ["Desired replicas.", "Replication state recorded by the nodes. Read-only."],
     );
-    [("ReplicatedVolume", volume)].into_iter().chain(order()).chain(record())
+    [("ReplicatedVolume", volume)].into_iter().chain(spec_schemas()).chain(status_schemas())
 }
 
-fn order() -> [(&'static str, Value); 4] {
+fn spec_schemas() -> [(&'static str, Value); 4] {
     let spec = json!({
         "bytes": number("int64", "Minimum size in bytes."),
         "block": flag("Whether the volume is a raw block device without a file system."),
@@ -61,7 +61,7 @@ fn order() -> [(&'static str, Value); 4] {
     ]
 }
 
-fn record() -> [(&'static str, Value); 5] {
+fn status_schemas() -> [(&'static str, Value); 5] {
     let status = json!({
         "epoch": number("int64", "Number of times that a node has become the primary."),
         "writer": number("int32", "ID of the primary replica."),

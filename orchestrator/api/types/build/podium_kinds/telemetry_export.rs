@@ -17,13 +17,13 @@ pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
         "syslog": own("SyslogReceiver", "Exports logs as RFC 5424 syslog messages."),
         "excludeNamespaces": list(&json!({"type": "string"}), "Namespaces whose pod logs are not exported."),
     });
-    let authorities = json!({
+    let ca_bundle = json!({
         "type": "string", "format": "byte",
         "description": "PEM CA bundle that verifies the receiver's certificate. Default: the machine's trusted CAs.",
     });
     let otlp = json!({
         "endpoint": text("Base URL (http:// or https://) to which /v1/logs and /v1/traces are appended. NAME.NAMESPACE.svc refers to a Service."),
-        "caBundle": authorities,
+        "caBundle": ca_bundle,
         "headers": {
             "type": "object", "additionalProperties": {"type": "string"},
             "description": "HTTP headers for each request. They are visible to every node and to any user who can read this object.",
@@ -36,7 +36,7 @@ pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
     });
     let syslog = json!({
         "endpoint": text("URL with tcp://, tls:// or udp://, a host and a port. NAME.NAMESPACE.svc refers to a Service."),
-        "caBundle": authorities,
+        "caBundle": ca_bundle,
     });
     let about = "TelemetryExport configures the export of machine logs, pod logs and API server traces. It is a singleton named cluster.";
     [

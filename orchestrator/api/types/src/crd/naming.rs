@@ -59,11 +59,11 @@ pub struct Names {
 }
 
 impl Names {
-    fn calls_resource(&self, name: &str) -> bool {
+    fn has_resource_name(&self, name: &str) -> bool {
         self.plural == name || self.singular == name || self.short_names.iter().any(|it| it == name)
     }
 
-    fn calls_kind(&self, name: &str) -> bool {
+    fn has_kind_name(&self, name: &str) -> bool {
         self.kind == name || self.list_kind == name
     }
 }
@@ -95,26 +95,26 @@ impl CrdSummary {
 
     /// Computes this CRD's status at `time`, given all CRDs. `all` may include this one.
     #[must_use]
-    pub fn among<'a>(&self, all: impl Iterator<Item = &'a Self>, time: &str) -> CrdStatus {
+    pub fn compute_status<'a>(&self, all: impl Iterator<Item = &'a Self>, time: &str) -> CrdStatus {
         let others = all.filter(|other| self.competes_with(other));
         let others: Vec<&Names> = others.map(|other| &other.status.accepted_names).collect();
-        let (accepted_names, conflict) = self.names_beside(&others);
+        let (accepted_names, conflict) = self.accept_names(&others);
         let mut standing = CrdStatus { accepted_names, conditions: self.status.conditions.clone() };
         let names = match &conflict {
             None => (true, "NoConflicts", "no conflicts found"),
             Some((reason, message)) => (false, *reason, message.as_str()),
         };
-        standing.say(NAMES_ACCEPTED, names, time);
+        standing.set_condition(NAMES_ACCEPTED, names, time);
         let served = match conflict.is_none() || self.is_established() {
             true => (true, "InitialNamesAccepted", "the initial names have been accepted"),
             false => (false, "NotAccepted", "not all names are accepted"),
         };
-        standing.say(ESTABLISHED, served, time);
+        standing.set_condition(ESTABLISHED, served, time);
         standing
     }
 
     /// Returns the accepted names, and the reason and message of the last conflict.
-    fn names_beside(&self, others: &[&Names]) -> (Names, Option<(&'static str, String)>) {
+    fn accept_names(&self, others: &[&Names]) -> (Names, Option<(&'static str, String)>) {
         let (wanted, own) = (&self.spec.names, &self.status.accepted_names);
         let (mut names, mut conflict) = (own.clone(), None);
         let mut is_free = |reason, name: &str, calls: fn(&Names, &str) -> bool| {
@@ -124,20 +124,20 @@ impl CrdSummary {
             }
             !taken
         };
-        if is_free("PluralConflict", &wanted.plural, Names::calls_resource) {
+        if is_free("PluralConflict", &wanted.plural, Names::has_resource_name) {
             names.plural.clone_from(&wanted.plural);
         }
-        if is_free("SingularConflict", &wanted.singular, Names::calls_resource) {
+        if is_free("SingularConflict", &wanted.singular, Names::has_resource_name) {
             names.singular.clone_from(&wanted.singular);
         }
         let mut short = wanted.short_names.iter();
-        if short.all(|name| is_free("ShortNamesConflict", name, Names::calls_resource)) {
+        if short.all(|name| is_free("ShortNamesConflict", name, Names::has_resource_name)) {
             names.short_names.clone_from(&wanted.short_names);
         }
-        if is_free("KindConflict", &wanted.kind, Names::calls_kind) {
+        if is_free("KindConflict", &wanted.kind, Names::has_kind_name) {
             names.kind.clone_from(&wanted.kind);
         }
-        if is_free("ListKindConflict", &wanted.list_kind, Names::calls_kind) {
+        if is_free("ListKindConflict", &wanted.list_kind, Names::has_kind_name) {
             names.list_kind.clone_from(&wanted.list_kind);
         }
         names.categories.clone_from(&wanted.categories);
@@ -147,21 +147,26 @@ impl CrdSummary {
 
 impl CrdStatus {
     /// Sets the Terminating condition, with a message about what the deletion is waiting for.
-    pub fn end(&mut self, message: &str, time: &str) {
-        self.say(TERMINATING, (true, "InstanceDeletionInProgress", message), time);
+    pub fn set_terminating(&mut self, message: &str, time: &str) {
+        self.set_condition(TERMINATING, (true, "InstanceDeletionInProgress", message), time);
     }
 
-    fn say(&mut self, what: &str, (holds, reason, message): (bool, &str, &str), time: &str) {
+    fn set_condition(
+        &mut self,
+        what: &str,
+        (holds, reason, message): (bool, &str, &str),
+        time: &str,
+    ) {
         let status = if holds { "True" } else { "False" };
-        let mut said = json!({
+        let mut condition = json!({
             "type": what, "status": status, "reason": reason, "message": message, "lastTransitionTime": time,
         });
         let Some(present) = self.conditions.iter_mut().find(|it| it["type"] == what) else {
-            return self.conditions.push(said);
+            return self.conditions.push(condition);
         };
         if present["status"] == status && present["lastTransitionTime"].is_string() {
-            said["lastTransitionTime"] = present["lastTransitionTime"].take();
+            condition["lastTransitionTime"] = present["lastTransitionTime"].take();
         }
-        *present = said;
+        *present = condition;
     }
 }

@@ -42,13 +42,13 @@ impl Rules for CustomResourceRules {
     }
 
     /// A status update cannot change metadata.
-    fn prepare_part(&self, _: &str, new: &mut Value, old: &Value) {
+    fn prepare_subresource(&self, _: &str, new: &mut Value, old: &Value) {
         let annotations = at(old, &["metadata"]).get("annotations").cloned();
         object::set_metadata(new, "annotations", annotations);
     }
 
     /// A custom resource need not have a spec, so any change outside metadata counts.
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         let names = [new, old].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
         names.filter(|name| !HEAD.contains(&name.as_str())).any(|it| new.get(it) != old.get(it))
     }
@@ -63,7 +63,7 @@ impl Rules for CustomResourceRules {
         }
     }
 
-    fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
+    fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
         let Some(node) = self.schema.structure().filter(|_| is_bounded(report, object)) else {
             return;
         };

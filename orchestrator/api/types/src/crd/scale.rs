@@ -9,9 +9,9 @@ use crate::validation::{Path, Report, text};
 #[derive(Debug, Clone)]
 pub struct Scale {
     /// Path of the desired replica count, such as `.spec.replicas`.
-    pub wanted_path: String,
+    pub spec_replicas_path: String,
     /// Path of the observed replica count.
-    pub present_path: String,
+    pub status_replicas_path: String,
     /// Path of the serialized pod label selector, or empty if there is none.
     pub selector_path: String,
 }
@@ -21,8 +21,8 @@ impl Scale {
         let scale = version["subresources"].get("scale")?;
         let path = |field| text(scale, field).to_owned();
         Some(Self {
-            wanted_path: path("specReplicasPath"),
-            present_path: path("statusReplicasPath"),
+            spec_replicas_path: path("specReplicasPath"),
+            status_replicas_path: path("statusReplicasPath"),
             selector_path: path("labelSelectorPath"),
         })
     }
@@ -35,15 +35,15 @@ impl Scale {
     }
 
     /// Sets the object's desired replica count.
-    pub fn ask(&self, object: &mut Value, replicas: Value) {
-        let names = self.wanted_path.split('.').skip(1);
+    pub fn set_replicas(&self, object: &mut Value, replicas: Value) {
+        let names = self.spec_replicas_path.split('.').skip(1);
         *names.fold(object, |place, name| map_of(place).entry(name).or_insert(Value::Null)) =
             replicas;
     }
 
     /// Checks that the values at the paths form a valid Scale, regardless of the schema. A status update checks only the status paths.
     pub(super) fn validate(&self, report: &mut Report, object: &Value, only_status: bool) {
-        for path in [&self.wanted_path, &self.present_path, &self.selector_path] {
+        for path in [&self.spec_replicas_path, &self.status_replicas_path, &self.selector_path] {
             let value = Self::read(object, path);
             let detail = match value.as_i64() {
                 _ if value.is_null() || only_status && !path.starts_with(".status.") => continue,

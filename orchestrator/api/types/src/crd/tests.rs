@@ -144,7 +144,7 @@ fn status_is_updated_separately_and_other_changes_bump_generation() {
     assert_eq!(object::generation(&change(None, |it| it["beside"] = json!(1))), 2);
     assert_eq!(change(Some("status"), |it| it["metadata"]["annotations"]["a"] = json!("b")), old);
     let new = change(Some("status"), |it| it["status"]["ready"] = json!(10));
-    let causes = validation::update_part(&widgets, "status", &new, &old);
+    let causes = validation::update_subresource(&widgets, "status", &new, &old);
     assert_eq!((causes.len(), causes[0].field.as_str()), (1, "status.ready"));
 }
 

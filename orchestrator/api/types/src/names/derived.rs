@@ -29,8 +29,8 @@ pub fn digest(parts: &[&str]) -> String {
 #[must_use]
 pub fn join(base: &str, separator: char, digest: &str, length: usize) -> String {
     let suffix: String = digest.chars().take(length).collect();
-    let room = LONGEST.saturating_sub(suffix.len() + separator.len_utf8());
-    let base: String = base.chars().take(room).collect();
+    let base_length = LONGEST.saturating_sub(suffix.len() + separator.len_utf8());
+    let base: String = base.chars().take(base_length).collect();
     let base = base.trim_end_matches(['.', '-']);
     format!("{base}{separator}{suffix}")
 }

@@ -23,7 +23,7 @@ pub type Lookup<'a> = &'a dyn Fn(&ObjectKey) -> Option<Value>;
 
 /// Whether objects of this resource can be reached through a PVC.
 #[must_use]
-pub fn may_bring(resource: &GroupResource) -> bool {
+pub fn may_be_related(resource: &GroupResource) -> bool {
     [resources::PERSISTENT_VOLUMES, resources::VOLUME_ATTACHMENTS, resources::SECRETS]
         .contains(resource)
 }
@@ -66,7 +66,7 @@ pub fn attachment_of(volume: &Value, node: &str) -> Option<ObjectKey> {
 
 /// The keys of all objects that a node needs for a PVC. Some may not exist.
 #[must_use]
-pub fn brought(claim: &ObjectKey, node: &str, get: Lookup<'_>) -> BTreeSet<ObjectKey> {
+pub fn related_objects(claim: &ObjectKey, node: &str, get: Lookup<'_>) -> BTreeSet<ObjectKey> {
     let Some(volume) = get(claim).and_then(|claim| volume_of(&claim, get)) else {
         return BTreeSet::new();
     };

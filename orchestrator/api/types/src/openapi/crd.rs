@@ -7,7 +7,7 @@ use crate::object::child_mut;
 use crate::schema::structural::{EMBEDDED, INT_OR_STRING, PRESERVE, walk_mut};
 
 /// Builds the OpenAPI v3 schema.
-pub(super) fn newer(mut schema: Value) -> Value {
+pub(super) fn v3(mut schema: Value) -> Value {
     let metadata = json!({"allOf": [{"$ref": format!("{REFERENCE}{METADATA}")}]});
     walk_mut(&mut schema, &mut |schema| {
         if is(schema, INT_OR_STRING) && !schema.contains_key("allOf") {
@@ -16,13 +16,13 @@ pub(super) fn newer(mut schema: Value) -> Value {
                 .or_insert_with(|| json!([{"type": "integer"}, {"type": "string"}]));
         }
     });
-    add_heads(&mut schema, &metadata, |_| true);
+    add_meta_fields(&mut schema, &metadata, |_| true);
     schema
 }
 
 /// Builds the OpenAPI v2 schema. Anything that v2 cannot express is left unconstrained, so that client-side validation never rejects an
 /// object that the server accepts.
-pub(super) fn older(mut schema: Value) -> Value {
+pub(super) fn v2(mut schema: Value) -> Value {
     if !schema.is_object() || schema[PRESERVE] == true {
         return json!({"type": "object"});
     }
@@ -43,12 +43,16 @@ pub(super) fn older(mut schema: Value) -> Value {
         }
     });
     let metadata = json!({"$ref": format!("#/definitions/{METADATA}")});
-    add_heads(&mut schema, &metadata, |schema| schema.contains_key("type"));
+    add_meta_fields(&mut schema, &metadata, |schema| schema.contains_key("type"));
     schema
 }
 
 /// Adds apiVersion, kind and metadata to the root, and to embedded resources for which `has_fields` is true.
-fn add_heads(schema: &mut Value, metadata: &Value, has_fields: fn(&Map<String, Value>) -> bool) {
+fn add_meta_fields(
+    schema: &mut Value,
+    metadata: &Value,
+    has_fields: fn(&Map<String, Value>) -> bool,
+) {
     let mut is_root = true;
     walk_mut(schema, &mut |schema| {
         if is_root || is(schema, EMBEDDED) && has_fields(schema) {

@@ -51,7 +51,7 @@ impl Types {
                 let fields = fields.map(|it| Field { shape: self.borrow(&it.shape), ..it.clone() });
                 let fields = fields.collect();
                 self.all[place] = Type::new(ty.definition.clone(), fields);
-                self.all[place].whole = ty.whole;
+                self.all[place].atomic = ty.atomic;
                 FieldType::Object(place)
             }
             plain => plain.clone(),
@@ -73,10 +73,10 @@ impl Types {
             fields.extend(HEAD.iter().zip(shapes).map(|(name, shape)| field(name, shape)));
         }
         let mut ty = Type::new(definition.to_owned().into(), fields);
-        ty.whole = schema[MAP_TYPE] == "atomic";
+        ty.atomic = schema[MAP_TYPE] == "atomic";
         let others = &schema["additionalProperties"];
         if others.is_object() || *others == true || schema[PRESERVE] == true {
-            ty.others = Some(Box::new(self.field("", others)));
+            ty.additional = Some(Box::new(self.field("", others)));
         }
         self.all.push(ty);
         FieldType::Object(self.all.len() - 1)
@@ -84,10 +84,10 @@ impl Types {
 
     fn shape(&mut self, schema: &Value) -> FieldType {
         let is_resource = schema[EMBEDDED] == true;
-        let says = |word: &&str| !schema[*word].is_null();
+        let is_set = |word: &&str| !schema[*word].is_null();
         let is_free = schema[PRESERVE] == true
             && !is_resource
-            && !["properties", "additionalProperties", MAP_TYPE].iter().any(says);
+            && !["properties", "additionalProperties", MAP_TYPE].iter().any(is_set);
         match schema["type"].as_str() {
             _ if schema[INT_OR_STRING] == true => FieldType::IntOrString,
             Some("string") => FieldType::String,

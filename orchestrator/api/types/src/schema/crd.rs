@@ -17,14 +17,14 @@ use super::structural::Node;
 use super::tree::{FieldType, Tree};
 
 /// Smaller schemas are not worth compressing.
-const PACKED_FROM_BYTES: usize = 2048;
+const COMPRESS_FROM_BYTES: usize = 2048;
 
 pub(super) struct CrdSchema {
     pub(super) definition: String,
     /// Hash of the stored text.
     pub(super) digest: [u8; 32],
     text: Box<[u8]>,
-    is_packed: bool,
+    is_compressed: bool,
     compiled: OnceLock<Box<CompiledSchema>>,
 }
 
@@ -37,18 +37,18 @@ pub(super) struct CompiledSchema {
 impl CrdSchema {
     pub(super) fn new(definition: String, schema: &Value) -> Self {
         let mut text = serde_json::to_vec(schema).expect("a value is JSON");
-        let is_packed = text.len() >= PACKED_FROM_BYTES;
-        if is_packed {
+        let is_compressed = text.len() >= COMPRESS_FROM_BYTES;
+        if is_compressed {
             let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
             text = encoder.write_all(&text).and_then(|()| encoder.finish()).expect("in memory");
         }
         let (digest, compiled) = (Sha256::digest(&text).into(), OnceLock::new());
-        Self { definition, digest, text: text.into(), is_packed, compiled }
+        Self { definition, digest, text: text.into(), is_compressed, compiled }
     }
 
     /// Returns the original schema, or null if it exceeds the JSON depth limit. Such a CRD is never stored.
-    pub(super) fn given(&self) -> Value {
-        if !self.is_packed {
+    pub(super) fn original(&self) -> Value {
+        if !self.is_compressed {
             return serde_json::from_slice(&self.text).unwrap_or_default();
         }
         let mut text = Vec::new();
@@ -58,9 +58,9 @@ impl CrdSchema {
 
     pub(super) fn compiled(&self) -> &CompiledSchema {
         self.compiled.get_or_init(|| {
-            let given = self.given();
-            let (tree, root) = compile(&self.definition, &given);
-            Box::new(CompiledSchema { tree, root, structure: Node::root(&given) })
+            let original = self.original();
+            let (tree, root) = compile(&self.definition, &original);
+            Box::new(CompiledSchema { tree, root, structure: Node::root(&original) })
         })
     }
 }

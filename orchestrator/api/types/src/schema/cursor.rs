@@ -36,7 +36,7 @@ impl<'a> Cursor<'a> {
         match self.shape {
             FieldType::Object(index) => {
                 let ty = self.tree.ty(*index);
-                let field = ty.field(name).or(ty.others.as_deref())?;
+                let field = ty.field(name).or(ty.additional.as_deref())?;
                 let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
                 Some(Self { shape, merge, owners, ..self })
             }

@@ -189,13 +189,13 @@ impl<'t> Seed<'_, 't> {
         let mut seen: Vec<&str> = Vec::new();
         while let Some(key) = map.next_key::<String>()? {
             let Some(field) = ty.field(&key) else {
-                self.context.complain("unknown", &key);
+                self.context.report_field("unknown", &key);
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
             let (name, shape): (&'t str, _) = (&field.name, &field.shape);
             if seen.contains(&name) {
-                self.context.complain("duplicate", name);
+                self.context.report_field("duplicate", name);
             }
             seen.push(name);
             self.context.path.push(Step::Field(ty.name(), name));
@@ -217,7 +217,7 @@ impl<'t> Seed<'_, 't> {
         let mut object = Map::new();
         while let Some(key) = map.next_key::<String>()? {
             if object.contains_key(&key) {
-                self.context.complain("duplicate", &key);
+                self.context.report_field("duplicate", &key);
             }
             self.context.path.push(Step::Key(key.clone()));
             let value = map.next_value_seed(Seed { shape, context: &mut *self.context })?;

@@ -25,7 +25,7 @@ pub struct ItemKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granularity<'a> {
     /// None: the value is atomic.
-    Whole,
+    Atomic,
     /// Each field of an object.
     Fields,
     /// Each entry of a map.
@@ -44,7 +44,7 @@ pub(crate) enum Owners {
     /// Undeclared: objects and maps are granular, and lists are atomic.
     #[default]
     Usual,
-    Whole,
+    Atomic,
     Values,
     Items(Arc<[ItemKey]>),
 }
@@ -58,14 +58,14 @@ impl Owners {
     ) -> Granularity<'a> {
         match (shape, self) {
             (FieldType::Any, Self::Usual) => Granularity::Any,
-            (FieldType::Object(index), Self::Usual) if !ty(*index).whole => {
-                let is_map = ty(*index).fields().is_empty() && ty(*index).others.is_some();
+            (FieldType::Object(index), Self::Usual) if !ty(*index).atomic => {
+                let is_map = ty(*index).fields().is_empty() && ty(*index).additional.is_some();
                 if is_map { Granularity::Entries } else { Granularity::Fields }
             }
             (FieldType::Map(_), Self::Usual) => Granularity::Entries,
             (FieldType::List(_), Self::Values) => Granularity::Values,
             (FieldType::List(_), Self::Items(keys)) => Granularity::Items(keys),
-            _ => Granularity::Whole,
+            _ => Granularity::Atomic,
         }
     }
 
@@ -78,8 +78,8 @@ impl Owners {
                 vec![(list, "map".into()), ("x-kubernetes-list-map-keys", keys)]
             }
             (FieldType::List(_), Self::Values) => vec![(list, "set".into())],
-            (FieldType::List(_), Self::Usual | Self::Whole) => vec![(list, "atomic".into())],
-            (_, Self::Whole) => vec![(WHOLE, "atomic".into())],
+            (FieldType::List(_), Self::Usual | Self::Atomic) => vec![(list, "atomic".into())],
+            (_, Self::Atomic) => vec![(MAP_TYPE_EXTENSION, "atomic".into())],
             _ => Vec::new(),
         }
     }
@@ -103,13 +103,13 @@ impl Owners {
 }
 
 /// The OpenAPI extension that marks an object or a map as atomic.
-const WHOLE: &str = "x-kubernetes-map-type";
+const MAP_TYPE_EXTENSION: &str = "x-kubernetes-map-type";
 
 /// Adds the list type and map type extensions to a built-in type's schema.
 pub(crate) fn mark(definition: &str, schema: &mut Map<String, Value>) {
     let Some(ty) = Tree::built_in().named(definition) else { return };
-    if ty.whole {
-        schema.insert(WHOLE.to_owned(), "atomic".into());
+    if ty.atomic {
+        schema.insert(MAP_TYPE_EXTENSION.to_owned(), "atomic".into());
     }
     let Some(Value::Object(properties)) = schema.get_mut("properties") else { return };
     for field in ty.fields() {
@@ -123,19 +123,19 @@ pub(crate) fn mark(definition: &str, schema: &mut Map<String, Value>) {
 /// One type's entry in `build/owners.txt`.
 #[derive(Default)]
 struct OwnershipMarkers {
-    whole: bool,
+    atomic: bool,
     fields: BTreeMap<&'static str, Owners>,
 }
 
 /// Adds the declared list and map types to the built-in tree.
 pub(super) fn complete(types: &mut [Type]) {
-    let said = read(include_str!("../../build/owners.txt"));
+    let declared = read(include_str!("../../build/owners.txt"));
     for ty in types {
         let own = !ty.definition.starts_with("io.k8s.");
-        let said = said.get(&*ty.definition);
-        ty.whole = said.is_some_and(|said| said.whole);
+        let declared = declared.get(&*ty.definition);
+        ty.atomic = declared.is_some_and(|declared| declared.atomic);
         for field in ty.fields_mut() {
-            let owners = said.and_then(|said| said.fields.get(&*field.name).cloned());
+            let owners = declared.and_then(|declared| declared.fields.get(&*field.name).cloned());
             let follows = || field.merge.filter(|_| own).map(Owners::of_merge);
             field.owners = owners.or_else(follows).unwrap_or_default();
         }
@@ -150,12 +150,12 @@ fn read(text: &'static str) -> BTreeMap<&'static str, OwnershipMarkers> {
         let name = words.next().unwrap_or_default();
         if !line.starts_with(' ') {
             present = name;
-            all.entry(present).or_default().whole = words.next() == Some("whole");
+            all.entry(present).or_default().atomic = words.next() == Some("whole");
             continue;
         }
         let words: Vec<_> = words.collect();
         let owners = match words[..] {
-            ["whole"] => Owners::Whole,
+            ["whole"] => Owners::Atomic,
             ["set"] => Owners::Values,
             _ => Owners::items(words.into_iter().map(key).collect()),
         };
@@ -185,7 +185,7 @@ pub(super) fn of_custom(schema: &Value) -> Owners {
             };
             Owners::items(keys.filter_map(Value::as_str).map(key).collect())
         }
-        (_, Some("atomic")) => Owners::Whole,
+        (_, Some("atomic")) => Owners::Atomic,
         _ => Owners::Usual,
     }
 }
@@ -216,20 +216,20 @@ mod tests {
                     key("protocol", Some(json!("TCP"))),
                 ]),
             ),
-            (&["spec", "containers", "args"], Granularity::Whole),
+            (&["spec", "containers", "args"], Granularity::Atomic),
             (&["spec", "containers", "resources", "limits"], Granularity::Entries),
-            (&["spec", "nodeSelector"], Granularity::Whole),
-            (&["spec", "tolerations"], Granularity::Whole),
+            (&["spec", "nodeSelector"], Granularity::Atomic),
+            (&["spec", "tolerations"], Granularity::Atomic),
             (&["metadata", "labels"], Granularity::Entries),
             (&["metadata", "finalizers"], Granularity::Values),
             (&["metadata", "ownerReferences"], Granularity::Items(&[key("uid", None)])),
-            (&["metadata", "name"], Granularity::Whole),
+            (&["metadata", "name"], Granularity::Atomic),
         ] {
             assert_eq!(parts(pod, path), expected, "{path:?}");
         }
         let references = Cursor::root(pod).walk(&["metadata", "ownerReferences"]);
         let reference = references.and_then(Cursor::item).expect("items");
-        assert_eq!(reference.parts(), Granularity::Whole, "the type says it of itself");
+        assert_eq!(reference.parts(), Granularity::Atomic, "the type says it of itself");
         let machine = &of("Machine").kind.schema;
         assert_eq!(
             parts(machine, &["status", "conditions"]),
@@ -252,7 +252,7 @@ mod tests {
         let port = ItemKey { name: "port".into(), default: Some(json!(80)) };
         assert_eq!(parts(&schema, &["spec", "ports"]), Granularity::Items(&[port]));
         assert_eq!(parts(&schema, &["spec", "names"]), Granularity::Values);
-        assert_eq!(parts(&schema, &["spec", "one"]), Granularity::Whole);
+        assert_eq!(parts(&schema, &["spec", "one"]), Granularity::Atomic);
         assert_eq!(parts(&schema, &["spec", "free"]), Granularity::Any);
         assert_eq!(parts(&schema, &["metadata", "finalizers"]), Granularity::Values);
     }

@@ -22,9 +22,9 @@ use crate::time;
 /// The prefix of every body.
 const MAGIC: &[u8] = b"k8s\0";
 /// Maximum nesting depth, similar to serde_json's. Only malicious messages reach it.
-const DEEPEST: usize = 100;
+const DEPTH_MAX: usize = 100;
 /// Maximum number of unknown fields reported.
-const MOST_UNKNOWN: usize = 100;
+const UNKNOWN_FIELDS_MAX: usize = 100;
 
 /// A protobuf decoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +75,7 @@ impl Schema {
             return false;
         }
         let FieldType::Object(index) = self.root() else { return false };
-        self.tree().ty(*index).fields().iter().any(|field| field.wire.way != 0)
+        self.tree().ty(*index).fields().iter().any(|field| field.wire.number_path != 0)
     }
 }
 
@@ -141,7 +141,7 @@ struct Reader<'t> {
 
 impl<'t> Reader<'t> {
     /// Charges an upcoming allocation to the decoded-size limit.
-    fn weigh(&mut self, bytes: usize) -> Result<(), ProtobufError> {
+    fn charge(&mut self, bytes: usize) -> Result<(), ProtobufError> {
         self.weight_bytes += bytes;
         if self.weight_bytes > decoded_size::BYTES_MAX {
             return Err(ProtobufError::new("the message has too many parts"));
@@ -154,10 +154,10 @@ impl<'t> Reader<'t> {
         index: usize,
         message: &[u8],
     ) -> Result<Map<String, Value>, ProtobufError> {
-        if self.depth == DEEPEST {
+        if self.depth == DEPTH_MAX {
             return Err(ProtobufError::new("the message is too deep"));
         }
-        self.weigh(decoded_size::MAP_BYTES)?;
+        self.charge(decoded_size::MAP_BYTES)?;
         self.depth += 1;
         let mut object = Map::new();
         self.fields(self.tree.ty(index), 0, message, &mut object)?;
@@ -169,21 +169,21 @@ impl<'t> Reader<'t> {
     fn fields(
         &mut self,
         ty: &'t Type,
-        way: u32,
+        number_path: u32,
         message: &[u8],
         object: &mut Map<String, Value>,
     ) -> Result<(), ProtobufError> {
         for field in Fields::of(message) {
             let (number, raw) = field?;
-            match (find(ty, way, number), raw) {
+            match (find(ty, number_path, number), raw) {
                 (FieldLookup::Field(field), raw) => {
                     self.field(field, raw, object).map_err(|error| error.within(&field.name))?;
                 }
-                (FieldLookup::Inline(way), WireValue::Bytes(message)) => {
-                    self.fields(ty, way, message, object)?;
+                (FieldLookup::Inline(number_path), WireValue::Bytes(message)) => {
+                    self.fields(ty, number_path, message, object)?;
                 }
                 (_, WireValue::Number(0) | WireValue::Fixed(0) | WireValue::Bytes([])) => {}
-                _ if self.unknown == MOST_UNKNOWN => {}
+                _ if self.unknown == UNKNOWN_FIELDS_MAX => {}
                 _ => {
                     self.unknown += 1;
                     object.insert(number.to_string(), Value::Null);
@@ -208,7 +208,7 @@ impl<'t> Reader<'t> {
                 match (&**shape, raw) {
                     (FieldType::Int32 | FieldType::Int64, WireValue::Bytes(packed)) => {
                         for number in protobuf::packed(packed) {
-                            self.weigh(decoded_size::ITEM_BYTES)?;
+                            self.charge(decoded_size::ITEM_BYTES)?;
                             list.push(number?.cast_signed().into());
                         }
                     }
@@ -217,7 +217,7 @@ impl<'t> Reader<'t> {
             }
             FieldType::Map(shape) => {
                 let WireValue::Bytes(entry) = raw else { return Err(mismatch()) };
-                self.weigh(decoded_size::ITEM_BYTES)?;
+                self.charge(decoded_size::ITEM_BYTES)?;
                 let key = text(part(entry, 1)?)?;
                 let value = match part(entry, 2)? {
                     Some(raw) => self.value(shape, raw).map_err(|error| error.within(&key))?,
@@ -241,7 +241,7 @@ impl<'t> Reader<'t> {
     }
 
     fn value(&mut self, shape: &'t FieldType, raw: WireValue<'_>) -> Result<Value, ProtobufError> {
-        self.weigh(decoded_size::ITEM_BYTES)?;
+        self.charge(decoded_size::ITEM_BYTES)?;
         Ok(match (shape, raw) {
             (FieldType::Bool, WireValue::Number(number)) => (number != 0).into(),
             (FieldType::Int32 | FieldType::Int64, WireValue::Number(number)) => {
@@ -265,7 +265,7 @@ impl<'t> Reader<'t> {
             },
             (FieldType::Any, WireValue::Bytes(message)) => {
                 if let Some(WireValue::Bytes(json)) = part(message, 1)? {
-                    self.weigh(decoded_size::of_json(json))?;
+                    self.charge(decoded_size::of_json(json))?;
                 }
                 read_json(message)?
             }
@@ -311,16 +311,17 @@ enum FieldLookup<'t> {
     Nothing,
 }
 
-fn find(ty: &Type, way: u32, number: u32) -> FieldLookup<'_> {
+fn find(ty: &Type, number_path: u32, number: u32) -> FieldLookup<'_> {
     let Ok(number) = u8::try_from(number) else { return FieldLookup::Nothing };
-    let way = way << u8::BITS | u32::from(number);
+    let number_path = number_path << u8::BITS | u32::from(number);
     let below = |field: &Field| {
-        (1..u32::BITS / u8::BITS).any(|up| field.wire.way >> up.saturating_mul(u8::BITS) == way)
+        (1..u32::BITS / u8::BITS)
+            .any(|up| field.wire.number_path >> up.saturating_mul(u8::BITS) == number_path)
     };
-    if let Some(field) = ty.fields().iter().find(|field| field.wire.way == way) {
+    if let Some(field) = ty.fields().iter().find(|field| field.wire.number_path == number_path) {
         FieldLookup::Field(field)
     } else if ty.fields().iter().any(below) {
-        FieldLookup::Inline(way)
+        FieldLookup::Inline(number_path)
     } else {
         FieldLookup::Nothing
     }

@@ -36,7 +36,7 @@ const WEIGHT_MAX_BYTES: usize = decoded_size::BYTES_MAX + (4 << 20);
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     ty: Option<&'static str>,
-    demands: Box<[Constraint]>,
+    constraints: Box<[Constraint]>,
     pub(super) nullable: bool,
     /// Whether unknown fields are preserved.
     pub(super) preserves: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Node {
     /// Indexes of the properties that have a default.
     defaulted: Box<[usize]>,
     /// `additionalProperties`
-    pub(super) others: Option<Box<Node>>,
+    pub(super) additional: Option<Box<Node>>,
     pub(super) items: Option<Box<Node>>,
 }
 
@@ -67,18 +67,18 @@ impl Node {
             .map(|(name, schema)| (name.as_str().into(), Self::of(schema, patterns)))
             .collect();
         properties.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        let others = match &schema["additionalProperties"] {
+        let additional = match &schema["additionalProperties"] {
             Value::Null => None,
             Value::Bool(_) => Some(Box::new(Self { nullable: true, ..Self::default() })),
             schema => Some(Box::new(Self::of(schema, patterns))),
         };
         let items = schema.get("items").map(|schema| Box::new(Self::of(schema, patterns)));
         let below = properties.iter().map(|(_, node)| node);
-        let mut below = below.chain(others.as_deref()).chain(items.as_deref());
+        let mut below = below.chain(additional.as_deref()).chain(items.as_deref());
         let has_defaults = below.any(|node| node.has_defaults || node.default.is_some());
         Self {
             ty: constraints::type_of(schema),
-            demands: constraints::of(schema, patterns),
+            constraints: constraints::of(schema, patterns),
             nullable: schema["nullable"] == true,
             preserves: schema[PRESERVE] == true,
             is_resource: schema[EMBEDDED] == true,
@@ -88,7 +88,7 @@ impl Node {
                 .filter(|at| properties[*at].1.default.is_some())
                 .collect(),
             properties,
-            others,
+            additional,
             items,
         }
     }
@@ -101,7 +101,7 @@ impl Node {
 
     /// The schema of a declared property, or else of additionalProperties.
     pub(super) fn field(&self, name: &str) -> Option<&Self> {
-        self.property(name).or(self.others.as_deref())
+        self.property(name).or(self.additional.as_deref())
     }
 }
 

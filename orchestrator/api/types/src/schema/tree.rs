@@ -56,7 +56,7 @@ pub(crate) struct Field {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ProtobufField {
     /// The path of field numbers from the object's message, one byte each. 0 if the field is not in protobuf.
-    pub(crate) way: u32,
+    pub(crate) number_path: u32,
     /// Whether the zero value means unset.
     pub(crate) zero_is_none: bool,
 }
@@ -65,10 +65,10 @@ impl ProtobufField {
     /// Reads `2.19?`.
     fn parse(text: &str) -> Self {
         let numbers = text.trim_end_matches('?').split('.');
-        let way = numbers.fold(0, |way, number| {
-            way << u8::BITS | u32::from(number.parse::<u8>().expect("a small number"))
+        let number_path = numbers.fold(0, |number_path, number| {
+            number_path << u8::BITS | u32::from(number.parse::<u8>().expect("a small number"))
         });
-        Self { way, zero_is_none: text.ends_with('?') }
+        Self { number_path, zero_is_none: text.ends_with('?') }
     }
 }
 
@@ -78,9 +78,9 @@ pub(crate) struct Type {
     /// `io.k8s.api.apps.v1.DeploymentSpec`
     pub(crate) definition: Name,
     /// Whether the type is atomic wherever it is used.
-    pub(crate) whole: bool,
+    pub(crate) atomic: bool,
     /// The schema of additional properties, if a custom resource allows them.
-    pub(crate) others: Option<Box<Field>>,
+    pub(crate) additional: Option<Box<Field>>,
     /// Sorted by name.
     fields: Vec<Field>,
 }
@@ -88,7 +88,7 @@ pub(crate) struct Type {
 impl Type {
     pub(crate) fn new(definition: Name, mut fields: Vec<Field>) -> Self {
         fields.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Self { definition, whole: false, others: None, fields }
+        Self { definition, atomic: false, additional: None, fields }
     }
 
     /// `DeploymentSpec`

@@ -28,7 +28,7 @@ fn strip(tree: &Tree, shape: &FieldType, value: &Value) -> Value {
                     return Some((name.clone(), value.clone()));
                 };
                 let value = strip(tree, &field.shape, value);
-                (!says_nothing(field, &value)).then(|| (name.clone(), value))
+                (!is_unset(field, &value)).then(|| (name.clone(), value))
             });
             Value::Object(fields.collect())
         }
@@ -39,7 +39,7 @@ fn strip(tree: &Tree, shape: &FieldType, value: &Value) -> Value {
     }
 }
 
-fn says_nothing(field: &Field, value: &Value) -> bool {
+fn is_unset(field: &Field, value: &Value) -> bool {
     match (&field.shape, value) {
         (FieldType::List(_), Value::Array(items)) => items.is_empty(),
         (FieldType::Map(_), Value::Object(items)) => items.is_empty(),

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 /// Writes a duration: `45s`, `3m20s`, `75m`, `5h10m`, `30h`, `4d2h`, `400d`, `3y10d`.
 #[must_use]
 pub fn age(duration: Duration) -> String {
-    seconds_in_words(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX))
+    format_seconds(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX))
 }
 
 /// Formats the time from `from` to `to`. A slightly negative duration, caused by clock skew, counts as zero.
@@ -16,10 +16,10 @@ pub(super) fn between(from: Timestamp, to: Timestamp) -> String {
     if milliseconds < -1999 {
         return "<invalid>".to_owned();
     }
-    seconds_in_words((milliseconds / 1000).max(0))
+    format_seconds((milliseconds / 1000).max(0))
 }
 
-fn seconds_in_words(seconds: i64) -> String {
+fn format_seconds(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     let days = hours / 24;
     if seconds < 120 {

@@ -22,12 +22,12 @@ pub(crate) fn create(report: &mut Report, definition: &ResourceDefinition, objec
     if !prefix.is_empty() {
         // A prefix is a valid name only with a suffix appended.
         let probe = format!("{prefix}a");
-        report.reasons(&path.child("generateName"), prefix, rules.name_reasons(&probe));
+        report.reasons(&path.child("generateName"), prefix, rules.name_errors(&probe));
     }
     if name.is_empty() {
         report.required(&path.child("name"), "name or generateName is required");
     } else {
-        report.reasons(&path.child("name"), name, rules.name_reasons(name));
+        report.reasons(&path.child("name"), name, rules.name_errors(name));
     }
     let namespace = text(metadata, "namespace");
     if definition.scope == Scope::Cluster {

@@ -15,7 +15,7 @@ use crate::schema::{FieldValidation, check};
 use crate::{kinds, strategy};
 
 /// Returns the validation errors of a new object, prepared as the API server would.
-fn refused(kind: &Resource, object: Value) -> Vec<String> {
+fn create_errors(kind: &Resource, object: Value) -> Vec<String> {
     let object = prepared(kind, object);
     create(&kind.definition, &object).iter().map(ToString::to_string).collect()
 }
@@ -28,7 +28,7 @@ fn prepared(kind: &Resource, object: Value) -> Value {
     object
 }
 
-fn refused_update(kind: &Resource, new: Value, old: Value) -> Vec<String> {
+fn update_errors(kind: &Resource, new: Value, old: Value) -> Vec<String> {
     let (mut new, old) = (prepared(kind, new), prepared(kind, old));
     strategy::prepare_update(&kind.definition, &mut new, &old, None);
     update(&kind.definition, &new, &old).iter().map(ToString::to_string).collect()
@@ -110,7 +110,7 @@ fn valid_objects_of_every_kind_are_accepted() {
         ),
     ];
     for (kind, object) in good {
-        assert_eq!(refused(kind, object), Vec::<String>::new(), "{kind:?}");
+        assert_eq!(create_errors(kind, object), Vec::<String>::new(), "{kind:?}");
     }
 }
 
@@ -139,7 +139,7 @@ fn invalid_message_names_kind_group_name_and_every_field() {
 
 #[test]
 fn metadata_is_checked_for_every_kind() {
-    let with = |metadata: Value| refused(of("ConfigMap"), json!({"metadata": metadata}));
+    let with = |metadata: Value| create_errors(of("ConfigMap"), json!({"metadata": metadata}));
     assert_eq!(
         with(json!({"namespace": "n"})),
         ["metadata.name: Required value: name or generateName is required"]
@@ -164,11 +164,11 @@ fn metadata_is_checked_for_every_kind() {
     let generated = with(json!({"name": "web-xx", "generateName": "web-", "namespace": "n"}));
     assert_eq!(generated, Vec::<String>::new());
     assert_eq!(
-        refused(of("Namespace"), json!({"metadata": {"name": "a", "namespace": "b"}})),
+        create_errors(of("Namespace"), json!({"metadata": {"name": "a", "namespace": "b"}})),
         ["metadata.namespace: Forbidden: not allowed on this type"]
     );
     assert_eq!(
-        refused(of("Namespace"), json!({"metadata": {"name": "a.b"}})),
+        create_errors(of("Namespace"), json!({"metadata": {"name": "a.b"}})),
         [r#"metadata.name: Invalid value: "a.b": must not contain dots"#]
     );
 }
@@ -176,7 +176,7 @@ fn metadata_is_checked_for_every_kind() {
 #[test]
 fn secret_requires_the_keys_of_its_type() {
     let secret = |kind: &str, data: Value| {
-        refused(
+        create_errors(
             of("Secret"),
             json!({"metadata": {"name": "s", "namespace": "n"}, "type": kind, "data": data}),
         )

@@ -15,7 +15,7 @@ pub enum KeyScope {
 }
 
 /// Prefixes of machine-specific keys.
-const OF_MACHINES: [&str; 18] = [
+const MACHINE_PREFIXES: [&str; 18] = [
     RESTORE_KEY,
     "/store/",
     "/claims/pod-cidr/",
@@ -40,7 +40,7 @@ const OF_MACHINES: [&str; 18] = [
 #[must_use]
 pub fn belongs(key: &str) -> KeyScope {
     match key {
-        _ if OF_MACHINES.iter().any(|prefix| key.starts_with(prefix)) => KeyScope::Machines,
+        _ if MACHINE_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => KeyScope::Machines,
         _ if key.starts_with("/podium/") => KeyScope::Identity,
         _ => KeyScope::Objects,
     }

@@ -88,7 +88,7 @@ impl<'a> ObjectRewriter<'a> {
             object::set_metadata(&mut pod, "deletionTimestamp", Some(json!(self.taken)));
             object::set_metadata(&mut pod, "deletionGracePeriodSeconds", Some(json!(1)));
         }
-        forget(&mut pod["spec"], &["nodeName", "ephemeralContainers"]);
+        remove_fields(&mut pod["spec"], &["nodeName", "ephemeralContainers"]);
         let status = object::child_mut(object::map_of(&mut pod), "status");
         status.retain(|field, _| field == "qosClass");
         status.insert("phase".to_owned(), json!("Pending"));
@@ -131,7 +131,7 @@ impl<'a> ObjectRewriter<'a> {
 
     /// Restores a replicated volume as a clone of a snapshot created for the purpose.
     fn replicated(&self, mut record: Value) -> Vec<Value> {
-        forget(&mut record["spec"], &["snapshot", "acceptedLoss"]);
+        remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss"]);
         let found = self.volumes.get(object::name(&record)).map(|(volume, _)| *volume);
         let Some((machine, file)) = found.and_then(|it| self.file(it)) else {
             return lost_everywhere(record);
@@ -174,7 +174,7 @@ fn lost_everywhere(mut record: Value) -> Vec<Value> {
         object::list_at(&record, &["spec", "copies"]).iter().map(lost).collect();
     let epoch = object::i64_at(&record, &["status", "epoch"]).unwrap_or_default().saturating_add(1);
     let status = &mut record["status"];
-    forget(status, &["writer", "open", "serving"]);
+    remove_fields(status, &["writer", "open", "serving"]);
     (status["copies"], status["epoch"]) = (json!(copies), json!(epoch));
     vec![record]
 }
@@ -192,7 +192,7 @@ fn plan(mut plan: Value) -> Vec<Value> {
     vec![plan]
 }
 
-fn forget(object: &mut Value, fields: &[&str]) {
+fn remove_fields(object: &mut Value, fields: &[&str]) {
     object::map_of(object).retain(|field, _| !fields.contains(&field.as_str()));
 }
 

@@ -11,7 +11,7 @@ pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
 /// fewest assignments, so that separated volumes stay separated. Fails if a machine's volumes do not fit.
 pub fn place(
     root: &BackupManifest,
-    mut rooms: FreeSpace,
+    mut capacities: FreeSpace,
     wished: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, String> {
     let mut groups = BTreeMap::<&str, Vec<&Volume>>::new();
@@ -21,20 +21,28 @@ pub fn place(
     if let Some(other) = wished.keys().find(|old| !groups.contains_key(old.as_str())) {
         return Err(format!("the backup has no volumes from machine {other}"));
     }
-    let sum = |volumes: &[&Volume]| volumes.iter().map(|it| needs(it)).fold(0, u64::saturating_add);
+    let sum = |volumes: &[&Volume]| {
+        volumes.iter().map(|it| required_bytes(it)).fold(0, u64::saturating_add)
+    };
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(old, volumes)| {
-        (!wished.contains_key(*old), !rooms.contains_key(*old), std::cmp::Reverse(sum(volumes)))
+        (
+            !wished.contains_key(*old),
+            !capacities.contains_key(*old),
+            std::cmp::Reverse(sum(volumes)),
+        )
     });
     let mut places = BTreeMap::<String, String>::new();
     for (old, volumes) in groups {
-        let allowed = rooms.iter().filter(|(name, _)| wished.get(old).is_none_or(|it| it == *name));
-        let fitting = allowed.filter_map(|(name, room)| Some((name, take(room, &volumes)?)));
+        let allowed =
+            capacities.iter().filter(|(name, _)| wished.get(old).is_none_or(|it| it == *name));
+        let fitting =
+            allowed.filter_map(|(name, capacity)| Some((name, take(capacity, &volumes)?)));
         let best = fitting.min_by_key(|(name, left)| {
-            let guests = places.values().filter(|it| it == name).count();
+            let assigned = places.values().filter(|it| it == name).count();
             (
                 *name != old,
-                guests,
+                assigned,
                 std::cmp::Reverse(left.values().copied().fold(0, u64::saturating_add)),
             )
         });
@@ -46,14 +54,14 @@ pub fn place(
                 "{whom} space for the volumes of {old}, {mebibytes} MiB, on the disks they require"
             )
         })?;
-        rooms.insert(name.clone(), left);
+        capacities.insert(name.clone(), left);
         places.insert(old.to_owned(), name);
     }
     Ok(places)
 }
 
 /// Returns the disk space needed. A replicated volume needs space for a snapshot and for the first replica cloned from it.
-fn needs(volume: &Volume) -> u64 {
+fn required_bytes(volume: &Volume) -> u64 {
     let written = volume.chunks.saturating_mul(CHUNK_BYTES as u64);
     match volume.sort {
         VolumeKind::Local => volume.bytes,
@@ -63,22 +71,26 @@ fn needs(volume: &Volume) -> u64 {
 }
 
 /// Returns the free space left after placing each volume on the disk with the most free space, as the machine will.
-fn take(room: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
-    let mut room = room.clone();
+fn take(capacity: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
+    let mut capacity = capacity.clone();
     for volume in volumes {
         let meant =
-            room.iter_mut().filter(|(disk, _)| volume.disk.is_empty() || **disk == volume.disk);
+            capacity.iter_mut().filter(|(disk, _)| volume.disk.is_empty() || **disk == volume.disk);
         let left = meant.map(|(_, left)| left).max()?;
-        *left = left.checked_sub(needs(volume))?;
+        *left = left.checked_sub(required_bytes(volume))?;
     }
-    Some(room)
+    Some(capacity)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn placed(volumes: &[(&str, u64)], rooms: &[(&str, u64)], wished: &[(&str, &str)]) -> String {
+    fn placed(
+        volumes: &[(&str, u64)],
+        capacities: &[(&str, u64)],
+        wished: &[(&str, &str)],
+    ) -> String {
         let volume = |(node, bytes): &(&str, u64)| Volume {
             node: (*node).into(),
             bytes: *bytes,
@@ -88,10 +100,11 @@ mod tests {
             volumes: volumes.iter().map(volume).collect(),
             ..BackupManifest::default()
         };
-        let rooms =
-            rooms.iter().map(|(name, bytes)| ((*name).into(), [(String::new(), *bytes)].into()));
+        let capacities = capacities
+            .iter()
+            .map(|(name, bytes)| ((*name).into(), [(String::new(), *bytes)].into()));
         let wished = wished.iter().map(|(old, new)| ((*old).into(), (*new).into())).collect();
-        match place(&root, rooms.collect(), &wished) {
+        match place(&root, capacities.collect(), &wished) {
             Ok(places) => {
                 places.iter().map(|(old, new)| format!("{old}>{new}")).collect::<Vec<_>>().join(" ")
             }

@@ -16,15 +16,15 @@ async fn minio_with_object_lock_stores_prunes_and_restores() {
     let trust = TrustStore::only(std::fs::read(&minio.certificate).unwrap()).unwrap();
     let client = podium_tls::http_client(trust, &Proxy::default()).build().unwrap();
     let bucket = Bucket::new(client, &at, (ACCESS_KEY.into(), SECRET.into()), &key).unwrap();
-    let (reader, mut cluster) = (Reader { key: &key, shelf: &bucket }, Cluster::of(100));
+    let (reader, mut cluster) = (Reader { key: &key, storage: &bucket }, Cluster::of(100));
     // The third backup needs a chunk again that was pruned after the second.
     for (revision, content) in [(1, 1), (2, 2), (3, 1)] {
         cluster.parts[0].1 = vec![content; 9];
         let mut writer = Writer::new(&key, &bucket);
-        writer.build_on(&bucket).await.unwrap();
+        writer.reuse_chunks(&bucket).await.unwrap();
         let root = cluster.write(&mut writer, revision).await;
         writer.finish(&root).await.unwrap();
-        for name in surplus(reader, &root.name(), 1).await.unwrap().concat() {
+        for name in prunable(reader, &root.name(), 1).await.unwrap().concat() {
             bucket.delete(&name).await.unwrap();
         }
         assert_eq!(reader.names().await.unwrap(), [root.name()]);

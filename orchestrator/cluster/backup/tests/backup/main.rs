@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use podium_backup::archive::{self, Archive};
 use podium_backup::format::{BackupManifest, CHUNK_BYTES, Records, Volume};
-use podium_backup::{BackupError, Bucket, Index, Key, Reader, Writer, surplus};
+use podium_backup::{BackupError, Bucket, Index, Key, Reader, Writer, prunable};
 use podium_tls::{Proxy, TrustStore};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
@@ -99,12 +99,12 @@ impl Fixture {
     }
 
     fn reader(&self) -> Reader<'_> {
-        Reader { key: &self.key, shelf: &self.bucket }
+        Reader { key: &self.key, storage: &self.bucket }
     }
 
     async fn writer(&self) -> Writer<'_> {
         let mut writer = Writer::new(&self.key, &self.bucket);
-        writer.build_on(&self.bucket).await.expect("a list");
+        writer.reuse_chunks(&self.bucket).await.expect("a list");
         writer
     }
 
@@ -118,7 +118,7 @@ impl Fixture {
 
     async fn prune(&self, keep: usize) -> Result<(), BackupError> {
         let own = self.reader().names().await?.pop().unwrap_or_default();
-        for name in surplus(self.reader(), &own, keep).await?.concat() {
+        for name in prunable(self.reader(), &own, keep).await?.concat() {
             self.bucket.delete(&name).await?;
         }
         Ok(())
@@ -130,7 +130,7 @@ async fn rebuilt_cluster_does_not_prune_old_clusters_prefix() {
     let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(1));
     let (old, _) = place.back_up(&cluster, 9000).await;
     let (own, _) = place.back_up(&cluster, 10).await;
-    let refusal = surplus(place.reader(), &own, 1).await.expect_err("it is not the latest");
+    let refusal = prunable(place.reader(), &own, 1).await.expect_err("it is not the latest");
     assert!(refusal.to_string().contains(&old), "{refusal}");
 }
 
@@ -226,14 +226,14 @@ async fn v1_archive_is_readable_and_chunk_ids_are_stable() {
     let mut writer = Writer::new(&key, &sink);
     let root = cluster.write(&mut writer, 4711).await;
     writer.finish(&root).await.expect("a root");
-    let mut written = archive::BEGINNING.to_vec();
+    let mut written = archive::MAGIC.to_vec();
     written.extend(std::iter::from_fn(|| entries.try_recv().ok()).flatten());
     written.extend(archive::end(""));
     for bytes in [&include_bytes!("first.backup")[..], &written] {
         let mut file = tempfile::tempfile().expect("a file");
         file.write_all(bytes).expect("written");
         let archive = Archive::open(file).expect("an archive");
-        let reader = Reader { key: &key, shelf: &archive };
+        let reader = Reader { key: &key, storage: &archive };
         assert_eq!(reader.root(Some("20270115T080000Z-4711")).await.expect("a root"), root);
         cluster.is_in(reader, None).await;
     }

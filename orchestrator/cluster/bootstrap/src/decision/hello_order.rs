@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{Fingerprint, Hello, ReceivedHello};
 
 /// Maximum number of tracked peers. The least recently seen is evicted.
-const HEARD_MAX: usize = 256;
+const PEERS_MAX: usize = 256;
 
 /// The sequence number of a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct HelloTracker {
 impl HelloTracker {
     /// Records a hello from the peer authenticated as `key`. `asked` means that it is a response to this machine's hello. Returns whether
     /// anything changed.
-    pub fn hear(
+    pub fn record(
         &mut self,
         heard: &mut BTreeMap<Fingerprint, ReceivedHello>,
         (key, hello, order): (Fingerprint, Hello, HelloSequence),
@@ -40,19 +40,19 @@ impl HelloTracker {
         let older = self.is_older(key, order);
         let Some(known) = heard.get_mut(&key) else {
             if asked {
-                make_room(heard);
+                evict_oldest(heard);
                 heard.insert(key, ReceivedHello { hello, at: now });
             }
             return asked;
         };
-        let news = !older && known.hello != hello;
-        if news {
+        let changed = !older && known.hello != hello;
+        if changed {
             known.hello = hello;
         }
         if asked {
             known.at = now;
         }
-        news || asked
+        changed || asked
     }
 
     fn is_older(&mut self, key: Fingerprint, order: HelloSequence) -> bool {
@@ -60,7 +60,7 @@ impl HelloTracker {
         if newest.is_some_and(|it| it.epoch == order.epoch && it.count > order.count) {
             return true;
         }
-        if self.orders.len() >= HEARD_MAX {
+        if self.orders.len() >= PEERS_MAX {
             self.orders.clear();
         }
         self.orders.insert(key, order);
@@ -68,8 +68,8 @@ impl HelloTracker {
     }
 }
 
-fn make_room(heard: &mut BTreeMap<Fingerprint, ReceivedHello>) {
-    if heard.len() >= HEARD_MAX {
+fn evict_oldest(heard: &mut BTreeMap<Fingerprint, ReceivedHello>) {
+    if heard.len() >= PEERS_MAX {
         let oldest = heard.iter().min_by_key(|(_, heard)| heard.at).map(|(key, _)| *key);
         oldest.map(|key| heard.remove(&key));
     }
@@ -90,19 +90,19 @@ mod tests {
     #[test]
     fn only_responses_add_peers_and_stale_hellos_are_ignored() {
         let (mut hearing, mut heard) = (HelloTracker::default(), BTreeMap::new());
-        let mut hear = |name: &str, count, asked, at| {
+        let mut record = |name: &str, count, asked, at| {
             let (key, hello) = hello(name);
             let order = HelloSequence { epoch: 9, count };
-            let news =
-                hearing.hear(&mut heard, (key, hello, order), asked, Duration::from_secs(at));
+            let changed =
+                hearing.record(&mut heard, (key, hello, order), asked, Duration::from_secs(at));
             let known = heard.get(&key);
-            (news, known.map(|it| (it.hello.machine.name.clone(), it.at.as_secs())))
+            (changed, known.map(|it| (it.hello.machine.name.clone(), it.at.as_secs())))
         };
-        assert_eq!(hear("first", 1, false, 1), (false, None));
+        assert_eq!(record("first", 1, false, 1), (false, None));
         let known = |name: &str, at| Some((name.to_owned(), at));
-        assert_eq!(hear("second", 2, true, 2), (true, known("second", 2)));
-        assert_eq!(hear("third", 3, false, 3), (true, known("third", 2)));
-        assert_eq!(hear("second", 2, true, 4), (true, known("third", 4)));
-        assert_eq!(hear("third", 3, false, 5), (false, known("third", 4)));
+        assert_eq!(record("second", 2, true, 2), (true, known("second", 2)));
+        assert_eq!(record("third", 3, false, 3), (true, known("third", 2)));
+        assert_eq!(record("second", 2, true, 4), (true, known("third", 4)));
+        assert_eq!(record("third", 3, false, 5), (false, known("third", 4)));
     }
 }

@@ -76,12 +76,12 @@ fn blank(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>)
         return "waiting for a cluster to join".to_owned();
     }
     let me = situation.me.fingerprint();
-    let count = situation.founders().count() + 1;
+    let count = situation.eligible_peers().count() + 1;
     let mut line = format!(
         "{} of {}: {}",
         count.min(situation.expected()),
         situation.expected(),
-        who(situation)
+        candidate_names(situation)
     );
     if let Some(obstacle) = obstacle(situation, me) {
         line = format!("{line}; {obstacle}");
@@ -96,32 +96,32 @@ fn blank(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>)
 }
 
 /// Lists the candidate machines, this one first.
-fn who(situation: &DecisionInputs<'_>) -> String {
+fn candidate_names(situation: &DecisionInputs<'_>) -> String {
     let me = format!("{} (me)", situation.me.name);
-    let others = situation.founders().map(|(_, hello)| hello.machine.name.clone());
+    let others = situation.eligible_peers().map(|(_, hello)| hello.machine.name.clone());
     let all: Vec<String> = std::iter::once(me).chain(others).collect();
     list(all.iter().map(String::as_str)).unwrap_or_default()
 }
 
 /// Returns the first problem among the reachable machines that blocks bootstrap.
 fn obstacle(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
-    another_config(situation)
-        .or_else(|| one_name(situation))
+    config_mismatch(situation)
+        .or_else(|| duplicate_name(situation))
         .or_else(|| stuck(situation, me))
-        .or_else(|| cut(situation, me))
+        .or_else(|| partition(situation, me))
 }
 
-fn another_config(situation: &DecisionInputs<'_>) -> Option<String> {
+fn config_mismatch(situation: &DecisionInputs<'_>) -> Option<String> {
     let expected = situation.expected();
     let named = |key: &Fingerprint| situation.only.is_none_or(|only| only.contains(key));
     let (_, other) = situation
-        .founders()
+        .eligible_peers()
         .find(|(key, hello)| named(key) && hello.expect as usize != expected)?;
     let (name, theirs) = (&other.machine.name, other.expect);
     Some(format!("{name} expects {theirs} machines, not {expected}"))
 }
 
-fn one_name(situation: &DecisionInputs<'_>) -> Option<String> {
+fn duplicate_name(situation: &DecisionInputs<'_>) -> Option<String> {
     let me = (situation.me.fingerprint(), situation.me.name.as_str());
     let mut names: BTreeMap<&str, Fingerprint> = BTreeMap::from([(me.1, me.0)]);
     for (key, hello) in situation.seen() {
@@ -149,7 +149,7 @@ fn stuck(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     })
 }
 
-fn cut(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
+fn partition(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     let seen: BTreeMap<Fingerprint, &Hello> = situation.seen().collect();
     for hello in seen.values() {
         let name = &hello.machine.name;

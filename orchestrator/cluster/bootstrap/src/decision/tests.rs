@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(4);
+const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A simulated machine with its disk.
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ impl Model {
             standing: &it.standing,
             heard: &it.heard,
             now: self.now,
-            patience: PATIENCE,
+            peer_timeout: PEER_TIMEOUT,
             fresh: ClusterId(self.ids << 96),
         }
     }
@@ -162,7 +162,7 @@ impl Model {
             panic!("a proposal without an accepted set")
         };
         let key = self.slots[from].machine.fingerprint();
-        if consider(&self.situation(to), key, &set).is_ok() {
+        if evaluate_proposal(&self.situation(to), key, &set).is_ok() {
             self.slots[to].standing = BootstrapState::Blank { accepted: Some(set) };
         }
     }
@@ -436,7 +436,8 @@ fn proposal_needs_uncommitted_member_and_lowest_key_sender() {
     let set = MemberSet::new(ClusterId(7), (1..=3).map(machine));
     let from = set.proposer().expect("a machine");
     let to = (0..3).find(|at| *at != lowest(&model)).expect("another");
-    let judge = |model: &Model, from, set: &MemberSet| consider(&model.situation(to), from, set);
+    let judge =
+        |model: &Model, from, set: &MemberSet| evaluate_proposal(&model.situation(to), from, set);
     assert_eq!(judge(&model, from, &set), Ok(()));
     let me = model.slots[to].machine.fingerprint();
     assert_eq!(judge(&model, me, &set), Err(RejectReason::NotLowest));

@@ -60,7 +60,7 @@ fn worker_join_state_is_persisted() {
         pods: "10.244.3.0/24".to_owned(),
         voters: vec![vec![1, 2]],
     };
-    block_on(files.keep_joined(&joined)).expect("kept");
+    block_on(files.write_joined(&joined)).expect("kept");
     let standing = block_on(files.read(false)).expect("a standing");
     assert_eq!(standing, BootstrapState::Worker(joined.cluster));
     assert_eq!(block_on(files.read_joined()).expect("read"), Some(joined));
@@ -86,15 +86,15 @@ fn worker_becomes_member_with_log_and_worker_after_leaving() {
     block_on(founder.accept(&set())).expect("accepted");
     assert_eq!(standing(&founder, true), member);
     let (_, later) = files();
-    block_on(later.keep_joined(&joined)).expect("kept");
-    block_on(later.keep_seat(&seat(Some(4), 8))).expect("kept");
+    block_on(later.write_joined(&joined)).expect("kept");
+    block_on(later.write_seat(&seat(Some(4), 8))).expect("kept");
     assert_eq!(standing(&later, false), worker, "it has a seat and not the log");
     for files in [founder, later] {
         assert_eq!(standing(&files, true), member);
         block_on(files.leave(&joined, &seat(None, 9))).expect("left");
         assert_eq!(standing(&files, true), worker, "whatever is left of the log");
         assert_eq!(block_on(files.read_seat()).expect("read"), seat(None, 9));
-        block_on(files.keep_seat(&seat(Some(5), 10))).expect("kept");
+        block_on(files.write_seat(&seat(Some(5), 10))).expect("kept");
         assert_eq!(standing(&files, true), member);
     }
 }

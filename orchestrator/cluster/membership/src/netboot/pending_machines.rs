@@ -15,7 +15,9 @@ use jiff::{SignedDuration, Timestamp};
 use podium_api::client::SharedClient;
 use podium_api::pipeline::join::{WAITING_MAX, waiting};
 use podium_init::config::document;
-use podium_init::maintenance::{CALL, MachineDescription, MaintenanceRequest, MaintenanceResponse};
+use podium_init::maintenance::{
+    ANNOUNCEMENT, MachineDescription, MaintenanceRequest, MaintenanceResponse,
+};
 use podium_peer::JoinToken;
 use podium_peer::maintenance::{self, MaintenanceEndpoint, PORT};
 use podium_store::StoreHandle;
@@ -26,12 +28,12 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{IMAGE, datagrams, first_v4};
+use super::{IMAGE, first_v4, udp_socket};
 
 /// Lifetime of a machine's join token. Installation takes minutes, but the machine may then stop at its firmware menu.
-const TOKEN_LIFE: SignedDuration = SignedDuration::from_hours(24);
+const TOKEN_TTL: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum length of a machine's hardware description.
-const HARDWARE_LETTERS_MAX: usize = 1000;
+const HARDWARE_CHARS_MAX: usize = 1000;
 /// Minimum interval between handled announcements from one machine.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Longer interval after a key change, because an attacker could use a new key for each announcement.
@@ -61,7 +63,7 @@ fn plan(
     seen: &PendingMachine,
     waiting: impl FnOnce() -> usize,
 ) -> NextAction {
-    match known.map(|spec| spec.newcomer.as_ref().filter(|_| spec.waits())) {
+    match known.map(|spec| spec.newcomer.as_ref().filter(|_| spec.is_pending())) {
         None if waiting() < WAITING_MAX => NextAction::Note,
         // Too many machines are pending, or the name belongs to a joined machine.
         None | Some(None) => NextAction::Nothing,
@@ -77,16 +79,16 @@ fn plan(
 impl ApprovalHandler {
     /// Serves announcements. Returns only on a socket error.
     pub(super) async fn run(self, link: &str) -> anyhow::Result<()> {
-        let socket = datagrams(link, PORT)?;
+        let socket = udp_socket(link, PORT)?;
         socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(socket)?;
         let (desk, end) = (Arc::new(self), MaintenanceEndpoint::new()?);
         let mut busy: BTreeMap<IpAddr, JoinHandle<()>> = BTreeMap::new();
-        let mut heard = [0; 64];
+        let mut buffer = [0; 64];
         loop {
-            let (length, from) = socket.recv_from(&mut heard).await?;
+            let (length, from) = socket.recv_from(&mut buffer).await?;
             busy.retain(|_, task| !task.is_finished());
-            if heard.get(..length) != Some(CALL) || busy.len() >= WAITING_MAX {
+            if buffer.get(..length) != Some(ANNOUNCEMENT) || busy.len() >= WAITING_MAX {
                 continue;
             }
             let (desk, end, address) = (Arc::clone(&desk), end.clone(), (from.ip(), PORT).into());
@@ -102,10 +104,10 @@ impl ApprovalHandler {
     }
 
     async fn answer(&self, end: &MaintenanceEndpoint, address: SocketAddr) -> anyhow::Result<()> {
-        let session = end.meet(address).await?;
+        let session = end.connect_unverified(address).await?;
         let fingerprint = maintenance::shown(session.fingerprint);
         let said = tokio::time::timeout(
-            maintenance::PATIENCE,
+            maintenance::TIMEOUT,
             maintenance::ask(session, &MaintenanceRequest::Describe, &[]),
         );
         let MaintenanceResponse::Description(description) = said.await?? else {
@@ -178,11 +180,13 @@ impl ApprovalHandler {
                 let object = token_for(machine, &JoinToken::new(&secret), Timestamp::now());
                 self.client.call(Step::Create { resource: resources::JOIN_TOKENS, object }).await?;
             }
-            match maintenance::ask(end.reach(address, fingerprint).await?, &ask, bytes).await? {
+            match maintenance::ask(end.connect_verified(address, fingerprint).await?, &ask, bytes)
+                .await?
+            {
                 MaintenanceResponse::Done(said) => {
-                    tracing::info!("{name} is approved, and {}", plain(&said));
+                    tracing::info!("{name} is approved, and {}", sanitize(&said));
                 }
-                MaintenanceResponse::Refused(why) => return Ok(Some(plain(&why))),
+                MaintenanceResponse::Refused(why) => return Ok(Some(sanitize(&why))),
                 MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => break,
             }
         }
@@ -194,7 +198,7 @@ impl ApprovalHandler {
 fn token_for(machine: &Value, token: &JoinToken, now: Timestamp) -> Value {
     let (name, uid) = (object::name(machine), object::uid(machine));
     let owner = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "name": name, "uid": uid});
-    let end = time::print_time(now.checked_add(TOKEN_LIFE).unwrap_or(now));
+    let end = time::print_time(now.checked_add(TOKEN_TTL).unwrap_or(now));
     json!({
         "apiVersion": "podium.dev/v1", "kind": "JoinToken",
         "metadata": {"generateName": "netboot-", "ownerReferences": [owner]},
@@ -205,13 +209,13 @@ fn token_for(machine: &Value, token: &JoinToken, now: Timestamp) -> Value {
 fn hardware(description: &MachineDescription) -> String {
     let drives = description.drives.iter().map(ToString::to_string);
     let parts = drives.chain(description.ports.iter().map(ToString::to_string));
-    plain(
+    sanitize(
         &std::iter::once(description.hardware.clone()).chain(parts).collect::<Vec<_>>().join("; "),
     )
 }
 
-fn plain(text: &str) -> String {
-    text.chars().filter(|letter| !letter.is_control()).take(HARDWARE_LETTERS_MAX).collect()
+fn sanitize(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(HARDWARE_CHARS_MAX).collect()
 }
 
 #[cfg(test)]

@@ -17,17 +17,17 @@ use podium_link::tftp::{self, Transfer};
 use socket2::Type;
 use tokio::sync::{Semaphore, watch};
 
-use super::{datagrams, first_v4, on_link};
+use super::{first_v4, on_link, udp_socket};
 
 /// Plain HTTP, because firmware does not know the cluster CA and verifies the image's signature instead.
 const HTTP_PORT: u16 = 6446;
 /// Maximum concurrent transfers, enough for a rack powered on at once. Further clients retry.
 const TRANSFERS_MAX: usize = 32;
 /// Retransmission timeout.
-const SILENCE: Duration = Duration::from_secs(1);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(1);
 const TRIES: u32 = 6;
 /// Timeout for a whole transfer. Slow firmware needs a minute.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 const HEAD_BYTES_MAX: u64 = 4096;
 
 /// The image file and the semaphore that limits transfers.
@@ -35,7 +35,7 @@ const HEAD_BYTES_MAX: u64 = 4096;
 struct Image {
     file: Arc<File>,
     bytes: u64,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
 }
 
 /// Starts the server threads, which run until the process exits.
@@ -44,25 +44,25 @@ pub(super) fn serve(
     file: File,
     addresses: watch::Receiver<Vec<IpAddr>>,
 ) -> io::Result<()> {
-    let places = Arc::new(Semaphore::new(TRANSFERS_MAX));
-    let image = Image { bytes: file.metadata()?.len(), file: Arc::new(file), places };
+    let slots = Arc::new(Semaphore::new(TRANSFERS_MAX));
+    let image = Image { bytes: file.metadata()?.len(), file: Arc::new(file), slots };
     for (number, port) in [(SERVER_PORT, Port::Dhcp), (pxe::BOOT_SERVICE_PORT, Port::BootService)] {
         let addresses = addresses.clone();
-        hear(datagrams(link, number)?, move |socket, question, from| {
+        serve_udp(udp_socket(link, number)?, move |socket, question, from| {
             let own = first_v4(&addresses);
             let Some(answer) = own.and_then(|own| pxe::answer(question, port, own, HTTP_PORT))
             else {
                 return;
             };
-            let everybody = SocketAddr::from((Ipv4Addr::BROADCAST, CLIENT_PORT));
+            let broadcast = SocketAddr::from((Ipv4Addr::BROADCAST, CLIENT_PORT));
             // The client retries if the response is lost.
-            let _ = socket.send_to(&answer, if port == Port::Dhcp { everybody } else { from });
+            let _ = socket.send_to(&answer, if port == Port::Dhcp { broadcast } else { from });
         })?;
     }
     let by_tftp = image.clone();
-    hear(datagrams(link, tftp::PORT)?, move |_, request, from| {
+    serve_udp(udp_socket(link, tftp::PORT)?, move |_, request, from| {
         if let Some(transfer) = Transfer::requested(request, by_tftp.bytes) {
-            by_tftp.beside(from, move |image| image.by_tftp(transfer, from));
+            by_tftp.spawn_transfer(from, move |image| image.by_tftp(transfer, from));
         }
     })?;
     let listener = on_link(link, Type::STREAM, HTTP_PORT)?;
@@ -71,8 +71,8 @@ pub(super) fn serve(
     spawn(move || {
         loop {
             match listener.accept() {
-                Ok((stream, from)) => image.beside(from, |image| image.by_http(stream)),
-                Err(_) => thread::sleep(SILENCE),
+                Ok((stream, from)) => image.spawn_transfer(from, |image| image.by_http(stream)),
+                Err(_) => thread::sleep(RETRANSMIT_TIMEOUT),
             }
         }
     })
@@ -82,7 +82,7 @@ fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new().name("netboot".to_owned()).spawn(work).map(drop)
 }
 
-fn hear(
+fn serve_udp(
     socket: UdpSocket,
     take: impl Fn(&UdpSocket, &[u8], SocketAddr) + Send + 'static,
 ) -> io::Result<()> {
@@ -93,7 +93,7 @@ fn hear(
                 Ok((length, from)) => {
                     take(&socket, datagram.get(..length).unwrap_or_default(), from);
                 }
-                Err(_) => thread::sleep(SILENCE),
+                Err(_) => thread::sleep(RETRANSMIT_TIMEOUT),
             }
         }
     })
@@ -101,12 +101,12 @@ fn hear(
 
 impl Image {
     /// Runs a transfer on a new thread if a slot is free. The closure returns whether the file was delivered.
-    fn beside(
+    fn spawn_transfer(
         &self,
         to: SocketAddr,
         send: impl FnOnce(&Self) -> io::Result<bool> + Send + 'static,
     ) {
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.slots).try_acquire_owned() else { return };
         let image = self.clone();
         let _ = spawn(move || {
             match send(&image) {
@@ -114,7 +114,7 @@ impl Image {
                 Ok(false) => {}
                 Err(error) => tracing::debug!(%to, %error, "cannot send the boot image"),
             }
-            drop(place);
+            drop(permit);
         });
     }
 
@@ -127,12 +127,12 @@ impl Image {
     fn by_tftp(&self, mut transfer: Transfer, to: SocketAddr) -> io::Result<bool> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect(to)?;
-        socket.set_read_timeout(Some(SILENCE))?;
+        socket.set_read_timeout(Some(RETRANSMIT_TIMEOUT))?;
         if transfer.file != pxe::FILE {
             return socket.send(tftp::NOT_FOUND).map(|_| false);
         }
-        let (begun, mut tries, mut heard) = (Instant::now(), 0_u32, [0; 512]);
-        while tries < TRIES && begun.elapsed() < PATIENCE {
+        let (begun, mut tries, mut buffer) = (Instant::now(), 0_u32, [0; 512]);
+        while tries < TRIES && begun.elapsed() < TRANSFER_TIMEOUT {
             let due = transfer.due();
             if due.is_empty() {
                 return Ok(true);
@@ -142,8 +142,10 @@ impl Image {
             }
             let sent = Instant::now();
             tries = tries.saturating_add(1);
-            while tries > 0 && sent.elapsed() < SILENCE {
-                match socket.recv(&mut heard).map(|length| transfer.hear(heard.split_at(length).0))
+            while tries > 0 && sent.elapsed() < RETRANSMIT_TIMEOUT {
+                match socket
+                    .recv(&mut buffer)
+                    .map(|length| transfer.receive(buffer.split_at(length).0))
                 {
                     Ok(Some(true)) => tries = 0,
                     Ok(Some(false)) => {}
@@ -159,8 +161,9 @@ impl Image {
 
     /// Firmware asks for the size and then for the file, on one connection.
     fn by_http(&self, mut stream: TcpStream) -> io::Result<bool> {
-        stream.set_read_timeout(Some(SILENCE.saturating_mul(TRIES)))?;
-        stream.set_write_timeout(Some(SILENCE.saturating_mul(TRIES).saturating_mul(5)))?;
+        stream.set_read_timeout(Some(RETRANSMIT_TIMEOUT.saturating_mul(TRIES)))?;
+        stream
+            .set_write_timeout(Some(RETRANSMIT_TIMEOUT.saturating_mul(TRIES).saturating_mul(5)))?;
         let mut lines = BufReader::new(stream.try_clone()?.take(HEAD_BYTES_MAX)).lines();
         let begun = Instant::now();
         while let Some(request) = lines.next().transpose()? {
@@ -173,13 +176,14 @@ impl Image {
             let head = "HTTP/1.1 200 OK\r\nContent-Type: application/efi\r\nContent-Length:";
             stream.write_all(format!("{head} {}\r\n\r\n", self.bytes).as_bytes())?;
             if method == "GET" {
-                for at in
-                    (0..self.bytes).step_by(1 << 16).take_while(|_| begun.elapsed() < PATIENCE)
+                for at in (0..self.bytes)
+                    .step_by(1 << 16)
+                    .take_while(|_| begun.elapsed() < TRANSFER_TIMEOUT)
                 {
                     stream
                         .write_all(&self.read(at..self.bytes.min(at.saturating_add(1 << 16)))?)?;
                 }
-                return Ok(begun.elapsed() < PATIENCE);
+                return Ok(begun.elapsed() < TRANSFER_TIMEOUT);
             }
         }
         stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").map(|()| false)

@@ -64,8 +64,8 @@ impl Services for Echo {
         Box::pin(std::future::ready(Some(message)))
     }
 
-    fn turn_away(&self, message: Message) -> Message {
-        message.turn_away(LATER)
+    fn reject_non_member(&self, message: Message) -> Message {
+        message.reject_non_member(LATER)
     }
 
     fn knows(&self, key: &[u8]) -> bool {
@@ -78,8 +78,8 @@ impl Services for Echo {
 
     fn session(&self, _: Protocol, mut session: Session) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let heard: Result<String, _> = frame::hear(&mut session.stream, 64, DEADLINE).await;
-            let _ = frame::say(&mut session.stream, &heard.unwrap_or_default(), DEADLINE).await;
+            let heard: Result<String, _> = frame::receive(&mut session.stream, 64, DEADLINE).await;
+            let _ = frame::send(&mut session.stream, &heard.unwrap_or_default(), DEADLINE).await;
         })
     }
 }
@@ -92,7 +92,7 @@ fn origin() -> Instant {
 fn pace() -> PeerTimeouts {
     PeerTimeouts {
         hello: Duration::from_millis(100),
-        patience: Duration::from_secs(2),
+        peer_timeout: Duration::from_secs(2),
         connect: Duration::from_secs(1),
         retry_min: Duration::from_millis(20),
         retry_max: Duration::from_millis(200),
@@ -230,7 +230,7 @@ async fn changed_hello_is_sent_immediately() {
     one.hears(&two.key).await;
     let mut hello = one.peers.shared.hello().hello;
     hello.standing = BootstrapState::Member(ClusterId(5));
-    one.peers.say(hello.clone());
+    one.peers.publish_hello(hello.clone());
     let mut heard = two.peers.heard();
     let news = heard
         .wait_for(|heard| heard.get(&one.key.fingerprint()).is_some_and(|it| it.hello == hello));
@@ -245,15 +245,15 @@ async fn token_mismatch_is_reported_on_both_sides() {
     let expected = |name: &str, key: &NodeKey| {
         Some(format!("127.0.0.1 ({name}, key {}): proves another token", key.fingerprint()))
     };
-    until("this side says it", || one.peers.complaint() == expected("stranger", &other.key)).await;
-    until("the other says it", || other.peers.complaint() == expected("n1", &one.key)).await;
+    until("this side says it", || one.peers.last_error() == expected("stranger", &other.key)).await;
+    until("the other says it", || other.peers.last_error() == expected("n1", &one.key)).await;
     assert!(one.peers.heard().borrow().is_empty() && other.peers.heard().borrow().is_empty());
 }
 
 #[tokio::test]
 async fn relayed_token_proof_is_rejected() {
     let (one, two) = (node("n1").await, node("n2").await);
-    let relay = Tls::new(&key(), pace().patience).expect("TLS");
+    let relay = Tls::new(&key(), pace().peer_timeout).expect("TLS");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (address, behind) = (listener.local_addr().expect("it"), two.address());
     let relaying = tokio::spawn(async move {
@@ -270,7 +270,7 @@ async fn relayed_token_proof_is_rejected() {
     one.peers.try_address(address);
     for (here, name) in [(&one, "n2"), (&two, "n1")] {
         until("both refuse", || {
-            here.peers.complaint().is_some_and(|text| {
+            here.peers.last_error().is_some_and(|text| {
                 text.contains(&format!("({name}, key ")) && text.ends_with("proves another token")
             })
         })
@@ -283,7 +283,7 @@ async fn relayed_token_proof_is_rejected() {
 #[tokio::test]
 async fn oversized_frames_disconnect_only_the_sender() {
     let (one, two) = (node("n1").await, node("n2").await);
-    let hostile = Tls::new(&key(), pace().patience).expect("TLS");
+    let hostile = Tls::new(&key(), pace().peer_timeout).expect("TLS");
     for protocol in [Protocol::Meet, Protocol::Store] {
         for length in [u32::MAX, 16 * 1024 * 1024, 257] {
             let mut secured = hostile.connect(one.address(), protocol).await.expect("TLS");
@@ -388,7 +388,7 @@ async fn store_serves_only_members_of_same_cluster() {
     assert!(answered(&one, 2).await.is_err());
     let key = one.key.fingerprint();
     until("it is named", || {
-        two.peers.complaint() == Some(format!("127.0.0.1 (key {key}): is not a member"))
+        two.peers.last_error() == Some(format!("127.0.0.1 (key {key}): is not a member"))
     })
     .await;
     two.peers.pin(pin(&[(&one, 1), (&two, 2)], 8));
@@ -430,7 +430,7 @@ async fn call_to_stalled_member_times_out() {
     let begun = Instant::now();
     let error = answered(&one, 2).await.expect_err("no answer");
     assert!(matches!(error, TransportError::Broken { .. }), "{error}");
-    assert!(begun.elapsed() >= pace().patience);
+    assert!(begun.elapsed() >= pace().peer_timeout);
     let _ = TcpStream::connect(two.address()).await.expect("it lives");
 }
 
@@ -440,16 +440,16 @@ async fn node_sessions_require_known_key() {
     one.peers.try_address(two.address());
     one.hears(&two.key).await;
     let mut refused = one.peers.open(two.key.public(), Protocol::Node).await.expect("TLS");
-    let said = frame::say(&mut refused.stream, &"word", DEADLINE).await;
-    let heard = frame::hear::<String>(&mut refused.stream, 64, DEADLINE).await;
+    let said = frame::send(&mut refused.stream, &"word", DEADLINE).await;
+    let heard = frame::receive::<String>(&mut refused.stream, 64, DEADLINE).await;
     assert!(said.is_err() || heard.is_err());
     let named = format!("127.0.0.1 (key {}): is not a node of this cluster", one.key.fingerprint());
-    until("it is named", || two.peers.complaint().as_ref() == Some(&named)).await;
+    until("it is named", || two.peers.last_error().as_ref() == Some(&named)).await;
     two.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
     let mut session = one.peers.open(two.key.public(), Protocol::Streams).await.expect("TLS");
     assert_eq!(session.fingerprint, two.key.fingerprint());
-    frame::say(&mut session.stream, &"word", DEADLINE).await.expect("said");
-    let heard: String = frame::hear(&mut session.stream, 64, DEADLINE).await.expect("heard");
+    frame::send(&mut session.stream, &"word", DEADLINE).await.expect("said");
+    let heard: String = frame::receive(&mut session.stream, 64, DEADLINE).await.expect("heard");
     assert_eq!(heard, "word");
     assert!(one.peers.open(key().public(), Protocol::Node).await.is_err());
 }

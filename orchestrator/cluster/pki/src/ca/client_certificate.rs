@@ -13,10 +13,10 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
 use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
-use super::{CertificateAuthority, beginning};
+use super::{CertificateAuthority, not_before};
 
 /// Maximum lifetime. Only expiry or CA rotation invalidates such a certificate.
-pub(crate) const CLIENT_LIFE: time::Duration = time::Duration::days(365);
+pub(crate) const CLIENT_LIFETIME: time::Duration = time::Duration::days(365);
 
 const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
 const KEY_USAGE: [u64; 4] = [2, 5, 29, 15];
@@ -46,7 +46,7 @@ impl CertificateAuthority {
         getrandom::fill(&mut serial)?;
         // Make the serial positive, without leading zeros.
         serial[0] = (serial[0] & 0x7f) | 0x40;
-        let before = beginning()?;
+        let before = not_before()?;
         let signed = construct_der(|writer| {
             writer.write_sequence(|writer| {
                 writer.next().write_tagged(Tag::context(0), |writer| writer.write_u8(2));

@@ -48,12 +48,12 @@ pub fn aggregate(
 /// Each getter reloads its CA, because the caller may have seen a store change first.
 impl FrontProxy for FrontProxyCa {
     fn authority_pem(&self) -> String {
-        self.authority.take(&*self.store);
+        self.authority.reload(&*self.store);
         self.authority.pem()
     }
 
     fn clients_pem(&self) -> String {
-        self.clients.take(&*self.store);
+        self.clients.reload(&*self.store);
         self.clients.pem()
     }
 
@@ -81,7 +81,7 @@ mod tests {
     use rustls::server::WebPkiClientVerifier;
 
     use super::*;
-    use crate::ca::serving_certificate::LIFE;
+    use crate::ca::serving_certificate::LIFETIME;
 
     #[tokio::test]
     async fn front_proxy_has_separate_ca_and_renews_its_certificate() {
@@ -103,7 +103,7 @@ mod tests {
         };
         assert!(vouches(&front.authority) && !vouches(&front.clients));
         assert_eq!(shown(), first);
-        front.issued.lock().expect("no panic").as_mut().expect("issued").until -= LIFE;
+        front.issued.lock().expect("no panic").as_mut().expect("issued").until -= LIFETIME;
         assert_ne!(shown(), first);
     }
 }

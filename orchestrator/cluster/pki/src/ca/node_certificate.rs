@@ -12,7 +12,7 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-use super::{CertificateAuthority, beginning};
+use super::{CertificateAuthority, not_before};
 
 /// Node certificate lifetime. It is short because a removed machine keeps its certificate until expiry. A node that was off for longer
 /// renews with its identity key.
@@ -89,7 +89,7 @@ impl CertificateAuthority {
         parameters.distinguished_name = subject;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        parameters.not_before = beginning().map_err(CertifyError::Date)?;
+        parameters.not_before = not_before().map_err(CertifyError::Date)?;
         parameters.not_after = until;
         let issuer = self.roots().signer.key.issuer().map_err(CertifyError::Sign)?;
         let certificate = parameters.signed_by(&request.public_key, &issuer);

@@ -14,18 +14,18 @@ use std::time::Duration;
 
 /// Minimum interval between renewals when a new certificate is already due. Retrying helps only after a clock is corrected or with another
 /// issuer.
-const AGAIN: Duration = Duration::from_secs(600);
+const MIN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The renewal policy for one certificate type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
-    life: time::Duration,
+    lifetime: time::Duration,
 }
 
 impl Renewal {
     /// Creates the policy for certificates with this lifetime.
-    pub(crate) fn of(life: time::Duration) -> Self {
-        Self { life }
+    pub(crate) fn of(lifetime: time::Duration) -> Self {
+        Self { lifetime }
     }
 
     /// Whether a certificate with this expiry is due for renewal.
@@ -35,18 +35,18 @@ impl Renewal {
     )]
     pub(crate) fn is_due(self, until: time::OffsetDateTime, now: time::OffsetDateTime) -> bool {
         let left = until - now;
-        left < self.life / 3 || left > self.life + self.life / 6
+        left < self.lifetime / 3 || left > self.lifetime + self.lifetime / 6
     }
 
     /// Whether a remotely issued certificate is due. `age` is the monotonic time since issuance, if it was issued after the process
     /// started.
-    pub(crate) fn is_due_of_another(
+    pub(crate) fn is_due_remote(
         self,
         until: time::OffsetDateTime,
         now: time::OffsetDateTime,
         age: Option<Duration>,
     ) -> bool {
-        self.is_due(until, now) && age.is_none_or(|age| age >= AGAIN)
+        self.is_due(until, now) && age.is_none_or(|age| age >= MIN_INTERVAL)
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use time::OffsetDateTime;
 
     const DAY: time::Duration = time::Duration::DAY;
-    const RULE: Renewal = Renewal { life: time::Duration::days(30) };
+    const RULE: Renewal = Renewal { lifetime: time::Duration::days(30) };
 
     #[test]
     fn certificate_renews_in_last_third_or_on_clock_error() {
@@ -106,10 +106,9 @@ mod tests {
     fn renewal_of_implausible_certificate_is_rate_limited() {
         let now = OffsetDateTime::UNIX_EPOCH;
         let until = now + DAY * 20_000;
-        let due =
-            |age: Option<u64>| RULE.is_due_of_another(until, now, age.map(Duration::from_secs));
+        let due = |age: Option<u64>| RULE.is_due_remote(until, now, age.map(Duration::from_secs));
         assert!(due(None) && due(Some(600)));
         assert!(!due(Some(0)) && !due(Some(599)));
-        assert!(!RULE.is_due_of_another(now + DAY * 30, now, None));
+        assert!(!RULE.is_due_remote(now + DAY * 30, now, None));
     }
 }

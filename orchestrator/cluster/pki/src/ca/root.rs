@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{CaPurpose, beginning, never};
+use super::{CaPurpose, no_expiry, not_before};
 
 /// Number of rotations that a client may lag behind. Some clients reject chains longer than six.
 const LINEAGE_MAX: usize = 4;
@@ -31,7 +31,7 @@ pub(super) struct RootCa {
 
 impl RootCa {
     /// Generates the first root, or the successor of another.
-    pub(super) fn make(purpose: CaPurpose, after: Option<&Self>) -> anyhow::Result<Self> {
+    pub(super) fn generate(purpose: CaPurpose, after: Option<&Self>) -> anyhow::Result<Self> {
         let key = KeyPair::generate()?;
         let generation = after.map_or(0, |before| before.generation.saturating_add(1));
         let name = match generation {
@@ -42,7 +42,7 @@ impl RootCa {
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         parameters.distinguished_name.push(DnType::CommonName, name);
-        (parameters.not_before, parameters.not_after) = (beginning()?, never()?);
+        (parameters.not_before, parameters.not_after) = (not_before()?, no_expiry()?);
         let certificate = parameters.self_signed(&key)?.pem();
         let mut lineage = Vec::new();
         if let Some(before) = after {
@@ -77,7 +77,7 @@ impl RootCa {
 
     /// Whether all clients accept this root's cross-signature. Roots from earlier versions have a path length constraint, which Go clients
     /// enforce.
-    pub(super) fn leads_on(&self) -> bool {
+    pub(super) fn can_cross_sign(&self) -> bool {
         let Ok(der) = self.der() else { return false };
         let Ok((_, certificate)) = X509Certificate::from_der(&der) else { return false };
         let constraints = certificate.basic_constraints().ok().flatten();

@@ -29,9 +29,9 @@ const TOKEN_KEY_SECONDS: i64 = 90 * DAY_SECONDS;
 /// How long a retired key stays trusted: the maximum token lifetime, plus a day for clock skew.
 pub(super) const TOKEN_OVERLAP_SECONDS: i64 = tokens::SECONDS_MAX + DAY_SECONDS;
 /// Time allowed for a change to reach every voter, healthy node and pod volume. This normally takes under a second.
-const SPREAD: Duration = Duration::from_secs(10);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(10);
 /// Reconcile intervals with and without a pending phase change. Polling is cheap and tolerates clock jumps.
-const LOOKS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const RECONCILE_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
 /// The key rotation controller.
 pub struct RotationController {
@@ -40,14 +40,14 @@ pub struct RotationController {
     period: Option<i64>,
     pub(super) spread: Duration,
     /// For each record with a pending phase change: the published revision and the time of publication.
-    told: BTreeMap<Arc<str>, (Revision, Instant)>,
+    published_at: BTreeMap<Arc<str>, (Revision, Instant)>,
 }
 
 impl RotationController {
     /// `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy of the keys.
     pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
         let period = by_itself.then_some(TOKEN_KEY_SECONDS);
-        Self { pipeline, period, spread: SPREAD, told: BTreeMap::new() }
+        Self { pipeline, period, spread: PROPAGATION_DELAY, published_at: BTreeMap::new() }
     }
 
     /// Runs the controller whenever this member is the leader.
@@ -59,14 +59,14 @@ impl RotationController {
             loop {
                 let standing = store.standing();
                 if !standing.leads {
-                    self.told.clear();
+                    self.published_at.clear();
                     store.standing_other_than(standing).await;
                     continue;
                 }
                 let seen = store.local().revision();
-                let waits = self.look(standing.term).await;
+                let waits = self.reconcile(standing.term).await;
                 tokio::select! {
-                    () = tokio::time::sleep(if waits { LOOKS.0 } else { LOOKS.1 }) => {}
+                    () = tokio::time::sleep(if waits { RECONCILE_INTERVALS.0 } else { RECONCILE_INTERVALS.1 }) => {}
                     () = key_watch::of(&*store, &followed, seen) => {}
                 }
             }
@@ -74,15 +74,15 @@ impl RotationController {
     }
 
     /// Runs one reconcile pass. Returns whether work is still pending.
-    pub(super) async fn look(&mut self, term: u64) -> bool {
+    pub(super) async fn reconcile(&mut self, term: u64) -> bool {
         let view = self.pipeline.store().local();
         let is_published = self.publish(&view).await;
         for key in [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY] {
             let Some(record) = view.get(key) else { continue };
             let turned = match [CLUSTER, front_proxy::PURPOSE].into_iter().find(|it| it.key == key)
             {
-                Some(purpose) => self.turn_roots(purpose, record, &view),
-                None => self.turn_token_keys(record),
+                Some(purpose) => self.rotate_roots(purpose, record, &view),
+                None => self.rotate_token_keys(record),
             };
             match turned {
                 Ok(Some((turn, value))) => self.write(term, record, turn, value).await,
@@ -90,10 +90,10 @@ impl RotationController {
                 Err(error) => tracing::error!(key, "cannot rotate keys: {error:#}"),
             }
         }
-        !is_published || !self.told.is_empty()
+        !is_published || !self.published_at.is_empty()
     }
 
-    fn turn_roots(
+    fn rotate_roots(
         &mut self,
         purpose: CaPurpose,
         record: &Record,
@@ -102,11 +102,11 @@ impl RotationController {
         let mut roots: Roots = serde_json::from_slice(&record.value)?;
         let is_told = || awaited(purpose, &roots, view).is_none();
         let Some((turn, now)) = self.due(&roots, record, None, is_told) else { return Ok(None) };
-        roots.take(turn, (now, 0), |signer| RootCa::make(purpose, Some(signer)))?;
+        roots.take(turn, (now, 0), |signer| RootCa::generate(purpose, Some(signer)))?;
         Ok(Some((turn, serde_json::to_vec(&roots)?)))
     }
 
-    fn turn_token_keys(
+    fn rotate_token_keys(
         &mut self,
         record: &Record,
     ) -> anyhow::Result<Option<(RotationStep, Vec<u8>)>> {
@@ -114,7 +114,7 @@ impl RotationController {
         let Some((turn, now)) = self.due(&keys, record, self.period, || true) else {
             return Ok(None);
         };
-        keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| StoredKey::make())?;
+        keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| StoredKey::generate())?;
         Ok(Some((turn, StoredKey::record(keys)?)))
     }
 
@@ -128,17 +128,21 @@ impl RotationController {
         is_told: impl FnOnce() -> bool,
     ) -> Option<(RotationStep, i64)> {
         let now = self.pipeline.now().wall.as_second();
-        let plan = |has_spread| ring.plan(RotationInputs { now, has_spread, period });
-        let known = self.told.remove(&record.key).filter(|(at, _)| *at == record.mod_revision);
+        let plan =
+            |has_spread| ring.plan(RotationInputs { now, has_propagated: has_spread, period });
+        let known =
+            self.published_at.remove(&record.key).filter(|(at, _)| *at == record.mod_revision);
         let turn = plan(true)?;
         if plan(false) == Some(turn)
             || known.is_some_and(|(_, since)| since.elapsed() >= self.spread)
         {
             return Some((turn, now));
         }
-        let told = known.or_else(|| is_told().then(|| (record.mod_revision, Instant::now())));
+        let published_at =
+            known.or_else(|| is_told().then(|| (record.mod_revision, Instant::now())));
         // Revision 0 never matches, so an unpublished ring also counts as pending.
-        self.told.insert(Arc::clone(&record.key), told.unwrap_or((Revision(0), Instant::now())));
+        self.published_at
+            .insert(Arc::clone(&record.key), published_at.unwrap_or((Revision(0), Instant::now())));
         None
     }
 
@@ -192,6 +196,6 @@ pub(super) fn awaited(purpose: CaPurpose, roots: &Roots, view: &View) -> Option<
     }
     let all = ObjectKey::prefix(&resources::NAMESPACES, None);
     let namespaces = view.range(&all).map(|it| serde_json::from_slice::<Value>(&it.value));
-    let mut living = namespaces.flatten().filter(|it| object::deletion_timestamp(it).is_none());
-    living.find_map(|it| lags(object::name(&it), "kube-root-ca.crt", "ca.crt"))
+    let mut active = namespaces.flatten().filter(|it| object::deletion_timestamp(it).is_none());
+    active.find_map(|it| lags(object::name(&it), "kube-root-ca.crt", "ca.crt"))
 }

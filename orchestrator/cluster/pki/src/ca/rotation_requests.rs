@@ -36,7 +36,7 @@ pub struct RotationHandler {
 type Writes = Vec<(&'static str, Vec<u8>)>;
 
 impl Rotation for RotationHandler {
-    fn carry_out(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>> {
+    fn execute(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>> {
         Box::pin(async move {
             let failed = |error| Status::from_store(&error);
             let mut view = self.store.read().await.map_err(failed)?;
@@ -49,7 +49,7 @@ impl Rotation for RotationHandler {
                 }
             }
             // Reload, so that this voter signs with the root that it reports.
-            self.authority.take(&*self.store);
+            self.authority.reload(&*self.store);
             match order {
                 RotationRequest::Renew => Ok(json!({"authority": self.authority.pem()})),
                 _ => self.survey(&view).map_err(internal),
@@ -62,11 +62,11 @@ impl RotationHandler {
     fn decide(&self, order: &RotationRequest, view: &View) -> Result<Option<Transaction>, Status> {
         let now = jiff::Timestamp::now().as_second();
         let writes = match order {
-            RotationRequest::Look | RotationRequest::Renew => return Ok(None),
+            RotationRequest::List | RotationRequest::Renew => return Ok(None),
             RotationRequest::Authority { overlap } => {
-                other_roots(view, now, overlap.map(i64::from))?
+                rotate_roots(view, now, overlap.map(i64::from))?
             }
-            RotationRequest::Tokens { now: at_once } => other_token_key(view, now, *at_once)?,
+            RotationRequest::Tokens { now: at_once } => rotate_token_key(view, now, *at_once)?,
             RotationRequest::Admit { key, asker } => {
                 administrators(view, |all| all.admit(key, asker.as_ref()))?
             }
@@ -92,10 +92,10 @@ impl RotationHandler {
 
     fn survey(&self, view: &View) -> anyhow::Result<Value> {
         let keys = view.get(tokens::KEY).map(|it| StoredKey::ring(&it.value)).transpose()?;
-        let keys = keys.map(|keys| told(&keys, |key| Ok(key.id()?))).transpose()?;
+        let keys = keys.map(|keys| describe_ring(&keys, |key| Ok(key.id()?))).transpose()?;
         Ok(json!({
-            "authority": told_of_roots(CLUSTER, view)?,
-            "frontProxy": told_of_roots(front_proxy::PURPOSE, view)?,
+            "authority": describe_roots(CLUSTER, view)?,
+            "frontProxy": describe_roots(front_proxy::PURPOSE, view)?,
             "tokens": {"keys": keys},
             "administrators": Administrators::of(view).fingerprints(&self.configured),
         }))
@@ -104,7 +104,7 @@ impl RotationHandler {
 
 fn name(order: &RotationRequest) -> &'static str {
     match order {
-        RotationRequest::Look | RotationRequest::Renew => "none",
+        RotationRequest::List | RotationRequest::Renew => "none",
         RotationRequest::Authority { overlap: Some(_) } => "rotate CA",
         RotationRequest::Authority { overlap: None } => "rotate CA immediately",
         RotationRequest::Tokens { now: false } => "rotate token-signing key",
@@ -116,11 +116,11 @@ fn name(order: &RotationRequest) -> &'static str {
 
 /// Rotates both CAs, because compromising one implies the other. An immediate rotation also drops an announced key, which was on the same
 /// disk.
-fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, Status> {
+fn rotate_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, Status> {
     let mut writes = Vec::new();
     for purpose in [CLUSTER, front_proxy::PURPOSE] {
         let Some(mut roots) = purpose.read(view).map_err(internal)? else { continue };
-        let root = RootCa::make(purpose, Some(&roots.signer.key)).map_err(internal)?;
+        let root = RootCa::generate(purpose, Some(&roots.signer.key)).map_err(internal)?;
         match overlap {
             Some(overlap) => roots.announce(root, now, overlap).map_err(full)?,
             None => roots = Roots::alone(root, Some(now)),
@@ -130,7 +130,7 @@ fn other_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, St
     Ok(writes)
 }
 
-fn other_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Status> {
+fn rotate_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Status> {
     let none = || {
         Status::unprocessable(
             "this cluster issues no service account tokens until all its nodes support them",
@@ -138,7 +138,7 @@ fn other_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Statu
     };
     let record = view.get(tokens::KEY).ok_or_else(none)?;
     let mut keys = StoredKey::ring(&record.value).map_err(Status::internal)?;
-    let key = StoredKey::make().map_err(Status::internal)?;
+    let key = StoredKey::generate().map_err(Status::internal)?;
     match at_once {
         true => keys = RotationRing::alone(key, Some(now)),
         false => keys.announce(key, now, TOKEN_OVERLAP_SECONDS).map_err(full)?,
@@ -170,21 +170,21 @@ fn older_voter(view: &View) -> Option<String> {
     found.map(|node| object::name(&node).to_owned())
 }
 
-fn told_of_roots(purpose: CaPurpose, view: &View) -> anyhow::Result<Value> {
+fn describe_roots(purpose: CaPurpose, view: &View) -> anyhow::Result<Value> {
     let Some(roots) = purpose.read(view)? else { return Ok(Value::Null) };
     Ok(json!({
-        "keys": told(&roots, RootCa::fingerprint)?,
-        "waitsFor": roots.is_turning().then(|| awaited(purpose, &roots, view)),
-        "leadsOn": roots.entries().all(|it| it.key.leads_on()),
+        "keys": describe_ring(&roots, RootCa::fingerprint)?,
+        "waitsFor": roots.is_rotating().then(|| awaited(purpose, &roots, view)),
+        "leadsOn": roots.entries().all(|it| it.key.can_cross_sign()),
     }))
 }
 
-fn told<Key>(
+fn describe_ring<Key>(
     ring: &RotationRing<Key>,
     id: impl Fn(&Key) -> anyhow::Result<String>,
 ) -> anyhow::Result<Vec<Value>> {
     let time = |second: i64| jiff::Timestamp::from_second(second).ok().map(print_time);
-    let tell = |key: &Key, stage: KeyPhase| {
+    let describe = |key: &Key, stage: KeyPhase| {
         let (stage, since, until) = match stage {
             KeyPhase::Announced { since, .. } => ("Announced", time(since), None),
             KeyPhase::Signs { since } => ("Signs", since.and_then(time), None),
@@ -192,7 +192,7 @@ fn told<Key>(
         };
         Ok(json!({"id": id(key)?, "stage": stage, "since": since, "until": until}))
     };
-    ring.entries().map(|it| tell(&it.key, it.stage)).collect()
+    ring.entries().map(|it| describe(&it.key, it.stage)).collect()
 }
 
 fn internal(error: anyhow::Error) -> Status {

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::{CertificateAuthority, Roots};
 
 /// Lifetime used for renewal.
-pub(super) const LIFE: time::Duration = time::Duration::days(365);
+pub(super) const LIFETIME: time::Duration = time::Duration::days(365);
 /// Extra validity beyond the renewal lifetime. Clients must still reach a machine that was off for years and has a wrong clock. Expiry adds
 /// no protection, because the key exists only alongside the CA key.
 pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
@@ -158,7 +158,7 @@ mod tests {
         assert!(!is_renewed());
         sender.send_modify(|names| names.others.push("n3".to_owned()));
         assert!(is_renewed() && !is_renewed());
-        shown.held().0.until -= LIFE;
+        shown.held().0.until -= LIFETIME;
         assert!(is_renewed() && !is_renewed());
     }
 }

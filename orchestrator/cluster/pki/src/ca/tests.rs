@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::host_traits::SystemClock;
-use podium_api::http::{Server, serve, tls_config_on_record};
+use podium_api::http::{Server, serve, tls_config_from_store};
 use podium_api::pipeline::Config;
 use podium_api::streams::NoPodStreams;
 use podium_api::{Pipeline, User, bootstrap, step_executor};
@@ -112,10 +112,10 @@ impl Voter {
             .expect("shown");
         let (key, _) = new_key();
         let own = AdminKey(key.subject_public_key_info());
-        let tls = tls_config_on_record(Arc::clone(&store), Arc::new(shown), own.clone());
+        let tls = tls_config_from_store(Arc::clone(&store), Arc::new(shown), own.clone());
         let server = Server::new(pipeline.clone(), Arc::new(NoPodStreams));
-        server.certify_by(authority.clone());
-        server.rotate_by(Arc::new(RotationHandler {
+        server.set_certificate_signer(authority.clone());
+        server.set_rotation(Arc::new(RotationHandler {
             store,
             authority: authority.clone(),
             configured: own.clone(),
@@ -155,7 +155,7 @@ impl Voter {
         (code.unwrap_or(0), body.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default())
     }
 
-    async fn lets_in(&self, client: &Client) -> bool {
+    async fn authenticates(&self, client: &Client) -> bool {
         self.ask(client, "GET /api").await.0 == 200
     }
 
@@ -197,11 +197,11 @@ impl Voter {
     }
 
     /// Runs this many reconcile passes as a newly elected leader.
-    async fn lead(&self, looks: usize) {
+    async fn lead(&self, passes: usize) {
         let mut turner = RotationController::new(self.pipeline.clone(), false);
         turner.spread = Duration::ZERO;
-        for _ in 0..looks {
-            turner.look(1).await;
+        for _ in 0..passes {
+            turner.reconcile(1).await;
         }
     }
 
@@ -235,7 +235,7 @@ async fn ca_rotation_survives_failover_and_keeps_clients_until_drop() {
     assert_eq!(voter.stages("authority").await, ["Signs", "Announced"], "pods do not know it");
     let tell_pods = async || {
         let key = ObjectKey::new(resources::CONFIG_MAPS, "default", "kube-root-ca.crt");
-        voter.authority.take(&**voter.pipeline.store());
+        voter.authority.reload(&**voter.pipeline.store());
         let patch = json!({"data": {"ca.crt": voter.authority.pem()}});
         let step = Step::Patch { key, subresource: None, patch };
         assert!(step_executor::make(&voter.pipeline, &User::admin(), step).await.is_ok());
@@ -256,7 +256,7 @@ async fn ca_rotation_survives_failover_and_keeps_clients_until_drop() {
     voter.lead(3).await;
     assert_eq!(voter.stages("authority").await, ["Signs"]);
     cut.await;
-    assert!(!voter.lets_in(&anna).await && voter.lets_in(&renewed).await);
+    assert!(!voter.authenticates(&anna).await && voter.authenticates(&renewed).await);
     assert!(!voter.authority.pem().contains(&old));
 }
 
@@ -272,16 +272,16 @@ async fn immediate_rotation_revokes_old_certificates_and_tokens() {
     assert_eq!(voter.stages("tokens").await, ["Signs", "Retired"]);
     let cuts = (voter.stay(&anna).await, voter.stay(&robot).await);
     let published = || PublishedKeys::of(&voter.pipeline.store().local()).expect("published");
-    assert!(!published().voids(token.as_str().expect("a token")));
+    assert!(!published().is_revoked(token.as_str().expect("a token")));
     voter.order(&voter.admin, "authority").await;
     voter.order(&voter.admin, "authority?now=true").await;
     voter.order(&voter.admin, "tokens?now=true").await;
     tokio::join!(cuts.0, cuts.1);
-    assert!(!voter.lets_in(&anna).await && !voter.lets_in(&robot).await);
+    assert!(!voter.authenticates(&anna).await && !voter.authenticates(&robot).await);
     assert_eq!(voter.stages("authority").await, ["Signs"], "nor the one that was announced");
     voter.lead(1).await;
-    assert!(published().voids(token.as_str().expect("a token")));
-    assert!(voter.lets_in(&bearer(&published().authority_pem, &voter.token().await)).await);
+    assert!(published().is_revoked(token.as_str().expect("a token")));
+    assert!(voter.authenticates(&bearer(&published().authority_pem, &voter.token().await)).await);
 }
 
 #[tokio::test]
@@ -291,16 +291,16 @@ async fn revoked_admin_loses_connections_sessions_and_dashboard() {
     let next = administrator(&roots, &key);
     let pass =
         async |of: &Client| bearer(&roots, &voter.ask(of, "POST /page/pass").await.1["pass"]);
-    let looks = async |by: &Client| voter.ask(by, "GET /api/v1/namespaces").await.0 == 200;
+    let passes = async |by: &Client| voter.ask(by, "GET /api/v1/namespaces").await.0 == 200;
     let (cut, old_pass) = (voter.stay(&voter.admin).await, pass(&voter.admin).await);
-    assert!(!voter.lets_in(&next).await && looks(&old_pass).await);
+    assert!(!voter.authenticates(&next).await && passes(&old_pass).await);
     let admit = format!("administrator?request={}", URL_SAFE_NO_PAD.encode(request));
     voter.order(&voter.admin, &admit).await;
-    assert!(voter.lets_in(&voter.admin).await, "until the next key has been used");
+    assert!(voter.authenticates(&voter.admin).await, "until the next key has been used");
     voter.order(&next, "revocation").await;
     cut.await;
-    assert!(!voter.lets_in(&voter.admin).await && !looks(&old_pass).await);
-    assert!(looks(&pass(&next).await).await);
+    assert!(!voter.authenticates(&voter.admin).await && !passes(&old_pass).await);
+    assert!(passes(&pass(&next).await).await);
 }
 
 #[tokio::test]
@@ -315,7 +315,7 @@ async fn legacy_ca_signs_serving_certificate_while_trusted() {
     timeout(LIMIT, taken).await.expect("in time");
     assert_eq!(voter.ask(&client(&first.pem(), None), "GET /version").await.0, 200);
     let mut roots = Roots::clone(&voter.authority.roots());
-    let next = RootCa::make(CLUSTER, Some(&roots.signer.key)).expect("made");
+    let next = RootCa::generate(CLUSTER, Some(&roots.signer.key)).expect("made");
     roots.announce(next.clone(), 0, i64::MAX).expect("room");
     roots
         .take(podium_api::key_rotation::RotationStep::Promote, (0, 0), |_| Err(()))
@@ -323,7 +323,7 @@ async fn legacy_ca_signs_serving_certificate_while_trusted() {
     let record = serde_json::to_value(&roots).expect("JSON");
     assert_eq!(record["certificate"], next.certificate, "where the earlier version reads it");
     put(&**store, CLUSTER.key, record.to_string().into_bytes()).await;
-    voter.authority.take(&**store);
+    voter.authority.reload(&**store);
     let issued = voter.authority.with_new_key(CertificateParams::default()).expect("issued");
     let [shown] = &issued.certified.cert[..] else { panic!("no chain is needed") };
     let read = |der| X509Certificate::from_der(der).expect("a certificate").1;

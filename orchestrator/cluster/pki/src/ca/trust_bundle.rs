@@ -30,7 +30,7 @@ pub struct PublishedKeys {
 
 impl PublishedKeys {
     /// The initial value, before cluster state is available.
-    pub fn at_first(authority_pem: &str) -> Self {
+    pub fn initial(authority_pem: &str) -> Self {
         Self { authority_pem: authority_pem.to_owned(), token_keys: Vec::new() }
     }
 
@@ -40,11 +40,11 @@ impl PublishedKeys {
         tokio::spawn(async move {
             let stored = key().storage_key();
             loop {
-                let view = podium_uplink::informer::first_known(&*state).await;
-                let (seen, told) = (view.revision(), Self::of(&view));
+                let view = podium_uplink::informer::wait_for_sync(&*state).await;
+                let (seen, latest) = (view.revision(), Self::of(&view));
                 drop(view);
-                if let Some(told) = told.filter(|told| *told != *sender.borrow()) {
-                    sender.send_replace(told);
+                if let Some(latest) = latest.filter(|latest| *latest != *sender.borrow()) {
+                    sender.send_replace(latest);
                 }
                 key_watch::of(&*state, &[&stored], seen).await;
             }
@@ -53,9 +53,9 @@ impl PublishedKeys {
     }
 
     /// Whether the token's signing key is no longer valid.
-    pub(crate) fn voids(&self, token: &str) -> bool {
+    pub(crate) fn is_revoked(&self, token: &str) -> bool {
         !self.token_keys.is_empty()
-            && Keys::named_by(token).is_some_and(|key| !self.token_keys.contains(&key))
+            && Keys::key_id_of(token).is_some_and(|key| !self.token_keys.contains(&key))
     }
 
     /// Returns the write that brings the ClusterTrustBundle up to date, if one is needed.

@@ -9,7 +9,7 @@ use podium_api::authentication::person::PEOPLE;
 use rcgen::{DistinguishedName, DnType};
 
 use super::node_certificate::{CertifyError, uid};
-use super::{CertificateAuthority, never};
+use super::{CertificateAuthority, no_expiry};
 
 impl ClientCertSigner for CertificateAuthority {
     fn certify_person(
@@ -22,7 +22,7 @@ impl ClientCertSigner for CertificateAuthority {
         subject.push(DnType::CommonName, name);
         subject.push(DnType::OrganizationName, PEOPLE);
         subject.push(uid(), uid_of_record);
-        let until = never().map_err(Status::internal)?;
+        let until = no_expiry().map_err(Status::internal)?;
         self.certify_client(subject, request, until).map_err(|error| match error {
             CertifyError::Large(_) | CertifyError::Request(_) | CertifyError::Algorithm => {
                 Status::bad_request(error.to_string())

@@ -54,7 +54,7 @@ impl Cluster {
         pipeline.patch(&User::admin(), &target, &patch, &options).await.expect("approved");
         let prefix = ObjectKey::prefix(&resources::CERTIFICATE_SIGNING_REQUESTS, None);
         let records = self.store.local().range(&prefix).cloned().collect();
-        assert!(self.signer.settle_all(&InformerEvent::All(records)).await);
+        assert!(self.signer.reconcile_all(&InformerEvent::All(records)).await);
         let (user, target) = (User::admin(), self.target("jane"));
         let read = pipeline.get(&user, &target, &ReadOptions::default()).await;
         read.expect("there").value()
@@ -98,7 +98,7 @@ async fn approved_csr_is_signed_by_cluster_ca() {
     let usage = certificate.key_usage().expect("readable").expect("there").value;
     assert!(usage.digital_signature() && !usage.key_encipherment());
     let left = certificate.validity().not_after.to_datetime() - OffsetDateTime::now_utc();
-    assert!(left > CLIENT_LIFE - time::Duration::HOUR && left <= CLIENT_LIFE, "{left}");
+    assert!(left > CLIENT_LIFETIME - time::Duration::HOUR && left <= CLIENT_LIFETIME, "{left}");
     // Verify the certificate as the API server does.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = authentication::client_certificate::ClientVerifier::new(

@@ -101,12 +101,12 @@ impl Voter {
         let members = watch::Sender::default().subscribe();
         let desk = NodeService::start(pipeline, members, authority.clone());
         let voter = Arc::new(Self { desk, authority, api });
-        voter.furnish().await;
+        voter.populate().await;
         voter
     }
 
     /// Creates two nodes, each with a pod and its Secret, plus one unused Secret.
-    async fn furnish(&self) {
+    async fn populate(&self) {
         for (node, key, secret) in [("n1", "AQ==", "theirs"), ("n4", "BA==", "mine")] {
             let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": node},
                 "spec": {"identityKey": key}});
@@ -138,7 +138,7 @@ impl Voter {
     }
 
     fn keeper(self: &Arc<Self>, identity: &TempDir) -> CredentialRenewer {
-        let published = watch::channel(PublishedKeys::at_first(&self.authority.pem())).1;
+        let published = watch::channel(PublishedKeys::initial(&self.authority.pem())).1;
         CredentialRenewer::new(identity.path(), "n4", published, Arc::clone(self) as _)
     }
 
@@ -414,7 +414,7 @@ async fn credential_is_renewed_when_slow_clock_jumps_past_expiry() {
     let (ahead, days) = watch::channel(-7_i32);
     let mut keeper = voter.keeper(&identity);
     keeper.now = Box::new(move || OffsetDateTime::now_utc() + DAY * *days.borrow());
-    keeper.pace.look = Duration::from_millis(1);
+    keeper.pace.check = Duration::from_millis(1);
     let (held, mut told) = watch::channel(None);
     let running = tokio::spawn(keeper.run(held));
     timeout(LIMIT, told.wait_for(Option::is_some)).await.expect("in time").expect("it runs");
@@ -465,7 +465,7 @@ async fn credential_is_reissued_after_ca_rotation() {
     let voter = Voter::start().await;
     let identity = tempfile::tempdir().expect("a folder");
     let (authority, store) = (Arc::clone(&voter.authority), voter.desk.pipeline.store().clone());
-    let (publish, published) = watch::channel(PublishedKeys::at_first(&authority.pem()));
+    let (publish, published) = watch::channel(PublishedKeys::initial(&authority.pem()));
     let keeper = || CredentialRenewer::new(identity.path(), "n4", published.clone(), voter.clone());
     let running = tokio::spawn(keeper().run(watch::Sender::new(None)));
     let is_kept = async || {
@@ -475,8 +475,8 @@ async fn credential_is_reissued_after_ca_rotation() {
     };
     timeout(LIMIT, is_kept()).await.expect("in time");
     let orders = RotationHandler { store, authority, configured: AdminKey(vec![1]) };
-    orders.carry_out(RotationRequest::Authority { overlap: None }).await.expect("another");
-    publish.send_replace(PublishedKeys::at_first(&orders.authority.pem()));
+    orders.execute(RotationRequest::Authority { overlap: None }).await.expect("another");
+    publish.send_replace(PublishedKeys::initial(&orders.authority.pem()));
     assert!(keeper().read().is_none());
     timeout(LIMIT, is_kept()).await.expect("in time");
     running.abort();

@@ -12,7 +12,7 @@ use podium_types::{GroupResource, from_value};
 use super::*;
 
 /// Sets up voter node n1, a pod on it and the pod's certificate projection.
-async fn scene(source: Value) -> (PodCertificates, PodRef, PodCertificateParams) {
+async fn fixture(source: Value) -> (PodCertificates, PodRef, PodCertificateParams) {
     let (store, clock) = (Arc::new(EphemeralStore::default()), Arc::new(SystemClock::default()));
     let pipeline = Pipeline::new(store, clock, Arc::new(SystemIds), Config::default());
     bootstrap::ensure(&pipeline, &[[10, 0, 2, 15].into()], 6443).await.expect("first objects");
@@ -40,7 +40,12 @@ fn key_of(filed: &SubmittedRequest) -> ObjectKey {
     ObjectKey::new(resources::POD_CERTIFICATE_REQUESTS, "default", &filed.name)
 }
 
-async fn say(node: &PodCertificates, filed: &SubmittedRequest, verdict: &str, mut status: Value) {
+async fn set_status(
+    node: &PodCertificates,
+    filed: &SubmittedRequest,
+    verdict: &str,
+    mut status: Value,
+) {
     status["conditions"] = json!([{
         "type": verdict, "status": "True", "reason": "Policy", "message": "as it is written",
         "lastTransitionTime": "2026-11-21T10:00:00Z",
@@ -54,9 +59,9 @@ async fn say(node: &PodCertificates, filed: &SubmittedRequest, verdict: &str, mu
 async fn every_key_type_gets_a_certificate() {
     for key_type in ["ECDSAP256", "ECDSAP384", "ED25519"] {
         let source = json!({"signerName": "a.b/c", "keyType": key_type, "keyPath": "key"});
-        let (node, pod, wish) = scene(source).await;
+        let (node, pod, wish) = fixture(source).await;
         let filed = node.request(&pod, &wish).await.expect("taken");
-        assert_eq!(node.answer(&pod, &filed.name).await.ok(), Some(SignerResponse::Pending));
+        assert_eq!(node.response(&pod, &filed.name).await.ok(), Some(SignerResponse::Pending));
         let request = node.client.get(&key_of(&filed)).await.expect("read").expect("there");
         assert_eq!(request["spec"]["maxExpirationSeconds"], 86400);
 
@@ -71,15 +76,15 @@ async fn every_key_type_gets_a_certificate() {
             "certificateChain": format!("for web\n{chain}"), "notBefore": print_time(made),
             "beginRefreshAt": print_time(made + refresh_after), "notAfter": print_time(made + life),
         });
-        say(&node, &filed, ISSUED, status).await;
-        let answer = node.answer(&pod, &filed.name).await.expect("read");
+        set_status(&node, &filed, ISSUED, status).await;
+        let answer = node.response(&pod, &filed.name).await.expect("read");
         assert_eq!(answer, SignerResponse::Issued { chain, refresh_after }, "{key_type}");
     }
 }
 
 #[tokio::test]
 async fn request_carries_pod_settings_and_denial_is_reported() {
-    let (node, pod, wish) = scene(json!({
+    let (node, pod, wish) = fixture(json!({
         "signerName": "a.b/c", "keyType": "ED25519", "keyPath": "key",
         "maxExpirationSeconds": 7200, "userAnnotations": {"a.b/name": "web"},
     }))
@@ -89,11 +94,11 @@ async fn request_carries_pod_settings_and_denial_is_reported() {
     assert_eq!(request["spec"]["maxExpirationSeconds"], 7200);
     assert_eq!(request["spec"]["unverifiedUserAnnotations"], json!({"a.b/name": "web"}));
     assert_eq!(request["metadata"]["ownerReferences"][0]["uid"], pod.uid);
-    say(&node, &filed, "Denied", json!({})).await;
+    set_status(&node, &filed, "Denied", json!({})).await;
     let (verdict, message) = ("Denied".to_owned(), "as it is written (Policy)".to_owned());
-    let answer = node.answer(&pod, &filed.name).await.expect("read");
+    let answer = node.response(&pod, &filed.name).await.expect("read");
     assert_eq!(answer, SignerResponse::Refused { verdict, message });
-    assert_eq!(node.answer(&pod, "none").await.ok(), Some(SignerResponse::Gone));
+    assert_eq!(node.response(&pod, "none").await.ok(), Some(SignerResponse::Gone));
 }
 
 #[test]

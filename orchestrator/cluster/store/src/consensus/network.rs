@@ -65,9 +65,9 @@ pub(crate) async fn call<R: AsyncRuntime>(
     transport: &dyn Transport,
     to: MemberId,
     message: Message,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Result<v1::Reply, CallError> {
-    let reply = R::timeout(patience, transport.call(to, message))
+    let reply = R::timeout(time_limit, transport.call(to, message))
         .await
         .map_err(|_| CallError::Timeout { to })??;
     match reply.decode::<v1::Reply>() {
@@ -110,9 +110,9 @@ impl Connection {
         &self,
         kind: MessageKind,
         request: &T,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<v1::Reply, CallError> {
-        self.exchange::<R>(Message::encode(kind, request), patience).await
+        self.exchange::<R>(Message::encode(kind, request), time_limit).await
     }
 
     /// Sends a message with fencing: nothing is sent once this member is superseded, and replies from a later recovery epoch never reach
@@ -120,11 +120,11 @@ impl Connection {
     async fn exchange<R: AsyncRuntime>(
         &self,
         message: Message,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<v1::Reply, CallError> {
         self.fence.check()?;
-        let reply = call::<R>(&*self.transport, self.to, message, patience).await?;
-        self.fence.hear(self.to, &reply)?;
+        let reply = call::<R>(&*self.transport, self.to, message, time_limit).await?;
+        self.fence.check_reply(self.to, &reply)?;
         Ok(reply)
     }
 
@@ -132,11 +132,11 @@ impl Connection {
         CallError::Mismatch { to: self.to }
     }
 
-    async fn ask_for_vote<R: AsyncRuntime>(
+    async fn request_vote<R: AsyncRuntime>(
         &self,
         rpc: VoteRequest<TypeConfig<R>>,
         pre: bool,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<VoteResponse<TypeConfig<R>>, CallError> {
         let request = v1::VoteRequest {
             vote: ballot(&rpc.vote),
@@ -144,7 +144,7 @@ impl Connection {
             pre,
             transfer: rpc.leadership_transfer,
         };
-        match self.call::<R, _>(MessageKind::Vote, &request, patience).await? {
+        match self.call::<R, _>(MessageKind::Vote, &request, time_limit).await? {
             v1::Reply::Vote { vote, granted, last } => {
                 let last = last.map(|last| super::log_id(last.into()));
                 Ok(VoteResponse::new(super::vote(vote), last, granted))
@@ -173,8 +173,9 @@ impl Connection {
                 offset,
                 bytes,
             };
-            let patience = self.timings.snapshot_part.saturating_mul(installing.saturating_add(1));
-            match self.call::<R, _>(MessageKind::Snapshot, &part, patience).await? {
+            let time_limit =
+                self.timings.snapshot_part.saturating_mul(installing.saturating_add(1));
+            match self.call::<R, _>(MessageKind::Snapshot, &part, time_limit).await? {
                 v1::Reply::SnapshotInstalled(vote) | v1::Reply::HigherVote(vote) => {
                     return Ok(SnapshotResponse::new(super::vote(vote)));
                 }
@@ -184,7 +185,7 @@ impl Connection {
                 }
                 v1::Reply::SnapshotCorrupt => {
                     // The local snapshot is corrupt. Rewrite it from the in-memory state before the next attempt.
-                    self.snapshots.distrust();
+                    self.snapshots.mark_corrupt();
                     let reason = "the snapshot arrived with a wrong checksum".into();
                     return Err(CallError::Failed { to: self.to, reason });
                 }
@@ -203,7 +204,7 @@ impl Connection {
     async fn read_part(&self, snapshot: &Snapshot, offset: u64) -> Result<Bytes, CallError> {
         let read = snapshot.file.read(offset, PART_BYTES).await;
         read.map_err(|error| {
-            self.snapshots.distrust();
+            self.snapshots.mark_corrupt();
             CallError::Failed {
                 to: self.to,
                 reason: format!("cannot read the local snapshot: {error}"),
@@ -226,7 +227,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
             .map(|entry| (position(&entry.log_id).into(), payload_to_v2(&entry.payload)))
             .collect::<Vec<_>>();
         // Allow extra time, so that a slow disk does not cause endless retries of a large append.
-        let patience = match entries.is_empty() {
+        let time_limit = match entries.is_empty() {
             true => option.hard_ttl(),
             false => option.hard_ttl().max(self.timings.election_max.saturating_mul(2)),
         };
@@ -237,7 +238,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
             commit: rpc.leader_commit.as_ref().map(|id| position(id).into()),
         };
         let message = Message::append(request);
-        let reply = self.exchange::<R>(message, patience).await;
+        let reply = self.exchange::<R>(message, time_limit).await;
         match reply.map_err(|error| rpc_error(&error))? {
             v1::Reply::Appended => Ok(AppendEntriesResponse::Success),
             v1::Reply::AppendedUpTo(last) => {
@@ -255,7 +256,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         rpc: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        self.ask_for_vote(rpc, false, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
+        self.request_vote(rpc, false, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
     }
 
     async fn pre_vote(
@@ -263,7 +264,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         rpc: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        self.ask_for_vote(rpc, true, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
+        self.request_vote(rpc, true, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
     }
 
     async fn full_snapshot(

@@ -53,7 +53,7 @@ impl StateMachine {
             EntryPayload::Normal(command) => self.replica.apply(at, Some(command)),
             EntryPayload::Membership(members) => {
                 let members = Arc::new(membership(members));
-                self.replica.update(|state| state.enter(at, members));
+                self.replica.update(|state| state.apply_membership(at, members));
                 Reply::Done
             }
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
 
-use super::{Disk, DiskFile, PROCESS_OPENS_NO_MORE};
+use super::{Disk, DiskFile, EMFILE};
 
 #[derive(Debug, Clone, Default)]
 struct Contents {
@@ -65,7 +65,7 @@ struct Directory {
 }
 
 impl Directory {
-    fn has_room_for(&self, more: usize) -> bool {
+    fn has_space_for(&self, more: usize) -> bool {
         let used: usize = self.files.values().map(|file| lock(file).now.len()).sum();
         self.capacity.is_none_or(|capacity| used + more <= capacity)
     }
@@ -125,7 +125,7 @@ impl MemoryDisk {
         lock(&self.folder).cuts.take().unwrap_or_default()
     }
 
-    fn note_sync(&self) {
+    fn record_sync(&self) {
         if lock(&self.folder).cuts.is_some() {
             let left = self.after_power_cut();
             lock(&self.folder).cuts.get_or_insert_default().push(left);
@@ -172,7 +172,7 @@ impl Disk for MemoryDisk {
 
     fn create(&self, name: &str) -> BoxFuture<'_, io::Result<Arc<dyn DiskFile>>> {
         if lock(&self.folder).refuses_files {
-            return now(Err(io::Error::from_raw_os_error(PROCESS_OPENS_NO_MORE)));
+            return now(Err(io::Error::from_raw_os_error(EMFILE)));
         }
         let file = Arc::<Mutex<Contents>>::default();
         lock(&self.folder).files.insert(name.to_owned(), file.clone());
@@ -197,11 +197,11 @@ impl Disk for MemoryDisk {
         now(Ok(lock(&self.folder).files.keys().cloned().collect()))
     }
 
-    fn sync_names(&self) -> BoxFuture<'_, io::Result<()>> {
+    fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>> {
         let mut folder = lock(&self.folder);
         folder.durable = folder.files.clone();
         drop(folder);
-        self.note_sync();
+        self.record_sync();
         now(Ok(()))
     }
 }
@@ -215,7 +215,7 @@ struct MemoryFile {
 impl MemoryFile {
     fn grow(&self, end: usize, write: Write) -> io::Result<()> {
         let length = lock(&self.file).now.len();
-        if end > length && !lock(&self.disk.folder).has_room_for(end - length) {
+        if end > length && !lock(&self.disk.folder).has_space_for(end - length) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         lock(&self.file).write(write);
@@ -261,7 +261,7 @@ impl DiskFile for MemoryFile {
         let mut folder = lock(&self.disk.folder);
         folder.syncs = folder.syncs.saturating_add(1);
         drop(folder);
-        self.disk.note_sync();
+        self.disk.record_sync();
         now(Ok(()))
     }
 }

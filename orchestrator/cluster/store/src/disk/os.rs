@@ -60,7 +60,7 @@ impl IoThread {
 /// A store directory on the file system.
 #[derive(Debug)]
 pub struct OsDisk {
-    folder: Arc<Path>,
+    directory: Arc<Path>,
     /// The open directory, so that syncing it works during descriptor exhaustion.
     names: Arc<File>,
     log: IoThread,
@@ -69,17 +69,17 @@ pub struct OsDisk {
 
 impl OsDisk {
     /// Opens the directory, durably creating it if needed.
-    pub fn open(folder: impl Into<PathBuf>) -> io::Result<Self> {
-        let (folder, names) = make(folder.into())?;
+    pub fn open(directory: impl Into<PathBuf>) -> io::Result<Self> {
+        let (directory, names) = open_or_create(directory.into())?;
         let log = IoThread::start("store-log")?;
         let snapshots = IoThread::start("store-snapshot")?;
-        Ok(Self { folder, names, log, snapshots })
+        Ok(Self { directory, names, log, snapshots })
     }
 
     /// Opens another directory like [`OsDisk::open`], sharing the I/O threads.
-    pub fn beside(&self, folder: impl Into<PathBuf>) -> io::Result<Self> {
-        let (folder, names) = make(folder.into())?;
-        Ok(Self { folder, names, log: self.log.clone(), snapshots: self.snapshots.clone() })
+    pub fn open_sibling(&self, directory: impl Into<PathBuf>) -> io::Result<Self> {
+        let (directory, names) = open_or_create(directory.into())?;
+        Ok(Self { directory, names, log: self.log.clone(), snapshots: self.snapshots.clone() })
     }
 
     /// Sets a callback for the latency of log and vote syncs.
@@ -95,15 +95,15 @@ impl OsDisk {
 }
 
 /// Opens a directory, durably creating it if needed.
-fn make(folder: PathBuf) -> io::Result<(Arc<Path>, Arc<File>)> {
-    if !folder.is_dir() {
-        fs::create_dir_all(&folder)?;
-        if let Some(parent) = folder.parent() {
+fn open_or_create(directory: PathBuf) -> io::Result<(Arc<Path>, Arc<File>)> {
+    if !directory.is_dir() {
+        fs::create_dir_all(&directory)?;
+        if let Some(parent) = directory.parent() {
             File::open(parent)?.sync_all()?;
         }
     }
-    let names = File::open(&folder)?;
-    Ok((folder.into(), Arc::new(names)))
+    let names = File::open(&directory)?;
+    Ok((directory.into(), Arc::new(names)))
 }
 
 /// Wraps a sync error so that it is never classified as transient.
@@ -119,7 +119,7 @@ fn sync_data(file: &File, timer: fn(Duration)) -> io::Result<()> {
 impl Disk for OsDisk {
     fn open(&self, name: &str) -> BoxFuture<'_, io::Result<Option<Arc<dyn DiskFile>>>> {
         let lane = self.lane(name).clone();
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let open = move || match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -130,7 +130,7 @@ impl Disk for OsDisk {
 
     fn create(&self, name: &str) -> BoxFuture<'_, io::Result<Arc<dyn DiskFile>>> {
         let lane = self.lane(name).clone();
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         let create = move || {
             // Unlink instead of truncating, so that readers of the old file are unaffected.
             match fs::remove_file(&path) {
@@ -143,12 +143,12 @@ impl Disk for OsDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> BoxFuture<'_, io::Result<()>> {
-        let (from, to, lane) = (self.folder.join(from), self.folder.join(to), self.lane(to));
+        let (from, to, lane) = (self.directory.join(from), self.directory.join(to), self.lane(to));
         lane.run(move || fs::rename(from, to))
     }
 
     fn remove(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
-        let path = self.folder.join(name);
+        let path = self.directory.join(name);
         self.lane(name).run(move || match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
@@ -156,10 +156,10 @@ impl Disk for OsDisk {
     }
 
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
-        let folder = self.folder.clone();
+        let directory = self.directory.clone();
         self.log.run(move || {
             let mut names = Vec::new();
-            for entry in fs::read_dir(folder)? {
+            for entry in fs::read_dir(directory)? {
                 names.extend(entry?.file_name().into_string());
             }
             names.sort();
@@ -167,7 +167,7 @@ impl Disk for OsDisk {
         })
     }
 
-    fn sync_names(&self) -> BoxFuture<'_, io::Result<()>> {
+    fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>> {
         let names = self.names.clone();
         self.log.run(move || synced(names.sync_all()))
     }
@@ -264,8 +264,8 @@ mod tests {
 
     #[test]
     fn removed_file_stays_readable_while_open() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = OsDisk::open(folder.path().join("raft")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let disk = OsDisk::open(directory.path().join("raft")).unwrap();
         block_on(async {
             let old = disk.create("log-1").await.unwrap();
             old.write_synced(0, Bytes::from_static(b"old")).await.unwrap();
@@ -273,7 +273,7 @@ mod tests {
             new.write(0, Bytes::from_static(b"new")).await.unwrap();
             assert_eq!(old.read(0, 10).await.unwrap(), "old");
             disk.rename("log-1", "log-2").await.unwrap();
-            disk.sync_names().await.unwrap();
+            disk.sync_directory().await.unwrap();
             assert_eq!(disk.list().await.unwrap(), ["log-2"]);
             let opened = disk.open("log-2").await.unwrap().unwrap();
             assert_eq!(opened.read(1, 10).await.unwrap(), "ew");
@@ -285,8 +285,8 @@ mod tests {
 
     #[test]
     fn reserve_zero_fills_and_never_shrinks() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = OsDisk::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let disk = OsDisk::open(directory.path()).unwrap();
         block_on(async {
             let file = disk.create("log-1").await.unwrap();
             file.write(0, Bytes::from_static(b"abc")).await.unwrap();

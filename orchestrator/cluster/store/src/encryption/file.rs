@@ -21,8 +21,8 @@ use crate::format::{self, Frame, v3};
 /// Space reserved for the header frame.
 const HEAD_BYTES: u64 = 64;
 /// Block size. It is small so that the first block, which holds the membership, survives corruption elsewhere.
-const PIECE_BYTES: u64 = 4096;
-const WRITTEN_BYTES: u64 = PIECE_BYTES + OVERHEAD_BYTES as u64;
+const BLOCK_BYTES: u64 = 4096;
+const WRITTEN_BYTES: u64 = BLOCK_BYTES + OVERHEAD_BYTES as u64;
 
 /// A plaintext view of a file, and its key number if it is encrypted.
 pub(crate) type OpenedFile = (Arc<dyn DiskFile>, Option<u64>);
@@ -67,41 +67,41 @@ impl EncryptedFile {
         (Arc::new(Self { file, key, id: head.id, end }), Some(head.key))
     }
 
-    fn place(&self, piece: u64) -> Vec<u8> {
+    fn associated_data(&self, piece: u64) -> Vec<u8> {
         [&self.id[..], &piece.to_le_bytes()].concat()
     }
 
     async fn append(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut end = self.end.lock().await;
         let (first, begun) = &*end;
-        if offset != first.saturating_mul(PIECE_BYTES).saturating_add(begun.len() as u64) {
+        if offset != first.saturating_mul(BLOCK_BYTES).saturating_add(begun.len() as u64) {
             return Err(only_appended());
         }
         let (first, clear) = (*first, [begun, bytes].concat());
-        let pieces = clear.len().div_ceil(PIECE_BYTES as usize);
+        let pieces = clear.len().div_ceil(BLOCK_BYTES as usize);
         let mut out = Vec::with_capacity(pieces * WRITTEN_BYTES as usize);
-        for (number, piece) in (first..).zip(clear.chunks(PIECE_BYTES as usize)) {
-            self.key.encrypt(&self.place(number), piece, &mut out);
+        for (number, piece) in (first..).zip(clear.chunks(BLOCK_BYTES as usize)) {
+            self.key.encrypt(&self.associated_data(number), piece, &mut out);
         }
         self.file
             .write(HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES)), out.into())
             .await?;
-        let full = clear.len() as u64 / PIECE_BYTES;
+        let full = clear.len() as u64 / BLOCK_BYTES;
         *end = (
             first.saturating_add(full),
-            clear[full.saturating_mul(PIECE_BYTES) as usize..].to_vec(),
+            clear[full.saturating_mul(BLOCK_BYTES) as usize..].to_vec(),
         );
         Ok(())
     }
 
     async fn read_clear(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        let (first, skipped) = (offset / PIECE_BYTES, (offset % PIECE_BYTES) as usize);
-        let pieces = (skipped + length).div_ceil(PIECE_BYTES as usize);
+        let (first, skipped) = (offset / BLOCK_BYTES, (offset % BLOCK_BYTES) as usize);
+        let pieces = (skipped + length).div_ceil(BLOCK_BYTES as usize);
         let at = HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES));
         let mut written = Vec::from(self.file.read(at, pieces * WRITTEN_BYTES as usize).await?);
         let mut clear = Vec::with_capacity(written.len());
         for (number, piece) in (first..).zip(written.chunks_mut(WRITTEN_BYTES as usize)) {
-            let Some(piece) = self.key.decrypt(&self.place(number), piece) else { break };
+            let Some(piece) = self.key.decrypt(&self.associated_data(number), piece) else { break };
             clear.extend_from_slice(piece);
         }
         clear.truncate(skipped + length);

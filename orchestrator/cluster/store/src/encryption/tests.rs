@@ -37,7 +37,7 @@ fn previous_key_is_kept_until_erased_without_trace() {
     let again = keys(&disk);
     assert_eq!(again.status(), Some(KeyStatus { number: 7, made_seconds: 100, alone: false }));
     assert!(again.numbered(1).is_some() && has(&disk, former));
-    block_on(again.forget_former()).unwrap();
+    block_on(again.erase_previous()).unwrap();
     let disk = disk.after_power_cut();
     assert!(!has(&disk, former) && has(&disk, secret(&again)));
     assert!(keys(&disk).status().unwrap().alone);

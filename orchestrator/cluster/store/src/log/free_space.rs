@@ -29,15 +29,15 @@ impl SpaceMonitor {
     pub(crate) async fn until_full(&self) {
         loop {
             // Register before checking, so that no notification is missed.
-            let told = self.take_place();
+            let notified = self.register();
             if self.is_full() {
                 return;
             }
-            let _ = told.await;
+            let _ = notified.await;
         }
     }
 
-    fn take_place(&self) -> oneshot::Receiver<()> {
+    fn register(&self) -> oneshot::Receiver<()> {
         let mut waiting = self.waiting();
         // Prune only before the vector grows, which amortizes to two checks per write.
         if waiting.len() == waiting.capacity() {

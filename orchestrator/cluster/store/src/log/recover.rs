@@ -83,7 +83,7 @@ pub(crate) async fn recover(
     let names = disk.list().await.map_err(|error| StoreError::disk("listing the log", error))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
     let mut reader =
-        Reader { keys, member, bugs, recovered: RecoveredLog::default(), adrift: false };
+        Reader { keys, member, bugs, recovered: RecoveredLog::default(), unanchored: false };
     for (number, sequence) in sequences.iter().enumerate() {
         let later = &sequences[number + 1..];
         let gap = reader
@@ -106,7 +106,7 @@ pub(crate) async fn recover(
         }
         if bad && reader.recovered.damage.is_none() {
             tracing::info!(sequence, offset, "truncating a torn write in the log");
-            reader.cut_torn(disk, &file, *sequence, &bytes, offset, later).await?;
+            reader.truncate_torn(disk, &file, *sequence, &bytes, offset, later).await?;
         } else {
             reader.keep_at(*sequence, file, offset, bytes.len());
         }
@@ -171,7 +171,7 @@ struct Reader<'a> {
     recovered: RecoveredLog,
     /// Set when a truncation reaches into a deleted segment, so only the index of the preceding entry is known. A snapshot covers that
     /// segment, so the next position read is used instead.
-    adrift: bool,
+    unanchored: bool,
 }
 
 impl Reader<'_> {
@@ -220,7 +220,7 @@ impl Reader<'_> {
             }
             let previous = segment.previous.map(Position::from);
             let follows = previous.map_or(0, |it| it.index.saturating_add(1)) == self.next_index();
-            let anchors = std::mem::take(&mut self.adrift) && follows;
+            let anchors = std::mem::take(&mut self.unanchored) && follows;
             if first && (self.recovered.segments.is_empty() || anchors) {
                 self.recovered.memory.previous = previous;
             }
@@ -249,13 +249,13 @@ impl Reader<'_> {
             memory.truncate(from);
             if let Some(gone) = memory.previous.filter(|previous| previous.index >= from) {
                 memory.previous = from.checked_sub(1).map(|index| Position { index, ..gone });
-                self.adrift = true;
+                self.unanchored = true;
             }
         } else if frame.is::<v1::Reset>() {
             let reset: v1::Reset = decode(frame)?;
             memory.truncate(0);
             memory.previous = Some(reset.to.into());
-            self.adrift = false;
+            self.unanchored = false;
         } else if frame.is::<v1::Committed>() {
             let committed: v1::Committed = decode(frame)?;
             memory.committed = memory.committed.max(Some(committed.position.into()));
@@ -277,7 +277,7 @@ impl Reader<'_> {
         if position.index != next {
             return false;
         }
-        match std::mem::take(&mut self.adrift) {
+        match std::mem::take(&mut self.unanchored) {
             true => memory.previous = Some(position),
             false => memory.push(entry),
         }
@@ -298,7 +298,7 @@ impl Reader<'_> {
     }
 
     /// Zeroes the remains of a torn write, so that they cannot later be mistaken for records, and removes unwritten segments.
-    async fn cut_torn(
+    async fn truncate_torn(
         &mut self,
         disk: &dyn Disk,
         file: &Arc<dyn DiskFile>,
@@ -313,20 +313,20 @@ impl Reader<'_> {
         }
         if offset == 0 {
             disk.remove(&segment_name(sequence)).await.map_err(failed)?;
-            return disk.sync_names().await.map_err(failed);
+            return disk.sync_directory().await.map_err(failed);
         }
         if self.bugs.has(Bug::TornTailKept) {
             let end = bytes.iter().rposition(|byte| *byte != 0).map_or(offset, |last| last + 1);
             self.keep_at(sequence, file.clone(), end, bytes.len());
             return Ok(());
         }
-        blank(file, offset, bytes.len()).await.map_err(failed)?;
+        zero_fill(file, offset, bytes.len()).await.map_err(failed)?;
         self.keep_at(sequence, file.clone(), offset, bytes.len());
-        disk.sync_names().await.map_err(failed)
+        disk.sync_directory().await.map_err(failed)
     }
 }
 
-async fn blank(file: &Arc<dyn DiskFile>, from: usize, to: usize) -> io::Result<()> {
+async fn zero_fill(file: &Arc<dyn DiskFile>, from: usize, to: usize) -> io::Result<()> {
     file.write_synced(from as u64, Bytes::from(vec![0; to - from])).await
 }
 
@@ -351,14 +351,14 @@ pub(crate) async fn mark(disk: &dyn Disk, from: u64) -> Result<(), StoreError> {
     let file = disk.create(MARK).await.map_err(failed)?;
     let bytes = Bytes::from(format::to_vec(&v1::Damage { from }));
     file.write_synced(0, bytes).await.map_err(failed)?;
-    disk.sync_names().await.map_err(failed)
+    disk.sync_directory().await.map_err(failed)
 }
 
 /// Removes the corruption marker after repair.
 pub(crate) async fn unmark(disk: &dyn Disk) -> Result<(), StoreError> {
     let failed = |error| StoreError::disk("removing the corruption marker", error);
     disk.remove(MARK).await.map_err(failed)?;
-    disk.sync_names().await.map_err(failed)
+    disk.sync_directory().await.map_err(failed)
 }
 
 /// Truncates the log at the first corrupt record. The marker must already be written.
@@ -373,9 +373,11 @@ pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(),
         }
     }
     if let Some(tail) = recovered.tail.as_ref().filter(|tail| tail.sequence == damage.segment) {
-        blank(&tail.file, tail.offset as usize, tail.reserved as usize).await.map_err(failed)?;
+        zero_fill(&tail.file, tail.offset as usize, tail.reserved as usize)
+            .await
+            .map_err(failed)?;
     }
-    disk.sync_names().await.map_err(failed)
+    disk.sync_directory().await.map_err(failed)
 }
 
 /// Removes the whole log, because the snapshot that it extends is lost.
@@ -385,5 +387,5 @@ pub(crate) async fn discard(disk: &dyn Disk) -> Result<(), StoreError> {
     for name in names.iter().rev().filter(|name| sequence_of(name).is_some()) {
         disk.remove(name).await.map_err(failed)?;
     }
-    disk.sync_names().await.map_err(failed)
+    disk.sync_directory().await.map_err(failed)
 }

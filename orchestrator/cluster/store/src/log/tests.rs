@@ -355,12 +355,12 @@ async fn full_disk_is_reported_and_retried_without_loss() {
     append(&mut log, entries(1, 0..3)).await;
     disk.set_capacity(Some(8192 + SEGMENT_BYTES as usize));
     let waiting = begin(&mut log, entries(1, 3..40)).await;
-    log.shared.room.until_full().await;
+    log.shared.space.until_full().await;
     let survivors = recovered(&disk.after_power_cut()).await.unwrap();
     assert!(positions(&survivors).starts_with(&term_one(3)) && survivors.damage.is_none());
     disk.set_capacity(None);
     waiting.await.unwrap().unwrap();
-    assert!(!log.shared.room.is_full());
+    assert!(!log.shared.space.is_full());
     assert_eq!(positions(&recovered(&disk.after_power_cut()).await.unwrap()), term_one(40));
 }
 
@@ -371,12 +371,12 @@ async fn descriptor_exhaustion_is_retried_without_loss() {
     append(&mut log, entries(1, 0..3)).await;
     disk.refuse_files(true);
     let waiting = begin(&mut log, entries(1, 3..40)).await;
-    log.shared.room.until_full().await;
+    log.shared.space.until_full().await;
     let survivors = recovered(&disk.after_power_cut()).await.unwrap();
     assert!(positions(&survivors).starts_with(&term_one(3)) && survivors.damage.is_none());
     disk.refuse_files(false);
     waiting.await.unwrap().unwrap();
-    assert!(!log.shared.room.is_full());
+    assert!(!log.shared.space.is_full());
     assert_eq!(positions(&recovered(&disk.after_power_cut()).await.unwrap()), term_one(40));
 }
 
@@ -388,7 +388,7 @@ async fn failed_sync_is_fatal() {
     disk.break_down();
     begin(&mut log, entries(1, 3..4)).await.await.unwrap().unwrap_err();
     begin(&mut log, entries(1, 4..5)).await.await.unwrap().unwrap_err();
-    assert!(!log.shared.room.is_full());
+    assert!(!log.shared.space.is_full());
     assert_eq!(positions(&recovered(&disk.after_power_cut()).await.unwrap()), term_one(3));
 }
 
@@ -403,7 +403,7 @@ async fn purge_frees_space_on_full_disk() {
         disk.list().await.unwrap().iter().map(|name| disk.contents(name).unwrap().len()).sum();
     disk.set_capacity(Some(used));
     let waiting = begin(&mut log, entries(1, 60..90)).await;
-    log.shared.room.until_full().await;
+    log.shared.space.until_full().await;
     log.purge(log_id(Position { term: 1, index: 50 })).await.unwrap();
     waiting.await.unwrap().unwrap();
     let recovered = recovered(&disk.after_power_cut()).await.unwrap();
@@ -427,7 +427,7 @@ async fn unwritten_segment_leaves_no_gap() {
     let blank = disk.create("log-0000000000000002").await.unwrap();
     blank.reserve(SEGMENT_BYTES).await.unwrap();
     blank.sync().await.unwrap();
-    disk.sync_names().await.unwrap();
+    disk.sync_directory().await.unwrap();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 6..40)).await;
     log.close().await;

@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::format::{self, v1};
 use crate::member::MemberId;
 use crate::planted_bugs::{Bug, Bugs};
-use crate::two_slot_file::{self, PLACE_BYTES};
+use crate::two_slot_file::{self, SLOT_BYTES};
 
 const NAME: &str = "vote";
 
@@ -63,7 +63,7 @@ impl VoteFile {
         let bytes = Bytes::from(bytes);
         if self.bugs.has(Bug::VoteNotSynced) {
             self.file.write(0, bytes.clone()).await?;
-            return self.file.write(PLACE_BYTES, bytes).await;
+            return self.file.write(SLOT_BYTES, bytes).await;
         }
         two_slot_file::save(&*self.file, bytes).await
     }

@@ -31,7 +31,7 @@ use crate::state::Position;
 /// Approximate batch size, which bounds the write buffer.
 const BATCH_BYTES: u64 = 1024 * 1024;
 /// Retry interval while the disk is full.
-const FULL_PAUSE: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY: Duration = Duration::from_millis(500);
 
 pub(crate) struct Writer<R: AsyncRuntime> {
     disk: Arc<dyn Disk>,
@@ -90,7 +90,7 @@ impl<R: AsyncRuntime> Writer<R> {
     /// Runs until it is closed or all job senders are dropped.
     pub(crate) async fn run(mut self) {
         loop {
-            let (jobs, close) = self.take().await;
+            let (jobs, close) = self.next_batch().await;
             if jobs.is_empty() && close.is_none() {
                 return;
             }
@@ -108,15 +108,15 @@ impl<R: AsyncRuntime> Writer<R> {
             if let Err(error) = result {
                 tracing::error!(%error, "the log can no longer be written");
                 drop(syncs);
-                return self.refuse(&error).await;
+                return self.fail_all(&error).await;
             }
             for done in syncs {
                 // The caller may have stopped waiting.
                 let _ = done.send(());
             }
-            self.note_committed().await;
+            self.write_commit_marker().await;
             if let Some(done) = close {
-                self.sync_note().await;
+                self.sync_commit_marker().await;
                 // The caller may have stopped waiting.
                 let _ = done.send(());
                 return;
@@ -125,7 +125,7 @@ impl<R: AsyncRuntime> Writer<R> {
     }
 
     /// Waits for jobs and returns a batch, ending at the size limit or a close request.
-    async fn take(&mut self) -> (Vec<Job<R>>, Option<oneshot::Sender<()>>) {
+    async fn next_batch(&mut self) -> (Vec<Job<R>>, Option<oneshot::Sender<()>>) {
         let mut jobs = Vec::new();
         let mut bytes = 0_u64;
         while bytes < BATCH_BYTES {
@@ -147,8 +147,8 @@ impl<R: AsyncRuntime> Writer<R> {
     }
 
     /// Fails all further jobs with this error.
-    async fn refuse(mut self, error: &io::Error) {
-        while let (jobs, None) = self.take().await {
+    async fn fail_all(mut self, error: &io::Error) {
+        while let (jobs, None) = self.next_batch().await {
             if jobs.is_empty() {
                 return;
             }
@@ -277,10 +277,10 @@ impl<R: AsyncRuntime> Writer<R> {
                 Ok(tail) => {
                     self.synced = tail.offset;
                     self.tail = Some(tail);
-                    self.shared.room.set_full(false);
+                    self.shared.space.set_full(false);
                     return Ok(());
                 }
-                Err(error) if passes(&error) => self.wait_for_room(&error).await?,
+                Err(error) if passes(&error) => self.wait_for_space(&error).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -296,7 +296,7 @@ impl<R: AsyncRuntime> Writer<R> {
         let file = self.disk.create(&segment_name(sequence)).await?;
         file.reserve(reserved).await?;
         file.write_synced(0, Bytes::from(head)).await?;
-        self.disk.sync_names().await?;
+        self.disk.sync_directory().await?;
         Ok(Tail { file, sequence, offset, reserved })
     }
 
@@ -315,11 +315,11 @@ impl<R: AsyncRuntime> Writer<R> {
             };
             match written {
                 Ok(()) => break,
-                Err(error) if passes(&error) => self.wait_for_room(&error).await?,
+                Err(error) if passes(&error) => self.wait_for_space(&error).await?,
                 Err(error) => return Err(error),
             }
         }
-        self.shared.room.set_full(false);
+        self.shared.space.set_full(false);
         if let Some(tail) = &mut self.tail {
             tail.offset = offset.saturating_add(length);
         }
@@ -332,7 +332,7 @@ impl<R: AsyncRuntime> Writer<R> {
 
     /// Appends a commit marker without syncing. It is optional: it lets a restart apply the log immediately, and proves that earlier
     /// records were durable.
-    async fn note_committed(&mut self) {
+    async fn write_commit_marker(&mut self) {
         if let Some(job) = self.queue.next().now_or_never().flatten() {
             // The next write will include the marker.
             self.backlog.push_back(job);
@@ -354,7 +354,7 @@ impl<R: AsyncRuntime> Writer<R> {
     }
 
     /// Syncs the commit marker, so that it survives a clean shutdown.
-    async fn sync_note(&mut self) {
+    async fn sync_commit_marker(&mut self) {
         let Some(tail) = self.tail.as_ref().filter(|tail| tail.offset > self.synced) else {
             return;
         };
@@ -372,18 +372,18 @@ impl<R: AsyncRuntime> Writer<R> {
         {
             let Some(segment) = self.segments.pop_front() else { break };
             self.disk.remove(&segment_name(segment.sequence)).await?;
-            self.disk.sync_names().await?;
+            self.disk.sync_directory().await?;
         }
         Ok(())
     }
 
     /// Reports the disk as full and sleeps. Purges run meanwhile, because they may free space; other jobs keep their order.
-    async fn wait_for_room(&mut self, error: &io::Error) -> io::Result<()> {
-        if !self.shared.room.is_full() {
+    async fn wait_for_space(&mut self, error: &io::Error) -> io::Result<()> {
+        if !self.shared.space.is_full() {
             tracing::warn!(%error, "the log cannot grow; retrying");
         }
-        self.shared.room.set_full(true);
-        R::sleep(FULL_PAUSE).await;
+        self.shared.space.set_full(true);
+        R::sleep(DISK_FULL_RETRY).await;
         while let Some(next) = self.queue.next().now_or_never() {
             match next {
                 Some(Job::Purge { upto }) => self.purge(upto).await?,

@@ -145,9 +145,9 @@ fn corrupt_snapshot_is_rewritten_from_memory() {
     let written = state(20, 5);
     block_on(snapshots.write(&written)).unwrap();
     disk.set_contents("snapshot", vec![1, 2, 3]);
-    snapshots.distrust();
+    snapshots.mark_corrupt();
     block_on(snapshots.write(&written)).unwrap();
-    assert!(!snapshots.is_distrusted());
+    assert!(!snapshots.is_corrupt());
     assert_same(&written, &open(&disk.after_power_cut()).unwrap().1.unwrap());
 }
 
@@ -164,7 +164,7 @@ fn snapshot_received_in_rotation_is_rekeyed_and_shares_records() {
         let file = snapshots.begin_incoming().await.unwrap();
         file.0.write(0, sent.contents("snapshot").unwrap().into()).await.unwrap();
         snapshots.keys.add(0, 0, false).await.unwrap();
-        snapshots.keys.forget_former().await.unwrap();
+        snapshots.keys.erase_previous().await.unwrap();
         let arrived = snapshots.finish_incoming(file).await.unwrap();
         snapshots.install(arrived, &state.view).await.unwrap()
     });

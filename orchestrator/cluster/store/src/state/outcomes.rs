@@ -59,7 +59,7 @@ pub(crate) struct Outcomes {
 }
 
 impl Outcomes {
-    pub(crate) fn recall(&self, id: TransactionId, basis: u64) -> OutcomeLookup {
+    pub(crate) fn lookup(&self, id: TransactionId, basis: u64) -> OutcomeLookup {
         match self.by_id.get(&id) {
             Some(kept) => OutcomeLookup::Outcome(kept.outcome()),
             None if basis < self.forgotten => OutcomeLookup::Forgotten,
@@ -83,11 +83,11 @@ impl Outcomes {
         self.by_id.insert(id, kept);
         self.order.push_back((index, id));
         while self.order.len() > CAPACITY || self.refused_bytes > REFUSED_BYTES {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         let Some((index, id)) = self.order.pop_front() else { return };
         self.forgotten = self.forgotten.max(index);
         if let Some(kept) = self.by_id.remove(&id) {
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn cached_id_returns_its_first_outcome() {
         let outcomes = filled(3);
-        let OutcomeLookup::Outcome(outcome) = outcomes.recall(TransactionId(2), 0) else {
+        let OutcomeLookup::Outcome(outcome) = outcomes.lookup(TransactionId(2), 0) else {
             panic!("the outcome is kept");
         };
         assert_eq!(outcome, Outcome::Committed { revision: Revision(2) });
@@ -138,10 +138,10 @@ mod tests {
     fn evicted_id_is_rejected_and_new_id_is_accepted() {
         let last = CAPACITY as u64 + 10;
         let outcomes = filled(last);
-        assert!(matches!(outcomes.recall(TransactionId(3), 2), OutcomeLookup::Forgotten));
-        assert!(matches!(outcomes.recall(TransactionId(10), 9), OutcomeLookup::Forgotten));
-        assert!(matches!(outcomes.recall(TransactionId(11), 0), OutcomeLookup::Outcome(_)));
-        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), 10), OutcomeLookup::New));
-        assert!(matches!(outcomes.recall(TransactionId(u128::MAX), last), OutcomeLookup::New));
+        assert!(matches!(outcomes.lookup(TransactionId(3), 2), OutcomeLookup::Forgotten));
+        assert!(matches!(outcomes.lookup(TransactionId(10), 9), OutcomeLookup::Forgotten));
+        assert!(matches!(outcomes.lookup(TransactionId(11), 0), OutcomeLookup::Outcome(_)));
+        assert!(matches!(outcomes.lookup(TransactionId(u128::MAX), 10), OutcomeLookup::New));
+        assert!(matches!(outcomes.lookup(TransactionId(u128::MAX), last), OutcomeLookup::New));
     }
 }

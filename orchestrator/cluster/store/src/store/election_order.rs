@@ -20,7 +20,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use super::Core;
 
 /// Runs for as long as the member does.
-pub(super) async fn stand_in_turn<R: AsyncRuntime>(core: Weak<Core<R>>) {
+pub(super) async fn campaign_in_order<R: AsyncRuntime>(core: Weak<Core<R>>) {
     let turn = || Some(core.upgrade()?.turn());
     while let Some(at) = turn() {
         R::sleep_until(at).await;
@@ -28,15 +28,15 @@ pub(super) async fn stand_in_turn<R: AsyncRuntime>(core: Weak<Core<R>>) {
             return;
         };
         if core.turn() <= at {
-            core.stand().await;
+            core.campaign().await;
         }
     }
 }
 
 impl<R: AsyncRuntime> Core<R> {
     /// Records contact with the leader.
-    pub(super) fn hear_leader(&self) {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = R::Instant::now();
+    pub(super) fn record_leader_contact(&self) {
+        *self.last_contact.lock().unwrap_or_else(PoisonError::into_inner) = R::Instant::now();
     }
 
     /// Returns when this member may campaign if the leader stays silent.
@@ -53,15 +53,15 @@ impl<R: AsyncRuntime> Core<R> {
             .filter(|id| Some(*id) != metrics.current_leader)
             .count();
         // One slot is long enough for a candidate to win or lose.
-        let (timings, turns) = (&self.config.timings, before as u32 + 1);
-        let heard = *self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        heard + timings.election_max + timings.heartbeat / 2 * turns
+        let (timings, slots) = (&self.config.timings, before as u32 + 1);
+        let heard = *self.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        heard + timings.election_max + timings.heartbeat / 2 * slots
     }
 
     /// Campaigns once per leader timeout. If no leader is known, an election is already running and is left to openraft.
-    async fn stand(&self) {
-        self.hear_leader();
-        let may_lead = !self.is_damaged() && !self.fence.is_asking();
+    async fn campaign(&self) {
+        self.record_leader_contact();
+        let may_lead = !self.is_damaged() && !self.fence.is_probing();
         let follows = self.leader().is_some_and(|leader| leader != self.member());
         if may_lead
             && follows

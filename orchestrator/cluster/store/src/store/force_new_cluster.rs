@@ -16,7 +16,7 @@ use openraft::{AsyncRuntime, EntryPayload};
 use super::Core;
 use crate::consensus::{Entry, LeaderId, Vote, log_id, raft_membership};
 use crate::disk::Disk;
-use crate::epoch_fence::founding_term;
+use crate::epoch_fence::recovery_term;
 use crate::error::StoreError;
 use crate::format::{self, Frame, v1};
 use crate::log::{Log, recover};
@@ -28,8 +28,8 @@ const NEW: &str = "founding-new";
 
 impl<R: AsyncRuntime> Core<R> {
     /// Stops the member and writes the recovery marker.
-    pub(super) async fn order_founding(&self) -> Result<(), StoreError> {
-        self.serves()?;
+    pub(super) async fn request_recovery(&self) -> Result<(), StoreError> {
+        self.check_serving()?;
         let me = self.member();
         if !self.status().membership.is_voter(me) {
             return Err(StoreError::Membership { reason: "this member is not a voter".into() });
@@ -37,24 +37,24 @@ impl<R: AsyncRuntime> Core<R> {
         // Stop first, because any further vote or acknowledgement would be a promise to the old cluster.
         self.shut_down().await;
         let last = self.log.shared.memory().last().map_or(0, |last| last.term);
-        let term = founding_term(last.max(self.ballot().term), me);
-        let written = write_order(&*self.disk, me, term).await;
+        let term = recovery_term(last.max(self.ballot().term), me);
+        let written = write_marker(&*self.disk, me, term).await;
         written.map_err(|error| StoreError::disk("writing the quorum recovery marker", error))
     }
 }
 
 /// The marker holds the vote that starts the new epoch.
-async fn write_order(disk: &dyn Disk, member: MemberId, term: u64) -> io::Result<()> {
+async fn write_marker(disk: &dyn Disk, member: MemberId, term: u64) -> io::Result<()> {
     let (member, voted_for) = (member.0, member.0);
     let vote = v1::Vote { member, sequence: 0, term, voted_for, committed: false };
     let file = disk.create(NEW).await?;
     file.write_synced(0, format::to_vec(&vote).into()).await?;
     disk.rename(NEW, ORDER).await?;
-    disk.sync_names().await
+    disk.sync_directory().await
 }
 
 /// Returns the term in the recovery marker, if there is one.
-pub(super) async fn ordered(disk: &dyn Disk) -> Result<Option<u64>, StoreError> {
+pub(super) async fn requested_term(disk: &dyn Disk) -> Result<Option<u64>, StoreError> {
     let failed = |error| StoreError::disk("reading the quorum recovery marker", error);
     let Some(file) = disk.open(ORDER).await.map_err(failed)? else { return Ok(None) };
     let length = file.length().await.map_err(failed)?;
@@ -75,7 +75,7 @@ pub(super) struct SurvivingState<'a, R: AsyncRuntime> {
 }
 
 /// Runs or resumes the recovery and returns the new membership.
-pub(super) async fn found<R: AsyncRuntime>(
+pub(super) async fn force_new_cluster<R: AsyncRuntime>(
     remains: SurvivingState<'_, R>,
     me: MemberId,
     term: u64,
@@ -110,6 +110,6 @@ pub(super) async fn found<R: AsyncRuntime>(
     // No peer remains that could restore lost entries.
     recover::unmark(disk).await?;
     disk.remove(ORDER).await.map_err(failed)?;
-    disk.sync_names().await.map_err(failed)?;
+    disk.sync_directory().await.map_err(failed)?;
     Ok(alone)
 }

@@ -80,6 +80,6 @@ impl<R: AsyncRuntime> Core<R> {
             StoreError::disk("removing files encrypted with the previous key", error)
         };
         removed.map_err(|_| StoreError::Timeout)?.map_err(failed)?;
-        self.keys.forget_former().await.map_err(failed)
+        self.keys.erase_previous().await.map_err(failed)
     }
 }

@@ -29,14 +29,14 @@ pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, interval: std
             tracing::error!(%fatal, "Raft has stopped");
             return core.replica.close(&fatal.to_string());
         }
-        core.look_after(&mut marks).await;
+        core.maintain_once(&mut marks).await;
     }
 }
 
 /// State carried between maintenance rounds.
 struct MaintenanceState<R: AsyncRuntime> {
     /// Samples of the current revision, timed by the local clock.
-    passed: std::collections::VecDeque<(R::Instant, Revision)>,
+    samples: std::collections::VecDeque<(R::Instant, Revision)>,
     announced: bool,
     /// The last purge index requested from openraft. Requesting a lower one would undo it.
     purged: u64,
@@ -45,13 +45,13 @@ struct MaintenanceState<R: AsyncRuntime> {
 
 impl<R: AsyncRuntime> MaintenanceState<R> {
     fn new() -> Self {
-        let passed = std::collections::VecDeque::new();
-        Self { passed, announced: false, purged: 0, rotation: Rotation::default() }
+        let samples = std::collections::VecDeque::new();
+        Self { samples, announced: false, purged: 0, rotation: Rotation::default() }
     }
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    async fn look_after(&self, marks: &mut MaintenanceState<R>) {
+    async fn maintain_once(&self, marks: &mut MaintenanceState<R>) {
         self.repair().await;
         if self.wants_snapshot()
             && let Err(error) = self.snapshot().await
@@ -75,7 +75,7 @@ impl<R: AsyncRuntime> Core<R> {
         let applied = self.replica.applied_index();
         let behind = applied.saturating_sub(covered.map_or(0, |covered| covered.index));
         behind > 0
-            && (self.snapshots.is_distrusted()
+            && (self.snapshots.is_corrupt()
                 || behind >= limits.snapshot_records
                 || self.log.bytes() >= limits.snapshot_bytes)
     }
@@ -120,19 +120,19 @@ impl<R: AsyncRuntime> Core<R> {
         let now = R::Instant::now();
         let timings = &self.config.timings;
         let due = marks
-            .passed
+            .samples
             .back()
             .is_none_or(|(at, _)| now.saturating_duration_since(*at) >= timings.compaction);
         if due {
-            marks.passed.push_back((now, self.replica.view().revision()));
+            marks.samples.push_back((now, self.replica.view().revision()));
         }
         let mut before = None;
         while marks
-            .passed
+            .samples
             .front()
             .is_some_and(|(at, _)| now.saturating_duration_since(*at) >= timings.history)
         {
-            before = marks.passed.pop_front().map(|(_, revision)| revision);
+            before = marks.samples.pop_front().map(|(_, revision)| revision);
         }
         let Some(before) = before else { return };
         if self.leader() == Some(self.member())

@@ -15,7 +15,7 @@ use crate::member::MemberId;
 use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 
 /// Maximum lag, in entries, of a caught-up member. Some batches are always in flight.
-const BEHIND_MAX: u64 = 2_000;
+const LAG_MAX: u64 = 2_000;
 
 impl<R: AsyncRuntime> MembershipAdmin for Store<R> {
     fn roll(&self) -> Option<MembershipSnapshot> {
@@ -30,7 +30,7 @@ impl<R: AsyncRuntime> MembershipAdmin for Store<R> {
         self.core.change(roll, change).boxed()
     }
 
-    fn hand_over(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn transfer_leadership(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>> {
         let asked = async move { self.core.raft.trigger().transfer_leader(to).await };
         asked.map(|asked| asked.map_err(|fatal| stopped(&fatal))).boxed()
     }
@@ -48,22 +48,22 @@ impl<R: AsyncRuntime> Core<R> {
             leader: self.member(),
             term: metrics.current_term,
             membership: membership(stored.membership()),
-            following: self.following(&metrics),
+            caught_up: self.following(&metrics),
             position: stored.log_id().as_ref().map(position),
         })
     }
 
     fn following(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> BTreeSet<MemberId> {
-        let (now, patience) =
+        let (now, time_limit) =
             (R::Instant::now(), self.config.timings.election_max.saturating_mul(5));
         let last = metrics.last_log_index.unwrap_or(0);
         let answered = metrics.heartbeat.iter().flatten();
         let answers = answered
-            .filter(|(_, at)| at.is_some_and(|at| now.saturating_duration_since(*at) < patience));
+            .filter(|(_, at)| at.is_some_and(|at| now.saturating_duration_since(*at) < time_limit));
         let held = |id: &MemberId| metrics.replication.as_ref()?.get(id)?.as_ref();
-        let follows = answers.map(|(id, _)| *id).filter(|id| {
-            held(id).is_some_and(|held| held.index().saturating_add(BEHIND_MAX) >= last)
-        });
+        let follows = answers
+            .map(|(id, _)| *id)
+            .filter(|id| held(id).is_some_and(|held| held.index().saturating_add(LAG_MAX) >= last));
         follows.chain([self.member()]).collect()
     }
 
@@ -73,13 +73,13 @@ impl<R: AsyncRuntime> Core<R> {
         change: MemberChange,
     ) -> Result<(), StoreError> {
         let change = match change {
-            MemberChange::Learn(member) => {
+            MemberChange::AddLearner(member) => {
                 ChangeMembers::AddNodes(BTreeMap::from([(member.id, member)]))
             }
-            MemberChange::Dismiss(member) => ChangeMembers::RemoveNodes([member].into()),
-            MemberChange::Elect(voters) => ChangeMembers::ReplaceAllVoters(voters),
+            MemberChange::RemoveLearner(member) => ChangeMembers::RemoveNodes([member].into()),
+            MemberChange::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
             // Any change, even an empty one, makes openraft leave joint consensus for the newer set.
-            MemberChange::Settle => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MemberChange::LeaveJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
         };
         let unchanged = [
             Precondition::CommittedLeaderId { committed_leader_id: Term::new(roll.term) },

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use openraft::async_runtime::Instant as _;
 use openraft::{AsyncRuntime, Config as RaftConfig, EntryPayload, Raft, SnapshotPolicy};
 
-use super::election_order::stand_in_turn;
+use super::election_order::campaign_in_order;
 use super::force_new_cluster::{self, SurvivingState};
 use super::maintenance::maintain;
 use super::repair::Repair;
@@ -55,7 +55,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     {
         return Err(StoreError::TooNew { required: level, supported: config.supports });
     }
-    give_first_key(&config, &keys, &loaded).await?;
+    create_first_key(&config, &keys, &loaded).await?;
     let replica = Replica::new(config.history, config.bugs);
     if let Some(state) = loaded.state {
         replica.install(state);
@@ -70,10 +70,10 @@ pub(super) async fn open<R: AsyncRuntime>(
     // Dropping the handle detaches the task.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
-    if let Some(term) = force_new_cluster::ordered(&*disk).await? {
+    if let Some(term) = force_new_cluster::requested_term(&*disk).await? {
         let known = members.unwrap_or_default();
         let remains = SurvivingState { disk: &*disk, log: &mut log, applied, members: &known };
-        members = Some(force_new_cluster::found(remains, config.member, term).await?);
+        members = Some(force_new_cluster::force_new_cluster(remains, config.member, term).await?);
         damaged = false;
     }
     let others = members.as_ref().map(|members| others(members, config.member));
@@ -112,20 +112,23 @@ pub(super) async fn open<R: AsyncRuntime>(
         fence,
         repair,
         incoming,
-        heard: Mutex::new(R::Instant::now()),
-        ending: AtomicBool::new(false),
+        last_contact: Mutex::new(R::Instant::now()),
+        shutting_down: AtomicBool::new(false),
     });
     drop(R::spawn(maintain(Arc::downgrade(&core), core.config.timings.maintenance)));
     drop(R::spawn(tick_when_needed(Arc::downgrade(&core))));
-    drop(R::spawn(stand_in_turn(Arc::downgrade(&core))));
-    drop(R::spawn(peer_probe::remember(core.disk.clone(), core.fence.until_superseded())));
+    drop(R::spawn(campaign_in_order(Arc::downgrade(&core))));
+    drop(R::spawn(peer_probe::persist_superseded(
+        core.disk.clone(),
+        core.fence.until_superseded(),
+    )));
     if !others.is_empty() {
         drop(R::spawn(peer_probe::inquire(Arc::downgrade(&core), others)));
     }
     Ok(Store { core })
 }
 
-async fn give_first_key(
+async fn create_first_key(
     config: &Config,
     keys: &Keys,
     loaded: &LoadedState,
@@ -228,14 +231,14 @@ async fn load(
         }
         recovered = recover(&**disk, keys, member, bugs).await?;
     }
-    fit(&mut recovered, state.as_ref());
+    reconcile_log(&mut recovered, state.as_ref());
     recovered.memory.vote = vote;
     let damaged = already || damage.is_some();
     Ok(LoadedState { vote: vote_file, snapshots, state, recovered, damaged })
 }
 
 /// Drops entries that conflict with a snapshot installed just before a power loss, and clears a commit position that is not in the log.
-fn fit(recovered: &mut RecoveredLog, state: Option<&State>) {
+fn reconcile_log(recovered: &mut RecoveredLog, state: Option<&State>) {
     let memory = &mut recovered.memory;
     if let Some(applied) = state.and_then(|state| state.applied)
         && memory.contradicts(applied)

@@ -21,30 +21,34 @@ const SUPERSEDED: &str = "superseded";
 
 /// Time to wait for the remaining peers after the first response, in maximum election timeouts. All are probed concurrently, so live peers
 /// respond soon, even at 50% message loss.
-const PATIENCE: u32 = 8;
+const PROBE_TIMEOUT_ELECTIONS: u32 = 8;
 
 /// Runs the startup probe, before which a voter does not participate. It ends when all peers have responded, when a leader with a quorum
 /// responds (that cluster proceeds regardless), or a timeout after the first contact. While no peer is reachable, this member's vote would
 /// be useless anyway.
 pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<MemberId>) {
-    let questions = others.iter().map(|other| ask_until_answered(core.clone(), *other));
+    let questions = others.iter().map(|other| probe_until_answered(core.clone(), *other));
     let mut asked: FuturesUnordered<_> = questions.collect();
-    select(asked.next(), pin!(until_met(&core))).await;
+    select(asked.next(), pin!(until_contacted(&core))).await;
     let Some(core) = core.upgrade() else { return };
     let enough = async {
         let all = pin!(async { while asked.next().await.is_some() {} });
         select(all, pin!(core.until_led(&others))).await;
     };
     // Peers that have not responded by the timeout are considered down.
-    let _ = R::timeout(core.config.timings.election_max.saturating_mul(PATIENCE), enough).await;
+    let _ = R::timeout(
+        core.config.timings.election_max.saturating_mul(PROBE_TIMEOUT_ELECTIONS),
+        enough,
+    )
+    .await;
     if !core.fence.is_superseded() {
-        core.fence.has_asked();
+        core.fence.finish_probing();
         core.raft.runtime_config().elect(!core.is_damaged());
     }
 }
 
 /// Resolves when any member contacts this one. All the peers it knows may have been replaced while it was down.
-async fn until_met<R: AsyncRuntime>(core: &Weak<Core<R>>) {
+async fn until_contacted<R: AsyncRuntime>(core: &Weak<Core<R>>) {
     while let Some(core) = core.upgrade().filter(|core| !core.fence.has_met()) {
         let pause = core.config.timings.heartbeat;
         drop(core);
@@ -52,11 +56,11 @@ async fn until_met<R: AsyncRuntime>(core: &Weak<Core<R>>) {
     }
 }
 
-async fn ask_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberId) {
+async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberId) {
     loop {
         let Some((question, pause)) = core.upgrade().and_then(|core| {
             let runs = core.replica.closed().is_none() && !core.fence.is_superseded();
-            runs.then(|| (core.ask(other), core.config.timings.heartbeat))
+            runs.then(|| (core.probe(other), core.config.timings.heartbeat))
         }) else {
             return;
         };
@@ -69,13 +73,13 @@ async fn ask_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberI
 }
 
 /// Persists that this member is superseded as soon as it is known, because the reporting peer may be down at the next start.
-pub(super) async fn remember(disk: Arc<dyn Disk>, superseded: BoxFuture<'static, bool>) {
+pub(super) async fn persist_superseded(disk: Arc<dyn Disk>, superseded: BoxFuture<'static, bool>) {
     if !superseded.await {
         return;
     }
     let note = async {
         disk.create(SUPERSEDED).await?;
-        disk.sync_names().await
+        disk.sync_directory().await
     };
     if let Err(error) = note.await {
         tracing::warn!(%error, "cannot persist that the cluster was recovered without this member");
@@ -105,7 +109,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Probes a peer's last log position. The future does not keep this member alive.
-    fn ask(
+    fn probe(
         &self,
         other: MemberId,
     ) -> impl Future<Output = Result<Option<Position>, CallError>> + Send + use<R> {
@@ -113,10 +117,10 @@ impl<R: AsyncRuntime> Core<R> {
             v1::VoteRequest { vote: self.ballot(), last: None, pre: true, transfer: false };
         let message = Message::encode(MessageKind::Vote, &request);
         let (transport, fence) = (self.transport.clone(), self.fence.clone());
-        let patience = self.config.timings.election_min;
+        let time_limit = self.config.timings.election_min;
         async move {
-            let reply = call::<R>(&*transport, other, message, patience).await?;
-            fence.hear(other, &reply)?;
+            let reply = call::<R>(&*transport, other, message, time_limit).await?;
+            fence.check_reply(other, &reply)?;
             match reply {
                 v1::Reply::Vote { last, .. } => Ok(last.map(Into::into)),
                 _ => Err(CallError::Mismatch { to: other }),
@@ -150,12 +154,12 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Returns the last log position of each reachable peer.
-    pub(super) async fn ask_around(&self) -> BTreeMap<MemberId, Position> {
+    pub(super) async fn probe_peers(&self) -> BTreeMap<MemberId, Position> {
         let members = self.replica.state().membership;
         let others = members.members.keys().copied().filter(|id| *id != self.member());
         let asked: FuturesUnordered<_> = others
             .map(|other| {
-                let question = self.ask(other);
+                let question = self.probe(other);
                 async move { (other, question.await) }
             })
             .collect();

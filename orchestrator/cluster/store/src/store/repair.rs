@@ -16,19 +16,19 @@ use crate::log::recover;
 use crate::state::Position;
 
 /// Number of failed checks before querying the leader again, because a later leader may have overwritten the target entry.
-const LOOKS: u32 = 10;
+const CHECKS_MAX: u32 = 10;
 
 /// Repair progress.
 #[derive(Debug)]
 pub(super) struct Repair {
     damaged: bool,
     /// The entry that completes the repair, and the number of checks so far.
-    wanted: Option<(Position, u32)>,
+    target: Option<(Position, u32)>,
 }
 
 impl Repair {
     pub(super) fn new(damaged: bool) -> Self {
-        Self { damaged, wanted: None }
+        Self { damaged, target: None }
     }
 }
 
@@ -42,36 +42,36 @@ impl<R: AsyncRuntime> Core<R> {
         if !self.is_damaged() {
             return;
         }
-        let wanted = self.repair.lock().unwrap_or_else(PoisonError::into_inner).wanted;
-        match wanted {
-            Some((position, _)) if self.log.holds(position) => self.declare_whole().await,
-            Some((position, looks)) if looks < LOOKS => {
-                self.want(Some((position, looks.saturating_add(1))));
+        let target = self.repair.lock().unwrap_or_else(PoisonError::into_inner).target;
+        match target {
+            Some((position, _)) if self.log.holds(position) => self.finish_repair().await,
+            Some((position, checks)) if checks < CHECKS_MAX => {
+                self.set_target(Some((position, checks.saturating_add(1))));
             }
             Some(_) | None => {
-                let asked = self.ask_what_to_hold().await;
-                self.want(asked.map(|position| (position, 0)));
+                let asked = self.fetch_target().await;
+                self.set_target(asked.map(|position| (position, 0)));
             }
         }
     }
 
-    fn want(&self, wanted: Option<(Position, u32)>) {
-        self.repair.lock().unwrap_or_else(PoisonError::into_inner).wanted = wanted;
+    fn set_target(&self, target: Option<(Position, u32)>) {
+        self.repair.lock().unwrap_or_else(PoisonError::into_inner).target = target;
     }
 
-    async fn ask_what_to_hold(&self) -> Option<Position> {
+    async fn fetch_target(&self) -> Option<Position> {
         let leader = self.leader().filter(|leader| *leader != self.member())?;
         let (_, last) = self.ask_read_index(leader).await.ok()?;
         last.map(Into::into)
     }
 
-    async fn declare_whole(&self) {
+    async fn finish_repair(&self) {
         if let Err(error) = recover::unmark(&*self.disk).await {
             tracing::warn!(%error, "the log is repaired, but the corruption marker cannot be removed");
             return;
         }
         self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged = false;
-        self.raft.runtime_config().elect(!self.fence.is_asking());
+        self.raft.runtime_config().elect(!self.fence.is_probing());
         tracing::info!("the log is repaired; this member votes again");
     }
 }

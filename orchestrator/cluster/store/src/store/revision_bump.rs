@@ -33,11 +33,12 @@ impl<R: AsyncRuntime> Store<R> {
             };
             behind = Some(member);
             let members = self.status().membership.members;
-            let words: Vec<_> = members
+            let announcements: Vec<_> = members
                 .into_keys()
                 .map(|member| Command::Announce { member, knows: level })
                 .collect();
-            futures::future::try_join_all(words.iter().map(|word| self.core.attempt(word))).await?;
+            futures::future::try_join_all(announcements.iter().map(|word| self.core.attempt(word)))
+                .await?;
         }
         Err(StoreError::NotKnownByAll { level, member: behind.unwrap_or(self.core.member()) })
     }

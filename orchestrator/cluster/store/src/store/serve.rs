@@ -76,24 +76,24 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Rejects a sender from another recovery epoch, and reports the current term to a stale one.
-    fn of_this_era(&self, from: MemberId, vote: v1::Ballot) -> Result<(), v1::Reply> {
-        match self.fence.judge(from, vote.term) {
-            SenderEpoch::Fellow => Ok(()),
-            SenderEpoch::Left => Err(v1::Reply::HigherVote(self.ballot())),
+    fn check_epoch(&self, from: MemberId, vote: v1::Ballot) -> Result<(), v1::Reply> {
+        match self.fence.classify(from, vote.term) {
+            SenderEpoch::SameEpoch => Ok(()),
+            SenderEpoch::Behind => Err(v1::Reply::HigherVote(self.ballot())),
             SenderEpoch::Ahead => Err(failed("the cluster was recovered without this member")),
         }
     }
 
     /// Rejects requests that affect a quorum until the startup probe has ruled out a missed recovery.
-    fn after_asking(&self) -> Result<(), v1::Reply> {
-        match self.fence.is_asking() {
+    fn check_probed(&self) -> Result<(), v1::Reply> {
+        match self.fence.is_probing() {
             true => Err(failed("this member has not finished probing its peers after startup")),
             false => Ok(()),
         }
     }
 
     /// Rejects a non-member, whose state may be from another recovery epoch.
-    fn of_a_member(&self, from: MemberId) -> Result<(), v1::Reply> {
+    fn check_member(&self, from: MemberId) -> Result<(), v1::Reply> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         match metrics.membership_config.nodes().any(|(id, _)| *id == from) {
@@ -108,10 +108,10 @@ impl<R: AsyncRuntime> Core<R> {
         message: &Message,
     ) -> Result<v1::Reply, v1::Reply> {
         let request = message.decode_append()?;
-        self.of_this_era(from, request.vote)?;
-        self.after_asking()?;
+        self.check_epoch(from, request.vote)?;
+        self.check_probed()?;
         if self.leader() == Some(from) {
-            self.hear_leader();
+            self.record_leader_contact();
         }
         let entry = |(position, payload): (v1::Position, _)| Entry {
             log_id: log_id(position.into()),
@@ -144,13 +144,13 @@ impl<R: AsyncRuntime> Core<R> {
 
     async fn serve_vote(&self, from: MemberId, message: &Message) -> Result<v1::Reply, v1::Reply> {
         let request: v1::VoteRequest = message.decode()?;
-        self.of_this_era(from, request.vote)?;
-        if request.pre && (self.is_damaged() || self.fence.is_asking()) {
+        self.check_epoch(from, request.vote)?;
+        if request.pre && (self.is_damaged() || self.fence.is_probing()) {
             // Report the log position in a pre-vote reply, even when this member may not vote.
             let last = self.log.shared.memory().last().map(Into::into);
             return Ok(v1::Reply::Vote { vote: self.ballot(), granted: false, last });
         }
-        self.after_asking()?;
+        self.check_probed()?;
         if self.is_damaged() {
             return Err(failed("this member lost a part of its log and may not vote yet"));
         }
@@ -172,7 +172,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     async fn serve_read_index(&self, from: MemberId) -> Result<v1::Reply, v1::Reply> {
-        self.of_a_member(from)?;
+        self.check_member(from)?;
         match self.read_index_as_leader().await {
             Ok(index) => {
                 let last = self.log.shared.memory().last().map(Into::into);
@@ -190,7 +190,7 @@ impl<R: AsyncRuntime> Core<R> {
         from: MemberId,
         message: &Message,
     ) -> Result<v1::Reply, v1::Reply> {
-        self.of_a_member(from)?;
+        self.check_member(from)?;
         let command = message.decode_forward()?;
         if let Command::Transact { transaction, .. } = &command {
             transaction.validate().map_err(failed)?;
@@ -217,8 +217,8 @@ impl<R: AsyncRuntime> Core<R> {
         message: &Message,
     ) -> Result<v1::Reply, v1::Reply> {
         let request: v1::TransferRequest = message.decode()?;
-        self.of_this_era(from, request.from)?;
-        self.after_asking()?;
+        self.check_epoch(from, request.from)?;
+        self.check_probed()?;
         if self.is_damaged() {
             return Err(failed("this member lost a part of its log and may not lead yet"));
         }
@@ -239,8 +239,8 @@ impl<R: AsyncRuntime> Core<R> {
         message: &Message,
     ) -> Result<v1::Reply, v1::Reply> {
         let part: v1::SnapshotPart = message.decode()?;
-        self.of_this_era(from, part.vote)?;
-        self.after_asking()?;
+        self.check_epoch(from, part.vote)?;
+        self.check_probed()?;
         let mut incoming = self.incoming.lock().await;
         if part.offset == 0 {
             *incoming = Some(self.begin_incoming(from, &part).await?);
@@ -255,7 +255,7 @@ impl<R: AsyncRuntime> Core<R> {
         if let Err(error) = written {
             // The file's contents are unknown after a failed sync.
             incoming.take_if(|_| !passes(&error));
-            return Err(no_room(&error));
+            return Err(disk_error_reply(&error));
         }
         expected.offset = expected.offset.saturating_add(length);
         if expected.offset < part.total && length > 0 {
@@ -275,7 +275,8 @@ impl<R: AsyncRuntime> Core<R> {
         from: MemberId,
         part: &v1::SnapshotPart,
     ) -> Result<IncomingSnapshot, v1::Reply> {
-        let file = self.snapshots.begin_incoming().await.map_err(|error| no_room(&error))?;
+        let file =
+            self.snapshots.begin_incoming().await.map_err(|error| disk_error_reply(&error))?;
         let (vote, applied, total) = (part.vote, part.applied, part.total);
         Ok(IncomingSnapshot { from, vote, applied, total, file, offset: 0 })
     }
@@ -302,7 +303,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 }
 
-fn no_room(error: &std::io::Error) -> v1::Reply {
+fn disk_error_reply(error: &std::io::Error) -> v1::Reply {
     match passes(error) {
         true => v1::Reply::DiskFull { outcome_unknown: false },
         false => failed(error),

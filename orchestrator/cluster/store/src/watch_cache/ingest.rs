@@ -28,7 +28,7 @@ pub enum CacheUpdate {
 pub enum NewsError {
     /// Changes arrived before the list, or a second list arrived.
     #[error("the voter sent watch messages out of order")]
-    OutOfTurn,
+    OutOfOrder,
     /// The message is older than the cache.
     #[error("the voter's state is older than this node's cache")]
     Behind,
@@ -39,24 +39,24 @@ pub enum NewsError {
 pub struct CacheWriter {
     mirror: WatchCache,
     parts: Vec<Record>,
-    whole: bool,
+    listed: bool,
 }
 
 impl CacheWriter {
     #[must_use]
     pub fn new(mirror: WatchCache) -> Self {
-        Self { mirror, parts: Vec::new(), whole: false }
+        Self { mirror, parts: Vec::new(), listed: false }
     }
 
     /// Applies one message. On error, nothing is applied.
-    pub fn take(&mut self, news: CacheUpdate) -> Result<(), NewsError> {
-        let taken = match news {
-            CacheUpdate::Part(records) if !self.whole => {
+    pub fn take(&mut self, message: CacheUpdate) -> Result<(), NewsError> {
+        let taken = match message {
+            CacheUpdate::Part(records) if !self.listed => {
                 self.parts.extend(records);
                 true
             }
-            CacheUpdate::Whole(revision) if !self.whole => {
-                self.whole = true;
+            CacheUpdate::Whole(revision) if !self.listed => {
+                self.listed = true;
                 let records = std::mem::take(&mut self.parts);
                 tracing::info!(
                     records = records.len(),
@@ -65,24 +65,24 @@ impl CacheWriter {
                 );
                 self.mirror.reset(revision, records)
             }
-            CacheUpdate::Changes { revision, changes } if self.whole => {
+            CacheUpdate::Changes { revision, changes } if self.listed => {
                 self.mirror.apply(revision, changes)
             }
             CacheUpdate::Part(_) | CacheUpdate::Whole(_) | CacheUpdate::Changes { .. } => {
-                return Err(NewsError::OutOfTurn);
+                return Err(NewsError::OutOfOrder);
             }
         };
         if !taken {
             return Err(NewsError::Behind);
         }
-        self.mirror.followed.store(self.whole, Ordering::Relaxed);
+        self.mirror.synced.store(self.listed, Ordering::Relaxed);
         Ok(())
     }
 }
 
 impl Drop for CacheWriter {
     fn drop(&mut self) {
-        self.mirror.followed.store(false, Ordering::Relaxed);
+        self.mirror.synced.store(false, Ordering::Relaxed);
     }
 }
 
@@ -118,25 +118,25 @@ mod tests {
         assert_eq!(intake.take(CacheUpdate::Part(vec![record("a", 1)])), Ok(()));
         assert_eq!(intake.take(CacheUpdate::Part(vec![record("b", 2)])), Ok(()));
         assert_eq!(keys(&mirror), Vec::<String>::new());
-        assert!(!mirror.is_followed());
+        assert!(!mirror.is_synced());
         assert_eq!(intake.take(CacheUpdate::Whole(Revision(3))), Ok(()));
         assert_eq!(keys(&mirror), ["a", "b"]);
-        assert!(mirror.is_followed());
+        assert!(mirror.is_synced());
         let put = CacheChange::Put(Arc::new(record("c", 4)));
         assert_eq!(intake.take(changes(4, vec![put, CacheChange::Delete("a".into())])), Ok(()));
         assert_eq!(keys(&mirror), ["b", "c"]);
         drop(intake);
-        assert!(!mirror.is_followed());
+        assert!(!mirror.is_synced());
     }
 
     #[test]
     fn stale_or_out_of_order_messages_are_rejected() {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut intake = CacheWriter::new(mirror.clone());
-        assert_eq!(intake.take(changes(1, Vec::new())), Err(NewsError::OutOfTurn));
+        assert_eq!(intake.take(changes(1, Vec::new())), Err(NewsError::OutOfOrder));
         intake.take(CacheUpdate::Part(vec![record("a", 5)])).expect("a part");
         intake.take(CacheUpdate::Whole(Revision(5))).expect("the whole");
-        assert_eq!(intake.take(CacheUpdate::Whole(Revision(6))), Err(NewsError::OutOfTurn));
+        assert_eq!(intake.take(CacheUpdate::Whole(Revision(6))), Err(NewsError::OutOfOrder));
         assert_eq!(intake.take(changes(4, Vec::new())), Err(NewsError::Behind));
         let mut another = CacheWriter::new(mirror.clone());
         another.take(CacheUpdate::Part(vec![record("a", 3)])).expect("a part");

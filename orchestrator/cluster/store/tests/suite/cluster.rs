@@ -18,7 +18,7 @@ use podium_store::{
 pub(crate) type TokioStore = Store<TokioRuntime>;
 
 /// A generous timeout, for loaded machines.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Network {
@@ -197,7 +197,7 @@ impl Cluster {
 pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < PATIENCE, "still waiting for {what}");
+        assert!(begun.elapsed() < TIMEOUT, "still waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -210,7 +210,7 @@ pub(crate) async fn change(leader: &TokioStore, change: MemberChange) {
         match leader.change(&roll, change.clone()).await {
             Ok(()) => return,
             Err(StoreError::Membership { .. } | StoreError::NotLeader { .. })
-                if begun.elapsed() < PATIENCE => {}
+                if begun.elapsed() < TIMEOUT => {}
             Err(error) => panic!("{change:?}: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -167,7 +167,7 @@ async fn lost_log_segment_is_repaired_from_leader() {
         let files = log_files(disk).await;
         assert!(files.len() > 2, "a later file is the witness");
         disk.remove(&files[1]).await.unwrap();
-        disk.sync_names().await.unwrap();
+        disk.sync_directory().await.unwrap();
     })
     .await;
 }
@@ -218,7 +218,7 @@ async fn failure_is_reported_for_broken_disk_but_not_for_shutdown() {
         if breaks {
             disk.break_down();
             store.transact(put_one("/a", "2")).await.unwrap_err();
-            let reason = tokio::time::timeout(crate::cluster::PATIENCE, failure).await.unwrap();
+            let reason = tokio::time::timeout(crate::cluster::TIMEOUT, failure).await.unwrap();
             assert_eq!(store.status().stopped, Some(reason));
             assert_eq!(store.disk_failure().as_deref(), Some("the disk is broken"));
             continue;

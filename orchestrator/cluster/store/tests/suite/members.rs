@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::cluster::{
-    Cluster, PATIENCE, TokioStore, change, committed, config, eventually, member, put, put_one,
+    Cluster, TIMEOUT, TokioStore, change, committed, config, eventually, member, put, put_one,
     small_log, text, transaction, write,
 };
 use podium_store::disk::memory::MemoryDisk;
@@ -144,11 +144,11 @@ async fn voters_can_be_exchanged_one_by_one() {
     }
     cluster.open(MemberId(4)).await.unwrap();
     assert_eq!(cluster.stores[&MemberId(4)].status().role, Role::Blank);
-    change(&leader, MemberChange::Learn(member(4))).await;
+    change(&leader, MemberChange::AddLearner(member(4))).await;
     let leaving = cluster.follower().await.status().member;
     let mut voters: BTreeSet<_> = (1..=4).map(MemberId).collect();
     voters.remove(&leaving);
-    change(&leader, MemberChange::Elect(voters.clone())).await;
+    change(&leader, MemberChange::SetVoters(voters.clone())).await;
     cluster.network.detach(leaving);
     cluster.stores.remove(&leaving);
     let joined = cluster.stores[&MemberId(4)].clone();
@@ -164,20 +164,20 @@ async fn leader_tracks_followers_and_rejects_stale_member_change() {
     let leader = cluster.leader().await;
     let follows = |ids: &[u64]| {
         let ids: BTreeSet<_> = ids.iter().copied().map(MemberId).collect();
-        leader.roll().is_some_and(|roll| roll.following == ids)
+        leader.roll().is_some_and(|roll| roll.caught_up == ids)
     };
     eventually("all to follow", || follows(&[1, 2, 3])).await;
     assert_eq!(cluster.follower().await.roll(), None);
     let old = leader.roll().unwrap();
-    change(&leader, MemberChange::Learn(member(4))).await;
-    let late = leader.change(&old, MemberChange::Learn(member(5))).await.unwrap_err();
+    change(&leader, MemberChange::AddLearner(member(4))).await;
+    let late = leader.change(&old, MemberChange::AddLearner(member(5))).await.unwrap_err();
     assert!(matches!(late, StoreError::Membership { .. }), "{late}");
     let learns = || leader.roll().is_some_and(|roll| roll.membership.members.len() == 4);
     eventually("the learner on the roll", learns).await;
     assert!(follows(&[1, 2, 3]), "nobody is there under its id yet");
     cluster.open(MemberId(4)).await.unwrap();
     eventually("the learner to follow", || follows(&[1, 2, 3, 4])).await;
-    change(&leader, MemberChange::Dismiss(MemberId(4))).await;
+    change(&leader, MemberChange::RemoveLearner(MemberId(4))).await;
     eventually("the learner to be none", || follows(&[1, 2, 3])).await;
 }
 
@@ -190,9 +190,9 @@ async fn idle_sole_member_grows_to_three_and_fails_over() {
     tokio::time::sleep(crate::cluster::timings().election_max * 2).await;
     for id in [2, 3] {
         cluster.open(MemberId(id)).await.unwrap();
-        change(&first, MemberChange::Learn(member(id))).await;
+        change(&first, MemberChange::AddLearner(member(id))).await;
     }
-    change(&first, MemberChange::Elect((1..=3).map(MemberId).collect())).await;
+    change(&first, MemberChange::SetVoters((1..=3).map(MemberId).collect())).await;
     // Without heartbeats, another member would be the leader by now.
     cluster.leader().await;
     tokio::time::sleep(crate::cluster::timings().election_max * 2).await;
@@ -274,7 +274,7 @@ async fn leadership_can_be_transferred() {
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let before = write(&leader, "/a", "1").await;
     let to = follower.status().member;
-    leader.hand_over(to).await.unwrap();
+    leader.transfer_leadership(to).await.unwrap();
     eventually("the other to lead", || follower.status().role == Role::Leader).await;
     assert!(follower.read().await.unwrap().revision() >= before);
 }
@@ -326,7 +326,7 @@ async fn member_probes_peers_for_a_confirmed_leader() {
     let nobody = BTreeMap::from([(leads, false)]);
     let begun = Instant::now();
     while follower.led().await != nobody {
-        assert!(begun.elapsed() < PATIENCE, "{:?}", follower.led().await);
+        assert!(begun.elapsed() < TIMEOUT, "{:?}", follower.led().await);
     }
     cluster.power_off(leads).await;
     assert!(follower.led().await.is_empty(), "nobody answers");

@@ -31,7 +31,7 @@ async fn three(log: LogLimits) -> (Cluster, MemberId, [MemberId; 2]) {
 
 /// Runs quorum recovery on the survivor.
 async fn recover(cluster: &mut Cluster, survivor: MemberId) -> TokioStore {
-    cluster.stores[&survivor].found_anew().await.unwrap();
+    cluster.stores[&survivor].force_new_cluster().await.unwrap();
     cluster.power_off(survivor).await;
     cluster.open(survivor).await.unwrap();
     let store = cluster.stores[&survivor].clone();
@@ -117,10 +117,10 @@ async fn wiped_machines_rejoin_and_vote_after_recovery() {
     let store = recover(&mut cluster, survivor).await;
     for id in [11, 12] {
         cluster.open(MemberId(id)).await.unwrap();
-        change(&store, MemberChange::Learn(member(id))).await;
+        change(&store, MemberChange::AddLearner(member(id))).await;
     }
     let voters = [survivor, MemberId(11), MemberId(12)];
-    change(&store, MemberChange::Elect(voters.into())).await;
+    change(&store, MemberChange::SetVoters(voters.into())).await;
     // Members with the old data cannot affect the new cluster.
     for other in others {
         cluster.open(other).await.unwrap();
@@ -160,13 +160,13 @@ async fn restarted_voter_rejoins_after_all_its_peers_were_replaced() {
     let [four, five] = [4, 5].map(MemberId);
     for id in [four, five] {
         cluster.open(id).await.unwrap();
-        change(&old, MemberChange::Learn(member(id.0))).await;
+        change(&old, MemberChange::AddLearner(member(id.0))).await;
     }
-    change(&old, MemberChange::Elect([away, old.status().member, four].into())).await;
-    old.hand_over(four).await.unwrap();
+    change(&old, MemberChange::SetVoters([away, old.status().member, four].into())).await;
+    old.transfer_leadership(four).await.unwrap();
     let new = cluster.stores[&four].clone();
     eventually("another to lead", || new.status().role == Role::Leader).await;
-    change(&new, MemberChange::Elect([away, four, five].into())).await;
+    change(&new, MemberChange::SetVoters([away, four, five].into())).await;
     for other in others {
         cluster.power_off(other).await;
     }
@@ -181,7 +181,7 @@ async fn restarted_voter_rejoins_after_all_its_peers_were_replaced() {
 async fn non_voter_cannot_recover_quorum() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let blank = TokioStore::open(config(MemberId(1)), disk, Arc::new(NoTransport)).await.unwrap();
-    let refused = blank.found_anew().await.unwrap_err();
+    let refused = blank.force_new_cluster().await.unwrap_err();
     assert!(matches!(refused, StoreError::Membership { .. }), "{refused}");
     blank.initialise(vec![member(1)]).await.unwrap();
     write(&blank, "/a", "1").await;
@@ -249,10 +249,10 @@ impl Disk for RecordingDisk {
         self.disk.list()
     }
 
-    fn sync_names(&self) -> BoxFuture<'_, io::Result<()>> {
+    fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             self.look();
-            self.disk.sync_names().await?;
+            self.disk.sync_directory().await?;
             self.look();
             Ok(())
         })
@@ -328,7 +328,7 @@ async fn recovery_is_atomic_under_power_loss() {
     };
     let store = open().await;
     witness.take();
-    store.found_anew().await.unwrap();
+    store.force_new_cluster().await.unwrap();
     let ordering = witness.take();
     let store = open().await;
     eventually("the survivor to lead", || store.status().role == Role::Leader).await;

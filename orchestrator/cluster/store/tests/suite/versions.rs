@@ -74,7 +74,7 @@ impl Scenario {
         if leader.status().member == member {
             let mut others = self.cluster.stores.keys().copied();
             let heir = others.rfind(|id| *id != member).unwrap();
-            leader.hand_over(heir).await.unwrap();
+            leader.transfer_leadership(heir).await.unwrap();
             let heir = self.cluster.stores[&heir].clone();
             eventually("another to lead", || heir.standing().leads).await;
         }

@@ -65,8 +65,8 @@ struct Upgrade {
 /// Returns the failed checks and their findings.
 fn refusals(upgrade: &Upgrade) -> Vec<(String, String)> {
     let Upgrade { image, version, manifest, bytes, machine } = upgrade;
-    let mut all = of_order(image, Some(version), machine);
-    all.extend(of_image(manifest, Some(version), Some(*bytes), machine));
+    let mut all = check_request(image, Some(version), machine);
+    all.extend(check_manifest(manifest, Some(version), Some(*bytes), machine));
     all.into_iter().map(|it| (it.check, it.found)).collect()
 }
 

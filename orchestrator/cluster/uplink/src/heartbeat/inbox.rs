@@ -16,9 +16,9 @@ use tokio::time::sleep;
 use crate::endpoint_draining::DrainProgress;
 
 /// Batching delay before waking the leader. A wakeup costs as much as ten heartbeats, and the heartbeat timeout is over 100 times longer.
-const GATHERING: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Cluster size from which heartbeats are batched. Below it, per-heartbeat wakeups cost a few percent of a core at most.
-const GATHERING_FROM: u32 = 500;
+const BATCH_MIN_MACHINES: u32 = 500;
 
 #[derive(Default)]
 pub(super) struct Inbox {
@@ -38,20 +38,20 @@ impl Inbox {
         progress: Arc<DrainProgress>,
     ) -> BoxStream<'static, Heartbeat> {
         let next = |(inbox, progress): (Arc<Self>, Arc<DrainProgress>)| async move {
-            let beats = inbox.take(progress.machines() >= GATHERING_FROM).await;
+            let beats = inbox.take(progress.machines() >= BATCH_MIN_MACHINES).await;
             Some((stream::iter(beats), (inbox, progress)))
         };
         stream::unfold((self, progress), next).flatten().boxed()
     }
 
-    async fn take(&self, gathers: bool) -> IntoValues<String, Heartbeat> {
+    async fn take(&self, batches: bool) -> IntoValues<String, Heartbeat> {
         loop {
             let beats = std::mem::take(&mut *self.waiting());
             if !beats.is_empty() {
                 return beats.into_values();
             }
-            if gathers {
-                sleep(GATHERING).await;
+            if batches {
+                sleep(BATCH_DELAY).await;
             }
             self.filled.notified().await;
         }

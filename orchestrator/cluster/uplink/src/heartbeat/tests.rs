@@ -126,7 +126,7 @@ async fn until(
 #[tokio::test]
 async fn voters_receive_all_heartbeats_but_only_voter_peer_reports() {
     let room = room();
-    let mut beats = room.boards["n1"].told();
+    let mut beats = room.boards["n1"].subscribe();
     let hears = |beat: &Heartbeat, of: &str| beat.hears.contains_key(of);
     until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n1") && hears(beat, "n3")).await;
     let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
@@ -137,7 +137,7 @@ async fn voters_receive_all_heartbeats_but_only_voter_peer_reports() {
         }
     };
     timeout(DEADLINE, says).await.expect("n3 hears the answers of n2");
-    let mut beats = room.boards["n1"].told();
+    let mut beats = room.boards["n1"].subscribe();
     // The first heartbeats may have been built earlier.
     for _ in 0..3 {
         let beat = until(&mut beats, |beat| beat.from == "n3").await;
@@ -151,7 +151,7 @@ async fn voters_receive_all_heartbeats_but_only_voter_peer_reports() {
 #[tokio::test]
 async fn partitioned_node_reports_it_and_recovers_after_healing() {
     let mut room = room();
-    let mut beats = room.boards["n1"].told();
+    let mut beats = room.boards["n1"].subscribe();
     until(&mut beats, |beat| beat.from == "n3").await;
     room.cuts["n3"].store(true, Ordering::Relaxed);
     let told = room.cut_off.get_mut("n3").expect("n3");
@@ -173,7 +173,7 @@ async fn busy_leader_gets_latest_heartbeat_of_every_node() {
     const NODES: usize = 20_000;
     let board =
         HeartbeatTable::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
-    let mut beats = board.told();
+    let mut beats = board.subscribe();
     for (ready, node) in [false, true].into_iter().flat_map(|it| (0..NODES).map(move |n| (it, n))) {
         board.heard(Heartbeat { from: format!("w{node}"), ready, hears: BTreeMap::new() });
     }
@@ -187,7 +187,7 @@ async fn malformed_heartbeat_is_not_recorded() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let board = HeartbeatTable::new("n1", timings(), clock, progress("n1"));
     let (mut here, there) = tokio::io::duplex(64);
-    frame::say(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
+    frame::send(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
     let ended = serve(there, "n2", true, &board).await;
     assert!(matches!(ended, Err(FrameError::Malformed(_))));
     assert!(board.beat(true).hears.is_empty());
@@ -244,7 +244,7 @@ async fn terminating_pod_waits_until_all_nodes_remove_its_endpoint() {
     programmed("n1", 7);
     programmed("n3", 8);
     // n3's service table progress arrives before the last of these heartbeats.
-    let mut beats = room.boards["n1"].told();
+    let mut beats = room.boards["n1"].subscribe();
     for _ in 0..3 {
         until(&mut beats, |beat| beat.from == "n3").await;
     }

@@ -29,7 +29,7 @@ const HEAD_BYTES: usize = 7;
 const OPEN_CALLS: u8 = 0;
 const OPEN_BEATS: u8 = 1;
 const DATA: u8 = 2;
-const MORE: u8 = 3;
+const WINDOW_UPDATE: u8 = 3;
 const CLOSE: u8 = 4;
 
 /// The streams of one connection. Clones share the same state.
@@ -47,8 +47,8 @@ struct State {
     out: VecDeque<u8>,
     carrier: Option<Waker>,
     /// Time of the first send since the last receive.
-    owed: Option<Instant>,
-    creditor: Option<Waker>,
+    unanswered_since: Option<Instant>,
+    response_waker: Option<Waker>,
     is_over: bool,
 }
 
@@ -90,7 +90,7 @@ impl MuxStreams {
             SessionKind::Calls => OPEN_CALLS,
             SessionKind::Beats => OPEN_BEATS,
         };
-        state.say(kind, id, &[]);
+        state.queue_frame(kind, id, &[]);
         Ok(MuxStream { lanes: self.clone(), id })
     }
 
@@ -132,16 +132,16 @@ impl MuxStreams {
         self.lock().is_over
     }
 
-    pub(super) fn owed(&self) -> Option<Instant> {
-        self.lock().owed
+    pub(super) fn unanswered_since(&self) -> Option<Instant> {
+        self.lock().unanswered_since
     }
 
     pub(super) fn poll_answered(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
-        if state.owed.is_none() {
+        if state.unanswered_since.is_none() {
             return Poll::Ready(());
         }
-        state.creditor = Some(context.waker().clone());
+        state.response_waker = Some(context.waker().clone());
         Poll::Pending
     }
 
@@ -155,7 +155,7 @@ impl State {
         self.ends.len() >= LANES_MAX + if for_beats { BEAT_LANES } else { 0 }
     }
 
-    fn say(&mut self, kind: u8, id: u32, bytes: &[u8]) {
+    fn queue_frame(&mut self, kind: u8, id: u32, bytes: &[u8]) {
         self.out.reserve(HEAD_BYTES + bytes.len());
         self.out.push_back(kind);
         self.out.extend(id.to_le_bytes());
@@ -165,8 +165,8 @@ impl State {
     }
 
     fn receive(&mut self, mut bytes: &[u8]) -> io::Result<Vec<(SessionKind, u32)>> {
-        self.owed = None;
-        wake(&mut self.creditor);
+        self.unanswered_since = None;
+        wake(&mut self.response_waker);
         let mut opened = Vec::new();
         while !bytes.is_empty() {
             let (left, lane) = self.body;
@@ -184,7 +184,7 @@ impl State {
                 let id = u32::from_le_bytes([a, b, c, d]);
                 self.head.clear();
                 self.body = (u16::from_le_bytes([e, f]).into(), (kind == DATA).then_some(id));
-                opened.extend(self.heed(kind, id)?.map(|purpose| (purpose, id)));
+                opened.extend(self.handle_header(kind, id)?.map(|purpose| (purpose, id)));
             }
         }
         match self.out.len() > 2 * OUT_BYTES {
@@ -194,13 +194,13 @@ impl State {
     }
 
     /// Handles a frame header. Returns the stream type if it opens one.
-    fn heed(&mut self, kind: u8, id: u32) -> io::Result<Option<SessionKind>> {
+    fn handle_header(&mut self, kind: u8, id: u32) -> io::Result<Option<SessionKind>> {
         let is_full = self.is_full(kind == OPEN_BEATS);
         match (kind, self.ends.get_mut(&id)) {
             (OPEN_CALLS | OPEN_BEATS, Some(_)) => {
                 return Err(io::Error::other("the peer opened a stream twice"));
             }
-            (OPEN_CALLS | OPEN_BEATS, None) if is_full => self.say(CLOSE, id, &[]),
+            (OPEN_CALLS | OPEN_BEATS, None) if is_full => self.queue_frame(CLOSE, id, &[]),
             (OPEN_CALLS | OPEN_BEATS, None) => {
                 self.ends.insert(id, StreamState::default());
                 return Ok(Some(if kind == OPEN_CALLS {
@@ -209,7 +209,7 @@ impl State {
                     SessionKind::Beats
                 }));
             }
-            (MORE, Some(end)) => {
+            (WINDOW_UPDATE, Some(end)) => {
                 end.written_bytes = end.written_bytes.saturating_sub(WINDOW_BYTES / 2);
                 wake(&mut end.writer);
             }
@@ -271,7 +271,7 @@ impl AsyncRead for MuxStream {
         end.read_bytes += bytes;
         if end.read_bytes >= WINDOW_BYTES / 2 && !end.is_closed {
             end.read_bytes -= WINDOW_BYTES / 2;
-            state.say(MORE, self.id, &[]);
+            state.queue_frame(WINDOW_UPDATE, self.id, &[]);
         }
         Poll::Ready(Ok(()))
     }
@@ -295,8 +295,8 @@ impl AsyncWrite for MuxStream {
         }
         let bytes = &bytes[..bytes.len().min(allowed)];
         end.written_bytes += bytes.len();
-        state.owed.get_or_insert_with(Instant::now);
-        state.say(DATA, self.id, bytes);
+        state.unanswered_since.get_or_insert_with(Instant::now);
+        state.queue_frame(DATA, self.id, bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -315,7 +315,7 @@ impl Drop for MuxStream {
     fn drop(&mut self) {
         let mut state = self.lanes.lock();
         if state.ends.remove(&self.id).is_some_and(|end| !end.is_closed) {
-            state.say(CLOSE, self.id, &[]);
+            state.queue_frame(CLOSE, self.id, &[]);
         }
     }
 }
@@ -327,8 +327,8 @@ mod tests {
     #[test]
     fn peer_trunk_format_matches_its_fixtures() {
         let mut state = State::default();
-        for kind in [OPEN_CALLS, OPEN_BEATS, DATA, MORE, CLOSE] {
-            state.say(kind, 7, if kind == DATA { b"body" } else { b"" });
+        for kind in [OPEN_CALLS, OPEN_BEATS, DATA, WINDOW_UPDATE, CLOSE] {
+            state.queue_frame(kind, 7, if kind == DATA { b"body" } else { b"" });
         }
         podium_formats::Format::new("peer-trunk", 1)
             .bytes("frames", state.out.make_contiguous())

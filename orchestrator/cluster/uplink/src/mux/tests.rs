@@ -23,13 +23,13 @@ fn echo(session: DuplexStream) -> JoinHandle<io::Result<()>> {
     }))
 }
 
-async fn repeats(lane: &mut Box<dyn Session>, said: &[u8]) {
+async fn repeats(lane: &mut Box<dyn Session>, sent: &[u8]) {
     let (mut incoming, mut outgoing) = split(lane);
-    let mut heard = vec![0; said.len()];
+    let mut received = vec![0; sent.len()];
     let both =
-        async { tokio::try_join!(outgoing.write_all(said), incoming.read_exact(&mut heard)) };
+        async { tokio::try_join!(outgoing.write_all(sent), incoming.read_exact(&mut received)) };
     timeout(LIMIT, both).await.expect("in time").expect("repeated");
-    assert!(heard == said);
+    assert!(received == sent);
 }
 
 #[tokio::test]
@@ -69,9 +69,9 @@ async fn multiplexing_wire_format_is_stable() {
     there.write_all(b"\x09\x01\0\0\0\x01\0x\x02\x01\0\0\0\x01\0y").await.expect("written");
     assert_eq!(lane.read_u8().await.expect("an answer"), b'y');
     drop(lane);
-    let mut said = [0; 23];
-    there.read_exact(&mut said).await.expect("read");
-    assert_eq!(&said, b"\x01\x01\0\0\0\0\0\x02\x01\0\0\0\x02\0ab\x04\x01\0\0\0\0\0");
+    let mut sent = [0; 23];
+    there.read_exact(&mut sent).await.expect("read");
+    assert_eq!(&sent, b"\x01\x01\0\0\0\0\0\x02\x01\0\0\0\x02\0ab\x04\x01\0\0\0\0\0");
 }
 
 #[tokio::test]
@@ -79,8 +79,8 @@ async fn flow_control_violation_closes_connection() {
     let (mut here, there) = duplex(1000);
     let voter = echo(there);
     let frame = [b"\x02\x01\0\0\0\xff\xff".as_slice(), &[0; 0xffff]].concat();
-    let said = [b"\x01\x01\0\0\0\0\0".as_slice(), &frame, &frame, &frame].concat();
-    assert!(timeout(LIMIT, here.write_all(&said)).await.expect("in time").is_err());
+    let sent = [b"\x01\x01\0\0\0\0\0".as_slice(), &frame, &frame, &frame].concat();
+    assert!(timeout(LIMIT, here.write_all(&sent)).await.expect("in time").is_err());
     let error = voter.await.expect("no panic").expect_err("it has ended");
     assert!(error.to_string().contains("exceeded the flow-control window"), "{error}");
 }

@@ -21,12 +21,12 @@ const PLAIN_BYTES: usize = FRAME_BYTES / 4;
 
 impl WatchMessage {
     /// Encodes a batch as ordered messages.
-    pub(super) fn packed(telling: &WatchBatch) -> Vec<Self> {
+    pub(super) fn packed(batch: &WatchBatch) -> Vec<Self> {
         let (mut all, mut plain, mut bytes) = (Vec::new(), Vec::new(), 0);
         let more = |plain: &mut Vec<Change>| {
             (!plain.is_empty()).then(|| Self::More(std::mem::take(plain)))
         };
-        for piece in &telling.pieces {
+        for piece in &batch.pieces {
             if let BatchPart::Shared(parcel) = piece
                 && piece.bytes() >= PACKED_BYTES_LEAST
             {
@@ -43,8 +43,8 @@ impl WatchMessage {
                 }
             }
         }
-        let revision = telling.revision.0;
-        match telling.is_whole {
+        let revision = batch.revision.0;
+        match batch.is_snapshot {
             true => all.extend(more(&mut plain).into_iter().chain([Self::Whole { revision }])),
             false => all.push(Self::Changes { revision, changes: plain }),
         }

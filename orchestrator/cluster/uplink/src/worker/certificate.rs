@@ -3,7 +3,7 @@
 use podium_peer::frame::{self, FrameError};
 
 use super::Dial;
-use super::wire::{FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
+use super::wire::{FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest};
 
 /// An error from a certificate request.
 #[derive(Debug, thiserror::Error)]
@@ -22,8 +22,8 @@ pub enum NoCertificate {
 /// Requests a PEM certificate for the CSR's key. Successive calls rotate through the voters.
 pub async fn certify(dial: &dyn Dial, request: Vec<u8>) -> Result<String, NoCertificate> {
     let mut session = dial.dial().await.map_err(NoCertificate::Unreachable)?;
-    frame::say(&mut session, &WorkerRequest::Certify { request }, PATIENCE).await?;
-    match frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? {
+    frame::send(&mut session, &WorkerRequest::Certify { request }, STREAM_TIMEOUT).await?;
+    match frame::receive(&mut session, FRAME_BYTES, STREAM_TIMEOUT).await? {
         VoterResponse::Certified(certificate) => Ok(certificate),
         VoterResponse::Refused { message, .. } => Err(NoCertificate::Refused(message)),
         VoterResponse::Object(_)

@@ -11,7 +11,7 @@ use podium_types::ObjectKey;
 use podium_types::Step;
 use serde_json::Value;
 
-use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
+use super::wire::{BUSY, FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest};
 use super::{Dial, Session};
 use podium_api::client::{ApiError, Client};
 
@@ -26,38 +26,38 @@ pub struct RemoteClient {
     dial: Arc<dyn Dial>,
     idle: Mutex<Vec<Box<dyn Session>>>,
     /// Serializes calls during overload. Each queued call holds a reference.
-    line: Arc<tokio::sync::Mutex<()>>,
+    queue: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RemoteClient {
     /// Calls whichever voter `dial` finds.
     pub fn new(dial: Arc<dyn Dial>) -> Self {
-        Self { dial, idle: Mutex::default(), line: Arc::default() }
+        Self { dial, idle: Mutex::default(), queue: Arc::default() }
     }
 
     async fn ask(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
-        if Arc::strong_count(&self.line) == 1 {
-            match self.ask_now(ask).await? {
+        if Arc::strong_count(&self.queue) == 1 {
+            match self.send_now(ask).await? {
                 VoterResponse::Refused { message, .. } if message == BUSY => {}
                 answer => return Ok(answer),
             }
         }
-        let _first = Arc::clone(&self.line).lock_owned().await;
-        self.ask_now(ask).await
+        let _first = Arc::clone(&self.queue).lock_owned().await;
+        self.send_now(ask).await
     }
 
     /// Sends a call, with retries. A lost response may hide a success, but node calls carry a revision or UID, so a repeat is rejected or
     /// has no effect.
-    async fn ask_now(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
+    async fn send_now(&self, ask: &WorkerRequest) -> Result<VoterResponse, ApiError> {
         while let Some(mut session) = self.pop() {
             // An idle session may be stale. If so, try another.
-            if let Ok(answer) = converse(&mut session, ask).await {
+            if let Ok(answer) = round_trip(&mut session, ask).await {
                 self.push(session);
                 return Ok(answer);
             }
         }
         let mut session = self.dial.dial().await.map_err(unavailable)?;
-        let answer = converse(&mut session, ask).await.map_err(unavailable)?;
+        let answer = round_trip(&mut session, ask).await.map_err(unavailable)?;
         self.push(session);
         Ok(answer)
     }
@@ -74,12 +74,12 @@ impl RemoteClient {
     }
 }
 
-async fn converse(
+async fn round_trip(
     session: &mut Box<dyn Session>,
     ask: &WorkerRequest,
 ) -> Result<VoterResponse, FrameError> {
-    frame::say(session, ask, PATIENCE).await?;
-    frame::hear(session, FRAME_BYTES, PATIENCE).await
+    frame::send(session, ask, STREAM_TIMEOUT).await?;
+    frame::receive(session, FRAME_BYTES, STREAM_TIMEOUT).await
 }
 
 fn unavailable(reason: impl std::fmt::Display) -> ApiError {
@@ -148,7 +148,8 @@ impl Client for RemoteClient {
         Box::pin(async move {
             // Use a separate session, because an older voter closes it on this request.
             let Ok(mut session) = self.dial.dial().await else { return Vec::new() };
-            match converse(&mut session, &WorkerRequest::Lenders { image: image.to_owned() }).await
+            match round_trip(&mut session, &WorkerRequest::Lenders { image: image.to_owned() })
+                .await
             {
                 Ok(VoterResponse::Names(names)) => names,
                 Ok(_) | Err(_) => Vec::new(),

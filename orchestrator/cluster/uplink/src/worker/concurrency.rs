@@ -10,7 +10,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 /// Maximum time that a permit is held. Longer work is waiting on a slow node or a webhook, so it continues without blocking others.
-const TURN: Duration = Duration::from_secs(1);
+const PERMIT_HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// A concurrency limiter. Clones share the same permits.
 #[derive(Clone)]
@@ -20,8 +20,8 @@ pub(super) struct ConcurrencyLimit(Arc<Semaphore>);
 pub(super) struct Permit<'a>(Option<SemaphorePermit<'a>>);
 
 impl ConcurrencyLimit {
-    pub(super) fn new(at_once: usize) -> Self {
-        Self(Arc::new(Semaphore::new(at_once)))
+    pub(super) fn new(permits: usize) -> Self {
+        Self(Arc::new(Semaphore::new(permits)))
     }
 
     /// Waits for a permit. Cancelling loses the queue position.
@@ -33,9 +33,9 @@ impl ConcurrencyLimit {
 
 impl Permit<'_> {
     /// Runs the work to completion. The permit may be released earlier.
-    pub(super) async fn spend<T>(self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
-        let in_turn = timeout(TURN, &mut work).await;
+        let in_turn = timeout(PERMIT_HOLD_MAX, &mut work).await;
         drop(self.0);
         match in_turn {
             Ok(done) => done,

@@ -4,7 +4,7 @@ use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
 
 use super::Session;
-use super::wire::{FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest};
+use super::wire::{FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest};
 
 /// An error from fetching the member list.
 #[derive(Debug, thiserror::Error)]
@@ -18,8 +18,8 @@ pub enum NoMembers {
 
 /// Fetches this voter's member list, which may be stale.
 pub async fn members(session: &mut impl Session) -> Result<MemberList, NoMembers> {
-    frame::say(session, &WorkerRequest::Members, PATIENCE).await?;
-    match frame::hear(session, FRAME_BYTES, PATIENCE).await? {
+    frame::send(session, &WorkerRequest::Members, STREAM_TIMEOUT).await?;
+    match frame::receive(session, FRAME_BYTES, STREAM_TIMEOUT).await? {
         VoterResponse::Members(list) => Ok(list),
         VoterResponse::Object(_)
         | VoterResponse::Done { .. }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::concurrency::ConcurrencyLimit;
 use super::watch_server::tell;
-use super::wire::{BUSY, FRAME_BYTES, PATIENCE, VoterResponse, WorkerRequest, known_part};
+use super::wire::{BUSY, FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest, known_part};
 use podium_api::step_executor;
 
 /// Maximum concurrent node calls: two store commit batches, which bounds the delay for users' writes.
@@ -27,7 +27,7 @@ const CALLS: usize = 128;
 /// Queue timeout. A call is rejected before its node times out and resends it.
 const CALL_WAIT: Duration = Duration::from_secs(10);
 /// Maximum concurrent large watch transfers, enough to fill a link while some wait for flow control.
-const TELLINGS: usize = 32;
+const TRANSFERS: usize = 32;
 
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +61,7 @@ pub struct NodeService {
     /// The nodes' watch streams.
     pub feeds: NodeWatches,
     calls: ConcurrencyLimit,
-    pub(super) tellings: ConcurrencyLimit,
+    pub(super) transfers: ConcurrencyLimit,
 }
 
 impl NodeService {
@@ -74,8 +74,8 @@ impl NodeService {
     ) -> Self {
         let feeds = NodeWatches::new(&pipeline);
         tokio::spawn(feeds.clone().run(tokio::time::sleep));
-        let (calls, tellings) = (ConcurrencyLimit::new(CALLS), ConcurrencyLimit::new(TELLINGS));
-        Self { pipeline, members, authority, feeds, calls, tellings }
+        let (calls, transfers) = (ConcurrencyLimit::new(CALLS), ConcurrencyLimit::new(TRANSFERS));
+        Self { pipeline, members, authority, feeds, calls, transfers }
     }
 }
 
@@ -93,21 +93,21 @@ pub struct AuthenticatedNode {
 /// Serves a node session on a dedicated connection, as older workers use, until it ends.
 pub async fn serve<S>(
     stream: S,
-    desk: &NodeService,
-    visitor: &AuthenticatedNode,
+    service: &NodeService,
+    peer: &AuthenticatedNode,
 ) -> Result<(), ServeError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    serve_in(NodeDetail::Whole, stream, desk, visitor).await
+    serve_in(NodeDetail::Whole, stream, service, peer).await
 }
 
 /// Serves one node session until it ends.
 pub(crate) async fn serve_in(
     detail: NodeDetail,
     mut stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-    desk: &NodeService,
-    visitor: &AuthenticatedNode,
+    service: &NodeService,
+    peer: &AuthenticatedNode,
 ) -> Result<(), ServeError> {
     loop {
         // No time limit: a node keeps sessions for its next call.
@@ -118,24 +118,24 @@ pub(crate) async fn serve_in(
         // Box the handlers, because tens of thousands of sessions are idle.
         let answer = match ask {
             WorkerRequest::Follow => {
-                return Box::pin(tell(stream, desk, &visitor.node, detail)).await;
+                return Box::pin(tell(stream, service, &peer.node, detail)).await;
             }
-            WorkerRequest::Members => VoterResponse::Members(desk.members.borrow().clone()),
-            ask => contain_future(COMPONENT, Box::pin(answer_in_turn(ask, desk, visitor)))
+            WorkerRequest::Members => VoterResponse::Members(service.members.borrow().clone()),
+            ask => contain_future(COMPONENT, Box::pin(handle_limited(ask, service, peer)))
                 .await
                 .unwrap_or_else(|panic| refused(Status::panicked(&panic))),
         };
-        frame::say(&mut stream, &answer, PATIENCE).await?;
+        frame::send(&mut stream, &answer, STREAM_TIMEOUT).await?;
     }
 }
 
-async fn answer_in_turn(
+async fn handle_limited(
     ask: WorkerRequest,
-    desk: &NodeService,
-    visitor: &AuthenticatedNode,
+    service: &NodeService,
+    peer: &AuthenticatedNode,
 ) -> VoterResponse {
-    match timeout(CALL_WAIT, desk.calls.next()).await {
-        Ok(turn) => turn.spend(Box::pin(answer(ask, desk, visitor))).await,
+    match timeout(CALL_WAIT, service.calls.next()).await {
+        Ok(permit) => permit.run(Box::pin(answer(ask, service, peer))).await,
         Err(_) => VoterResponse::Refused {
             code: 429,
             reason: "TooManyRequests".to_owned(),
@@ -146,22 +146,20 @@ async fn answer_in_turn(
 
 async fn answer(
     ask: WorkerRequest,
-    desk: &NodeService,
-    visitor: &AuthenticatedNode,
+    service: &NodeService,
+    peer: &AuthenticatedNode,
 ) -> VoterResponse {
-    let (pipeline, user) = (&desk.pipeline, User::node(&visitor.node, visitor.address));
+    let (pipeline, user) = (&service.pipeline, User::node(&peer.node, peer.address));
     match ask {
         WorkerRequest::Get { key } => get(pipeline, &user, &key.into()).await,
-        WorkerRequest::Certify { request } => certify(&*desk.authority, visitor, &request),
+        WorkerRequest::Certify { request } => certify(&*service.authority, peer, &request),
         WorkerRequest::Token { account, request } => {
-            give_token(pipeline, &user, &account.into(), &request).await
+            issue_token(pipeline, &user, &account.into(), &request).await
         }
-        WorkerRequest::Lenders { image } => VoterResponse::Names(node_watch::lenders(
-            &pipeline.store().local(),
-            &visitor.node,
-            &image,
-        )),
-        call => make(pipeline, &user, call).await,
+        WorkerRequest::Lenders { image } => {
+            VoterResponse::Names(node_watch::lenders(&pipeline.store().local(), &peer.node, &image))
+        }
+        call => execute(pipeline, &user, call).await,
     }
 }
 
@@ -177,7 +175,7 @@ async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> VoterResponse
     }
 }
 
-async fn give_token(
+async fn issue_token(
     pipeline: &Pipeline,
     user: &User,
     account: &ObjectKey,
@@ -197,10 +195,10 @@ async fn give_token(
 
 fn certify(
     authority: &dyn NodeCertifier,
-    visitor: &AuthenticatedNode,
+    peer: &AuthenticatedNode,
     request: &[u8],
 ) -> VoterResponse {
-    let AuthenticatedNode { node, key, .. } = visitor;
+    let AuthenticatedNode { node, key, .. } = peer;
     match authority.certify_node(node, key, request) {
         Ok(certificate) => {
             tracing::info!(%node, "a node has a new certificate");
@@ -210,7 +208,7 @@ fn certify(
     }
 }
 
-async fn make(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> VoterResponse {
+async fn execute(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> VoterResponse {
     match revision_of(pipeline, user, call).await {
         Ok(revision) => VoterResponse::Done { revision },
         Err(status) => refused(status),

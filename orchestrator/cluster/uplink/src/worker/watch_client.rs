@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_api::node_watch::{REMINDER, RETRY};
+use podium_api::node_watch::{HEARTBEAT_INTERVAL, RETRY};
 use podium_bootstrap::MemberList;
 use podium_peer::frame;
 use podium_store::{
@@ -11,7 +11,7 @@ use podium_store::{
 };
 
 use super::batch_codec::unpack;
-use super::wire::{Change, FRAME_BYTES, PATIENCE, WatchMessage, WorkerRequest};
+use super::wire::{Change, FRAME_BYTES, STREAM_TIMEOUT, WatchMessage, WorkerRequest};
 use super::{Dial, Session};
 
 /// Syncs forever. While no voter is reachable the cache keeps its contents, so pods keep running. `members` receives Raft membership
@@ -23,7 +23,7 @@ pub async fn follow(
 ) -> ! {
     loop {
         let ended = match dial.dial().await {
-            Ok(session) => session_of(session, &mirror, &mut members).await,
+            Ok(session) => run_session(session, &mirror, &mut members).await,
             Err(reason) => reason,
         };
         tracing::warn!(reason = %ended, "cannot sync cluster state from a voter; pods keep running");
@@ -32,27 +32,28 @@ pub async fn follow(
 }
 
 /// Syncs from one voter and returns the reason why the session ended.
-async fn session_of(
+async fn run_session(
     mut session: impl Session,
     mirror: &WatchCache,
     members: &mut (impl FnMut(MemberList) + Send),
 ) -> String {
-    if let Err(error) = frame::say(&mut session, &WorkerRequest::Follow, PATIENCE).await {
+    if let Err(error) = frame::send(&mut session, &WorkerRequest::Follow, STREAM_TIMEOUT).await {
         return error.to_string();
     }
-    let (mut intake, mut patience) = (CacheWriter::new(mirror.clone()), PATIENCE);
+    let (mut intake, mut time_limit) = (CacheWriter::new(mirror.clone()), STREAM_TIMEOUT);
     let mut earlier: Vec<Change> = Vec::new();
     loop {
-        let news: WatchMessage = match frame::hear(&mut session, FRAME_BYTES, patience).await {
-            Ok(news) => news,
-            Err(error) => return error.to_string(),
-        };
+        let message: WatchMessage =
+            match frame::receive(&mut session, FRAME_BYTES, time_limit).await {
+                Ok(message) => message,
+                Err(error) => return error.to_string(),
+            };
         let mut taken = Ok(());
-        match news {
+        match message {
             WatchMessage::Members(list) => members(list),
             WatchMessage::Pause { seconds } => {
-                patience = PATIENCE
-                    .saturating_sub(REMINDER)
+                time_limit = STREAM_TIMEOUT
+                    .saturating_sub(HEARTBEAT_INTERVAL)
                     .saturating_add(Duration::from_secs(seconds.into()));
             }
             WatchMessage::More(changes) => earlier.extend(changes),
@@ -62,7 +63,7 @@ async fn session_of(
             },
             WatchMessage::Part(records) => earlier.extend(records.into_iter().map(Change::Put)),
             WatchMessage::Whole { revision } => {
-                taken = take_whole(&mut intake, std::mem::take(&mut earlier), Revision(revision));
+                taken = apply_list(&mut intake, std::mem::take(&mut earlier), Revision(revision));
             }
             WatchMessage::Changes { revision, changes } => {
                 let all = std::mem::take(&mut earlier).into_iter().chain(changes);
@@ -76,14 +77,14 @@ async fn session_of(
     }
 }
 
-fn take_whole(
+fn apply_list(
     intake: &mut CacheWriter,
     all: Vec<Change>,
     revision: Revision,
 ) -> Result<(), NewsError> {
     let record = |change| match change {
         Change::Put(put) => Ok(Record::from(put)),
-        Change::Delete(_) => Err(NewsError::OutOfTurn),
+        Change::Delete(_) => Err(NewsError::OutOfOrder),
     };
     // A certificate that a pod references is sent twice.
     let mut records = all.into_iter().map(record).collect::<Result<Vec<_>, _>>()?;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub(super) use podium_api::node_watch::PATIENCE;
+pub(super) use podium_api::node_watch::STREAM_TIMEOUT;
 use podium_bootstrap::MemberList;
 use podium_store::{CacheChange, CacheUpdate, Record, Revision};
 use podium_types::{GroupResource, ObjectKey};

@@ -12,7 +12,7 @@ use super::ConditionReason;
 use crate::planted_bugs::{self, Bug};
 
 /// The maximum stabilization window or policy period.
-const MEMORY: Duration = Duration::from_secs(3600);
+const MAX_HISTORY: Duration = Duration::from_secs(3600);
 
 /// The recommendation history of one HPA, newest first.
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct ScaleSample {
 
 impl History {
     /// Records the desired replica count. Returns the count to apply now and the limit that applied, if any.
-    pub(super) fn pace(
+    pub(super) fn apply_behavior(
         &mut self,
         spec: &Spec,
         present: i32,
@@ -37,15 +37,19 @@ impl History {
         if self.0.is_empty() {
             self.0.push_front(ScaleSample { at: now, present, wanted: present });
         }
-        self.0.retain(|round| now.saturating_sub(round.at) < MEMORY);
+        self.0.retain(|round| now.saturating_sub(round.at) < MAX_HISTORY);
         self.0.push_front(ScaleSample { at: now, present, wanted });
-        let lately = |way: Direction| self.within(way.window(spec), now).map(|round| round.wanted);
+        let lately = |direction: Direction| {
+            self.within(direction.window(spec), now).map(|round| round.wanted)
+        };
         let always_wanted = lately(Direction::Up).fold(wanted, i32::min);
         let ever_wanted = lately(Direction::Down).fold(wanted, i32::max);
         let steady = present.clamp(always_wanted, ever_wanted);
-        let reach = |way| self.reach(spec, way, now).unwrap_or(present);
-        let paced =
-            steady.clamp(reach(Direction::Down).min(present), reach(Direction::Up).max(present));
+        let policy_limit = |direction| self.policy_limit(spec, direction, now).unwrap_or(present);
+        let paced = steady.clamp(
+            policy_limit(Direction::Down).min(present),
+            policy_limit(Direction::Up).max(present),
+        );
         let bounded = paced.max(spec.min_replicas.unwrap_or(1)).min(spec.max_replicas);
         let limits = [
             (bounded < paced, "TooManyReplicas", "maxReplicas"),
@@ -69,15 +73,15 @@ impl History {
 
     /// Returns the furthest replica count that the policies allow, or `None` if they allow no scaling.
     #[allow(clippy::arithmetic_side_effects, reason = "products of two `i32` fit in `i64`")]
-    fn reach(&self, spec: &Spec, way: Direction, now: Duration) -> Option<i32> {
-        let sign = if way == Direction::Up { 1 } else { -1 };
-        let ends = way.policies(spec).into_iter().filter_map(|(unit, amount, period)| {
+    fn policy_limit(&self, spec: &Spec, direction: Direction, now: Duration) -> Option<i32> {
+        let sign = if direction == Direction::Up { 1 } else { -1 };
+        let ends = direction.policies(spec).into_iter().filter_map(|(unit, amount, period)| {
             let (start, amount) =
                 (i64::from(self.within(period, now).last()?.present), i64::from(amount));
             let step = if unit == "Pods" { amount } else { (start * amount + 99) / 100 };
             Some((start + sign * step).max(0))
         });
-        let end = match way.rules(spec).and_then(|rules| rules.select_policy.as_deref()) {
+        let end = match direction.rules(spec).and_then(|rules| rules.select_policy.as_deref()) {
             Some("Disabled") => None,
             Some("Min") => ends.min_by_key(|end| sign * end),
             _ => ends.max_by_key(|end| sign * end),

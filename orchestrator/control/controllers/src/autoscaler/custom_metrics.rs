@@ -39,7 +39,7 @@ impl<'a> Metric<'a> {
     }
 
     /// Builds the metric query for a workload with this pod selector.
-    pub(super) fn question(&self, pods: &LabelSelector) -> MetricQuery {
+    pub(super) fn query(&self, pods: &LabelSelector) -> MetricQuery {
         let about = match self.source {
             Source::Pods => MetricSubject::Pods(pods.to_string()),
             Source::Object(reference) => MetricSubject::Object(named(reference)),
@@ -69,13 +69,13 @@ impl<'a> Metric<'a> {
         let (all, none) = (f64::from(present), UsageSum::default());
         let [measured, others] = match self.source {
             Source::Pods => of_pods(pods, readings, target)?,
-            _ if is_average => [UsageSum { pods: all, used, meant: target * all }, none],
+            _ if is_average => [UsageSum { pods: all, used, target_usage: target * all }, none],
             // Scale up from the ready pods only, so that no more replicas are requested while the last ones are starting.
             _ if used > target => {
                 let ready = pods.iter().filter(|pod| pod.ready()).count();
-                [UsageSum { pods: ready as f64, used, meant: target }, none]
+                [UsageSum { pods: ready as f64, used, target_usage: target }, none]
             }
-            _ => [UsageSum { pods: all, used, meant: target }, none],
+            _ => [UsageSum { pods: all, used, target_usage: target }, none],
         };
         let (field, among) =
             if is_average { ("averageValue", measured.pods) } else { ("value", 1.0) };
@@ -115,7 +115,7 @@ fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[Usa
         let sum = if value.is_some() { &mut measured } else { &mut others };
         sum.pods += 1.0;
         sum.used += value.map_or(0.0, |value| *value as f64);
-        sum.meant += target;
+        sum.target_usage += target;
     }
     if measured.pods == 0.0 {
         return Err("no metrics are available for any ready pod".to_owned());

@@ -23,12 +23,12 @@ use super::{ConditionReason, Recommendation, custom_metrics};
 use crate::cache::Cache;
 
 /// The polling interval. Nodes average usage over up to the same period, so scaling reacts within two intervals.
-const PAUSE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 
 /// Maximum metrics plus policies per HPA. Each costs a scan of the workload's pods or of the rounds in a period.
-const MOST_RULES: usize = 32;
+const MAX_RULES: usize = 32;
 
 /// Stats summaries, keyed by the name of the queried node.
 pub type Summaries = BTreeMap<Arc<str>, Summary>;
@@ -37,7 +37,7 @@ pub type Summaries = BTreeMap<Arc<str>, Summary>;
 #[derive(Default)]
 pub(crate) struct MetricsPoller {
     /// Whether node queries are in flight.
-    is_asking: bool,
+    is_polling: bool,
     due: Duration,
     /// Keyed by HPA UID.
     histories: BTreeMap<Arc<str>, History>,
@@ -59,7 +59,7 @@ impl MetricsPoller {
     /// When the next round begins, on the monotonic clock.
     pub(crate) fn next_round(&self, world: &Cache) -> Option<Duration> {
         let is_needed = world.all::<HorizontalPodAutoscaler>().next().is_some();
-        (is_needed && !self.is_asking).then_some(self.due)
+        (is_needed && !self.is_polling).then_some(self.due)
     }
 
     /// Starts a round if one is due. Returns the nodes to poll and the API queries to send.
@@ -69,7 +69,7 @@ impl MetricsPoller {
         now: Now,
     ) -> Option<(BTreeSet<Arc<str>>, Vec<MetricsRequest>)> {
         self.next_round(world).filter(|due| *due <= now.monotonic)?;
-        (self.is_asking, self.due) = (true, now.monotonic.saturating_add(PAUSE));
+        (self.is_polling, self.due) = (true, now.monotonic.saturating_add(POLL_INTERVAL));
         let (mut nodes, mut inquiries) = (BTreeSet::new(), Vec::new());
         for (key, autoscaler) in world.all::<HorizontalPodAutoscaler>() {
             // `advise` repeats both look-ups, and reports their panic.
@@ -99,7 +99,7 @@ impl MetricsPoller {
         summaries: Summaries,
         now: Now,
     ) -> BTreeMap<Arc<str>, Recommendation> {
-        (self.is_asking, self.summaries) = (false, summaries);
+        (self.is_polling, self.summaries) = (false, summaries);
         self.histories.retain(|uid, _| world.by_uid(uid).is_some());
         self.panics.retain(|key, _| world.object(key).is_some());
         self.scales.retain(|key, _| world.object(key).is_some());
@@ -125,7 +125,7 @@ impl MetricsPoller {
     ) -> Option<(Arc<str>, Recommendation)> {
         let key = findings.inquiry.autoscaler.clone();
         self.inquiring.remove(&key);
-        if self.is_asking {
+        if self.is_polling {
             self.early.insert(key, findings);
             return None;
         }
@@ -166,8 +166,8 @@ impl MetricsPoller {
         findings: Option<&MetricsResponse>,
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
-        let (object, autoscaler) = world.whole::<HorizontalPodAutoscaler>(key)?;
-        if findings.is_some_and(|findings| self.learn(findings))
+        let (object, autoscaler) = world.get_with_object::<HorizontalPodAutoscaler>(key)?;
+        if findings.is_some_and(|findings| self.record_scale(findings))
             || findings.map(|it| &it.inquiry) != self.inquiry(world, key, autoscaler).as_ref()
         {
             return None;
@@ -178,30 +178,30 @@ impl MetricsPoller {
         let scale = workload.as_ref().and_then(|it| it.scale.cloned());
         let mut advice =
             Recommendation { generation, from, to: from, scale, ..Recommendation::default() };
-        let charge = match findings.and_then(|it| it.scale.as_ref()) {
+        let validate_target = match findings.and_then(|it| it.scale.as_ref()) {
             Some(Err(why)) => Err(("FailedGetScale", why.clone())),
-            Some(Ok(_)) | None => self.charge(autoscaler, workload),
+            Some(Ok(_)) | None => self.validate_target(autoscaler, workload),
         };
-        match charge {
+        match validate_target {
             Ok(workload) => {
-                let answers = findings.map_or(&[][..], |it| &it.answers);
+                let answers = findings.map_or(&[][..], |it| &it.results);
                 let pods = workload.pods(world).collect();
                 let crew = TargetPods { pods, summaries: &self.summaries, answers, now };
                 let wanted = crew.demand(&autoscaler.spec, &mut advice);
                 let history = self.histories.entry(Arc::clone(&uid)).or_default();
                 (advice.to, advice.limit) =
-                    history.pace(&autoscaler.spec, from, wanted, now.monotonic);
+                    history.apply_behavior(&autoscaler.spec, from, wanted, now.monotonic);
             }
             Err(why) => {
                 self.histories.remove(&uid);
-                advice.hindrance = Some(why);
+                advice.failure = Some(why);
             }
         }
         Some((uid, advice))
     }
 
     /// Caches the fetched scale. Returns whether its selector differs from the one used in this round's queries.
-    fn learn(&mut self, MetricsResponse { inquiry, scale, .. }: &MetricsResponse) -> bool {
+    fn record_scale(&mut self, MetricsResponse { inquiry, scale, .. }: &MetricsResponse) -> bool {
         let before = self.scales.remove(&inquiry.autoscaler);
         let (Some(named), Some(Ok(scale))) = (&inquiry.target, scale) else { return false };
         self.scales.insert(inquiry.autoscaler.clone(), (named.clone(), scale.clone()));
@@ -221,13 +221,13 @@ impl MetricsPoller {
         if target.is_none() && metrics().next().is_none() {
             return None;
         }
-        let workload = self.charge(autoscaler, self.workload(world, key, autoscaler));
+        let workload = self.validate_target(autoscaler, self.workload(world, key, autoscaler));
         let questions = match workload.ok().and_then(|workload| workload.selector()) {
-            Some(pods) => metrics().map(|metric| metric.question(&pods)).collect(),
+            Some(pods) => metrics().map(|metric| metric.query(&pods)).collect(),
             None => Vec::new(),
         };
         let is_needed = target.is_some() || !questions.is_empty();
-        is_needed.then(|| MetricsRequest { autoscaler: key.clone(), target, questions })
+        is_needed.then(|| MetricsRequest { autoscaler: key.clone(), target, queries: questions })
     }
 
     fn workload<'a>(
@@ -242,7 +242,7 @@ impl MetricsPoller {
     }
 
     /// Returns the workload if the HPA may scale it.
-    fn charge<'a>(
+    fn validate_target<'a>(
         &self,
         autoscaler: &HorizontalPodAutoscaler,
         workload: Option<Workload<'a>>,
@@ -273,10 +273,10 @@ impl MetricsPoller {
         }
         let (spec, ways) = (&autoscaler.spec, [Direction::Up, Direction::Down]);
         let policies: usize = ways.map(|way| way.policies(spec).len()).iter().sum();
-        if spec.metrics.as_ref().map_or(0, Vec::len) + policies > MOST_RULES {
+        if spec.metrics.as_ref().map_or(0, Vec::len) + policies > MAX_RULES {
             return Err((
                 "TooManyRules",
-                format!("the autoscaler has more than {MOST_RULES} metrics and policies"),
+                format!("the autoscaler has more than {MAX_RULES} metrics and policies"),
             ));
         }
         Ok(workload)

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::behavior::Direction;
 use super::{ConditionReason, Recommendation, Summaries, custom_metrics};
-use crate::pod::{LongRunningContainer, Pod, rest_of};
+use crate::pod::{LongRunningContainer, Pod, remaining_delay};
 
 /// The period after a pod becomes ready during which its average usage still includes its startup.
-const WARMING: Duration = Duration::from_secs(10);
+const WARM_UP_PERIOD: Duration = Duration::from_secs(10);
 
 /// The pods of a workload.
 pub(super) struct TargetPods<'a> {
@@ -41,7 +41,7 @@ pub(super) struct UsageSum {
     pub(super) pods: f64,
     pub(super) used: f64,
     /// The pods' usage when the metric is at its target.
-    pub(super) meant: f64,
+    pub(super) target_usage: f64,
 }
 
 impl TargetPods<'_> {
@@ -59,7 +59,7 @@ impl TargetPods<'_> {
                     (replicas(spec, advice.from, &measured, &others), metric.current(&measured))
                 });
                 let found = found.map_err(|why| ("FailedGetResourceMetric", why));
-                let (wanted, current) = advice.or_as_it_is(found);
+                let (wanted, current) = advice.or_current(found);
                 (wanted, metric.status(&current))
             } else if let Some(metric) = custom_metrics::Metric::of(metric)
                 && let Some(answer) = answers.next()
@@ -68,7 +68,7 @@ impl TargetPods<'_> {
                 let found =
                     readings.and_then(|it| metric.demand(spec, (advice.from, &self.pods), it));
                 let (wanted, current) =
-                    advice.or_as_it_is(found.map_err(|why| metric.failure(&why)));
+                    advice.or_current(found.map_err(|why| metric.failure(&why)));
                 (wanted, metric.status(&current))
             } else {
                 continue;
@@ -98,7 +98,7 @@ impl TargetPods<'_> {
             let sum = if used.is_some() { &mut measured } else { &mut others };
             sum.pods += 1.0;
             sum.used += used.unwrap_or_default();
-            sum.meant += metric.meant(&containers)?;
+            sum.target_usage += metric.target_usage(&containers)?;
         }
         if measured.pods == 0.0 {
             return Err("no metrics are available for any ready pod".to_owned());
@@ -107,7 +107,7 @@ impl TargetPods<'_> {
     }
 
     fn used(&self, pod: &Pod, container: &LongRunningContainer, resource: &str) -> Option<f64> {
-        if rest_of(WARMING, pod.ready_since?, self.now).is_some() {
+        if remaining_delay(WARM_UP_PERIOD, pod.ready_since?, self.now).is_some() {
             return None;
         }
         // Trust only the stats from the pod's own node.
@@ -123,9 +123,9 @@ impl TargetPods<'_> {
 
 impl Recommendation {
     /// Returns a metric's desired replicas and current value. An unavailable metric yields the current replica count.
-    fn or_as_it_is(&mut self, found: Result<(i32, Value), ConditionReason>) -> (i32, Value) {
+    fn or_current(&mut self, found: Result<(i32, Value), ConditionReason>) -> (i32, Value) {
         found.unwrap_or_else(|why| {
-            self.hindrance = Some(why);
+            self.failure = Some(why);
             (self.from, json!({}))
         })
     }
@@ -137,13 +137,14 @@ pub(super) fn replicas(
     measured: &UsageSum,
     others: &UsageSum,
 ) -> i32 {
-    let (meant, pods) = (measured.meant + others.meant, measured.pods + others.pods);
-    let enough = |used: f64| (used * pods / meant).ceil() as i32;
-    let (least, most) = (measured.used, measured.used + others.meant);
+    let (target_usage, pods) =
+        (measured.target_usage + others.target_usage, measured.pods + others.pods);
+    let enough = |used: f64| (used * pods / target_usage).ceil() as i32;
+    let (least, most) = (measured.used, measured.used + others.target_usage);
     // During a rollout the pod count can differ from the replica count.
-    if least > meant * (1.0 + Direction::Up.tolerance(spec)) {
+    if least > target_usage * (1.0 + Direction::Up.tolerance(spec)) {
         enough(least).max(present)
-    } else if most < meant * (1.0 - Direction::Down.tolerance(spec)) {
+    } else if most < target_usage * (1.0 - Direction::Down.tolerance(spec)) {
         enough(most).min(present)
     } else {
         present
@@ -160,7 +161,7 @@ impl<'a> Metric<'a> {
     }
 
     /// Returns the target usage of these containers of one pod.
-    fn meant(&self, containers: &[&LongRunningContainer]) -> Result<f64, String> {
+    fn target_usage(&self, containers: &[&LongRunningContainer]) -> Result<f64, String> {
         if let Some(amount) = &self.target.average_value {
             let amount = Quantity::parse(&amount.0).map_err(|error| error.to_string())?;
             return Ok(
@@ -182,7 +183,7 @@ impl<'a> Metric<'a> {
             json!({"averageValue": amount((measured.used / measured.pods) as i64).to_string()});
         if let Some(percent) = self.target.average_utilization {
             current["averageUtilization"] =
-                json!((measured.used * f64::from(percent) / measured.meant) as i32);
+                json!((measured.used * f64::from(percent) / measured.target_usage) as i32);
         }
         current
     }

@@ -189,7 +189,7 @@ fn unowned_place(object: &Object) -> Option<NamespacedResource> {
 }
 
 fn rolling_place(object: &Object) -> Option<NamespacedResource> {
-    reloader::asking(object).map(|_| (object.key.resource.clone(), object.key.namespace.clone()))
+    reloader::opted_in(object).map(|_| (object.key.resource.clone(), object.key.namespace.clone()))
 }
 
 fn slice_place(object: &Object) -> Option<(String, String)> {

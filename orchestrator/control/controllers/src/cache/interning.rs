@@ -29,11 +29,11 @@ pub(crate) struct Pool<T: ?Sized> {
 }
 
 /// The minimum sweep threshold; smaller pools are not worth sweeping.
-const FEW: usize = 64;
+const MIN_SWEEP_SIZE: usize = 64;
 
 impl<T: ?Sized> Default for Pool<T> {
     fn default() -> Self {
-        Self { values: BTreeSet::new(), sweep_at: FEW }
+        Self { values: BTreeSet::new(), sweep_at: MIN_SWEEP_SIZE }
     }
 }
 
@@ -45,13 +45,13 @@ impl<T: ?Sized> Clone for Pool<T> {
 
 impl<T: ?Sized + Ord> Pool<T> {
     /// Returns the interned copy of `value`, inserting it if it is new.
-    pub(crate) fn share(&mut self, value: Arc<T>) -> Arc<T> {
+    pub(crate) fn intern(&mut self, value: Arc<T>) -> Arc<T> {
         if let Some(present) = self.values.get(&value) {
             return Arc::clone(present);
         }
         if self.values.len() >= self.sweep_at {
             self.values.retain(|value| Arc::strong_count(value) > 1);
-            self.sweep_at = FEW.max(self.values.len() * 2);
+            self.sweep_at = MIN_SWEEP_SIZE.max(self.values.len() * 2);
         }
         self.values.insert(Arc::clone(&value));
         value
@@ -62,17 +62,17 @@ impl<T: ?Sized + Ord> Pool<T> {
 mod tests {
     use std::sync::Arc;
 
-    use super::{FEW, Pool};
+    use super::{MIN_SWEEP_SIZE, Pool};
 
     #[test]
     fn pool_interns_equal_values_and_drops_unused_ones() {
         let mut pool: Pool<str> = Pool::default();
-        let first = pool.share("a".into());
-        assert!(Arc::ptr_eq(&first, &pool.share("a".into())));
-        for number in 0..10 * FEW {
-            pool.share(number.to_string().into());
+        let first = pool.intern("a".into());
+        assert!(Arc::ptr_eq(&first, &pool.intern("a".into())));
+        for number in 0..10 * MIN_SWEEP_SIZE {
+            pool.intern(number.to_string().into());
         }
-        assert!(pool.values.len() <= FEW);
-        assert!(Arc::ptr_eq(&first, &pool.share("a".into())));
+        assert!(pool.values.len() <= MIN_SWEEP_SIZE);
+        assert!(Arc::ptr_eq(&first, &pool.intern("a".into())));
     }
 }

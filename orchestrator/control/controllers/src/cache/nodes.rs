@@ -11,7 +11,7 @@ use podium_pod_lifecycle::resources::{Resources, Usage, allocatable};
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;
 
-use super::pod_counts::count_out;
+use super::pod_counts::decrement;
 use super::topology_domains::{Domain, Domains};
 use crate::node_lifecycle::{condition, taint};
 use crate::pod::{Pod, PodClass, Spec};
@@ -54,7 +54,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// The size of an image on the node; zero if it is absent.
     pub(crate) fn image_bytes(&self, image: &str) -> i64 {
-        self.images.get(shortest(image)).copied().unwrap_or_default()
+        self.images.get(normalize_image(image)).copied().unwrap_or_default()
     }
 
     /// The pods bound to the node, in any phase.
@@ -74,7 +74,7 @@ type Pods = BTreeMap<Arc<ObjectKey>, Arc<Pod>>;
 /// The accounting entries of all nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
-    books: Vec<NodeInfo>,
+    entries: Vec<NodeInfo>,
     ids: BTreeMap<Arc<str>, NodeId>,
     free: Vec<NodeId>,
     /// The entries that have a Node, sorted by name.
@@ -88,14 +88,14 @@ pub struct Nodes {
     /// The requests of each namespace's active bound pods.
     held: BTreeMap<Arc<str>, Usage>,
     /// Bound, unfinished pods with required anti-affinity, by group and spec.
-    shunning: BTreeMap<(Arc<PodClass>, Arc<Spec>), Pods>,
+    anti_affine_pods: BTreeMap<(Arc<PodClass>, Arc<Spec>), Pods>,
 }
 
 impl Nodes {
     /// One more than the largest [`NodeId`].
     #[must_use]
     pub fn len(&self) -> usize {
-        self.books.len()
+        self.entries.len()
     }
 
     #[must_use]
@@ -112,7 +112,7 @@ impl Nodes {
     /// A node's entry by ID.
     #[must_use]
     pub fn book(&self, id: NodeId) -> &NodeInfo {
-        &self.books[id.index()]
+        &self.entries[id.index()]
     }
 
     /// A node's entry by name.
@@ -156,15 +156,17 @@ impl Nodes {
     }
 
     /// A namespace's total requests on all nodes, excluding terminating pods.
-    pub(crate) fn held_by(&self, namespace: &str) -> Option<&Usage> {
+    pub(crate) fn usage_of(&self, namespace: &str) -> Option<&Usage> {
         self.held.get(namespace)
     }
 
     /// The bound pods with required anti-affinity, by group and spec.
-    pub(crate) fn shunning(
+    pub(crate) fn anti_affine_pods(
         &self,
     ) -> impl Iterator<Item = (&PodClass, &Spec, impl Iterator<Item = &Arc<Pod>>)> {
-        self.shunning.iter().map(|((likeness, spec), pods)| (&**likeness, &**spec, pods.values()))
+        self.anti_affine_pods
+            .iter()
+            .map(|((likeness, spec), pods)| (&**likeness, &**spec, pods.values()))
     }
 
     /// Records an added, changed or deleted (`None`) Node.
@@ -175,7 +177,7 @@ impl Nodes {
             (Ok(place), None) => drop(self.order.remove(place)),
             (Ok(_), Some(_)) | (Err(_), None) => {}
         }
-        let book = &mut self.books[id.index()];
+        let book = &mut self.entries[id.index()];
         self.loads.remove(&(book.usage.pods, id));
         for (key, (domains, place)) in
             [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut book.places))
@@ -201,7 +203,7 @@ impl Nodes {
             return None;
         }
         let id = self.open(&pod.node);
-        let book = &mut self.books[id.index()];
+        let book = &mut self.entries[id.index()];
         book.pods.insert(Arc::clone(&pod.key), Arc::clone(pod));
         if pod.active() {
             self.held.entry(Arc::clone(&pod.likeness.namespace)).or_default().take(&pod.spec.needs);
@@ -211,8 +213,8 @@ impl Nodes {
             book.usage.take(&pod.spec.needs);
             self.loads.extend(book.open.then_some((book.usage.pods, id)));
             *self.priorities.entry(pod.spec.priority).or_default() += 1;
-            if !pod.spec.shuns().is_empty() {
-                let alike = self.shunning.entry(kind_of(pod)).or_default();
+            if !pod.spec.required_anti_affinity().is_empty() {
+                let alike = self.anti_affine_pods.entry(kind_of(pod)).or_default();
                 alike.insert(Arc::clone(&pod.key), Arc::clone(pod));
             }
         }
@@ -222,7 +224,7 @@ impl Nodes {
     /// Removes a previously added pod that was deleted or changed.
     pub(super) fn leave(&mut self, pod: &Pod) {
         let Some(id) = self.id(&pod.node) else { return };
-        let book = &mut self.books[id.index()];
+        let book = &mut self.entries[id.index()];
         book.pods.remove(&pod.key);
         if let Some(held) = self.held.get_mut(&pod.likeness.namespace).filter(|_| pod.active()) {
             held.release(&pod.spec.needs);
@@ -234,9 +236,9 @@ impl Nodes {
             self.loads.remove(&(book.usage.pods, id));
             book.usage.release(&pod.spec.needs);
             self.loads.extend(book.open.then_some((book.usage.pods, id)));
-            count_out(&mut self.priorities, &pod.spec.priority);
-            if !pod.spec.shuns().is_empty()
-                && let Entry::Occupied(mut alike) = self.shunning.entry(kind_of(pod))
+            decrement(&mut self.priorities, &pod.spec.priority);
+            if !pod.spec.required_anti_affinity().is_empty()
+                && let Entry::Occupied(mut alike) = self.anti_affine_pods.entry(kind_of(pod))
             {
                 alike.get_mut().remove(&pod.key);
                 if alike.get().is_empty() {
@@ -252,18 +254,18 @@ impl Nodes {
             return id;
         }
         let id = self.free.pop().unwrap_or_else(|| {
-            self.books.push(NodeInfo::default());
-            NodeId(u32::try_from(self.books.len() - 1).unwrap_or(u32::MAX))
+            self.entries.push(NodeInfo::default());
+            NodeId(u32::try_from(self.entries.len() - 1).unwrap_or(u32::MAX))
         });
         let name: Arc<str> = name.into();
-        self.books[id.index()].name = Arc::clone(&name);
+        self.entries[id.index()].name = Arc::clone(&name);
         self.ids.insert(name, id);
         id
     }
 
     /// Frees an entry that has neither a Node nor pods.
     fn close(&mut self, id: NodeId) {
-        let book = &mut self.books[id.index()];
+        let book = &mut self.entries[id.index()];
         if book.node.is_none() && book.pods.is_empty() {
             self.ids.remove(&book.name);
             *book = NodeInfo::default();
@@ -286,11 +288,11 @@ fn images(node: &Node) -> BTreeMap<Box<str>, i64> {
     let all = node.status.iter().flat_map(|status| status.images.iter().flatten());
     let named =
         all.flat_map(|image| image.names.iter().flatten().map(|name| (name, image.size_bytes)));
-    named.map(|(name, bytes)| (shortest(name).into(), bytes.unwrap_or_default())).collect()
+    named.map(|(name, bytes)| (normalize_image(name).into(), bytes.unwrap_or_default())).collect()
 }
 
 /// Normalizes an image name by stripping the default registry, namespace and tag.
-fn shortest(image: &str) -> &str {
+fn normalize_image(image: &str) -> &str {
     let image = image.strip_prefix("docker.io/").unwrap_or(image);
     let image = image.strip_prefix("library/").unwrap_or(image);
     image.strip_suffix(":latest").unwrap_or(image)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use podium_types::ObjectKey;
 
-use super::pod_counts::count_out;
+use super::pod_counts::decrement;
 use crate::pod::{Pod, PodClass, Spec, Unschedulable};
 
 /// An iterator over a queue's pods, ordered by creation time and key.
@@ -19,7 +19,7 @@ pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Po
 pub struct PodQueue {
     pods: BTreeMap<(Timestamp, Arc<ObjectKey>), Arc<Pod>>,
     /// The number of pods with each reported scheduling failure.
-    told: BTreeMap<Option<Arc<Unschedulable>>, usize>,
+    reported: BTreeMap<Option<Arc<Unschedulable>>, usize>,
 }
 
 impl PodQueue {
@@ -41,9 +41,10 @@ impl PodQueue {
 
     /// Whether every pod already reports exactly this scheduling failure.
     #[must_use]
-    pub fn knows(&self, refusal: &Unschedulable) -> bool {
-        let mut told = self.told.keys();
-        told.next().is_some_and(|told| told.as_deref() == Some(refusal)) && told.next().is_none()
+    pub fn all_report(&self, refusal: &Unschedulable) -> bool {
+        let mut reported = self.reported.keys();
+        reported.next().is_some_and(|reported| reported.as_deref() == Some(refusal))
+            && reported.next().is_none()
     }
 }
 
@@ -65,7 +66,7 @@ impl PendingPods {
         let line =
             self.lines.entry((Arc::clone(&pod.likeness), Arc::clone(&pod.spec))).or_default();
         line.pods.insert((pod.metadata.created, Arc::clone(&pod.key)), Arc::clone(pod));
-        *line.told.entry(pod.refusal.clone()).or_default() += 1;
+        *line.reported.entry(pod.refusal.clone()).or_default() += 1;
         *self.counts.entry(queue(pod)).or_default() += 1;
         if is_untried(pod) {
             *self.untried.entry(pod.metadata.created).or_default() += 1;
@@ -79,10 +80,10 @@ impl PendingPods {
         let place = (Arc::clone(&pod.likeness), Arc::clone(&pod.spec));
         let Some(line) = self.lines.get_mut(&place) else { return };
         line.pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));
-        count_out(&mut line.told, &pod.refusal);
-        count_out(&mut self.counts, &queue(pod));
+        decrement(&mut line.reported, &pod.refusal);
+        decrement(&mut self.counts, &queue(pod));
         if is_untried(pod) {
-            count_out(&mut self.untried, &pod.metadata.created);
+            decrement(&mut self.untried, &pod.metadata.created);
         }
         if line.is_empty() {
             self.lines.remove(&place);

@@ -90,10 +90,10 @@ impl PodCounts {
             self.active -= 1;
             if let Some(since) = pod.ready_since {
                 self.ready -= 1;
-                count_out(&mut self.ready_since, &since);
+                decrement(&mut self.ready_since, &since);
             }
             if let Some(node) = node {
-                count_out(&mut self.nodes, &node);
+                decrement(&mut self.nodes, &node);
             }
         } else if !pod.finished() {
             self.terminating -= 1;
@@ -107,7 +107,7 @@ fn hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-pub(super) fn count_out<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+pub(super) fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
         if *count == 0 {

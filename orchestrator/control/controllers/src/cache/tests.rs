@@ -107,8 +107,8 @@ fn other(draw: &mut Generator) -> (ObjectKey, Value) {
 }
 
 /// Dumps all aggregates by name, since node and domain IDs depend on history.
-fn books(world: &Cache) -> Vec<String> {
-    let mut books = Vec::new();
+fn aggregates(world: &Cache) -> Vec<String> {
+    let mut aggregates = Vec::new();
     let nodes = world.nodes();
     for name in NODES {
         let Some(book) = nodes.named(name) else { continue };
@@ -119,7 +119,7 @@ fn books(world: &Cache) -> Vec<String> {
         };
         let is_there = book.node.is_some();
         let beside = is_there.then(|| [beside(0), beside(1)]);
-        books.push(format!(
+        aggregates.push(format!(
             "{name}: {is_there} {} {:?} {:?} {beside:?} {pods:?}",
             book.open, book.allocatable, book.usage
         ));
@@ -132,9 +132,9 @@ fn books(world: &Cache) -> Vec<String> {
         let on: BTreeMap<_, _> = on.collect();
         let available = tally.available(Duration::from_secs(15), now);
         let counts = (tally.active, tally.ready, tally.terminating, tally.fingerprint);
-        books.push(format!("{likeness:?}: {counts:?} {available:?} {on:?} {pods:?}"));
+        aggregates.push(format!("{likeness:?}: {counts:?} {available:?} {on:?} {pods:?}"));
     }
-    books
+    aggregates
 }
 
 /// Checks the incremental aggregates against a full recount.
@@ -154,9 +154,10 @@ fn recount(world: &Cache) {
         assert!(counts.into_iter().all(|(domain, nodes)| domains.nodes(domain) == nodes));
     }
     let pods = || world.all::<Pod>().map(|(_, pod)| pod);
-    let shunning = pods().filter(|it| it.bound() && !it.finished() && !it.spec.shuns().is_empty());
+    let shunning = pods()
+        .filter(|it| it.bound() && !it.finished() && !it.spec.required_anti_affinity().is_empty());
     let kept: BTreeSet<_> =
-        nodes.shunning().flat_map(|(.., pods)| pods).map(|it| &it.key).collect();
+        nodes.anti_affine_pods().flat_map(|(.., pods)| pods).map(|it| &it.key).collect();
     assert_eq!(kept, shunning.map(|pod| &pod.key).collect());
     let waiting = || pods().filter(|pod| pod.active() && !pod.bound());
     assert_eq!(world.waiting_counts().map(|(.., pods)| pods).sum::<usize>(), waiting().count());
@@ -200,9 +201,9 @@ proptest! {
             afresh.apply(&ObjectEvent::put(key, revision, &stored));
         }
         for object in world.objects() {
-            prop_assert_eq!(&object.defect, &None);
+            prop_assert_eq!(&object.decode_error, &None);
         }
-        prop_assert_eq!(books(&world), books(&afresh));
+        prop_assert_eq!(aggregates(&world), aggregates(&afresh));
         recount(&world);
         let (is, should) = (&world.index, &afresh.index);
         prop_assert_eq!(&is.by_uid, &should.by_uid);

@@ -49,18 +49,18 @@ pub(super) enum MachinePhase {
     /// The machine tried the release and rolled back.
     FellBack,
     /// The machine runs the release and is healthy.
-    There,
+    UpToDate,
 }
 
 /// Returns all machines of the cluster, sorted by name. `leader` is the leader's name.
 pub(super) fn observe<'a>(world: &'a Cache, leader: &str) -> Vec<Member<'a>> {
     let all = world.all::<Machine>();
     let all = all.filter(|(_, machine)| machine.spec.voting != Some(VoterEligibility::Expelled));
-    let all = all.filter(|(_, machine)| !machine.spec.waits());
-    all.map(|(key, machine)| look(world, leader, key, machine)).collect()
+    let all = all.filter(|(_, machine)| !machine.spec.is_pending());
+    all.map(|(key, machine)| observe_machine(world, leader, key, machine)).collect()
 }
 
-fn look<'a>(
+fn observe_machine<'a>(
     world: &'a Cache,
     leader: &str,
     key: &'a ObjectKey,
@@ -136,7 +136,7 @@ impl Member<'_> {
         }
         let is_blessed = self.status.is_some_and(|status| status.running.blessed);
         if is_blessed && self.runs(release) {
-            return MachinePhase::There;
+            return MachinePhase::UpToDate;
         }
         if !order.is_some_and(|order| order.is_for(release)) {
             return MachinePhase::Idle;

@@ -34,7 +34,7 @@ use crate::pod::elapsed;
 
 /// Recheck interval for a blocked drain. Budget changes trigger a reconcile immediately, but a pod that disappears for another reason does
 /// not.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const DRAIN_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lazily computes the drain state of one machine.
 pub(super) type Lookup<'a> = dyn Fn(&str) -> DrainState + 'a;
@@ -74,7 +74,7 @@ pub(super) fn next(
     if known.observed_generation != generation {
         let status = ClusterUpgradeStatus {
             observed_generation: generation,
-            before: most_run(members, |member| !member.runs(&wanted)),
+            before: most_common_release(members, |member| !member.runs(&wanted)),
             conditions: known.conditions,
             ..ClusterUpgradeStatus::default()
         };
@@ -83,7 +83,7 @@ pub(super) fn next(
     let fell = |member: &&Member<'_>| member.place(&wanted, generation) == MachinePhase::FellBack;
     // A failure after the upgrade has completed affects only that machine: the version is known to work.
     if known.failed.is_none()
-        && !progress::says(&known, progress::DONE)
+        && !progress::is_true(&known, progress::DONE)
         && let Some(member) = members.iter().find(fell)
     {
         let reason = member.status.map(|status| status.message.clone()).unwrap_or_default();
@@ -91,10 +91,12 @@ pub(super) fn next(
         let status = ClusterUpgradeStatus { failed, ..known };
         return Decision { status: progress::failed(status, now), ..Decision::default() };
     }
-    let returns = known.failed.is_some() && !planted_bugs::active(Bug::GoOnAfterFallback);
-    let goal = match returns {
+    let is_rollback = known.failed.is_some() && !planted_bugs::active(Bug::GoOnAfterFallback);
+    let goal = match is_rollback {
         false => Some(wanted.clone()),
-        true if planted_bugs::active(Bug::ForgetWhatWasBefore) => most_run(members, |_| true),
+        true if planted_bugs::active(Bug::ForgetWhatWasBefore) => {
+            most_common_release(members, |_| true)
+        }
         true => known.before.clone(),
     };
     let Some(goal) = goal else {
@@ -102,8 +104,8 @@ pub(super) fn next(
         status.waits_for = vec!["cannot roll back: the previous version is unknown".to_owned()];
         return Decision { uncordon: left_behind(members), status, ..Decision::default() };
     };
-    let line = line(members, &goal, &wanted, (generation, returns));
-    let course = Rollout { upgrade, generation, goal, returns, line, now, leaving };
+    let line = line(members, &goal, &wanted, (generation, is_rollback));
+    let course = Rollout { upgrade, generation, goal, is_rollback, line, now, leaving };
     course.decide(known)
 }
 
@@ -114,7 +116,10 @@ pub(super) fn left_behind(members: &[Member<'_>]) -> Vec<String> {
 }
 
 /// The most common release that the selected machines run and have marked good.
-fn most_run(members: &[Member<'_>], some: impl Fn(&Member<'_>) -> bool) -> Option<OsRelease> {
+fn most_common_release(
+    members: &[Member<'_>],
+    some: impl Fn(&Member<'_>) -> bool,
+) -> Option<OsRelease> {
     let mut runs = BTreeMap::new();
     for member in members.iter().filter(|member| some(member)) {
         let Some(slot) = member.status.map(|status| &status.running) else { continue };
@@ -143,12 +148,13 @@ fn line<'a>(
     members: &'a [Member<'a>],
     goal: &OsRelease,
     wanted: &OsRelease,
-    (generation, returns): (i64, bool),
+    (generation, is_rollback): (i64, bool),
 ) -> Vec<UpgradingMachine<'a>> {
     let traveller = |member: &'a Member<'a>| {
         let place = member.place(goal, generation);
         // Only machines that have upgraded roll back.
-        let is_due = if returns { member.runs(wanted) } else { place != MachinePhase::There };
+        let is_due =
+            if is_rollback { member.runs(wanted) } else { place != MachinePhase::UpToDate };
         UpgradingMachine { member, place, is_due: is_due || place == MachinePhase::Booting }
     };
     let mut line: Vec<_> = members.iter().map(traveller).collect();
@@ -161,7 +167,7 @@ pub(super) struct Rollout<'a> {
     pub(super) upgrade: &'a ClusterUpgrade,
     pub(super) generation: i64,
     pub(super) goal: OsRelease,
-    pub(super) returns: bool,
+    pub(super) is_rollback: bool,
     pub(super) line: Vec<UpgradingMachine<'a>>,
     pub(super) now: Now,
     leaving: &'a Lookup<'a>,
@@ -199,8 +205,8 @@ impl WaitReasons {
 impl Rollout<'_> {
     fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
         let (mut decision, mut waits) = (Decision::default(), WaitReasons::default());
-        let is_there = self.line.iter().any(|it| it.place == MachinePhase::There);
-        if !self.returns && is_there && status.first_at.is_none() {
+        let is_there = self.line.iter().any(|it| it.place == MachinePhase::UpToDate);
+        if !self.is_rollback && is_there && status.first_at.is_none() {
             status.first_at = Some(Time(self.now.wall));
         }
         for refused in self.line.iter().filter(|it| it.place == MachinePhase::Refused) {
@@ -210,10 +216,10 @@ impl Rollout<'_> {
         let turn = self.turn(&status, &mut waits);
         self.order(turn, is_refused, &mut decision);
         let mut keep = Vec::new();
-        if self.returns || self.upgrade.spec.applies() {
-            let room = self.go_on(turn, &mut decision, &mut waits, &mut keep);
+        if self.is_rollback || self.upgrade.spec.applies() {
+            let budget = self.continue_drains(turn, &mut decision, &mut waits, &mut keep);
             if !is_refused {
-                self.take_down(turn, room, &mut decision, &mut waits);
+                self.take_down(turn, budget, &mut decision, &mut waits);
             }
         }
         if !planted_bugs::active(Bug::LeaveCordoned) {
@@ -232,7 +238,7 @@ impl Rollout<'_> {
     /// Determines which machines may start upgrading.
     fn turn(&self, status: &ClusterUpgradeStatus, waits: &mut WaitReasons) -> NextMachines<'_> {
         let is_proof = |it: &UpgradingMachine<'_>| match it.place {
-            MachinePhase::There => true,
+            MachinePhase::UpToDate => true,
             MachinePhase::Staged => !self.upgrade.spec.applies(),
             MachinePhase::Idle
             | MachinePhase::Fetching
@@ -240,8 +246,8 @@ impl Rollout<'_> {
             | MachinePhase::Booting
             | MachinePhase::FellBack => false,
         };
-        if self.returns || self.line.iter().any(is_proof) {
-            let left = self.probation(status);
+        if self.is_rollback || self.line.iter().any(is_proof) {
+            let left = self.remaining_soak(status);
             if left.is_zero() {
                 return NextMachines::Everybody;
             }
@@ -254,7 +260,7 @@ impl Rollout<'_> {
                 it.member.serves
             }
             MachinePhase::Booting => true,
-            MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::There => false,
+            MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::UpToDate => false,
         };
         let may_begin =
             |it: &&UpgradingMachine<'_>| it.member.serves && it.place == MachinePhase::Idle;
@@ -267,9 +273,9 @@ impl Rollout<'_> {
     }
 
     /// The canary's remaining soak time. Applies only to newer versions from a release channel.
-    fn probation(&self, status: &ClusterUpgradeStatus) -> Duration {
+    fn remaining_soak(&self, status: &ClusterUpgradeStatus) -> Duration {
         let spec = &self.upgrade.spec;
-        let Some(channel) = spec.channel.as_ref().filter(|_| spec.applies() && !self.returns)
+        let Some(channel) = spec.channel.as_ref().filter(|_| spec.applies() && !self.is_rollback)
         else {
             return Duration::ZERO;
         };
@@ -306,7 +312,7 @@ impl Rollout<'_> {
     }
 
     /// Continues draining cordoned machines within `maxUnavailable`. Returns how many more may become unavailable.
-    fn go_on<'a>(
+    fn continue_drains<'a>(
         &'a self,
         turn: NextMachines<'_>,
         decision: &mut Decision,
@@ -315,28 +321,28 @@ impl Rollout<'_> {
     ) -> usize {
         let boots = self.line.iter().filter(|it| it.place == MachinePhase::Booting).count();
         let more = usize::from(planted_bugs::active(Bug::TakeTwoVoters));
-        let mut room = (self.upgrade.spec.at_once() + more).saturating_sub(boots);
+        let mut budget = (self.upgrade.spec.unavailable_limit() + more).saturating_sub(boots);
         let ours =
             |it: &&UpgradingMachine<'_>| it.member.cordon == Cordon::Ours && it.member.serves;
         let drains = |it: &&UpgradingMachine<'_>| it.is_due && it.place == MachinePhase::Staged;
         for it in self.line.iter().filter(ours).filter(drains) {
             // Another machine may have taken the slot of one that was down for a while.
-            if room > 0 && turn.is_of(it.member) {
-                room -= 1;
+            if budget > 0 && turn.is_of(it.member) {
+                budget -= 1;
                 keep.push(it.member.name);
                 self.drain(it.member, decision, waits);
             }
         }
         let back =
             self.line.iter().filter(ours).filter(|it| it.place != MachinePhase::Booting).count();
-        room.saturating_sub(back - keep.len())
+        budget.saturating_sub(back - keep.len())
     }
 
     /// Cordons further machines.
     fn take_down(
         &self,
         turn: NextMachines<'_>,
-        room: usize,
+        budget: usize,
         decision: &mut Decision,
         waits: &mut WaitReasons,
     ) {
@@ -345,7 +351,7 @@ impl Rollout<'_> {
             waits && it.member.cordon != Cordon::Ours && turn.is_of(it.member)
         };
         let mut next = self.line.iter().filter(is_next).peekable();
-        if room == 0 || next.peek().is_none() {
+        if budget == 0 || next.peek().is_none() {
             return;
         }
         let windows = self.upgrade.spec.channel.as_ref().map(|channel| &channel.windows);
@@ -356,7 +362,7 @@ impl Rollout<'_> {
         }
         let mut taken: Vec<&str> = Vec::new();
         for it in next {
-            if taken.len() == room {
+            if taken.len() == budget {
                 return;
             }
             let name = it.member.name;
@@ -364,7 +370,7 @@ impl Rollout<'_> {
             if it.member.leads && turn == NextMachines::Everybody && self.others_are_due() {
                 continue;
             }
-            if let Err(why) = self.spare(it.member, &taken) {
+            if let Err(why) = self.check_quorum(it.member, &taken) {
                 waits.add(format!("{name}: {why}"), None);
                 continue;
             }
@@ -373,9 +379,9 @@ impl Rollout<'_> {
             } else {
                 let DrainState { blocked, .. } = (self.leaving)(name);
                 if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
-                    blocked
-                        .iter()
-                        .for_each(|why| waits.add(format!("{name}: {why}"), Some(LOOK_AGAIN)));
+                    blocked.iter().for_each(|why| {
+                        waits.add(format!("{name}: {why}"), Some(DRAIN_RECHECK_INTERVAL))
+                    });
                     continue;
                 }
                 decision.cordon.push(name.to_owned());
@@ -390,11 +396,11 @@ impl Rollout<'_> {
         if left > 0 {
             decision.evict.extend(free);
             for why in blocked {
-                waits.add(format!("{}: {why}", member.name), Some(LOOK_AGAIN));
+                waits.add(format!("{}: {why}", member.name), Some(DRAIN_RECHECK_INTERVAL));
             }
             return;
         }
-        match self.spare(member, &[]) {
+        match self.check_quorum(member, &[]) {
             Ok(()) => decision.orders.push(self.order_of(member, true)),
             Err(why) => waits.add(format!("{}: {why}", member.name), None),
         }
@@ -407,7 +413,7 @@ impl Rollout<'_> {
     }
 
     /// Checks that quorum tolerates a machine's reboot. Machines in `taken` or cordoned count as unavailable.
-    fn spare(&self, member: &Member<'_>, taken: &[&str]) -> Result<(), String> {
+    fn check_quorum(&self, member: &Member<'_>, taken: &[&str]) -> Result<(), String> {
         if planted_bugs::active(Bug::TakeTwoVoters) {
             return Ok(());
         }

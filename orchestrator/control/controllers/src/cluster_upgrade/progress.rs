@@ -14,7 +14,7 @@ pub(super) const DONE: &str = "Done";
 /// Condition type: the upgrade failed on a machine, and the cluster is rolling back or has rolled back.
 const FAILED: &str = "Failed";
 /// The maximum number of wait reasons in the status, for readability.
-const MOST_REASONS: usize = 10;
+const MAX_REASONS: usize = 10;
 
 /// Describes why a machine rejected an image.
 pub(super) fn refusal(member: &Member<'_>) -> String {
@@ -56,11 +56,12 @@ pub(super) fn report(
     let wanted = course.upgrade.spec.release().unwrap_or_default();
     let generation = course.generation;
     let all = || course.line.iter().map(|it| it.member);
-    let updated = all().filter(|it| it.place(&wanted, generation) == MachinePhase::There).count();
+    let updated =
+        all().filter(|it| it.place(&wanted, generation) == MachinePhase::UpToDate).count();
     status.machines = i32::try_from(course.line.len()).unwrap_or(i32::MAX);
     status.updated = i32::try_from(updated).unwrap_or(i32::MAX);
 
-    let only_staged = !course.returns && !course.upgrade.spec.applies();
+    let only_staged = !course.is_rollback && !course.upgrade.spec.applies();
     let is_open = |it: &UpgradingMachine<'_>| {
         let is_ready = only_staged && it.place == MachinePhase::Staged;
         let moves = it.place == MachinePhase::Booting || it.member.cordon == Cordon::Ours;
@@ -69,8 +70,8 @@ pub(super) fn report(
     let mut open: Vec<&UpgradingMachine<'_>> =
         course.line.iter().filter(|it| is_open(it)).collect();
     open.sort_by_key(|it| it.member.name);
-    reasons.extend(open.iter().filter_map(|it| doing(it, version)));
-    reasons.truncate(MOST_REASONS);
+    reasons.extend(open.iter().filter_map(|it| describe_step(it, version)));
+    reasons.truncate(MAX_REASONS);
     status.waits_for = reasons;
 
     let is_over = open.is_empty();
@@ -82,14 +83,14 @@ pub(super) fn report(
         (true, true) => "Returned",
     };
     set(&mut status, PROGRESSING, !is_over, (reason, ""), course.now);
-    let is_done = says(&status, DONE) || (is_over && !has_failed);
+    let is_done = is_true(&status, DONE) || (is_over && !has_failed);
     set(&mut status, DONE, is_done, (reason, ""), course.now);
     set(&mut status, FAILED, has_failed, (reason, &failure), course.now);
     status
 }
 
 /// Describes a machine's current upgrade step.
-fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
+fn describe_step(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
     let (name, message) = (it.member.name, it.member.status.map(|status| &status.message));
     Some(match it.place {
         MachinePhase::Fetching => format!("{name} gets {version}"),
@@ -99,14 +100,17 @@ fn doing(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
             "{name} fell back from {version} ({}): update the ClusterUpgrade to retry",
             message.map_or("", String::as_str)
         ),
-        MachinePhase::Idle | MachinePhase::Refused | MachinePhase::Staged | MachinePhase::There => {
+        MachinePhase::Idle
+        | MachinePhase::Refused
+        | MachinePhase::Staged
+        | MachinePhase::UpToDate => {
             return None;
         }
     })
 }
 
 /// Whether the condition of type `kind` is true.
-pub(super) fn says(status: &ClusterUpgradeStatus, kind: &str) -> bool {
+pub(super) fn is_true(status: &ClusterUpgradeStatus, kind: &str) -> bool {
     status.conditions.iter().any(|it| it.type_ == kind && it.status == "True")
 }
 

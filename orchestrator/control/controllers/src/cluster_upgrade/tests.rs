@@ -13,7 +13,7 @@ use podium_types::{
 use super::drain::DrainState;
 use super::fleet::{Cordon, Member};
 use super::planner::{Decision, next};
-use super::progress::{DONE, says};
+use super::progress::{DONE, is_true};
 
 /// A fake machine's reaction to a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -192,7 +192,7 @@ impl Cluster {
             }
             let down = self.down();
             self.booted.extend(down.iter().filter(|name| !before.contains(name)));
-            assert!(down.len() <= self.upgrade.spec.at_once(), "{down:?} are down");
+            assert!(down.len() <= self.upgrade.spec.unavailable_limit(), "{down:?} are down");
             let voters = down.iter().filter(|name| self.machines[**name].votes);
             assert!(voters.count() <= 1, "{down:?} are down");
             assert!(down.iter().all(|name| self.machines[name].cordon != Cordon::No), "{down:?}");
@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     fn is_done(&self) -> bool {
-        self.upgrade.status.as_ref().is_some_and(|status| says(status, DONE))
+        self.upgrade.status.as_ref().is_some_and(|status| is_true(status, DONE))
     }
 
     fn nobody_is_cordoned(&self) -> bool {

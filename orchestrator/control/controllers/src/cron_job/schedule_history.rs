@@ -21,7 +21,7 @@ const SINCE: &str = "podium.dev/scheduled-since";
 /// Annotation with the last missed schedule time, so that each miss is reported once.
 const MISSED: &str = "podium.dev/last-missed";
 /// Maximum number of gaps (outages, suspensions or clock jumps). The earliest recorded is discarded first.
-const MOST_GAPS: usize = 16;
+const MAX_GAPS: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ScheduleHistory {
@@ -43,13 +43,13 @@ impl ScheduleHistory {
         Self {
             created: cron.metadata.creation_timestamp.as_ref().map(|it| it.0).unwrap_or_default(),
             last: last.map(|time| time.0),
-            gaps: gaps.take(MOST_GAPS).collect(),
+            gaps: gaps.take(MAX_GAPS).collect(),
             since: note(SINCE).and_then(|text| parse_time(text)),
             missed: note(MISSED).and_then(|text| parse_time(text)),
         }
     }
 
-    pub(super) fn has_served(&self, time: Timestamp) -> bool {
+    pub(super) fn has_run(&self, time: Timestamp) -> bool {
         time <= self.last.unwrap_or(self.created) && self.gap_around(time).is_none()
     }
 
@@ -57,10 +57,10 @@ impl ScheduleHistory {
     pub(super) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let time = schedule.latest(now)?;
         let is_behind = self.gap_around(time).is_some_and(|place| self.gaps[place].1 <= now);
-        (!self.has_served(time) && !is_behind).then_some(time)
+        (!self.has_run(time) && !is_behind).then_some(time)
     }
 
-    pub(super) fn serve(&mut self, time: Timestamp, schedule: &Schedule) {
+    pub(super) fn record_run(&mut self, time: Timestamp, schedule: &Schedule) {
         let last = self.last.unwrap_or(self.created);
         let mut left = Vec::new();
         while let Some(place) = self.gap_around(time) {
@@ -85,7 +85,7 @@ impl ScheduleHistory {
 
     fn open(&mut self, gaps: Vec<(Timestamp, Timestamp)>) {
         self.gaps.extend(gaps);
-        self.gaps.drain(..self.gaps.len().saturating_sub(MOST_GAPS));
+        self.gaps.drain(..self.gaps.len().saturating_sub(MAX_GAPS));
     }
 
     /// Records a missed time. Returns whether it was not already recorded.
@@ -108,7 +108,7 @@ impl ScheduleHistory {
         let gaps = self.gaps.iter().map(|(from, to)| [*from, *to].map(print_time).join("/"));
         let gaps = Some(gaps.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty());
         let notes = json!({GAPS: gaps, SINCE: self.since.map(print_time), MISSED: self.missed.map(print_time)});
-        Some(status::write_noted(object, &json!(before), json!(after), Some(notes)))
+        Some(status::write_with_annotations(object, &json!(before), json!(after), Some(notes)))
     }
 
     fn gap_around(&self, time: Timestamp) -> Option<usize> {

@@ -41,25 +41,25 @@ impl<'a> Placement<'a> {
             .map(|(_, key)| key)
             .into_iter()
             .chain([taint::UNSCHEDULABLE, STARTING]);
-        let borne = staying.into_iter().chain(coming.map(|key| (key, NO_SCHEDULE)));
-        let borne =
-            borne.map(|(key, effect)| json!({"key": key, "operator": "Exists", "effect": effect}));
+        let default_tolerations = staying.into_iter().chain(coming.map(|key| (key, NO_SCHEDULE)));
+        let default_tolerations = default_tolerations
+            .map(|(key, effect)| json!({"key": key, "operator": "Exists", "effect": effect}));
         let own = list_at(&template, &["spec", "tolerations"]).iter().cloned();
-        template["spec"]["tolerations"] = own.chain(borne).collect();
+        template["spec"]["tolerations"] = own.chain(default_tolerations).collect();
         map_of(&mut template["spec"]).remove("nodeName");
         let only = set.spec.template.spec.as_ref()?.node_name.as_ref().filter(|it| !it.is_empty());
         Some(Self { spec: Spec::of_template(&template)?, template, only })
     }
 
     pub(super) fn on(&self, node: &Node) -> NodeEligibility {
-        let bears = |effect: &str| {
+        let tolerates = |effect: &str| {
             let mut taints = taint::all(node).filter(|taint| taint.effect == effect);
             taints.all(|taint| tolerated(&self.spec.tolerations, taint))
         };
         let is_meant = self.only.is_none() || self.only == node.metadata.name.as_ref();
         match (
-            is_meant && node_affinity::wants(&self.spec, node) && bears(NO_EXECUTE),
-            bears(NO_SCHEDULE),
+            is_meant && node_affinity::wants(&self.spec, node) && tolerates(NO_EXECUTE),
+            tolerates(NO_SCHEDULE),
         ) {
             (false, _) => NodeEligibility::None,
             (true, false) => NodeEligibility::Tolerated,

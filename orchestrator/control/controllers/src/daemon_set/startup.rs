@@ -15,12 +15,12 @@ use crate::controller::Controller;
 use crate::node_lifecycle::{patch, taint};
 use crate::object::Typed;
 use crate::plan::Plan;
-use crate::pod::{Pod, rest_of};
+use crate::pod::{Pod, remaining_delay};
 
 const COMPONENT: &str = "node-startup-controller";
 
 /// Long enough to pull large images. The timeout keeps any tenant's broken DaemonSet from blocking the node.
-const PATIENCE: Duration = Duration::from_secs(300);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The node startup controller, keyed by Node.
 #[derive(Debug, Clone, Copy, Default)]
@@ -47,7 +47,9 @@ impl Controller for NodeStartup {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some((object, node)) = world.whole::<Node>(key) else { return Plan::nothing() };
+        let Some((object, node)) = world.get_with_object::<Node>(key) else {
+            return Plan::nothing();
+        };
         // The node's set of DaemonSet pods is unknown while it accepts none.
         if !has(node, STARTING) || has(node, taint::NOT_READY) || has(node, taint::UNREACHABLE) {
             return Plan::nothing();
@@ -56,14 +58,17 @@ impl Controller for NodeStartup {
         let others = Some(others).filter(|others| !others.is_empty());
         let open = patch(key, node, None, ("spec", &json!({"taints": others})));
         let mut plan = Plan::nothing();
-        match (awaited(world, &key.name, node), rest_of(PATIENCE, object.metadata.created, now)) {
+        match (
+            awaited(world, &key.name, node),
+            remaining_delay(STARTUP_TIMEOUT, object.metadata.created, now),
+        ) {
             (None, _) => plan.steps.push(open),
             (Some(_), Some(rest)) => plan.wake(rest),
             (Some(ObjectKey { namespace, name, .. }), None) => {
                 let message = format!(
                     "Removed the startup taint after a timeout: the pod of DaemonSet {namespace}/{name} is not ready"
                 );
-                plan.push_told(
+                plan.push_with_event(
                     open,
                     object.notice(COMPONENT, Severity::Warning, "DaemonsLate", message),
                 );

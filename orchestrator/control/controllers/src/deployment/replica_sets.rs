@@ -39,7 +39,7 @@ pub(super) struct ReplicaSets {
 
 impl PlannedReplicaSet {
     /// The pods that count against the surge limit: the larger of actual and desired.
-    pub(super) fn room(&self) -> i32 {
+    pub(super) fn surge_usage(&self) -> i32 {
         self.replicas.max(self.pods.active)
     }
 

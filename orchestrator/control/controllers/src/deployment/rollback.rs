@@ -100,11 +100,11 @@ fn plan(world: &Cache, object: &Object, now: Now) -> Option<Plan> {
     if LastGoodRevision::of(new)
         .is_some_and(|served| served.revision == revision::number(&new.annotations))
     {
-        Some(keeper.tidy(&sets))
+        Some(keeper.prune_copies(&sets))
     } else if status::complete(deployment, &sets) && new.replicas > 0 {
-        keeper.remember(new)
+        keeper.mark_known_good(new)
     } else if status::has_timed_out(deployment, &new.key.name) {
-        keeper.go_back(&sets)
+        keeper.roll_back(&sets)
     } else {
         None
     }
@@ -118,7 +118,7 @@ struct RollbackSync<'a> {
 
 impl RollbackSync<'_> {
     /// Creates the ConfigMap copies and, once they exist, marks the ReplicaSet known-good.
-    fn remember(&self, set: &PlannedReplicaSet) -> Option<Plan> {
+    fn mark_known_good(&self, set: &PlannedReplicaSet) -> Option<Plan> {
         let mut served = LastGoodRevision {
             revision: revision::number(&set.annotations),
             copies: BTreeMap::new(),
@@ -146,7 +146,7 @@ impl RollbackSync<'_> {
         Some(plan)
     }
 
-    fn go_back(&self, sets: &ReplicaSets) -> Option<Plan> {
+    fn roll_back(&self, sets: &ReplicaSets) -> Option<Plan> {
         let all = sets.all().filter_map(|set| Some((set, LastGoodRevision::of(set)?)));
         let (set, served) = all.max_by_key(|(_, served)| served.revision)?;
         let then = set.before.as_ref()?.spec.template.as_ref()?;
@@ -168,7 +168,7 @@ impl RollbackSync<'_> {
             served.revision
         );
         let mut plan = Plan::nothing();
-        plan.push_told(
+        plan.push_with_event(
             Step::Update { key: (*self.object.key).clone(), subresource: None, object },
             self.object.notice(COMPONENT, Severity::Warning, "RolledBack", message),
         );
@@ -176,7 +176,7 @@ impl RollbackSync<'_> {
     }
 
     /// Deletes unreferenced ConfigMap copies.
-    fn tidy(&self, sets: &ReplicaSets) -> Plan {
+    fn prune_copies(&self, sets: &ReplicaSets) -> Plan {
         let kept = sets
             .all()
             .filter_map(LastGoodRevision::of)

@@ -47,19 +47,19 @@ impl Limits {
     }
 
     /// The maximum number of pods.
-    pub(super) fn most(&self) -> i32 {
+    pub(super) fn max_pods(&self) -> i32 {
         self.desired.saturating_add(self.surge)
     }
 
     /// The minimum number of available pods.
-    pub(super) fn least_available(&self) -> i32 {
+    pub(super) fn min_available(&self) -> i32 {
         self.desired.saturating_sub(self.unavailable)
     }
 
     /// Records the Deployment's desired and maximum replicas in a ReplicaSet's annotations.
     pub(super) fn annotate(&self, annotations: &mut Labels) {
         annotations.insert(DESIRED.to_owned(), self.desired.to_string());
-        annotations.insert(MAX.to_owned(), self.most().to_string());
+        annotations.insert(MAX.to_owned(), self.max_pods().to_string());
     }
 }
 
@@ -93,13 +93,13 @@ pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
         return;
     }
     if !limits.recreate {
-        share_out(sets, limits);
+        distribute(sets, limits);
     }
 }
 
 /// Scales the active ReplicaSet or, if there is none, the new or newest one.
 fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
-    let others = sets.sum(PlannedReplicaSet::room);
+    let others = sets.sum(PlannedReplicaSet::surge_usage);
     let newest_old = sets.old.last().map(|set| set.key.clone());
     let has_new = sets.new.is_some();
     let none_runs = sets.all().all(|set| set.replicas == 0);
@@ -107,8 +107,10 @@ fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
         set.replicas > 0 || (none_runs && (has_new || Some(&set.key) == newest_old.as_ref()))
     });
     if let Some(set) = chosen {
-        let room =
-            limits.most().saturating_sub(others.saturating_sub(set.room())).max(set.replicas);
+        let room = limits
+            .max_pods()
+            .saturating_sub(others.saturating_sub(set.surge_usage()))
+            .max(set.replicas);
         set.replicas = limits.desired.min(room);
     }
 }
@@ -125,11 +127,11 @@ fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
 
 /// Kubernetes' proportional scaling: scales each active ReplicaSet, largest first, by the ratio of the new to the old maximum size. The
 /// rounding remainder goes to the first.
-fn share_out(sets: &mut ReplicaSets, limits: &Limits) {
-    let allowed = if limits.desired > 0 { limits.most() } else { 0 };
+fn distribute(sets: &mut ReplicaSets, limits: &Limits) {
+    let allowed = if limits.desired > 0 { limits.max_pods() } else { 0 };
     let wanted = sets.sum(|set| set.replicas);
     let to_add = if allowed > wanted {
-        allowed.saturating_sub(sets.sum(PlannedReplicaSet::room)).max(0)
+        allowed.saturating_sub(sets.sum(PlannedReplicaSet::surge_usage)).max(0)
     } else {
         allowed.saturating_sub(wanted)
     };
@@ -161,9 +163,10 @@ fn share(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
     if limits.desired == 0 {
         return set.replicas.saturating_neg();
     }
-    let before = set.annotations.get(MAX).and_then(|most| most.parse::<i64>().ok());
-    let before = before.filter(|before| *before > 0).unwrap_or_else(|| i64::from(limits.most()));
-    let scaled = i64::from(set.replicas).saturating_mul(limits.most().into());
+    let before = set.annotations.get(MAX).and_then(|max_pods| max_pods.parse::<i64>().ok());
+    let before =
+        before.filter(|before| *before > 0).unwrap_or_else(|| i64::from(limits.max_pods()));
+    let scaled = i64::from(set.replicas).saturating_mul(limits.max_pods().into());
     // Rounded to the nearest.
     let size = scaled.saturating_add(before / 2).checked_div(before).unwrap_or_default();
     i32::try_from(size).unwrap_or(i32::MAX).saturating_sub(set.replicas)
@@ -183,7 +186,7 @@ pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
 
 /// Rolling update: one scale-up and one scale-down, each safe on its own.
 pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
-    let room = limits.most().saturating_sub(sets.sum(PlannedReplicaSet::room));
+    let room = limits.max_pods().saturating_sub(sets.sum(PlannedReplicaSet::surge_usage));
     let Some(new) = &mut sets.new else { return };
     if new.replicas >= limits.desired || planted_bugs::active(Bug::ExceedSurge) {
         new.replicas = limits.desired;
@@ -195,7 +198,7 @@ pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
         new.replicas = new.replicas.saturating_add(grow);
     }
     // The old replicas are added last: subtracting from a saturated sum would remove only a few of them with each write.
-    let spare = new.available().saturating_sub(limits.least_available());
+    let spare = new.available().saturating_sub(limits.min_available());
     let removable = sets.old.iter().map(|set| set.replicas).fold(spare, i32::saturating_add);
     drop_unavailable(&mut sets.old, removable);
     drop_available(sets, limits);
@@ -212,7 +215,7 @@ fn drop_unavailable(old: &mut [PlannedReplicaSet], mut removable: i32) {
 
 fn drop_available(sets: &mut ReplicaSets, limits: &Limits) {
     let mut removable =
-        sets.sum(PlannedReplicaSet::available).saturating_sub(limits.least_available());
+        sets.sum(PlannedReplicaSet::available).saturating_sub(limits.min_available());
     for set in &mut sets.old {
         let drop = set.replicas.min(removable).max(0);
         set.replicas = set.replicas.saturating_sub(drop);

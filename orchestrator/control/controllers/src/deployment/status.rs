@@ -55,18 +55,22 @@ pub(super) fn report(
             pause(&mut status, now);
         } else {
             let progress = Progress { deployment, sets, before: &before, deadline, now };
-            if let Some(wake) = progress.judge(&mut status) {
+            if let Some(wake) = progress.evaluate(&mut status) {
                 plan.wake(wake);
             }
         }
     }
     if let Some(step) = workload::status::write(object, &before, &status) {
-        workload::status::add(plan, step, is_news(deployment, &before, &status));
+        workload::status::add(plan, step, is_significant(deployment, &before, &status));
     }
 }
 
 /// Whether `kubectl rollout status` waits for this change: a new generation, completion, or a changed condition.
-fn is_news(deployment: &Deployment, before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
+fn is_significant(
+    deployment: &Deployment,
+    before: &DeploymentStatus,
+    after: &DeploymentStatus,
+) -> bool {
     let desired = Some(deployment.spec.replicas.unwrap_or(1)).filter(|desired| *desired > 0);
     let complete = |status: &DeploymentStatus| {
         [status.replicas, status.updated_replicas, status.available_replicas] == [desired; 3]
@@ -101,7 +105,7 @@ fn counts(
 }
 
 fn set_available(deployment: &Deployment, status: &mut DeploymentStatus, now: Now) {
-    let least = Limits::of(deployment).least_available();
+    let least = Limits::of(deployment).min_available();
     let condition = if status.available_replicas.unwrap_or_default() >= least {
         condition(
             AVAILABLE,
@@ -146,7 +150,7 @@ struct Progress<'a> {
 
 impl Progress<'_> {
     /// Sets the `Progressing` condition. Returns the time until the deadline if the rollout is in progress.
-    fn judge(&self, status: &mut DeploymentStatus) -> Option<Duration> {
+    fn evaluate(&self, status: &mut DeploymentStatus) -> Option<Duration> {
         self.begin(status);
         let current = find(status, PROGRESSING).cloned();
         let reason = current.as_ref().and_then(|condition| condition.reason.as_deref());
@@ -158,13 +162,15 @@ impl Progress<'_> {
             set(status, condition(PROGRESSING, "True", COMPLETE, message, self.now));
             return None;
         }
-        if self.moved(status) {
+        if self.has_progressed(status) {
             let message = format!("{} is progressing.", self.subject());
-            let mut moved = condition(PROGRESSING, "True", "ReplicaSetUpdated", message, self.now);
-            if let Some(current) = current.filter(|current| current.status == moved.status) {
-                moved.last_transition_time = current.last_transition_time;
+            let mut has_progressed =
+                condition(PROGRESSING, "True", "ReplicaSetUpdated", message, self.now);
+            if let Some(current) = current.filter(|current| current.status == has_progressed.status)
+            {
+                has_progressed.last_transition_time = current.last_transition_time;
             }
-            put(status, moved);
+            put(status, has_progressed);
             return Some(self.deadline);
         }
         self.expire(status)
@@ -187,7 +193,7 @@ impl Progress<'_> {
         }
     }
 
-    fn moved(&self, status: &DeploymentStatus) -> bool {
+    fn has_progressed(&self, status: &DeploymentStatus) -> bool {
         let number = |count: Option<i32>| count.unwrap_or_default();
         let old = |status: &DeploymentStatus| {
             number(status.replicas).saturating_sub(number(status.updated_replicas))

@@ -17,11 +17,11 @@ use crate::workload::annotation;
 use crate::{leader_lease, scheduler};
 
 /// A smaller backlog is not overload, however old: it is blocked elsewhere, or there was no leader.
-const MUCH: usize = 100;
+const MIN_OVERLOAD_BACKLOG: usize = 100;
 /// The lag at which Normal Events are dropped. An Event costs about as much as the work that it reports.
-const TACITURN: Duration = Duration::from_secs(2);
+const DROP_EVENTS_LAG: Duration = Duration::from_secs(2);
 /// The lag at which overload is reported, and the reporting interval. Shorter bursts are ignored.
-const NOTEWORTHY: Duration = Duration::from_secs(5);
+const REPORT_LAG: Duration = Duration::from_secs(5);
 
 /// The leader's pending work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,24 +33,24 @@ pub struct Backlog {
     /// The wait time of the oldest key or untried pod.
     pub behind: Duration,
     /// The number of Events dropped in this term to shed load.
-    pub untold: u64,
+    pub dropped_events: u64,
 }
 
 impl Backlog {
     /// Measures the backlog at a cost independent of its size.
-    pub(super) fn of(world: &Cache, queue: &WorkQueue, untold: u64, now: Now) -> Self {
+    pub(super) fn of(world: &Cache, queue: &WorkQueue, dropped_events: u64, now: Now) -> Self {
         let untried = world.oldest_untried().map(|created| elapsed(created, now));
         let behind = untried.unwrap_or_default().max(queue.longest_wait());
-        Self { keys: queue.queued(), pods: scheduler::pending(world), behind, untold }
+        Self { keys: queue.queued(), pods: scheduler::pending(world), behind, dropped_events }
     }
 
     fn is_behind_by(&self, span: Duration) -> bool {
-        self.behind >= span && self.keys + self.pods[0] >= MUCH
+        self.behind >= span && self.keys + self.pods[0] >= MIN_OVERLOAD_BACKLOG
     }
 
     /// Whether only Warning Events should be recorded.
-    pub(super) fn is_pressing(&self) -> bool {
-        self.is_behind_by(TACITURN)
+    pub(super) fn is_overloaded(&self) -> bool {
+        self.is_behind_by(DROP_EVENTS_LAG)
     }
 }
 
@@ -65,22 +65,22 @@ pub(super) struct BacklogPublisher {
 
 impl BacklogPublisher {
     /// The time of the next check. The annotation must be cleared even if the cluster goes idle.
-    pub(super) fn next_look(&self) -> Option<Duration> {
+    pub(super) fn next_check(&self) -> Option<Duration> {
         self.is_noted.then_some(self.next)
     }
 
     /// Returns the writes that are due.
-    pub(super) fn look(&mut self, world: &Cache, backlog: &Backlog, now: Now) -> Vec<Step> {
+    pub(super) fn check(&mut self, world: &Cache, backlog: &Backlog, now: Now) -> Vec<Step> {
         let key = leader_lease::key();
-        let lease = world.whole::<Lease>(&key);
+        let lease = world.get_with_object::<Lease>(&key);
         self.is_noted =
             lease.is_some_and(|(_, lease)| annotation(&lease.metadata, BEHIND).is_some());
         let Some((object, _)) = lease else { return Vec::new() };
-        let is_behind = backlog.is_behind_by(NOTEWORTHY);
+        let is_behind = backlog.is_behind_by(REPORT_LAG);
         if now.monotonic < self.next || !(is_behind || self.is_noted) {
             return Vec::new();
         }
-        self.next = now.monotonic.saturating_add(NOTEWORTHY);
+        self.next = now.monotonic.saturating_add(REPORT_LAG);
         let note = is_behind.then(|| {
             let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
             format!(

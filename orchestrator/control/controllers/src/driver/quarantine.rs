@@ -143,7 +143,7 @@ impl Driver {
         let (controller, world) = (&self.controllers[task.controller], &self.world);
         let planned = contain(controller.name(), || {
             world.require_dependents(&task.key);
-            (controller.plan(world, &task.key, now), controller.breadth(world, &task.key))
+            (controller.plan(world, &task.key, now), controller.scan_size(world, &task.key))
         });
         match &planned {
             Ok((plan, _)) if plan.steps.is_empty() => self.survived(task),

@@ -211,7 +211,7 @@ impl Controller for EventEmitter {
         let mut plan = Plan::nothing();
         let patch = json!({});
         let notice = object.notice("teller", Severity::Normal, "Told", String::new());
-        plan.push_told(Step::Patch { key: key.clone(), subresource: None, patch }, notice);
+        plan.push_with_event(Step::Patch { key: key.clone(), subresource: None, patch }, notice);
         plan
     }
 }

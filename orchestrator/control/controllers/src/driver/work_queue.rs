@@ -23,7 +23,7 @@ use podium_types::ObjectKey;
 /// The initial backoff. A conflict resolves as soon as the watch delivers the conflicting write.
 const FIRST_DELAY: Duration = Duration::from_millis(5);
 /// The maximum backoff: a persistent rejection (quota, admission) is retried about once a minute.
-const LONGEST_DELAY: Duration = Duration::from_secs(60);
+const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// The queue length at which urgent keys go first: more than the driver reconciles in one step.
 const LONG: usize = 512;
@@ -52,7 +52,7 @@ enum State {
     /// In backoff or cooldown until its timer fires.
     Delayed,
     /// Has deferred work; requeued by its timer or by a change.
-    PutOff,
+    Deferred,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -61,7 +61,7 @@ struct Task {
     failures: u32,
     timer: Option<Duration>,
     /// The time at which the task first deferred its work.
-    put_off_at: Option<Duration>,
+    deferred_at: Option<Duration>,
     /// The time at which the task was last queued.
     queued_at: Duration,
 }
@@ -84,15 +84,15 @@ pub struct WorkQueue {
     families: BTreeMap<ObjectKey, ControllerTasks>,
     /// Waiting families, ordered by barrier revision.
     barriers: BTreeSet<(u64, ObjectKey)>,
-    last_place: u64,
+    last_position: u64,
     /// The number of tasks that are not [`State::Idle`].
-    restless: usize,
+    non_idle: usize,
     /// The cache's revision.
     revision: u64,
     /// The controllers whose keys are urgent.
     urgent: BTreeSet<usize>,
     /// The end times of active cooldowns; normally few.
-    rests: BTreeMap<TaskKey, Duration>,
+    cooldowns: BTreeMap<TaskKey, Duration>,
     /// The time last set by the caller.
     now: Duration,
 }
@@ -109,12 +109,12 @@ impl WorkQueue {
             self.tasks.values_mut().for_each(|task| task.queued_at = now);
         }
         self.now = now;
-        self.rests.retain(|_, until| *until > now);
+        self.cooldowns.retain(|_, until| *until > now);
     }
 
     /// Starts a cooldown: the key is not reconciled for `span`, even if enqueued.
-    pub fn rest(&mut self, task: &TaskKey, span: Duration) {
-        self.rests.insert(task.clone(), self.now.saturating_add(span));
+    pub fn cool_down(&mut self, task: &TaskKey, span: Duration) {
+        self.cooldowns.insert(task.clone(), self.now.saturating_add(span));
     }
 
     /// The number of keys that are ready to run.
@@ -135,8 +135,8 @@ impl WorkQueue {
     pub fn ask(&mut self, task: TaskKey) {
         let entry = self.tasks.entry(task.clone()).or_default();
         match &mut entry.state {
-            State::Idle | State::PutOff => self.enqueue(task),
-            State::Running { asked, .. } => *asked = true,
+            State::Idle | State::Deferred => self.enqueue(task),
+            State::Running { asked: dirty, .. } => *dirty = true,
             State::Queued { .. } | State::Parked { .. } | State::Delayed => {}
         }
     }
@@ -148,8 +148,8 @@ impl WorkQueue {
             let Some(entry) = self.tasks.get_mut(&task) else { continue };
             entry.timer = None;
             match &mut entry.state {
-                State::Idle | State::Delayed | State::PutOff => self.enqueue(task),
-                State::Running { asked, .. } => *asked = true,
+                State::Idle | State::Delayed | State::Deferred => self.enqueue(task),
+                State::Running { asked: dirty, .. } => *dirty = true,
                 State::Queued { .. } | State::Parked { .. } => {}
             }
         }
@@ -164,7 +164,7 @@ impl WorkQueue {
     /// Whether no key is queued, running, backing off or deferred.
     #[must_use]
     pub fn idle(&self) -> bool {
-        self.restless == 0
+        self.non_idle == 0
     }
 
     /// Records the cache's revision and releases the parked keys whose barrier it has reached.
@@ -177,10 +177,10 @@ impl WorkQueue {
         }
     }
 
-    /// The next key to plan. It runs until [`WorkQueue::done`], [`WorkQueue::failed`] or [`WorkQueue::put_off`].
+    /// The next key to plan. It runs until [`WorkQueue::done`], [`WorkQueue::failed`] or [`WorkQueue::defer`].
     pub fn start(&mut self, family_of: impl Fn(&TaskKey) -> ObjectKey) -> Option<TaskKey> {
-        while let Some((place, task)) = self.queued.pop_first() {
-            if let Some(&until) = self.rests.get(&task) {
+        while let Some((position, task)) = self.queued.pop_first() {
+            if let Some(&until) = self.cooldowns.get(&task) {
                 self.enter(&task, State::Delayed);
                 self.set_timer(&task, until);
                 continue;
@@ -189,7 +189,7 @@ impl WorkQueue {
             let family = self.families.entry(name.clone()).or_default();
             if family.running || family.barrier > self.revision {
                 family.parked.insert(task.clone());
-                self.enter(&task, State::Parked { place });
+                self.enter(&task, State::Parked { place: position });
                 continue;
             }
             family.running = true;
@@ -213,16 +213,16 @@ impl WorkQueue {
         revision: u64,
         wake_after: Option<Duration>,
     ) {
-        let Some(asked) = self.leave(task, revision) else { return };
+        let Some(dirty) = self.leave(task, revision) else { return };
         if let Some(entry) = self.tasks.get_mut(task) {
             entry.failures = 0;
-            entry.put_off_at = None;
+            entry.deferred_at = None;
         }
         match wake_after {
             Some(after) => self.set_timer(task, now.saturating_add(after)),
             None => self.clear_timer(task),
         }
-        if asked {
+        if dirty {
             self.enqueue(task.clone());
         } else if wake_after.is_none() {
             self.tasks.remove(task);
@@ -230,7 +230,7 @@ impl WorkQueue {
     }
 
     /// Resets a key's backoff after it has made progress.
-    pub fn forgive(&mut self, task: &TaskKey) {
+    pub fn reset_backoff(&mut self, task: &TaskKey) {
         if let Some(entry) = self.tasks.get_mut(task) {
             entry.failures = 0;
         }
@@ -242,7 +242,7 @@ impl WorkQueue {
             return;
         }
         let Some(entry) = self.tasks.get_mut(task) else { return };
-        let delay = FIRST_DELAY.saturating_mul(1 << entry.failures.min(20)).min(LONGEST_DELAY);
+        let delay = FIRST_DELAY.saturating_mul(1 << entry.failures.min(20)).min(MAX_DELAY);
         entry.failures = entry.failures.saturating_add(1);
         self.enter(task, State::Delayed);
         self.set_timer(task, now.saturating_add(delay));
@@ -250,7 +250,7 @@ impl WorkQueue {
 
     /// Defers a key's work for up to `patience` from its first deferral. Returns `false` if that has expired. Otherwise the run ends, and
     /// the key is requeued on a change, after `wake_after`, or on expiry.
-    pub fn put_off(
+    pub fn defer(
         &mut self,
         now: Duration,
         task: &TaskKey,
@@ -258,11 +258,11 @@ impl WorkQueue {
         wake_after: Option<Duration>,
     ) -> bool {
         let Some(entry) = self.tasks.get_mut(task) else { return false };
-        let until = entry.put_off_at.get_or_insert(now).saturating_add(patience);
+        let until = entry.deferred_at.get_or_insert(now).saturating_add(patience);
         if now >= until || self.leave(task, 0).is_none() {
             return false;
         }
-        self.enter(task, State::PutOff);
+        self.enter(task, State::Deferred);
         let wake = wake_after.map(|after| now.saturating_add(after));
         self.set_timer(task, wake.map_or(until, |wake| wake.min(until)));
         true
@@ -270,10 +270,10 @@ impl WorkQueue {
 
     /// Ends a run. Returns whether the key was enqueued meanwhile, or `None` if it was not running.
     fn leave(&mut self, task: &TaskKey, revision: u64) -> Option<bool> {
-        let State::Running { family: name, asked } = &self.tasks.get(task)?.state else {
+        let State::Running { family: name, asked: dirty } = &self.tasks.get(task)?.state else {
             return None;
         };
-        let (name, asked) = (name.clone(), *asked);
+        let (name, dirty) = (name.clone(), *dirty);
         self.enter(task, State::Idle);
         let family = self.families.entry(name.clone()).or_default();
         family.running = false;
@@ -283,7 +283,7 @@ impl WorkQueue {
         } else {
             self.release(&name);
         }
-        Some(asked)
+        Some(dirty)
     }
 
     /// Drops a family that is neither running nor waiting, and requeues its parked keys at their old positions.
@@ -291,30 +291,31 @@ impl WorkQueue {
         let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
         for task in parked {
             let state = self.tasks.get(&task).map(|entry| &entry.state);
-            if let Some(State::Parked { place }) = state {
-                let place = *place;
-                self.enter(&task, State::Queued { place });
-                self.queued.insert(place, task);
+            if let Some(State::Parked { place: position }) = state {
+                let position = *position;
+                self.enter(&task, State::Queued { place: position });
+                self.queued.insert(position, task);
             }
         }
     }
 
     fn enqueue(&mut self, task: TaskKey) {
-        self.last_place = self.last_place.saturating_add(1);
+        self.last_position = self.last_position.saturating_add(1);
         let goes_first = self.queued.len() >= LONG && self.urgent.contains(&task.controller);
-        let place = self.last_place.saturating_add(if goes_first { 0 } else { BEHIND_URGENT });
+        let position =
+            self.last_position.saturating_add(if goes_first { 0 } else { BEHIND_URGENT });
         if let Some(entry) = self.tasks.get_mut(&task) {
             entry.queued_at = self.now;
         }
-        self.enter(&task, State::Queued { place });
-        self.queued.insert(place, task);
+        self.enter(&task, State::Queued { place: position });
+        self.queued.insert(position, task);
     }
 
     /// Performs every state transition.
     fn enter(&mut self, task: &TaskKey, state: State) {
         let Some(entry) = self.tasks.get_mut(task) else { return };
-        self.restless += usize::from(state != State::Idle);
-        self.restless -= usize::from(entry.state != State::Idle);
+        self.non_idle += usize::from(state != State::Idle);
+        self.non_idle -= usize::from(entry.state != State::Idle);
         entry.state = state;
     }
 

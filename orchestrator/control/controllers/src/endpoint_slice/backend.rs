@@ -84,7 +84,7 @@ impl<'a> Backend<'a> {
     }
 
     /// Whether `endpoint` equals the result of [`Backend::endpoint`]. The caller has already matched the pod's UID.
-    pub(super) fn is_told_by(&self, endpoint: &Endpoint) -> bool {
+    pub(super) fn matches_endpoint(&self, endpoint: &Endpoint) -> bool {
         let Endpoint {
             addresses,
             conditions,
@@ -132,7 +132,7 @@ mod tests {
         let service = Service::default();
         let backend = Backend::new(&service, &pod, "10.0.0.7", None);
         let endpoint = backend.endpoint();
-        assert!(backend.is_told_by(&endpoint));
+        assert!(backend.matches_endpoint(&endpoint));
         let others = [
             Backend { address: "10.0.0.8", ..backend },
             Backend { ready: true, ..backend },
@@ -141,8 +141,8 @@ mod tests {
             Backend { nearness: Some(TrafficDistribution::Node), ..backend },
         ];
         for other in others {
-            assert!(!other.is_told_by(&endpoint), "{other:?}");
-            assert!(other.is_told_by(&other.endpoint()), "{other:?}");
+            assert!(!other.matches_endpoint(&endpoint), "{other:?}");
+            assert!(other.matches_endpoint(&other.endpoint()), "{other:?}");
         }
     }
 }

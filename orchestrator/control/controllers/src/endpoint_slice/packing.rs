@@ -22,7 +22,7 @@ use crate::selector::Labels;
 pub const MOST: usize = 100;
 
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-pub(crate) const US: &str = "endpointslice-controller.k8s.io";
+pub(crate) const CONTROLLER_NAME: &str = "endpointslice-controller.k8s.io";
 pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 
 struct Slice<'a> {
@@ -58,13 +58,14 @@ pub(super) fn pack<'a>(
 /// possibly stale addresses.
 fn abandoned<'a>(world: &'a Cache, service: &'a Object) -> impl Iterator<Item = &'a Object> {
     world.slices_of(&service.key.namespace, &service.key.name).filter(|object| {
-        let managed = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US);
+        let managed =
+            object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME);
         managed && object.metadata.owners.is_empty() && !object.terminating()
     })
 }
 
 /// Whether a slice is managed by `controller`, owned by `owner` (by UID) and not terminating.
-pub(crate) fn is_of(slice: &Object, owner: &Object, controller: &str) -> bool {
+pub(crate) fn is_managed_for(slice: &Object, owner: &Object, controller: &str) -> bool {
     let managed = slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == controller);
     let owned = slice.metadata.owners.iter().any(|it| it.uid == owner.metadata.uid);
     managed && owned && !slice.terminating()
@@ -80,7 +81,7 @@ fn ours<'a>(
     for object in world.slices_of(&service.key.namespace, &service.key.name) {
         let Some(before) = EndpointSlice::of(&object.view) else { continue };
         let present = &*object.metadata.labels;
-        if !is_of(object, service, US) {
+        if !is_managed_for(object, service, CONTROLLER_NAME) {
             continue;
         }
         let shape = (before.address_type.clone(), before.ports.clone().unwrap_or_default());
@@ -105,7 +106,7 @@ fn fill<'a>(
     for slice in &mut slices {
         for endpoint in slice.before.endpoints.iter().flatten() {
             let backend = left.remove(target(endpoint));
-            slice.changed |= backend.is_none_or(|backend| !backend.is_told_by(endpoint));
+            slice.changed |= backend.is_none_or(|backend| !backend.matches_endpoint(endpoint));
             slice.backends.extend(backend);
         }
     }
@@ -164,7 +165,7 @@ fn labels(service: &Service) -> Labels {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
-    labels.insert(MANAGED_BY.to_owned(), US.to_owned());
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
     let own = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref());
     if own == Some("None") {
         labels.insert(HEADLESS.to_owned(), String::new());

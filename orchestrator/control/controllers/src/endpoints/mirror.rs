@@ -23,7 +23,7 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::selector::Labels;
 
-const US: &str = "endpointslicemirroring-controller.k8s.io";
+const CONTROLLER_NAME: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The legacy leader election annotation on Endpoints.
 const LOCK: &str = "control-plane.alpha.kubernetes.io/leader";
@@ -33,7 +33,7 @@ const HISTORY: [&str; 2] = [
     "kubectl.kubernetes.io/last-applied-configuration",
 ];
 /// The API's limit on endpoints per slice.
-const MOST: usize = 1000;
+const MAX_ENDPOINTS: usize = 1000;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MirrorController;
@@ -72,7 +72,9 @@ impl Controller for MirrorController {
         if let (Some(object), Some(endpoints)) = (world.object(key), world.get::<Endpoints>(key))
             && !object.terminating()
         {
-            let own = slices.into_iter().filter(|slice| packing::is_of(slice, object, US));
+            let own = slices
+                .into_iter()
+                .filter(|slice| packing::is_managed_for(slice, object, CONTROLLER_NAME));
             let own: Vec<&Object> = own.collect();
             if world.named::<Service>(&key.namespace, &key.name).is_none() && !own.is_empty() {
                 steps.push(packing::delete(object));
@@ -87,7 +89,7 @@ impl Controller for MirrorController {
 }
 
 fn is_mirror(slice: &Object) -> bool {
-    slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == US)
+    slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME)
 }
 
 /// Whether an Endpoints object should be mirrored.
@@ -122,7 +124,7 @@ fn wanted(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
     let mut wanted = Vec::new();
     for (shape, endpoints) in shapes.into_values() {
         let endpoints: Vec<Endpoint> = endpoints.into_values().collect();
-        wanted.extend(endpoints.chunks(MOST).map(|some| (shape.clone(), some.to_vec())));
+        wanted.extend(endpoints.chunks(MAX_ENDPOINTS).map(|some| (shape.clone(), some.to_vec())));
     }
     wanted
 }
@@ -215,7 +217,7 @@ fn fresh(owner: &Object, name: String, (family, ports): &SliceShape) -> Endpoint
 fn labels(endpoints: &Endpoints) -> Labels {
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME.to_owned(), endpoints.metadata.name.clone().unwrap_or_default());
-    labels.insert(MANAGED_BY.to_owned(), US.to_owned());
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
     labels
 }
 

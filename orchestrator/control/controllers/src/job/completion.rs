@@ -5,7 +5,7 @@ use podium_types::kinds::batch::job::Indexes;
 
 use super::failure_policy::Outcome;
 use super::pod_tracking::PodTracker;
-use super::{JobSync, holding};
+use super::{JobSync, true_condition};
 use crate::plan::Plan;
 use crate::pod::elapsed;
 use crate::workload::counts::{seconds, size};
@@ -24,7 +24,8 @@ type ConditionReason = (&'static str, String);
 
 impl JobResult {
     pub(super) fn stored(status: &JobStatus) -> Option<Self> {
-        let condition = holding(status, FAILING).or(holding(status, SUCCEEDING))?.clone();
+        let condition =
+            true_condition(status, FAILING).or(true_condition(status, SUCCEEDING))?.clone();
         Some(Self {
             success: condition.type_ == SUCCEEDING,
             reason: condition.reason.unwrap_or_default(),
@@ -60,7 +61,7 @@ fn failure(
             return Some(("PodFailurePolicy", why.clone()));
         }
     }
-    let (spec, given_up) = (batch.spec, ledger.given_up.count());
+    let (spec, given_up) = (batch.spec, ledger.failed_indexes.count());
     let (reason, message) = if is_out_of_tries(batch, ledger) {
         ("BackoffLimitExceeded", "Job has reached the specified backoff limit")
     } else if is_out_of_time(batch, plan) {

@@ -23,7 +23,7 @@ pub(super) struct JobPod<'a> {
 pub(super) enum Outcome {
     Success,
     /// A failure that is ignored.
-    Excused,
+    Ignored,
     /// A failure that counts towards the backoff limit.
     Failure,
     /// A failure that fails the pod's index.
@@ -46,27 +46,27 @@ impl<'a> JobPod<'a> {
         let is_awaited = spec.pod_replacement_policy.as_deref() == Some("Failed");
         worker.outcome = match pod.phase {
             Phase::Succeeded => Some(Outcome::Success),
-            _ if pod.active() || (worker.is_ending() && is_awaited) => None,
+            _ if pod.active() || (worker.is_terminating() && is_awaited) => None,
             // The controller deleted the pod, or has already counted it.
-            _ if pod.terminating() && !is_tracked(pod) => Some(Outcome::Excused),
-            _ => Some(judge(pod, spec)),
+            _ if pod.terminating() && !is_tracked(pod) => Some(Outcome::Ignored),
+            _ => Some(apply_failure_policy(pod, spec)),
         };
         worker
     }
 
     /// Whether the pod is terminating and may still be running.
-    pub(super) fn is_ending(&self) -> bool {
+    pub(super) fn is_terminating(&self) -> bool {
         let pod = self.pod;
         pod.terminating() && !pod.finished() && pod.metadata.grace_seconds != Some(0)
     }
 
-    pub(super) fn costs_a_try(&self) -> bool {
+    pub(super) fn counts_as_failure(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Failure | Outcome::FailsIndex | Outcome::FailsJob(_)))
     }
 
     /// The failure count of the pod's index, including this pod.
     pub(super) fn failures(&self) -> u32 {
-        self.pod.record.failures_before.saturating_add(self.costs_a_try().into())
+        self.pod.record.failures_before.saturating_add(self.counts_as_failure().into())
     }
 
     /// The time at which the last container exited, or else the pod's creation time.
@@ -77,12 +77,12 @@ impl<'a> JobPod<'a> {
 }
 
 /// Applies the first matching pod failure policy rule.
-fn judge(pod: &Pod, spec: &JobSpec) -> Outcome {
+fn apply_failure_policy(pod: &Pod, spec: &JobSpec) -> Outcome {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     let found = rules.enumerate().find_map(|(place, rule)| {
         let what = by_code(pod, rule).or_else(|| by_condition(pod, rule))?;
         Some(match rule.action.as_str() {
-            "Ignore" => Outcome::Excused,
+            "Ignore" => Outcome::Ignored,
             "FailIndex" => Outcome::FailsIndex,
             "FailJob" => {
                 Outcome::FailsJob(format!("{what} matching FailJob rule at index {place}"))

@@ -4,7 +4,7 @@ use podium_types::k8s::api::batch::v1::Job;
 use podium_types::{Now, ObjectKey, Step};
 use serde_json::json;
 
-use super::end_of;
+use super::terminal_condition;
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
@@ -26,12 +26,12 @@ impl Controller for JobPodRelease {
         let has_stopped = |job: &&Object| counts(job) && !change.after.as_ref().is_some_and(counts);
         let left = change.before.iter().filter(has_stopped);
         let left = left.flat_map(|job| world.dependents_of::<Pod>(job.uid())).map(|(_, pod)| pod);
-        let pods = left.chain(change.after::<Pod>()).filter(|pod| is_forsaken(world, pod));
+        let pods = left.chain(change.after::<Pod>()).filter(|pod| is_orphaned(world, pod));
         pods.map(|pod| (*pod.key).clone()).collect()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let pod = world.get::<Pod>(key).filter(|pod| is_forsaken(world, pod));
+        let pod = world.get::<Pod>(key).filter(|pod| is_orphaned(world, pod));
         Plan::of(pod.map(|pod| track(pod, false)).into_iter().collect())
     }
 }
@@ -53,10 +53,11 @@ pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
 
 /// Whether an object is a Job that still counts its pods.
 fn counts(object: &Object) -> bool {
-    !object.terminating() && Job::of(&object.view).is_some_and(|job| end_of(job).is_none())
+    !object.terminating()
+        && Job::of(&object.view).is_some_and(|job| terminal_condition(job).is_none())
 }
 
-fn is_forsaken(world: &Cache, pod: &Pod) -> bool {
+fn is_orphaned(world: &Cache, pod: &Pod) -> bool {
     let is_its = |job: &Object| job.key.namespace == pod.key.namespace && counts(job);
     is_tracked(pod) && !world.by_uid(&pod.likeness.controller).is_some_and(is_its)
 }

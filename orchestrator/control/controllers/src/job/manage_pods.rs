@@ -14,18 +14,18 @@ use super::failure_policy::{INDEX, JobPod, Outcome, indexes};
 use super::finalizer::{TRACKING, is_tracked, track};
 use super::pod_tracking::PodTracker;
 use crate::plan::Plan;
-use crate::pod::{DeletionRank, Pod, rest_of};
+use crate::pod::{DeletionRank, Pod, remaining_delay};
 use crate::workload::counts::size;
 use crate::workload::pods::{BURST, burst_of};
 
 /// The initial backoff, which doubles with each failure up to the maximum. Both values match Kubernetes.
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
 impl JobSync<'_> {
     /// Creates or deletes pods until an unfinished Job has the desired number.
-    pub(super) fn staff(&self, ledger: &PodTracker<'_>, plan: &mut Plan) {
+    pub(super) fn manage_pods(&self, ledger: &PodTracker<'_>, plan: &mut Plan) {
         let wanted = self.wanted(ledger);
         let mut active: Vec<&JobPod<'_>> = self.active().collect();
         active.sort_by_cached_key(|worker| Reverse(DeletionRank::of(worker.pod, None)));
@@ -36,19 +36,19 @@ impl JobSync<'_> {
                 kept += 1;
                 plan.steps.extend((!is_tracked(pod)).then(|| track(pod, true)));
             } else if plan.steps.len() < BURST {
-                self.dismiss(pod, plan);
+                self.delete_uncounted(pod, plan);
             }
         }
         let busy = self.workers.iter().filter(|worker| worker.outcome.is_none()).count();
         if busy < wanted {
-            self.hire(wanted - busy, ledger, plan);
+            self.create_pods(wanted - busy, ledger, plan);
         }
     }
 
     /// Terminates the remaining pods of a Job whose result is known. If the Job failed, they count as failures.
-    pub(super) fn wind_up(&self, success: bool, plan: &mut Plan) {
+    pub(super) fn terminate_remaining(&self, success: bool, plan: &mut Plan) {
         for JobPod { pod, .. } in self.active().take(BURST) {
-            if success { self.dismiss(pod, plan) } else { self.workload.delete(pod, plan) }
+            if success { self.delete_uncounted(pod, plan) } else { self.workload.delete(pod, plan) }
         }
     }
 
@@ -64,17 +64,17 @@ impl JobSync<'_> {
     }
 
     /// Deletes a pod without counting it.
-    fn dismiss(&self, pod: &Pod, plan: &mut Plan) {
+    fn delete_uncounted(&self, pod: &Pod, plan: &mut Plan) {
         plan.steps.extend(is_tracked(pod).then(|| track(pod, false)));
         self.workload.delete(pod, plan);
     }
 
-    fn hire(&self, count: usize, ledger: &PodTracker<'_>, plan: &mut Plan) {
+    fn create_pods(&self, count: usize, ledger: &PodTracker<'_>, plan: &mut Plan) {
         let has_own_tries = self.spec.backoff_limit_per_index.is_some();
-        if !has_own_tries && self.pauses(self.failures_in_a_row(), plan) {
+        if !has_own_tries && self.is_backing_off(self.failures_in_a_row(), plan) {
             return;
         }
-        if self.workers.iter().any(|worker| self.holds_up(worker, ledger, plan)) {
+        if self.workers.iter().any(|worker| self.delays_replacement(worker, ledger, plan)) {
             return;
         }
         let mut template = json!(self.spec.template);
@@ -86,11 +86,11 @@ impl JobSync<'_> {
             let names = workload.fresh_names(self.world, job, pods).take(count);
             return names.for_each(|name| workload.create(&template, &name, plan));
         };
-        let mut taken = ledger.completed.union(&ledger.given_up);
+        let mut taken = ledger.completed.union(&ledger.failed_indexes);
         let busy = self.workers.iter().filter(|worker| worker.outcome.is_none());
         busy.filter_map(|worker| worker.index).for_each(|index| taken.insert(index));
         let past = |index| ledger.latest.get(&index).map(|it| (it.failures(), it.ended()));
-        let due = taken.missing(end).filter(|index| !self.pauses(past(*index), plan));
+        let due = taken.missing(end).filter(|index| !self.is_backing_off(past(*index), plan));
         for index in due.take(count).collect::<Vec<_>>() {
             let host = format!("{job}-{index}");
             let mut template = with_index(template.clone(), index, &host);
@@ -108,7 +108,7 @@ impl JobSync<'_> {
 
     /// Whether this pod's eviction from the template's `nodeName` delays the next pod, which would be evicted too. The pod is kept during
     /// the delay as the only record of the eviction time.
-    pub(super) fn holds_up(
+    pub(super) fn delays_replacement(
         &self,
         worker: &JobPod<'_>,
         ledger: &PodTracker<'_>,
@@ -122,7 +122,7 @@ impl JobSync<'_> {
             && is_tracked(pod)
             && worker.outcome.as_ref().is_some_and(|it| *it != Outcome::Success)
             && pod.conditions().iter().any(|it| it.type_ == DISRUPTED)
-            && self.pauses(Some((failures, worker.ended())), plan)
+            && self.is_backing_off(Some((failures, worker.ended())), plan)
     }
 
     /// The number of failures since the last success, and the time of the latest. Deleted pods are excluded.
@@ -136,10 +136,12 @@ impl JobSync<'_> {
     }
 
     /// Whether the backoff after these failures is still active. If so, requeues the plan for its end.
-    fn pauses(&self, failures: Option<(u32, Timestamp)>, plan: &mut Plan) -> bool {
+    fn is_backing_off(&self, failures: Option<(u32, Timestamp)>, plan: &mut Plan) -> bool {
         let Some((count, last)) = failures else { return false };
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
-        rest_of(pause.min(LONGEST_PAUSE), last, self.now).inspect(|rest| plan.wake(*rest)).is_some()
+        let pause = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
+        remaining_delay(pause.min(MAX_BACKOFF), last, self.now)
+            .inspect(|rest| plan.wake(*rest))
+            .is_some()
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) struct PodTracker<'a> {
     successes: TerminatedPods<'a>,
     failures: TerminatedPods<'a>,
     pub(super) completed: Indexes,
-    pub(super) given_up: Indexes,
+    pub(super) failed_indexes: Indexes,
     /// The latest pod of each index, if `backoffLimitPerIndex` is set.
     pub(super) latest: BTreeMap<u32, &'a JobPod<'a>>,
 }
@@ -71,7 +71,7 @@ impl<'a> PodTracker<'a> {
     /// Records finished pods, and plans finalizer removal for those already persisted. `decided` means that no more pods will be created.
     pub(super) fn of(batch: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
         let mut ledger = Self::stored(batch);
-        let closed = ledger.completed.union(&ledger.given_up);
+        let closed = ledger.completed.union(&ledger.failed_indexes);
         let ended = batch.workers.iter().filter(|it| is_tracked(it.pod) && it.outcome.is_some());
         for worker in ended {
             let uid = &*worker.pod.metadata.uid;
@@ -80,10 +80,10 @@ impl<'a> PodTracker<'a> {
             let open = worker.index.filter(|index| !closed.contains(*index));
             let latest = open.and_then(|index| ledger.latest.get(&index));
             let is_needed = !decided && latest.is_some_and(|it| it.pod.key == worker.pod.key);
-            let is_news = !is_listed && worker.outcome != Some(Outcome::Excused);
-            if is_news && !planted_bugs::active(Bug::ReleaseUncounted) {
+            let is_unrecorded = !is_listed && worker.outcome != Some(Outcome::Ignored);
+            if is_unrecorded && !planted_bugs::active(Bug::ReleaseUncounted) {
                 ledger.enter(worker, batch.spec);
-            } else if !is_needed && (decided || !batch.holds_up(worker, &ledger, plan)) {
+            } else if !is_needed && (decided || !batch.delays_replacement(worker, &ledger, plan)) {
                 plan.push(track(worker.pod, false));
             }
         }
@@ -113,13 +113,14 @@ impl<'a> PodTracker<'a> {
                 &tracked,
             ),
             completed: read(&status.completed_indexes),
-            given_up: read(&status.failed_indexes),
+            failed_indexes: read(&status.failed_indexes),
             latest: workers.into_iter().filter_map(|it| Some((it.index?, it))).collect(),
         }
     }
 
     fn enter(&mut self, worker: &JobPod<'a>, spec: &JobSpec) {
-        let is_open = |it: &u32| !self.completed.contains(*it) && !self.given_up.contains(*it);
+        let is_open =
+            |it: &u32| !self.completed.contains(*it) && !self.failed_indexes.contains(*it);
         let index = worker.index.filter(is_open);
         if worker.outcome == Some(Outcome::Success) {
             self.successes.enter(&worker.pod.metadata.uid);
@@ -129,7 +130,7 @@ impl<'a> PodTracker<'a> {
         self.failures.enter(&worker.pod.metadata.uid);
         let limit = spec.backoff_limit_per_index.map_or(i64::MAX, i64::from);
         if worker.outcome == Some(Outcome::FailsIndex) || i64::from(worker.failures()) > limit {
-            index.into_iter().for_each(|index| self.given_up.insert(index));
+            index.into_iter().for_each(|index| self.failed_indexes.insert(index));
         }
     }
 
@@ -153,6 +154,7 @@ impl<'a> PodTracker<'a> {
         status.succeeded =
             nonzero(indexes(spec).map_or(self.successes.counted, |_| self.completed.count()));
         status.completed_indexes = Some(self.completed.to_string()).filter(|text| !text.is_empty());
-        status.failed_indexes = spec.backoff_limit_per_index.map(|_| self.given_up.to_string());
+        status.failed_indexes =
+            spec.backoff_limit_per_index.map(|_| self.failed_indexes.to_string());
     }
 }

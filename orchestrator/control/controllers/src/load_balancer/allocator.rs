@@ -6,14 +6,16 @@ use podium_types::k8s::api::core::v1::{
     LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, Service, ServiceStatus,
 };
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use podium_types::kinds::podium::address_pool::{AddressPool, GIVEN};
+use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, AddressPool};
 use podium_types::kinds::podium::announcement::{AnnouncedService, Announcement, AnnouncementSpec};
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::json;
 
 use super::pools::{self, AllocationFailure, NO_POOL, NOT_AVAILABLE};
 use super::request::{AddressRequest, Family};
-use super::{COMPONENT, given_to, is_balanced, is_other_pool, key_of, pool_of, shown};
+use super::{
+    COMPONENT, allocated_to, is_load_balancer, key_of, pool_changed, pool_of, status_addresses,
+};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
@@ -31,16 +33,20 @@ impl Controller for AddressAllocator {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let services = |which: &dyn Fn(&ObjectKey, &Service) -> bool| {
-            let all = world.all::<Service>().filter(|(key, it)| is_balanced(it) && which(key, it));
+            let all =
+                world.all::<Service>().filter(|(key, it)| is_load_balancer(it) && which(key, it));
             all.map(|(key, _)| (**key).clone()).chain([api()]).collect::<Vec<_>>()
         };
         let mut keys = Vec::new();
-        if change.sides_of::<Service>().any(|it| is_balanced(it) || shown(it).next().is_some()) {
+        if change
+            .sides_of::<Service>()
+            .any(|it| is_load_balancer(it) || status_addresses(it).next().is_some())
+        {
             keys.push((*change.key).clone());
         }
         let holder = |given: &Announcement| given.spec.service.as_ref().map_or_else(api, key_of);
         keys.extend(change.sides_of::<Announcement>().map(|given| holder(given)));
-        if is_other_pool(change) {
+        if pool_changed(change) {
             keys.extend(services(&|_, _| true));
         } else if frees(change) {
             keys.extend(services(&|_, service| condition(service).is_some()));
@@ -61,10 +67,10 @@ impl Controller for AddressAllocator {
         if *key == api() {
             return Plan::of(for_api(world));
         }
-        let service = world.whole::<Service>(key);
+        let service = world.get_with_object::<Service>(key);
         let uid = service.map(|(object, _)| object.uid());
         let is_own = |it: &Announcement| it.spec.service.as_ref().map(|it| &*it.uid) == uid;
-        let own = given_to(world, Some(key)).filter(|(_, given)| is_own(given));
+        let own = allocated_to(world, Some(key)).filter(|(_, given)| is_own(given));
         let held: Vec<IpAddr> = own.filter_map(|(_, given)| given.address()).collect();
         let mut kept = Vec::new();
         if let Some((object, service)) = service {
@@ -72,15 +78,15 @@ impl Controller for AddressAllocator {
             if !want.new.is_empty() {
                 let (namespace, name) = (key.namespace.clone(), key.name.clone());
                 let holder = AnnouncedService { namespace, name, uid: object.uid().to_owned() };
-                let give = |address: &IpAddr| give(world, *address, Some(holder.clone()));
+                let give = |address: &IpAddr| allocate(world, *address, Some(holder.clone()));
                 return Plan::of(want.new.iter().filter_map(give).collect());
             }
-            if let Some(plan) = show(object, service, (&held, &want), now) {
+            if let Some(plan) = publish_status(object, service, (&held, &want), now) {
                 return plan;
             }
             kept = want.kept;
         }
-        Plan::of(take_back(world, Some(key), &kept))
+        Plan::of(release(world, Some(key), &kept))
     }
 }
 
@@ -100,12 +106,13 @@ fn want(world: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
     };
     let is_of_pools =
         |address: IpAddr| held.contains(&address) || pool_of(world, address).is_some();
-    let is_served_by_others = shown(service).any(|address| !address.is_some_and(is_of_pools));
+    let is_served_by_others =
+        status_addresses(service).any(|address| !address.is_some_and(is_of_pools));
     if !wish.is_explicit && (is_served_by_others || (held.is_empty() && !wish.is_for_pools(world)))
     {
         return DesiredAddresses::default();
     }
-    let senseless = wish.senseless().map(|text| AllocationFailure {
+    let senseless = wish.invalid_entry().map(|text| AllocationFailure {
         reason: NOT_AVAILABLE,
         message: format!("requested address {text:.64} is invalid: specify at most one IP address for each of the Service's ipFamilies"),
     });
@@ -129,7 +136,7 @@ fn want(world: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
 }
 
 /// Returns a plan that publishes the allocation in the Service's status, if the status is out of date.
-fn show(
+fn publish_status(
     object: &Object,
     service: &Service,
     (held, want): (&[IpAddr], &DesiredAddresses),
@@ -150,9 +157,9 @@ fn show(
         return None;
     }
     let mut conditions = before.conditions.clone().unwrap_or_default();
-    conditions.retain(|it| it.type_ != GIVEN);
+    conditions.retain(|it| it.type_ != ADDRESS_ASSIGNED);
     conditions.extend(want.lack.iter().map(|lack| Condition {
-        type_: GIVEN.to_owned(),
+        type_: ADDRESS_ASSIGNED.to_owned(),
         status: "False".to_owned(),
         reason: lack.reason.to_owned(),
         message: lack.message.clone(),
@@ -181,7 +188,7 @@ fn show(
     };
     let mut plan = Plan::nothing();
     let notice = object.notice(COMPONENT, severity, reason, message);
-    plan.push_told(status::write(object, &before, &after)?, notice);
+    plan.push_with_event(status::write(object, &before, &after)?, notice);
     Some(plan)
 }
 
@@ -192,11 +199,11 @@ fn for_api(world: &Cache) -> Vec<Step> {
         world.object(&Announcement::key(**address)).is_none()
             && pools::of_nodes(world).all(|it| it != **address)
     };
-    let new = wanted.iter().filter(is_free).filter_map(|address| give(world, *address, None));
-    new.chain(take_back(world, None, &wanted)).collect()
+    let new = wanted.iter().filter(is_free).filter_map(|address| allocate(world, *address, None));
+    new.chain(release(world, None, &wanted)).collect()
 }
 
-fn give(world: &Cache, address: IpAddr, service: Option<AnnouncedService>) -> Option<Step> {
+fn allocate(world: &Cache, address: IpAddr, service: Option<AnnouncedService>) -> Option<Step> {
     let (name, pool) = pool_of(world, address)?;
     let spec = AnnouncementSpec {
         pool: name.to_owned(),
@@ -213,9 +220,9 @@ fn give(world: &Cache, address: IpAddr, service: Option<AnnouncedService>) -> Op
 }
 
 /// Releases the addresses of a Service or the API server, except `kept`.
-fn take_back(world: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec<Step> {
+fn release(world: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec<Step> {
     let is_kept = |given: &Announcement| given.address().is_some_and(|it| kept.contains(&it));
-    let surplus = given_to(world, service).filter(|(_, given)| !is_kept(given));
+    let surplus = allocated_to(world, service).filter(|(_, given)| !is_kept(given));
     let objects = surplus.filter_map(|(key, _)| world.object(key)).filter(|it| !it.terminating());
     objects.map(|object| object.delete(Propagation::Background)).collect()
 }
@@ -223,19 +230,19 @@ fn take_back(world: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec
 /// Whether a change may have freed an address.
 fn frees(change: &Change) -> bool {
     let of_node = |node: &Node| node.status.as_ref().and_then(|it| it.addresses.clone());
-    let of_service = |service: &Service| shown(service).collect::<Vec<_>>();
+    let of_service = |service: &Service| status_addresses(service).collect::<Vec<_>>();
     if let Some(node) = change.before::<Node>() {
         of_node(node) != change.after::<Node>().and_then(|it| of_node(it))
     } else if let Some(service) = change.before::<Service>() {
         let after = change.after::<Service>().map(|it| of_service(it)).unwrap_or_default();
-        shown(service).any(|address| !after.contains(&address))
+        status_addresses(service).any(|address| !after.contains(&address))
     } else {
         change.before::<Announcement>().is_some() && change.after.is_none()
     }
 }
 
 fn condition(service: &Service) -> Option<&Condition> {
-    service.status.as_ref()?.conditions.iter().flatten().find(|it| it.type_ == GIVEN)
+    service.status.as_ref()?.conditions.iter().flatten().find(|it| it.type_ == ADDRESS_ASSIGNED)
 }
 
 fn api() -> ObjectKey {

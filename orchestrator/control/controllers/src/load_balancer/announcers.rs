@@ -20,7 +20,9 @@ use podium_types::{EventRecord, Machine, Now, ObjectKey, Severity};
 use serde_json::json;
 
 use super::request::Family;
-use super::{COMPONENT, given_to, is_balanced, is_on_hold, is_other_pool, key_of, keys, pool_of};
+use super::{
+    COMPONENT, allocated_to, is_load_balancer, is_on_hold, key_of, keys, pool_changed, pool_of,
+};
 use crate::cache::{Cache, Change, SERVICE_NAME};
 use crate::controller::Controller;
 use crate::node_lifecycle::{condition, taint};
@@ -43,7 +45,7 @@ pub struct Announcers {
 /// Penalties of an eligible node, most severe first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
-    endpoints_end: bool,
+    endpoints_terminating: bool,
     cordoned: bool,
     /// The node runs no API server and would only proxy API connections.
     has_no_api: bool,
@@ -56,13 +58,13 @@ impl Controller for Announcers {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let of = |service: Option<&ObjectKey>| {
-            given_to(world, service).map(|(key, _)| (**key).clone()).collect::<Vec<_>>()
+            allocated_to(world, service).map(|(key, _)| (**key).clone()).collect::<Vec<_>>()
         };
         let votes = |it: Option<&std::sync::Arc<Machine>>| it.is_some_and(|it| is_voter(it));
         let address = |it: Option<&std::sync::Arc<BgpPeer>>| it.and_then(|it| it.spec.address);
         if change.key.resource == Announcement::RESOURCE {
             vec![(*change.key).clone()]
-        } else if change.sides_of::<Service>().any(|it| is_balanced(it)) {
+        } else if change.sides_of::<Service>().any(|it| is_load_balancer(it)) {
             of(Some(&change.key))
         } else if change.key.resource == EndpointSlice::RESOURCE {
             let names = change.sides().filter_map(|it| it.metadata.labels.get(SERVICE_NAME));
@@ -73,8 +75,8 @@ impl Controller for Announcers {
             local.flat_map(|key| of(Some(&key))).collect()
         } else if votes(change.before()) != votes(change.after()) {
             of(None)
-        } else if is_other_pool(change)
-            || is_other_node(change)
+        } else if pool_changed(change)
+            || node_eligibility_changed(change)
             || address(change.before()) != address(change.after())
         {
             keys::<Announcement>(world)
@@ -83,17 +85,17 @@ impl Controller for Announcers {
         }
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let Some((object, given)) = world.whole::<Announcement>(key) else { return plan };
+        let Some((object, given)) = world.get_with_object::<Announcement>(key) else { return plan };
         let Some(address) = given.address() else { return plan };
         // An address outside every pool is about to be released.
         let Some((name, pool)) = pool_of(world, address) else { return plan };
@@ -109,7 +111,7 @@ impl Controller for Announcers {
         }
         let step = object.patch(None, json!({"spec": spec}));
         match notice(world, address, &spec).filter(|_| spec.nodes != given.spec.nodes) {
-            Some(notice) => plan.push_told(step, notice),
+            Some(notice) => plan.push_with_event(step, notice),
             None => plan.steps.push(step),
         }
         plan
@@ -147,13 +149,20 @@ impl Announcers {
                 }
                 let votes = || world.named::<Machine>("", name).is_some_and(|it| is_voter(it));
                 let has_no_api = given.service.is_none() && !votes();
-                let rank = Rank { endpoints_end: !ready, cordoned: is_cordoned(node), has_no_api };
-                in_line.push(Reverse((rank, is_new, name == self.leader, lot(&text, name), name)));
+                let rank =
+                    Rank { endpoints_terminating: !ready, cordoned: is_cordoned(node), has_no_api };
+                in_line.push(Reverse((
+                    rank,
+                    is_new,
+                    name == self.leader,
+                    rendezvous_hash(&text, name),
+                    name,
+                )));
             }
             let in_turn = std::iter::from_fn(|| in_line.pop());
             let fit = in_turn.map(|Reverse((rank, .., name))| (rank, name));
             let fit = fit.filter(|(_, name)| {
-                world.node(name).is_some_and(|it| can(world, pool, address, it))
+                world.node(name).is_some_and(|it| can_announce(world, pool, address, it))
             });
             fit.take(most).map(|(rank, name)| (rank, name.to_owned())).collect::<Vec<_>>()
         };
@@ -171,7 +180,7 @@ impl Announcers {
 }
 
 /// Whether a node is able and allowed to announce an address.
-fn can(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool {
+fn can_announce(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
     let reaches = |offer: AnnounceCapabilities| match pool.spec.announce {
         AnnounceMode::Link => offer
@@ -214,7 +223,7 @@ fn endpoints<'a>(
 }
 
 /// Rendezvous hash that spreads addresses over nodes without counting, so all of a dead node's addresses can move at once.
-fn lot(address: &str, node: &str) -> u64 {
+fn rendezvous_hash(address: &str, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (address, node).hash(&mut hasher);
     hasher.finish()
@@ -230,7 +239,7 @@ fn notice(world: &Cache, address: IpAddr, spec: &AnnouncementSpec) -> Option<Eve
 }
 
 /// Whether a change affects which addresses a node is eligible to announce.
-pub(super) fn is_other_node(change: &Change) -> bool {
+pub(super) fn node_eligibility_changed(change: &Change) -> bool {
     let facts = |node: &std::sync::Arc<Node>| {
         let offer = node.metadata.annotations.as_ref()?.get(OFFER)?.clone();
         let state = [taint::is_dead(node), is_cordoned(node), condition::is(node, "Ready", "True")];

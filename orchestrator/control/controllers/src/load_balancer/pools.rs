@@ -9,7 +9,7 @@ use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
 use podium_types::kinds::podium::announcement::Announcement;
 
 use super::request::{AddressRequest, Family};
-use super::{pool_of, shown};
+use super::{pool_of, status_addresses};
 use crate::cache::Cache;
 
 /// An address allocation failure.
@@ -46,7 +46,7 @@ pub(super) fn choose(
             Some((name, _)) if wish.pool.is_some_and(|it| it != name) => {
                 "is not in the requested AddressPool".to_owned()
             }
-            Some((name, pool)) if !wish.is_let_into(pool) => {
+            Some((name, pool)) if !wish.is_selected_by(pool) => {
                 format!("is in the AddressPool {name}, which does not select this Service")
             }
             Some(_) if taken(world, key).contains(&address) => "is in use".to_owned(),
@@ -66,7 +66,7 @@ pub(super) fn choose(
     let spans: Vec<AddressRange> =
         spans.filter(|span| Family::of(span.first()) == family).collect();
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
-    let known = world.get::<Service>(key).into_iter().flat_map(|it| shown(it)).flatten();
+    let known = world.get::<Service>(key).into_iter().flat_map(|it| status_addresses(it)).flatten();
     let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
     let taken = taken(world, key);
     let mut all = known.chain(spans.iter().flat_map(|span| span.addresses()));
@@ -80,6 +80,6 @@ fn taken(world: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
     let given = world.all::<Announcement>().filter_map(|(_, given)| given.address());
     let kept = world.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
     let others = world.all::<Service>().filter(|(other, _)| ***other != *key);
-    let others = others.flat_map(|(_, service)| shown(service)).flatten();
+    let others = others.flat_map(|(_, service)| status_addresses(service)).flatten();
     given.chain(kept).chain(of_nodes(world)).chain(others).collect()
 }

@@ -7,7 +7,7 @@ use podium_types::kinds::podium::address_pool::{
     AddressPool, CLASS, WANTED_ADDRESSES, WANTED_POOL,
 };
 
-use super::{is_balanced, pool_of};
+use super::{is_load_balancer, pool_of};
 use crate::cache::Cache;
 use crate::object::Object;
 use crate::selector::{Labels, selects};
@@ -53,7 +53,7 @@ pub(super) struct AddressRequest<'a> {
 impl<'a> AddressRequest<'a> {
     /// Returns `None` unless the Service is a LoadBalancer with no class or Podium's class.
     pub(super) fn of(world: &'a Cache, object: &'a Object, service: &'a Service) -> Option<Self> {
-        let spec = service.spec.as_ref().filter(|_| is_balanced(service))?;
+        let spec = service.spec.as_ref().filter(|_| is_load_balancer(service))?;
         let class = spec.load_balancer_class.as_deref();
         if class.is_some_and(|class| class != CLASS) {
             return None;
@@ -85,7 +85,7 @@ impl<'a> AddressRequest<'a> {
     }
 
     /// The first requested entry that is unparsable, of a family that the Service lacks, or a second address of one family.
-    pub(super) fn senseless(&self) -> Option<&'a str> {
+    pub(super) fn invalid_entry(&self) -> Option<&'a str> {
         let is_meant = |text: &str| {
             let address = text.parse().ok();
             address.is_some() && self.families.iter().any(|it| self.address(*it) == address)
@@ -94,7 +94,7 @@ impl<'a> AddressRequest<'a> {
     }
 
     /// Whether the pool's selectors match the Service.
-    pub(super) fn is_let_into(&self, pool: &AddressPool) -> bool {
+    pub(super) fn is_selected_by(&self, pool: &AddressPool) -> bool {
         selects(&pool.spec.service_selector, Some(self.labels))
             && selects(&pool.spec.namespace_selector, self.namespace_labels)
     }
@@ -103,7 +103,7 @@ impl<'a> AddressRequest<'a> {
     pub(super) fn pools<'w>(&self, world: &'w Cache, family: Family) -> Vec<&'w AddressPool> {
         let is_meant = |key: &ObjectKey, pool: &AddressPool| {
             self.pool.map_or(!pool.spec.on_request, |name| name == key.name)
-                && self.is_let_into(pool)
+                && self.is_selected_by(pool)
                 && pool.spec.spans().any(|span| Family::of(span.first()) == family)
         };
         world.all().filter(|(key, pool)| is_meant(key, pool)).map(|(_, pool)| &**pool).collect()

@@ -6,7 +6,7 @@ use podium_types::kinds::podium::announcement::{AnnounceCapabilities, Announceme
 use podium_types::kinds::podium::bgp_peer::{BgpPeer, BgpPeerStatus, BgpSession};
 use podium_types::{Now, ObjectKey};
 
-use super::announcers::is_other_node;
+use super::announcers::node_eligibility_changed;
 use super::keys;
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
@@ -29,21 +29,21 @@ impl Controller for PoolStatusController {
             vec![(*change.key).clone()]
         } else if *resource == Announcement::RESOURCE {
             keys::<AddressPool>(world)
-        } else if is_other_node(change) {
+        } else if node_eligibility_changed(change) {
             keys::<BgpPeer>(world)
         } else {
             Vec::new()
         }
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().count()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let step = if let Some((object, pool)) = world.whole::<AddressPool>(key) {
+        let step = if let Some((object, pool)) = world.get_with_object::<AddressPool>(key) {
             status::write(object, &pool.status, &usage(world, pool))
-        } else if let Some((object, peer)) = world.whole::<BgpPeer>(key) {
+        } else if let Some((object, peer)) = world.get_with_object::<BgpPeer>(key) {
             status::write(object, &peer.status, &sessions(world, &key.name))
         } else {
             None

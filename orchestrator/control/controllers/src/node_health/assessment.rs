@@ -58,12 +58,12 @@ impl AssessmentPass<'_> {
             Liveness::Dead if self.is_heard(name, known) => Liveness::Returning,
             Liveness::Dead => Liveness::Dead,
             Liveness::Returning if self.is_silent(name, known) => Liveness::Dead,
-            Liveness::Returning if self.has_proven_itself(name, known) => Liveness::Alive,
+            Liveness::Returning if self.has_passed_probation(name, known) => Liveness::Alive,
             Liveness::Returning => Liveness::Returning,
         }
     }
 
-    fn has_proven_itself(&self, name: &str, known: &NodeEntry) -> bool {
+    fn has_passed_probation(&self, name: &str, known: &NodeEntry) -> bool {
         let doublings = known.deaths.saturating_sub(1).min(16);
         let probation = self.timings.probation.saturating_mul(1 << doublings);
         self.now >= known.since.saturating_add(probation.min(self.timings.probation_max))
@@ -72,24 +72,24 @@ impl AssessmentPass<'_> {
 
     /// Whether the leader, or a majority of the reporting witnesses, heard from the node recently.
     fn is_heard(&self, name: &str, known: &NodeEntry) -> bool {
-        known.beats(&self.timings, self.now) || {
-            let said = self.testimony(name);
-            said.heard * 2 > said.reports
+        known.has_recent_heartbeat(&self.timings, self.now) || {
+            let peer_reports = self.testimony(name);
+            peer_reports.heard * 2 > peer_reports.reports
         }
     }
 
     /// Whether the node has timed out for both the leader and a majority of the reporting witnesses.
     fn is_silent(&self, name: &str, known: &NodeEntry) -> bool {
         let age = self.now.saturating_sub(known.heard);
-        let patience = if self.jam { self.timings.jam } else { self.timings.silence };
-        if age < patience {
+        let timeout = if self.jam { self.timings.jam } else { self.timings.silence };
+        if age < timeout {
             return false;
         }
-        let said = self.testimony(name);
-        if said.reports == 0 {
-            return age >= self.timings.alone || said.witnesses == 0;
+        let peer_reports = self.testimony(name);
+        if peer_reports.reports == 0 {
+            return age >= self.timings.alone || peer_reports.witnesses == 0;
         }
-        said.silent * 2 > said.reports
+        peer_reports.silent * 2 > peer_reports.reports
     }
 
     fn testimony(&self, name: &str) -> PeerReports {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Timings;
 
 /// A peer that is silent for this long is no longer reported: it is known to be dead, or removed.
-const FORGOTTEN: Duration = Duration::from_secs(3600);
+const PEER_EXPIRY: Duration = Duration::from_secs(3600);
 
 /// The heartbeat that a node sends to the voters every [`Timings::beat`]. It never enters the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,11 +41,11 @@ impl PeerTracker {
     /// Builds the next heartbeat. One that is more than [`Timings::stall`] late lists no peers, because this node was paused and its
     /// records are unreliable.
     pub fn beat(&mut self, from: &str, ready: bool, now: Duration) -> Heartbeat {
-        let patience = self.timings.beat.saturating_add(self.timings.stall);
-        let on_time = self.last_beat.is_none_or(|last| now.saturating_sub(last) <= patience);
+        let max_interval = self.timings.beat.saturating_add(self.timings.stall);
+        let on_time = self.last_beat.is_none_or(|last| now.saturating_sub(last) <= max_interval);
         self.last_beat = Some(now);
         if on_time {
-            self.heard.retain(|_, at| now.saturating_sub(*at) < FORGOTTEN);
+            self.heard.retain(|_, at| now.saturating_sub(*at) < PEER_EXPIRY);
         } else {
             self.heard.clear();
         }

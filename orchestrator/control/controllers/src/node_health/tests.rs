@@ -95,7 +95,7 @@ impl Fixture {
                     self.beat(from);
                 }
             }
-            let due = self.health.next_look().is_some_and(|at| at <= ms(self.now));
+            let due = self.health.next_check().is_some_and(|at| at <= ms(self.now));
             if due && !self.stopped {
                 self.look();
             }
@@ -114,7 +114,7 @@ impl Fixture {
             if self.runs(to) && (self.arrives)(beats) {
                 self.hearings[to].hear(&name(from), now);
                 if to == 0 {
-                    self.health.hear(beat.clone(), now);
+                    self.health.record_heartbeat(beat.clone(), now);
                 }
                 let answers = Message { at: self.now, from: to, to: from, is_answer: true };
                 if (self.arrives)(answers) {
@@ -160,142 +160,142 @@ fn random(seed: u64) -> impl FnMut() -> u64 {
 fn dead_node_is_detected_within_4250_ms() {
     for (nodes, voters) in [(2, 1), (3, 3), (5, 3), (7, 5)] {
         for phase in (0..300).step_by(10) {
-            let mut room = Fixture::new(nodes, voters);
-            room.run(10_000 + phase);
-            room.off.insert(1);
-            let died_at = room.now;
-            room.run(4_250);
-            assert_eq!(room.died(), ["n1"], "{nodes} nodes, {voters} voters, phase {phase}");
-            assert!(room.log[0].0 - died_at >= 3_000);
+            let mut cluster = Fixture::new(nodes, voters);
+            cluster.run(10_000 + phase);
+            cluster.off.insert(1);
+            let died_at = cluster.now;
+            cluster.run(4_250);
+            assert_eq!(cluster.died(), ["n1"], "{nodes} nodes, {voters} voters, phase {phase}");
+            assert!(cluster.log[0].0 - died_at >= 3_000);
         }
     }
 }
 
 #[test]
 fn new_leader_waits_full_timeout_before_declaring_nodes_dead() {
-    let mut room = Fixture::new(5, 3);
-    room.off.insert(4);
-    room.run(3_400);
-    assert_eq!(room.died(), <[&str; 0]>::default());
-    room.run(900);
-    assert_eq!(room.died(), ["n4"]);
+    let mut cluster = Fixture::new(5, 3);
+    cluster.off.insert(4);
+    cluster.run(3_400);
+    assert_eq!(cluster.died(), <[&str; 0]>::default());
+    cluster.run(900);
+    assert_eq!(cluster.died(), ["n4"]);
 }
 
 #[test]
 fn paused_leader_discards_missed_heartbeats() {
-    let mut room = Fixture::new(5, 3);
-    room.run(10_000);
-    room.stopped = true;
-    room.run(30_000);
-    room.stopped = false;
-    room.run(20_000);
-    assert_eq!(room.log, []);
+    let mut cluster = Fixture::new(5, 3);
+    cluster.run(10_000);
+    cluster.stopped = true;
+    cluster.run(30_000);
+    cluster.stopped = false;
+    cluster.run(20_000);
+    assert_eq!(cluster.log, []);
 }
 
 /// Creates 200 nodes, of which `nodes` deliver a heartbeat only every 2.1 s, and the last has just gone silent.
-fn room_with_late(nodes: usize) -> Fixture {
-    let mut room = Fixture::new(200, 1);
-    room.run(5_000);
-    room.arrives = Box::new(move |it| it.from > nodes || (it.at / BEAT).is_multiple_of(7));
-    room.run(5_000);
-    room.off.insert(199);
-    room
+fn cluster_with_late_nodes(nodes: usize) -> Fixture {
+    let mut cluster = Fixture::new(200, 1);
+    cluster.run(5_000);
+    cluster.arrives = Box::new(move |it| it.from > nodes || (it.at / BEAT).is_multiple_of(7));
+    cluster.run(5_000);
+    cluster.off.insert(199);
+    cluster
 }
 
 #[test]
 fn congestion_extends_timeout_up_to_a_limit() {
-    let mut room = room_with_late(32);
-    room.run(34_000);
-    assert_eq!(room.log, []);
-    room.run(2_000);
-    assert_eq!(room.died(), ["n199"]);
+    let mut cluster = cluster_with_late_nodes(32);
+    cluster.run(34_000);
+    assert_eq!(cluster.log, []);
+    cluster.run(2_000);
+    assert_eq!(cluster.died(), ["n199"]);
 }
 
 #[test]
 fn congestion_ends_after_late_heartbeats_stop() {
-    let mut room = room_with_late(32);
-    room.arrives = Box::new(|_| true);
-    room.run(11_500);
-    assert_eq!(room.died(), ["n199"]);
+    let mut cluster = cluster_with_late_nodes(32);
+    cluster.arrives = Box::new(|_| true);
+    cluster.run(11_500);
+    assert_eq!(cluster.died(), ["n199"]);
 }
 
 #[test]
 fn few_late_nodes_or_rack_outage_are_not_congestion() {
-    let mut room = room_with_late(31);
-    room.run(4_250);
-    assert_eq!(room.died(), ["n199"]);
-    room.off.extend(100..150);
-    room.run(4_250);
-    assert_eq!(room.died().len(), 51);
-    room.off = [198].into();
-    room.run(4_250);
-    assert_eq!(room.life("n198"), Liveness::Dead);
+    let mut cluster = cluster_with_late_nodes(31);
+    cluster.run(4_250);
+    assert_eq!(cluster.died(), ["n199"]);
+    cluster.off.extend(100..150);
+    cluster.run(4_250);
+    assert_eq!(cluster.died().len(), 51);
+    cluster.off = [198].into();
+    cluster.run(4_250);
+    assert_eq!(cluster.life("n198"), Liveness::Dead);
 }
 
 #[test]
 fn node_unreachable_only_from_leader_stays_alive() {
-    let mut room = Fixture::new(3, 3);
-    room.run(5_000);
-    room.arrives = Box::new(|it| (it.from, it.to) != (1, 0));
-    room.run(60_000);
-    assert_eq!(room.log, []);
+    let mut cluster = Fixture::new(3, 3);
+    cluster.run(5_000);
+    cluster.arrives = Box::new(|it| (it.from, it.to) != (1, 0));
+    cluster.run(60_000);
+    assert_eq!(cluster.log, []);
 }
 
 #[test]
 fn paused_node_does_not_report_stale_observations() {
-    let mut room = Fixture::new(3, 3);
-    room.run(5_000);
+    let mut cluster = Fixture::new(3, 3);
+    cluster.run(5_000);
     // n2 is stopped for a minute, and then n1 is silent for 2 s: n2's old table must not confirm that.
-    room.off.insert(2);
-    room.run(60_000);
-    room.off.remove(&2);
-    room.log.clear();
-    let from = room.now;
-    room.arrives = Box::new(move |it| it.from != 1 || it.at > from + 2_000);
-    room.run(20_000);
-    assert_eq!(room.died(), <[&str; 0]>::default());
+    cluster.off.insert(2);
+    cluster.run(60_000);
+    cluster.off.remove(&2);
+    cluster.log.clear();
+    let from = cluster.now;
+    cluster.arrives = Box::new(move |it| it.from != 1 || it.at > from + 2_000);
+    cluster.run(20_000);
+    assert_eq!(cluster.died(), <[&str; 0]>::default());
 }
 
 #[test]
 fn majority_outage_defers_death_until_it_ends() {
-    let mut room = Fixture::new(10, 3);
-    room.run(10_000);
+    let mut cluster = Fixture::new(10, 3);
+    cluster.run(10_000);
     for index in 4..10 {
-        room.off.insert(index);
-        room.run(170);
+        cluster.off.insert(index);
+        cluster.run(170);
     }
-    room.run(60_000);
-    assert_eq!(room.died(), <[&str; 0]>::default());
-    assert_eq!(room.life("n5"), Liveness::Doubted);
-    room.off.retain(|index| *index >= 7);
-    room.run(3_000);
-    assert_eq!((room.life("n5"), room.life("n8")), (Liveness::Alive, Liveness::Doubted));
-    room.run(3_000);
-    assert_eq!(room.died(), ["n7", "n8", "n9"], "a silence after the storm");
+    cluster.run(60_000);
+    assert_eq!(cluster.died(), <[&str; 0]>::default());
+    assert_eq!(cluster.life("n5"), Liveness::Doubted);
+    cluster.off.retain(|index| *index >= 7);
+    cluster.run(3_000);
+    assert_eq!((cluster.life("n5"), cluster.life("n8")), (Liveness::Alive, Liveness::Doubted));
+    cluster.run(3_000);
+    assert_eq!(cluster.died(), ["n7", "n8", "n9"], "a silence after the storm");
 }
 
 #[test]
 fn exactly_half_silent_is_not_a_majority_outage() {
-    let mut room = Fixture::new(4, 3);
-    room.run(5_000);
-    room.off.extend([1, 3]);
-    room.run(5_000);
-    assert_eq!(room.died(), ["n1", "n3"]);
+    let mut cluster = Fixture::new(4, 3);
+    cluster.run(5_000);
+    cluster.off.extend([1, 3]);
+    cluster.run(5_000);
+    assert_eq!(cluster.died(), ["n1", "n3"]);
 }
 
 #[test]
 fn returning_node_probation_grows_with_each_failure() {
-    let mut room = Fixture::new(3, 3);
+    let mut cluster = Fixture::new(3, 3);
     let mut probations = Vec::new();
     for _ in 0..4 {
-        room.run(10_000);
-        room.off.insert(1);
-        room.run(10_000);
-        room.off.remove(&1);
-        room.log.clear();
-        room.run(30_000);
+        cluster.run(10_000);
+        cluster.off.insert(1);
+        cluster.run(10_000);
+        cluster.off.remove(&1);
+        cluster.log.clear();
+        cluster.run(30_000);
         let at = |wanted| {
-            let entry = room.log.iter().find(|(_, _, life)| *life == wanted);
+            let entry = cluster.log.iter().find(|(_, _, life)| *life == wanted);
             entry.map(|(at, _, _)| *at).expect("it came so far")
         };
         probations.push((at(Liveness::Alive) - at(Liveness::Returning)) / 1000);
@@ -305,14 +305,14 @@ fn returning_node_probation_grows_with_each_failure() {
 
 #[test]
 fn sporadic_heartbeats_do_not_end_probation() {
-    let mut room = Fixture::new(3, 3);
-    room.run(5_000);
-    room.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(2_400));
-    room.run(120_000);
-    assert_eq!(room.life("n1"), Liveness::Alive, "one beat in 2.4 s is enough to live");
-    room.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(6_000));
-    room.run(60_000);
-    assert!(!room.log.iter().any(|(_, _, life)| *life == Liveness::Alive), "{:?}", room.log);
+    let mut cluster = Fixture::new(3, 3);
+    cluster.run(5_000);
+    cluster.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(2_400));
+    cluster.run(120_000);
+    assert_eq!(cluster.life("n1"), Liveness::Alive, "one beat in 2.4 s is enough to live");
+    cluster.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(6_000));
+    cluster.run(60_000);
+    assert!(!cluster.log.iter().any(|(_, _, life)| *life == Liveness::Alive), "{:?}", cluster.log);
 }
 
 #[test]
@@ -328,7 +328,7 @@ fn previous_leader_assessment_holds_until_heartbeat() {
     assert_eq!((life(&health, "n1"), life(&health, "n2")), (Liveness::Dead, Liveness::Doubted));
     for name in ["n1", "n2"] {
         let beat = PeerTracker::new(Timings::default()).beat(name, true, now);
-        health.hear(beat, now + ms(300));
+        health.record_heartbeat(beat, now + ms(300));
     }
     health.look(now + ms(500));
     assert_eq!((life(&health, "n1"), life(&health, "n2")), (Liveness::Returning, Liveness::Alive));
@@ -336,26 +336,26 @@ fn previous_leader_assessment_holds_until_heartbeat() {
 
 #[test]
 fn prolonged_not_ready_is_flagged() {
-    let mut room = Fixture::new(2, 1);
-    room.health.observe("n1", Some(&node("n1", "False", false)), ms(room.now));
-    room.run(299_000);
-    assert!(!room.health.judgement("n1").expect("known").long_unready);
-    room.run(2_000);
-    assert!(room.health.judgement("n1").expect("known").long_unready);
+    let mut cluster = Fixture::new(2, 1);
+    cluster.health.observe("n1", Some(&node("n1", "False", false)), ms(cluster.now));
+    cluster.run(299_000);
+    assert!(!cluster.health.judgement("n1").expect("known").long_unready);
+    cluster.run(2_000);
+    assert!(cluster.health.judgement("n1").expect("known").long_unready);
 }
 
 #[test]
 fn single_node_cluster_schedules_no_health_check() {
-    let room = Fixture::new(1, 1);
-    assert_eq!(room.health.next_look(), None);
+    let cluster = Fixture::new(1, 1);
+    assert_eq!(cluster.health.next_check(), None);
 }
 
 #[test]
 fn removed_node_is_forgotten() {
-    let mut room = Fixture::new(2, 1);
-    assert!(room.health.observe("n1", None, ms(room.now)));
-    assert_eq!(room.health.judgement("n1"), None);
-    assert_eq!(room.health.next_look(), None);
+    let mut cluster = Fixture::new(2, 1);
+    assert!(cluster.health.observe("n1", None, ms(cluster.now)));
+    assert_eq!(cluster.health.judgement("n1"), None);
+    assert_eq!(cluster.health.next_check(), None);
 }
 
 proptest! {

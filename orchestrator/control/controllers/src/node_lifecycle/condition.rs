@@ -11,7 +11,7 @@ use crate::object::Typed;
 use podium_types::Step;
 
 /// The self-reported conditions, which become Unknown while the node is silent.
-const OWN_WORD: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+const SELF_REPORTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 const REASON: &str = "NodeStatusUnknown";
 const MESSAGE: &str = "Kubelet stopped posting node status.";
 
@@ -34,7 +34,7 @@ pub fn is(node: &Node, kind: &str, status: &str) -> bool {
 }
 
 /// The step that aligns the conditions with the health assessment, if they differ.
-pub(super) fn correct(
+pub(super) fn reconcile(
     key: &ObjectKey,
     node: &Node,
     judgement: Option<&NodeAssessment>,
@@ -50,7 +50,7 @@ pub(super) fn correct(
                 all.push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
             }
             all.iter_mut()
-                .filter(|condition| OWN_WORD.contains(&condition.type_.as_str()))
+                .filter(|condition| SELF_REPORTED.contains(&condition.type_.as_str()))
                 .for_each(|condition| set(condition, "Unknown", (REASON, MESSAGE), now));
         }
         Liveness::Alive | Liveness::Returning if !is(node, "Ready", "Unknown") => return None,

@@ -10,7 +10,7 @@ use crate::cache::Cache;
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The step that adds or removes the label according to the Machine's voter status.
-pub(super) fn correct(world: &Cache, key: &ObjectKey, node: &Node) -> Option<Step> {
+pub(super) fn reconcile(world: &Cache, key: &ObjectKey, node: &Node) -> Option<Step> {
     let votes = world.named::<Machine>("", &key.name)?.status.as_ref()?.voter?;
     let labels = node.metadata.labels.as_ref();
     if labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE)) == votes {

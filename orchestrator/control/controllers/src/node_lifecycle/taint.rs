@@ -42,7 +42,7 @@ pub fn all(node: &Node) -> impl Iterator<Item = &Taint> {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten())
 }
 
-fn is_ours(taint: &Taint) -> bool {
+fn is_managed(taint: &Taint) -> bool {
     let key = taint.key.as_str();
     let known = key == UNREACHABLE || key == NOT_READY || key == UNSCHEDULABLE;
     (known || PRESSURES.iter().any(|(_, pressure)| *pressure == key))
@@ -50,7 +50,7 @@ fn is_ours(taint: &Taint) -> bool {
 }
 
 /// The step that updates a node's managed taints, if they differ from the desired ones.
-pub(super) fn correct(
+pub(super) fn reconcile(
     key: &ObjectKey,
     node: &Node,
     judgement: Option<&NodeAssessment>,
@@ -58,7 +58,7 @@ pub(super) fn correct(
 ) -> Option<Step> {
     let wanted = wanted(node, judgement);
     let is = |taint: &Taint, mark: &TaintKey| taint.key == mark.0 && taint.effect == mark.1;
-    let surplus = |taint: &Taint| is_ours(taint) && !wanted.iter().any(|mark| is(taint, mark));
+    let surplus = |taint: &Taint| is_managed(taint) && !wanted.iter().any(|mark| is(taint, mark));
     let missing = |mark: &&TaintKey| !all(node).any(|taint| is(taint, mark));
     let missing: Vec<&TaintKey> = wanted.iter().filter(missing).collect();
     if missing.is_empty() && !all(node).any(surplus) {

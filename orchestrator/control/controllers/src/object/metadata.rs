@@ -62,8 +62,8 @@ impl Metadata {
     pub(crate) fn new(text: StoredMetadata, shared: &mut Interner) -> Self {
         Self {
             uid: text.uid.unwrap_or_default(),
-            labels: shared.labels.share(text.labels.unwrap_or_default().into()),
-            owners: shared.owners.share(text.owner_references.unwrap_or_default().into()),
+            labels: shared.labels.intern(text.labels.unwrap_or_default().into()),
+            owners: shared.owners.intern(text.owner_references.unwrap_or_default().into()),
             finalizers: text.finalizers.unwrap_or_default(),
             created: text.creation_timestamp.unwrap_or_default(),
             generation: text.generation,

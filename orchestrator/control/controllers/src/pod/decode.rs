@@ -39,7 +39,7 @@ impl Pod {
         let metadata = Arc::new(Metadata::new(text.metadata, shared));
         let controller = metadata.controller().map(|owner| Arc::clone(&owner.uid));
         let likeness = PodClass {
-            namespace: shared.names.share(key.namespace.as_str().into()),
+            namespace: shared.names.intern(key.namespace.as_str().into()),
             controller: controller.unwrap_or_default(),
             labels: Arc::clone(&metadata.labels),
         };
@@ -49,17 +49,17 @@ impl Pod {
             .iter()
             .any(|it| it.kind == RESIZE_PENDING && it.reason.as_deref() == Some(INFEASIBLE));
         let needs = spec.needs(&status, is_infeasible);
-        let (ready, refusal) = judge(parsed);
+        let (ready, refusal) = read_conditions(parsed);
         Ok(Self {
             key: Arc::clone(key),
             revision,
-            likeness: shared.likenesses.share(Arc::new(likeness)),
-            spec: shared.specs.share(Arc::new(spec.read(
+            likeness: shared.likenesses.intern(Arc::new(likeness)),
+            spec: shared.specs.intern(Arc::new(spec.read(
                 spec_text,
                 needs,
                 (&key.name, &metadata.uid),
             )?)),
-            node: shared.names.share(spec.node_name.unwrap_or_default().into()),
+            node: shared.names.intern(spec.node_name.unwrap_or_default().into()),
             phase: phase(status.phase.as_deref().unwrap_or_default()),
             ready_since: ready.map(|since| since.unwrap_or(metadata.created)),
             refusal: refusal
@@ -133,7 +133,9 @@ fn phase(text: &str) -> Phase {
 }
 
 /// Extracts readiness, with its transition time if known, and any scheduling failure.
-fn judge(conditions: Vec<Condition<'_>>) -> (Option<Option<Timestamp>>, Option<Unschedulable>) {
+fn read_conditions(
+    conditions: Vec<Condition<'_>>,
+) -> (Option<Option<Timestamp>>, Option<Unschedulable>) {
     let (mut ready, mut refusal) = (None, None);
     for condition in conditions {
         match (&*condition.kind, &*condition.status) {

@@ -54,7 +54,7 @@ pub(super) struct Candidates<'a> {
     pub(super) world: &'a Cache,
     pub(super) nodes: Vec<Candidate<'a>>,
     /// Maps each cached node ID to its index in `nodes`.
-    places: Vec<Option<u32>>,
+    indexes: Vec<Option<u32>>,
     /// The number of pods placed in this cycle, by pod group and node index.
     placed: BTreeMap<Arc<PodClass>, BTreeMap<usize, usize>>,
     /// Each pod placed in this cycle, with its node index.
@@ -62,16 +62,16 @@ pub(super) struct Candidates<'a> {
     pub(super) shares: FairShares<'a>,
     pub(super) promises: AssumedBindings<'a>,
     /// The number of nodes and pods examined, as a measure of the cycle's work.
-    asked: Cell<usize>,
+    examined: Cell<usize>,
 }
 
 impl<'a> Candidates<'a> {
     pub(super) fn new(world: &'a Cache) -> Self {
         let mut nodes = Vec::with_capacity(world.nodes().len());
-        let mut places = vec![None; world.nodes().len()];
+        let mut indexes = vec![None; world.nodes().len()];
         let forgets = planted_bugs::active(Bug::ForgetTerminatingPods);
         for (id, book) in world.nodes().all() {
-            places[id.index()] = u32::try_from(nodes.len()).ok();
+            indexes[id.index()] = u32::try_from(nodes.len()).ok();
             let mut candidate = Candidate { book, usage: None };
             if forgets {
                 let going = book.pods().filter(|pod| pod.terminating() && !pod.finished());
@@ -82,12 +82,12 @@ impl<'a> Candidates<'a> {
         Self {
             world,
             nodes,
-            places,
+            indexes,
             placed: BTreeMap::new(),
             arrivals: Vec::new(),
             shares: FairShares::new(world),
             promises: AssumedBindings::default(),
-            asked: Cell::new(0),
+            examined: Cell::new(0),
         }
     }
 
@@ -103,31 +103,31 @@ impl<'a> Candidates<'a> {
 
     /// The index of the node with this name.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        self.place_of(self.world.nodes().id(name)?)
+        self.index_of(self.world.nodes().id(name)?)
     }
 
     /// The index of the node with this ID.
-    pub(super) fn place_of(&self, id: NodeId) -> Option<usize> {
-        self.places[id.index()].map(|place| place as usize)
+    pub(super) fn index_of(&self, id: NodeId) -> Option<usize> {
+        self.indexes[id.index()].map(|place| place as usize)
     }
 
     /// Adds to the work counter.
-    pub(super) fn count(&self, asked: usize) {
-        self.asked.set(self.asked.get() + asked);
+    pub(super) fn count(&self, examined: usize) {
+        self.examined.set(self.examined.get() + examined);
     }
 
     /// The number of nodes and pods examined so far.
-    pub(super) fn asked(&self) -> usize {
-        self.asked.get()
+    pub(super) fn examined(&self) -> usize {
+        self.examined.get()
     }
 
     /// Yields `(node index, pod count)` for these pod groups.
-    pub(super) fn whereabouts<'t>(
+    pub(super) fn pod_locations<'t>(
         &self,
         tallies: impl Iterator<Item = &'t PodCounts>,
     ) -> impl Iterator<Item = (usize, usize)> {
         let nodes = tallies.flat_map(PodCounts::nodes);
-        nodes.filter_map(|(id, pods)| Some((self.place_of(id)?, pods)))
+        nodes.filter_map(|(id, pods)| Some((self.index_of(id)?, pods)))
     }
 
     /// Yields `(node index, pod count)` for matching pods placed in this cycle.

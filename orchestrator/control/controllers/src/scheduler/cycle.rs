@@ -35,7 +35,7 @@ const BATCH: usize = 1000;
 
 /// Maximum nodes and pods examined in a cycle that has made progress: a few milliseconds of work. Work on pods that remain unchanged is
 /// excluded, or they could limit each cycle to one placement. If that work exceeds the limit, the other pods get as much.
-const MOST_ASKED: usize = 100_000;
+const MAX_EXAMINED: usize = 100_000;
 
 /// The queue sort key: highest priority, then the tenant with the smallest share, then the oldest pod.
 type QueueOrder<'a> = (Reverse<i32>, Option<i128>, &'a (Timestamp, Arc<ObjectKey>));
@@ -50,7 +50,7 @@ pub(super) fn plan(world: &Cache, now: Now) -> Plan {
         preemption: Preemption::default(),
         docket: ExtenderState::default(),
         placed: Vec::new(),
-        told: 0,
+        reported: 0,
         plan: Plan::nothing(),
     };
     pass.follow_cases();
@@ -60,11 +60,11 @@ pub(super) fn plan(world: &Cache, now: Now) -> Plan {
     let mut turns: BinaryHeap<Reverse<(QueueOrder<'_>, usize)>> = turns
         .filter_map(|(index, queue)| Some(Reverse((queue.turn(&pass.candidates.shares)?, index))))
         .collect();
-    let mut in_vain = 0;
+    let mut wasted = 0;
     while let Some(Reverse((turn, index))) = turns.pop() {
-        let (done, asked) = (pass.done(), pass.candidates.asked());
-        let is_dear = asked - in_vain >= MOST_ASKED.max(in_vain);
-        if done - pass.told >= BATCH || (done > 0 && (is_dear || pass.preemption.is_spent())) {
+        let (done, asked) = (pass.done(), pass.candidates.examined());
+        let is_dear = asked - wasted >= MAX_EXAMINED.max(wasted);
+        if done - pass.reported >= BATCH || (done > 0 && (is_dear || pass.preemption.is_spent())) {
             break;
         }
         let queue = &mut queues[index];
@@ -79,7 +79,7 @@ pub(super) fn plan(world: &Cache, now: Now) -> Plan {
         } else {
             pass.groups.remove(&index);
             if pass.done() == done {
-                in_vain += pass.candidates.asked() - asked;
+                wasted += pass.candidates.examined() - asked;
             }
         }
     }
@@ -130,7 +130,7 @@ struct SchedulingCycle<'a> {
     /// Each placed pod with its node index.
     placed: Vec<(&'a Arc<Pod>, usize)>,
     /// The number of steps that only report a failure. They do not count against the placement limit.
-    told: usize,
+    reported: usize,
     plan: Plan,
 }
 
@@ -144,19 +144,20 @@ impl<'a> SchedulingCycle<'a> {
     fn take(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
         if queue.spec.gated {
             let message = "Scheduling is blocked due to non-empty scheduling gates".to_owned();
-            self.refuse(
+            self.mark_unschedulable(
                 queue,
                 &Unschedulable { reason: "SchedulingGated".to_owned(), message, nominated: None },
             );
             return false;
         }
-        if let Some(goes_on) = queue.lane.clone().and_then(|it| self.take_for_extenders(queue, &it))
+        if let Some(continues) =
+            queue.lane.clone().and_then(|it| self.take_for_extenders(queue, &it))
         {
-            return goes_on;
+            return continues;
         }
         let is_tenant = self.candidates.shares.of(&queue.likeness.namespace).is_some();
         if let Some(refusal) = self.refusals.get(queue.spec).filter(|_| !is_tenant).cloned() {
-            self.refuse(queue, &refusal);
+            self.mark_unschedulable(queue, &refusal);
             return false;
         }
         let candidates = &self.candidates;
@@ -174,7 +175,7 @@ impl<'a> SchedulingCycle<'a> {
             return true;
         }
         let next = queue.pods.peek().map(|(_, pod)| *pod);
-        let room = next.and_then(|pod| self.preemption.make_room(candidates, group, pod));
+        let room = next.and_then(|pod| self.preemption.preempt(candidates, group, pod));
         if let Some((pod, room)) = next.zip(room) {
             queue.left -= 1;
             queue.pods.next();
@@ -184,10 +185,10 @@ impl<'a> SchedulingCycle<'a> {
         let message = group.refusal(candidates);
         let refusal =
             Unschedulable { reason: "Unschedulable".to_owned(), message, nominated: None };
-        if group.speaks_for_its_spec() {
+        if group.depends_only_on_spec() {
             self.refusals.insert(queue.spec, refusal.clone());
         }
-        self.refuse(queue, &refusal);
+        self.mark_unschedulable(queue, &refusal);
         false
     }
 
@@ -208,12 +209,12 @@ impl<'a> SchedulingCycle<'a> {
         if let Some(rest) = preparation.rest {
             self.plan.wake(rest);
         }
-        if preparation.is_slow {
+        if preparation.needs_provisioning {
             let node = &self.candidates.nodes[node].book.name;
             let message = format!("Waiting for its volumes to be made for node {node}.");
             let refusal =
                 Unschedulable { reason: "WaitingForVolumes".to_owned(), message, nominated: None };
-            self.plan.steps.extend(unschedulable::tell(pod, &refusal, self.now));
+            self.plan.steps.extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
         }
     }
 
@@ -233,7 +234,7 @@ impl<'a> SchedulingCycle<'a> {
                 why.push_str(": this namespace holds more than its share");
             }
             self.candidates.shares.take_from(victim);
-            self.plan.steps.extend(victim.excuse("PreemptionByScheduler", &why, self.now));
+            self.plan.steps.extend(victim.mark_disrupted("PreemptionByScheduler", &why, self.now));
             let evict =
                 Step::Evict { pod: (*victim.key).clone(), uid: victim.metadata.uid.to_string() };
             let of = Some(StepRef { step: self.plan.push(evict), place: 0 });
@@ -244,9 +245,10 @@ impl<'a> SchedulingCycle<'a> {
             };
             let what =
                 format!("Evicted pod {whom} of priority {} from node {node}", victim.spec.priority);
-            for (told, reason, message) in [(*victim, "Preempted", why), (pod, "Preempting", what)]
+            for (reported, reason, message) in
+                [(*victim, "Preempted", why), (pod, "Preempting", what)]
             {
-                let Some(object) = world.object(&told.key) else { continue };
+                let Some(object) = world.object(&reported.key) else { continue };
                 let notice = object.notice(NAME, Severity::Normal, reason, message);
                 self.plan.reports.push(Report { notice, of });
             }
@@ -256,26 +258,28 @@ impl<'a> SchedulingCycle<'a> {
             message: format!("Waiting for other pods to leave node {node}."),
             nominated: Some(node.to_string()),
         };
-        self.plan.steps.extend(unschedulable::tell(pod, &refusal, self.now));
+        self.plan.steps.extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
     }
 
     /// Reports the failure on each remaining pod, once per new message. Pods beyond the batch limit follow in the next cycle.
-    fn refuse(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
-        if self.told >= BATCH || queue.line.knows(refusal) {
+    fn mark_unschedulable(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
+        if self.reported >= BATCH || queue.line.all_report(refusal) {
             return;
         }
         for (_, pod) in queue.pods.by_ref() {
-            let Some(step) = unschedulable::tell(pod, refusal, self.now) else { continue };
+            let Some(step) = unschedulable::set_unschedulable(pod, refusal, self.now) else {
+                continue;
+            };
             match self.candidates.world.object(&pod.key) {
                 Some(object) if refusal.reason == "Unschedulable" => {
                     let message = refusal.message.clone();
                     let notice = notice(object, Severity::Warning, "FailedScheduling", message);
-                    self.plan.push_told(step, notice);
+                    self.plan.push_with_event(step, notice);
                 }
                 Some(_) | None => drop(self.plan.push(step)),
             }
-            self.told += 1;
-            if self.told >= BATCH {
+            self.reported += 1;
+            if self.reported >= BATCH {
                 return;
             }
         }

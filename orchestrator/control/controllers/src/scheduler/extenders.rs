@@ -143,7 +143,7 @@ pub(crate) struct ExtenderPods(pub(super) BTreeMap<Arc<str>, ExtenderPod>);
 
 impl ExtenderPods {
     /// Applies a plan's state updates and returns the requests to send.
-    pub(crate) fn note(&mut self, errands: ExtenderWork) -> Vec<ExtenderRequest> {
+    pub(crate) fn apply(&mut self, errands: ExtenderWork) -> Vec<ExtenderRequest> {
         for (uid, case) in errands.cases {
             match case {
                 Some(case) => self.0.insert(uid, case),
@@ -154,7 +154,7 @@ impl ExtenderPods {
     }
 
     /// Records a response, unless the pod now needs different extenders.
-    pub(crate) fn hear(&mut self, answer: ExtenderResponse, now: Duration) {
+    pub(crate) fn record_response(&mut self, answer: ExtenderResponse, now: Duration) {
         let Some(case) = self.0.get_mut(&answer.uid).filter(|it| it.lane == answer.lane) else {
             return;
         };

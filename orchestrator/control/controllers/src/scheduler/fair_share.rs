@@ -43,7 +43,7 @@ impl<'a> FairShares<'a> {
         }
         for (key, namespace) in world.all::<Namespace>() {
             let Some(weight) = weight(namespace) else { continue };
-            let held = world.nodes().held_by(&key.name).cloned().unwrap_or_default();
+            let held = world.nodes().usage_of(&key.name).cloned().unwrap_or_default();
             shares.tenants.insert(&key.name, Tenant { weight, held });
         }
         let ready =

@@ -31,15 +31,15 @@ struct AffinityTerm<'a> {
     force: AffinityKind,
     /// Matching pod counts by topology domain.
     pods: BTreeMap<&'a str, i64>,
-    means_itself: bool,
+    matches_self: bool,
 }
 
 #[derive(Clone, Copy)]
 enum AffinityKind {
     Needs,
-    Shuns,
+    RequiredAnti,
     /// A preferred term with this weight; negative for anti-affinity.
-    Likes(i64),
+    Preferred(i64),
 }
 
 impl<'a> InterPodAffinity<'a> {
@@ -48,11 +48,17 @@ impl<'a> InterPodAffinity<'a> {
         let bonds =
             terms(spec).map(|(term, force)| AffinityTerm::new(candidates, likeness, term, force));
         let mut company = Self { world, likeness, bonds: bonds.collect(), banned: BTreeMap::new() };
-        for (theirs, spec, pods) in world.nodes().shunning() {
-            if spec.shuns().iter().any(|term| means(world, theirs, term, likeness)) {
+        for (theirs, spec, pods) in world.nodes().anti_affine_pods() {
+            if spec
+                .required_anti_affinity()
+                .iter()
+                .any(|term| term_matches(world, theirs, term, likeness))
+            {
                 for pod in pods {
                     candidates.count(1);
-                    home(world, pod).into_iter().for_each(|book| company.heed(pod, book));
+                    node_of(world, pod)
+                        .into_iter()
+                        .for_each(|book| company.apply_anti_affinity(pod, book));
                 }
             }
         }
@@ -67,17 +73,17 @@ impl<'a> InterPodAffinity<'a> {
         if planted_bugs::active(Bug::ForgetFreshNeighbours) {
             return;
         }
-        self.heed(pod, book);
+        self.apply_anti_affinity(pod, book);
         for bond in &mut self.bonds {
-            if means(self.world, self.likeness, bond.term, &pod.likeness) {
+            if term_matches(self.world, self.likeness, bond.term, &pod.likeness) {
                 bond.count(book);
             }
         }
     }
 
-    fn heed(&mut self, pod: &'a Pod, book: &'a NodeInfo) {
-        for term in pod.spec.shuns() {
-            if means(self.world, &pod.likeness, term, self.likeness) {
+    fn apply_anti_affinity(&mut self, pod: &'a Pod, book: &'a NodeInfo) {
+        for term in pod.spec.required_anti_affinity() {
+            if term_matches(self.world, &pod.likeness, term, self.likeness) {
                 let key = &term.topology_key;
                 self.banned.entry(key).or_default().extend(book.label(key));
             }
@@ -86,7 +92,7 @@ impl<'a> InterPodAffinity<'a> {
 
     /// Whether no required term excludes any node.
     pub(super) fn allows_all(&self) -> bool {
-        self.bonds.iter().all(|bond| matches!(bond.force, AffinityKind::Likes(_)))
+        self.bonds.iter().all(|bond| matches!(bond.force, AffinityKind::Preferred(_)))
             && self.banned.is_empty()
     }
 
@@ -94,21 +100,23 @@ impl<'a> InterPodAffinity<'a> {
     pub(super) fn attracts(&self) -> bool {
         self.bonds
             .iter()
-            .any(|bond| matches!(bond.force, AffinityKind::Needs | AffinityKind::Likes(1..)))
+            .any(|bond| matches!(bond.force, AffinityKind::Needs | AffinityKind::Preferred(1..)))
     }
 
     /// The reason why a node is infeasible, if it is.
     pub(super) fn objection(&self, book: &NodeInfo) -> Option<&'static str> {
         let own = self.bonds.iter().find_map(|bond| match (bond.force, bond.near(book)) {
             // The first of a set of mutually affine pods must be allowed anywhere.
-            (AffinityKind::Needs, Some(0)) if bond.means_itself && bond.pods.is_empty() => None,
+            (AffinityKind::Needs, Some(0)) if bond.matches_self && bond.pods.is_empty() => None,
             (AffinityKind::Needs, None | Some(0)) => {
                 Some("node(s) didn't match pod affinity rules")
             }
-            (AffinityKind::Shuns, Some(1..)) => {
+            (AffinityKind::RequiredAnti, Some(1..)) => {
                 Some("node(s) didn't match pod anti-affinity rules")
             }
-            (AffinityKind::Needs | AffinityKind::Shuns | AffinityKind::Likes(_), _) => None,
+            (AffinityKind::Needs | AffinityKind::RequiredAnti | AffinityKind::Preferred(_), _) => {
+                None
+            }
         });
         let mut bans = self.banned.iter();
         let is_banned =
@@ -121,10 +129,10 @@ impl<'a> InterPodAffinity<'a> {
         clippy::arithmetic_side_effects,
         reason = "weights are at most 100, and the pods are in memory"
     )]
-    pub(super) fn liking(&self, book: &NodeInfo) -> i64 {
+    pub(super) fn preference_score(&self, book: &NodeInfo) -> i64 {
         let (mut sum, mut all) = (0, 0);
         for bond in &self.bonds {
-            let AffinityKind::Likes(weight) = bond.force else { continue };
+            let AffinityKind::Preferred(weight) = bond.force else { continue };
             let pods = bond.near(book).unwrap_or_default();
             sum += weight * (2000 * pods / (pods + 1));
             all += weight.abs();
@@ -141,15 +149,15 @@ impl<'a> AffinityTerm<'a> {
         force: AffinityKind,
     ) -> Self {
         let world = candidates.world;
-        let means_itself = means(world, of, term, of);
-        let mut bond = Self { term, force, pods: BTreeMap::new(), means_itself };
+        let matches_self = term_matches(world, of, term, of);
+        let mut bond = Self { term, force, pods: BTreeMap::new(), matches_self };
         let namespaces = world.all::<Namespace>().map(|(key, _)| &key.name);
-        let namespaces = namespaces.filter(|name| reaches(world, of, term, name));
+        let namespaces = namespaces.filter(|name| covers_namespace(world, of, term, name));
         let labels = term.label_selector.as_ref().and_then(|it| it.match_labels.as_ref());
         let tallies = namespaces.flat_map(|name| world.tallies_with(name, labels));
-        for (_, tally) in tallies.filter(|(other, _)| means(world, of, term, other)) {
+        for (_, tally) in tallies.filter(|(other, _)| term_matches(world, of, term, other)) {
             candidates.count(tally.active);
-            tally.pods().filter_map(|pod| home(world, pod)).for_each(|book| bond.count(book));
+            tally.pods().filter_map(|pod| node_of(world, pod)).for_each(|book| bond.count(book));
         }
         bond
     }
@@ -175,37 +183,40 @@ fn terms<'a>(spec: &'a Spec) -> impl Iterator<Item = (&'a PodAffinityTerm, Affin
         away.iter().flat_map(|it| &it.preferred_during_scheduling_ignored_during_execution);
     let weighed = |sign: i64| {
         move |it: &'a WeightedPodAffinityTerm| {
-            (&it.pod_affinity_term, AffinityKind::Likes(sign.saturating_mul(i64::from(it.weight))))
+            (
+                &it.pod_affinity_term,
+                AffinityKind::Preferred(sign.saturating_mul(i64::from(it.weight))),
+            )
         }
     };
     let needs = needs.flatten().map(|term| (term, AffinityKind::Needs));
     needs
-        .chain(spec.shuns().iter().map(|term| (term, AffinityKind::Shuns)))
+        .chain(spec.required_anti_affinity().iter().map(|term| (term, AffinityKind::RequiredAnti)))
         .chain(likes.flatten().map(weighed(1)))
         .chain(dislikes.flatten().map(weighed(-1)))
 }
 
 /// The node on which a pod is, or may still be, running.
-fn home<'a>(world: &'a Cache, pod: &Pod) -> Option<&'a NodeInfo> {
+fn node_of<'a>(world: &'a Cache, pod: &Pod) -> Option<&'a NodeInfo> {
     let book = world.nodes().named(&pod.node)?;
     let is_lost = pod.terminating() && taint::is_dead(book.node.as_ref()?);
     (!pod.finished() && !is_lost).then_some(book)
 }
 
 /// Whether a term of the pod group `of` matches the pod group `other`.
-fn means(world: &Cache, of: &PodClass, term: &PodAffinityTerm, other: &PodClass) -> bool {
+fn term_matches(world: &Cache, of: &PodClass, term: &PodAffinityTerm, other: &PodClass) -> bool {
     let all_are = |keys: &Option<Vec<String>>, same: bool| {
         let is_so =
             |key| of.labels.get(key).is_none_or(|own| (other.labels.get(key) == Some(own)) == same);
         keys.iter().flatten().all(is_so)
     };
-    reaches(world, of, term, &other.namespace)
+    covers_namespace(world, of, term, &other.namespace)
         && term.label_selector.as_ref().is_some_and(|it| selects(it, Some(&other.labels)))
         && all_are(&term.match_label_keys, true)
         && all_are(&term.mismatch_label_keys, false)
 }
 
-fn reaches(world: &Cache, of: &PodClass, term: &PodAffinityTerm, namespace: &str) -> bool {
+fn covers_namespace(world: &Cache, of: &PodClass, term: &PodAffinityTerm, namespace: &str) -> bool {
     let named = term.namespaces.as_deref().unwrap_or_default();
     let otherwise = match &term.namespace_selector {
         None => named.is_empty() && *of.namespace == *namespace,

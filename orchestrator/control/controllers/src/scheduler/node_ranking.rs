@@ -30,9 +30,9 @@ impl NodeRanking {
     ) -> Self {
         let mut shortlist = Self(BTreeMap::new());
         let mut standings = Vec::new();
-        let fitting = nodes.filter_map(|node| Some((node, group.worth(candidates, node)?)));
+        let fitting = nodes.filter_map(|node| Some((node, group.base_score(candidates, node)?)));
         for (node, worth) in fitting.take(most) {
-            group.look(candidates, node, &mut standings);
+            group.locate(candidates, node, &mut standings);
             shortlist.insert(&standings, (worth, Reverse(node)));
         }
         shortlist
@@ -62,8 +62,8 @@ impl NodeRanking {
                 Some((worth.saturating_add(group.marks(standings)?), place, standings))
             });
             let (_, Reverse(node), standings) = firsts.max()?;
-            group.look(candidates, node, &mut now);
-            let worth = group.worth(candidates, node);
+            group.locate(candidates, node, &mut now);
+            let worth = group.base_score(candidates, node);
             let standings = standings.clone();
             let bucket = self.0.get_mut(&standings)?;
             if now == standings && worth == bucket.peek().map(|(worth, _)| *worth) {

@@ -10,7 +10,7 @@ use crate::pod::Spec;
 /// Clusters of up to this many nodes are always scanned in full.
 const SMALL: usize = 1_000;
 /// The minimum number of feasible nodes in a sample, which also has at least [`EACH`] per pending pod.
-const FEWEST: usize = 128;
+const MIN_SAMPLE: usize = 128;
 const EACH: usize = 4;
 /// The number of emptiest nodes that are checked first.
 const EMPTIEST: usize = 32;
@@ -19,20 +19,20 @@ const STRIDE: usize = 2_654_435_761;
 
 /// The sample size for this many pods; `None` for a full scan.
 pub(super) fn size(candidates: &Candidates<'_>, pods: usize) -> Option<usize> {
-    let (nodes, size) = (candidates.nodes.len(), pods.saturating_mul(EACH).max(FEWEST));
+    let (nodes, size) = (candidates.nodes.len(), pods.saturating_mul(EACH).max(MIN_SAMPLE));
     (nodes > SMALL && size < nodes / 2).then_some(size)
 }
 
 /// All candidates in sampling order, which varies by group and cycle. The first few appear twice.
 pub(super) fn order<'c>(candidates: &'c Candidates<'_>) -> impl Iterator<Item = usize> + 'c {
     let (world, nodes) = (candidates.world, candidates.nodes.len());
-    let emptiest = world.nodes().emptiest().take(EMPTIEST).filter_map(|id| candidates.place_of(id));
-    let from = (world.revision() as usize).wrapping_mul(STRIDE) % nodes + candidates.asked();
+    let emptiest = world.nodes().emptiest().take(EMPTIEST).filter_map(|id| candidates.index_of(id));
+    let from = (world.revision() as usize).wrapping_mul(STRIDE) % nodes + candidates.examined();
     emptiest.chain((from..from + nodes).map(move |step| (step % nodes) * (STRIDE % nodes) % nodes))
 }
 
 /// In a large cluster, the single node that a pod selects by name, as DaemonSet pods do.
-pub(super) fn only(candidates: &Candidates<'_>, spec: &Spec) -> Option<usize> {
+pub(super) fn pinned_node(candidates: &Candidates<'_>, spec: &Spec) -> Option<usize> {
     let affinity =
         spec.affinity.node_affinity.as_ref().filter(|_| candidates.nodes.len() > SMALL)?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;

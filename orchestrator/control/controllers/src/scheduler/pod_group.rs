@@ -21,7 +21,7 @@ use super::{node_sampling, score, unschedulable};
 use crate::pod::{Pod, PodClass, Spec};
 
 /// The minimum group size for which sorting the candidates pays off.
-const FEW: usize = 4;
+const MIN_SHORTLIST_PODS: usize = 4;
 
 /// The scheduling state of a group of equivalent pods.
 pub(super) struct PodGroup<'a> {
@@ -46,7 +46,7 @@ impl<'a> PodGroup<'a> {
         spec: &'a Arc<Spec>,
     ) -> Self {
         let profile = Profile::of(candidates.world, spec).unwrap_or_default();
-        let only = node_sampling::only(candidates, spec);
+        let only = node_sampling::pinned_node(candidates, spec);
         let spreads =
             topology_spread::of(candidates, likeness, spec, !profile.packs && only.is_none());
         let company = InterPodAffinity::new(candidates, likeness, spec);
@@ -66,7 +66,7 @@ impl<'a> PodGroup<'a> {
 
     /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods, including this one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
-        if let Some(last) = self.volumes.given_back().and_then(|node| candidates.find(node)) {
+        if let Some(last) = self.volumes.rejected_node().and_then(|node| candidates.find(node)) {
             let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
             return in_turn.find(|node| self.score(candidates, *node).is_some());
         }
@@ -76,7 +76,7 @@ impl<'a> PodGroup<'a> {
         }
         if self.shortlist.is_none()
             && let Some(size) =
-                node_sampling::size(candidates, left).filter(|_| !self.has_favourites())
+                node_sampling::size(candidates, left).filter(|_| !self.has_node_preferences())
         {
             let sample = NodeRanking::new(self, candidates, node_sampling::order(candidates), size);
             // An empty sample means that every node was checked.
@@ -92,7 +92,7 @@ impl<'a> PodGroup<'a> {
             (self.shortlist, self.is_sampled) = (None, false);
         }
         if self.shortlist.is_none() {
-            if left < FEW {
+            if left < MIN_SHORTLIST_PODS {
                 return self.scan(candidates);
             }
             self.shortlist =
@@ -109,7 +109,7 @@ impl<'a> PodGroup<'a> {
     }
 
     /// Whether the pods have preferred node affinity. A sample could miss the few preferred nodes.
-    fn has_favourites(&self) -> bool {
+    fn has_node_preferences(&self) -> bool {
         let affinity = self.spec.affinity.node_affinity.as_ref();
         affinity.is_some_and(|it| it.preferred_during_scheduling_ignored_during_execution.is_some())
     }
@@ -119,17 +119,17 @@ impl<'a> PodGroup<'a> {
         let mut best: Option<(i64, usize)> = None;
         let mut standings = Vec::new();
         for node in self.among.clone() {
-            let Some(worth) = self.worth(candidates, node) else { continue };
+            let Some(base_score) = self.base_score(candidates, node) else { continue };
             // The first node wins ties, so skip nodes that cannot win even with the best spread score.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
-            if worth.saturating_add(score::best_place(&self.profile)) <= at_least {
+            if base_score.saturating_add(score::max_spread_score(&self.profile)) <= at_least {
                 continue;
             }
-            self.look(candidates, node, &mut standings);
-            if let Some(marks) = self.marks(&standings)
-                && worth.saturating_add(marks) > at_least
+            self.locate(candidates, node, &mut standings);
+            if let Some(spread_score) = self.marks(&standings)
+                && base_score.saturating_add(spread_score) > at_least
             {
-                best = Some((worth.saturating_add(marks), node));
+                best = Some((base_score.saturating_add(spread_score), node));
             }
         }
         best.map(|(_, node)| node)
@@ -137,13 +137,13 @@ impl<'a> PodGroup<'a> {
 
     /// A node's total score; `None` if it is infeasible.
     pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
-        let (worth, mut standings) = (self.worth(candidates, node)?, Vec::new());
-        self.look(candidates, node, &mut standings);
-        Some(worth.saturating_add(self.marks(&standings)?))
+        let (base_score, mut standings) = (self.base_score(candidates, node)?, Vec::new());
+        self.locate(candidates, node, &mut standings);
+        Some(base_score.saturating_add(self.marks(&standings)?))
     }
 
     /// A node's score without topology spread; `None` if it is infeasible.
-    pub(super) fn worth(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
+    pub(super) fn base_score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         candidates.count(1);
         let candidate = &candidates.nodes[node];
         let fits = candidate.fits(&self.needs)
@@ -151,10 +151,12 @@ impl<'a> PodGroup<'a> {
             && self.company.objection(candidate.book).is_none()
             && self.volumes.objection(candidates, node).is_none();
         fits.then(|| {
-            score::of_node(&self.profile, self.spec, candidate).saturating_add(score::of_company(
-                &self.profile,
-                self.company.liking(candidate.book),
-            ))
+            score::of_node(&self.profile, self.spec, candidate).saturating_add(
+                score::of_pod_affinity(
+                    &self.profile,
+                    self.company.preference_score(candidate.book),
+                ),
+            )
         })
     }
 
@@ -176,14 +178,14 @@ impl<'a> PodGroup<'a> {
     }
 
     /// Whether the filter results hold for all pods with this spec, whatever their labels and namespace.
-    pub(super) fn speaks_for_its_spec(&self) -> bool {
+    pub(super) fn depends_only_on_spec(&self) -> bool {
         self.company.allows_all()
             && self.spec.claims.is_empty()
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
     }
 
     /// Computes a node's position under each spread constraint.
-    pub(super) fn look(
+    pub(super) fn locate(
         &self,
         candidates: &Candidates<'_>,
         node: usize,

@@ -19,9 +19,9 @@ use crate::planted_bugs::{self, Bug};
 use crate::pod::Pod;
 
 /// Maximum searches per cycle; each scans all pods. The evictions trigger another cycle.
-const MOST_SEARCHES: usize = 16;
+const MAX_SEARCHES: usize = 16;
 /// After this many failed searches, lower-priority groups wait for capacity without preempting.
-const MOST_IN_VAIN: usize = 64;
+const MAX_FAILED_SEARCHES: usize = 64;
 
 /// The preemption state of one scheduling cycle.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct Preemption<'a> {
     allowance: EvictionBudget<'a>,
     evicted: BTreeSet<&'a ObjectKey>,
     searches: usize,
-    in_vain: usize,
+    failed_searches: usize,
 }
 
 /// A node on which the pod fits once the victims and terminating pods are gone.
@@ -42,11 +42,11 @@ pub(super) struct PreemptionCandidate<'a> {
 impl<'a> Preemption<'a> {
     /// Whether the cycle has reached its search limit.
     pub(super) fn is_spent(&self) -> bool {
-        self.searches >= MOST_SEARCHES
+        self.searches >= MAX_SEARCHES
     }
 
     /// Selects a node and victims, and records the victims as evicted.
-    pub(super) fn make_room(
+    pub(super) fn preempt(
         &mut self,
         candidates: &Candidates<'a>,
         group: &PodGroup<'_>,
@@ -60,19 +60,20 @@ impl<'a> Preemption<'a> {
         let on = |node| {
             group
                 .suits(candidates, node)
-                .then(|| self.room_on(candidates, node, pod, &group.needs))?
+                .then(|| self.victims_on(candidates, node, pod, &group.needs))?
         };
         let nominated = pod.refusal.as_ref().and_then(|it| candidates.find(it.nominated.as_ref()?));
         if let Some(room) = nominated.and_then(on).filter(|room| room.victims.is_empty()) {
             return Some(room);
         }
         let harm = |room: &PreemptionCandidate<'_>| {
-            (room.victims.first().map(|it| standing(candidates, it)), room.victims.len())
+            (room.victims.first().map(|it| victim_order(candidates, it)), room.victims.len())
         };
-        let nodes = if self.in_vain < MOST_IN_VAIN { group.among.clone() } else { 0..0 };
+        let nodes =
+            if self.failed_searches < MAX_FAILED_SEARCHES { group.among.clone() } else { 0..0 };
         candidates.count(nodes.len());
         let Some(mut room) = nodes.filter_map(on).min_by_key(harm) else {
-            self.in_vain += 1;
+            self.failed_searches += 1;
             return None;
         };
         self.searches += 1;
@@ -81,7 +82,7 @@ impl<'a> Preemption<'a> {
         Some(room)
     }
 
-    fn room_on(
+    fn victims_on(
         &self,
         candidates: &Candidates<'a>,
         node: usize,
@@ -103,7 +104,7 @@ impl<'a> Preemption<'a> {
             .map(|it| &**it)
             .partition(|it| it.terminating() || self.evicted.contains(&*it.key));
         holders.sort_by_cached_key(|it| {
-            (standing(candidates, it), it.ready(), Reverse(it.metadata.created))
+            (victim_order(candidates, it), it.ready(), Reverse(it.metadata.created))
         });
         let mut victims = Vec::new();
         for holder in holders {
@@ -132,7 +133,7 @@ impl<'a> Preemption<'a> {
 }
 
 /// The victim order: lowest priority first, then the largest tenant share.
-fn standing(candidates: &Candidates<'_>, pod: &Pod) -> (i32, Reverse<Option<i128>>) {
+fn victim_order(candidates: &Candidates<'_>, pod: &Pod) -> (i32, Reverse<Option<i128>>) {
     (pod.spec.priority, Reverse(candidates.shares.of(&pod.key.namespace)))
 }
 

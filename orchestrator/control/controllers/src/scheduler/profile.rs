@@ -34,16 +34,16 @@ impl<'a> Profile<'a> {
     pub(super) fn named(world: &'a Cache, name: &str) -> Option<Self> {
         let name = if name.is_empty() { NAME } else { name };
         let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
-        let Some((object, profile)) = world.whole::<SchedulerProfile>(&key) else {
+        let Some((object, profile)) = world.get_with_object::<SchedulerProfile>(&key) else {
             let packs = name == PACKING;
             return (packs || name == NAME).then(|| Self { packs, ..Self::default() });
         };
-        let said = &profile.spec;
-        let packs = said.strategy == MOST_ALLOCATED;
+        let config = &profile.spec;
+        let packs = config.strategy == MOST_ALLOCATED;
         Some(Self {
             packs,
-            weights: said.weights,
-            extenders: &said.extenders,
+            weights: config.weights,
+            extenders: &config.extenders,
             object: Some(object),
         })
     }

@@ -17,7 +17,7 @@ const IMAGES_WORTH: i64 = FULL / 10;
 const LARGE_BYTES: i64 = 500 << 20;
 
 /// The maximum topology spread score; see [`of_place`].
-pub(super) fn best_place(profile: &Profile<'_>) -> i64 {
+pub(super) fn max_spread_score(profile: &Profile<'_>) -> i64 {
     profile.weights.spread.saturating_mul(FULL)
 }
 
@@ -34,7 +34,7 @@ pub(super) fn of_node(profile: &Profile<'_>, spec: &Spec, candidate: &Candidate<
         i64::try_from(filter::discouraging_taints(&spec.tolerations, node)).unwrap_or(FULL)
     };
     let preferred = node_affinity::preference(spec, node).clamp(-STRONGEST, STRONGEST);
-    let room = room(candidate, &spec.needs.requests);
+    let room = free_fraction(candidate, &spec.needs.requests);
     let weights = &profile.weights;
     weights.taints * (FULL / (1 + taints))
         + weights.node_affinity * preferred * (FULL / STRONGEST)
@@ -51,7 +51,7 @@ fn images(spec: &Spec, candidate: &Candidate<'_>) -> i64 {
 }
 
 /// The inter-pod affinity score, from a preference value in thousandths.
-pub(super) fn of_company(profile: &Profile<'_>, liking: i64) -> i64 {
+pub(super) fn of_pod_affinity(profile: &Profile<'_>, liking: i64) -> i64 {
     profile.weights.pod_affinity.saturating_mul(liking).saturating_mul(FULL / 1000)
 }
 
@@ -67,7 +67,7 @@ pub(super) fn of_place(profile: &Profile<'_>, marks: impl ExactSizeIterator<Item
 }
 
 /// The average fraction of CPU, memory and pod slots left free after the placement.
-fn room(candidate: &Candidate<'_>, requests: &Resources) -> i64 {
+fn free_fraction(candidate: &Candidate<'_>, requests: &Resources) -> i64 {
     let share = |all: i64, taken: i64, more: i64| {
         let free = all.saturating_sub(taken).saturating_sub(more).max(0);
         FULL.saturating_mul(free).checked_div(all.max(0)).unwrap_or_default()

@@ -90,23 +90,23 @@ impl Fixture {
 
 /// Builds a cluster of 8-CPU nodes, each with one pod of set `a` except node `new`.
 fn large(nodes: usize, new: usize) -> Fixture {
-    let mut told = Fixture(Cache::new(), 0);
+    let mut cache = Fixture(Cache::new(), 0);
     for index in 0..nodes {
         let (name, zone) = (format!("n{index:05}"), u8::try_from(3 * index / nodes).ok());
         let machine = Machine { zone, rack: 0, cpu: 8, discourages: false, pods: 0 };
-        told.put(ObjectKey::new(resources::NODES, "", name.clone()), &node(&name, &machine));
+        cache.put(ObjectKey::new(resources::NODES, "", name.clone()), &node(&name, &machine));
         if index != new {
-            told.pod(&format!("old-{name}"), "a", Some(&name), &json!([]));
+            cache.pod(&format!("old-{name}"), "a", Some(&name), &json!([]));
         }
     }
-    told
+    cache
 }
 
 /// Places `count` such pods. Returns their nodes and the number of nodes and pods examined.
-fn placed(told: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) {
-    told.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
-    let pod = told.0.named::<Pod>("default", "next").expect("there");
-    let mut candidates = Candidates::new(&told.0);
+fn placed(cache: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) {
+    cache.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
+    let pod = cache.0.named::<Pod>("default", "next").expect("there");
+    let mut candidates = Candidates::new(&cache.0);
     let mut group = PodGroup::new(&candidates, &pod.likeness, &pod.spec);
     let mut nodes = Vec::new();
     for left in (1..=count).rev() {
@@ -115,43 +115,43 @@ fn placed(told: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) 
         group.placed(&candidates, pod, node);
         nodes.push(node);
     }
-    (nodes, candidates.asked())
+    (nodes, candidates.examined())
 }
 
 #[test]
 fn sampling_is_bounded_and_finds_the_only_feasible_node() {
-    let (told, new) = (&mut large(3_000, 1_234), 1_234);
-    let (nodes, asked) = placed(told, &pod("next", "b", None, &json!([])), 9);
-    assert!(asked < 200, "{asked}");
+    let (cache, new) = (&mut large(3_000, 1_234), 1_234);
+    let (nodes, examined) = placed(cache, &pod("next", "b", None, &json!([])), 9);
+    assert!(examined < 200, "{examined}");
     assert!(nodes.contains(&new), "{nodes:?}");
     let in_zone = |zone| nodes.iter().filter(|node| *node / 1_000 == zone).count();
     assert_eq!([0, 1, 2].map(in_zone), [3; 3]);
 
     let mut picky = pod("next", "b", None, &json!([]));
     picky["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n02999"});
-    assert_eq!(placed(told, &picky, 20).0, [2_999; 8], "as many as it takes");
+    assert_eq!(placed(cache, &picky, 20).0, [2_999; 8], "as many as it takes");
 
     let mut daemon = pod("next", "a", None, &json!([]));
     let field = json!({"key": "metadata.name", "operator": "In", "values": ["n00077"]});
     daemon["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] =
         json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
-    assert_eq!(placed(told, &daemon, 1), (vec![77], 1));
+    assert_eq!(placed(cache, &daemon, 1), (vec![77], 1));
 
     // The only node that satisfies the spread constraint is among the fullest.
-    told.pod("other-1", "c", Some("n01234"), &json!([]));
-    told.pod("other-2", "c", Some("n01234"), &json!([]));
+    cache.pod("other-1", "c", Some("n01234"), &json!([]));
+    cache.pod("other-2", "c", Some("n01234"), &json!([]));
     let spread = json!([{
         "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule", "maxSkew": 1,
         "labelSelector": {"matchLabels": {"set": "a"}},
     }]);
-    assert_eq!(placed(told, &pod("next", "a", None, &spread), 1).0, [new]);
+    assert_eq!(placed(cache, &pod("next", "a", None, &spread), 1).0, [new]);
 }
 
 #[test]
 fn unschedulable_pods_do_not_starve_later_pods() {
-    let mut told = large(1_200, 0);
-    let put = |told: &mut Fixture, name: &str, pod: &Value| {
-        told.put(ObjectKey::new(resources::PODS, "default", name), pod);
+    let mut cache = large(1_200, 0);
+    let put = |cache: &mut Fixture, name: &str, pod: &Value| {
+        cache.put(ObjectKey::new(resources::PODS, "default", name), pod);
     };
     let huge = |name: &str, cpu: usize| {
         let mut huge = pod(name, "huge", None, &json!([]));
@@ -166,14 +166,14 @@ fn unschedulable_pods_do_not_starve_later_pods() {
         huge["status"]["conditions"] = json!([
             {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message},
         ]);
-        put(&mut told, &name, &huge);
+        put(&mut cache, &name, &huge);
     }
     for name in (0..1_100).map(|number| format!("b{number}")) {
-        put(&mut told, &name, &huge(&name, 9));
+        put(&mut cache, &name, &huge(&name, 9));
     }
-    (0..50).for_each(|number| told.pod(&format!("c{number}"), "b", None, &json!([])));
+    (0..50).for_each(|number| cache.pod(&format!("c{number}"), "b", None, &json!([])));
     let now = Now { wall: jiff::Timestamp::UNIX_EPOCH, monotonic: Duration::ZERO };
-    let steps = super::cycle::plan(&told.0, now).steps;
+    let steps = super::cycle::plan(&cache.0, now).steps;
     assert!(matches!(steps.last(), Some(Step::Bind { pods }) if pods.len() == 50));
     assert_eq!(steps.len(), 1_001);
 }

@@ -21,7 +21,7 @@ use crate::pod::{PodClass, Spec};
 use crate::selector::{is_empty, selects};
 
 /// Larger domains are tracked by identity instead of by pod count; otherwise each placement would reclassify all their nodes.
-const MANY: usize = 16;
+const LARGE_DOMAIN: usize = 16;
 
 /// The pods that a constraint counts.
 #[derive(Debug, Clone)]
@@ -204,12 +204,12 @@ impl TopologySpread {
         match &self.like {
             SpreadSelector::Owned(likeness) => {
                 let tallies = world.tallies_of(&likeness.namespace, &likeness.controller);
-                pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
+                pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
             SpreadSelector::Selected { namespace, selector } => {
                 let tallies = world.tallies_with(namespace, selector.match_labels.as_ref());
                 let tallies = tallies.filter(|(likeness, _)| like(likeness));
-                pods.extend(candidates.whereabouts(tallies.map(|(_, tally)| tally)));
+                pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
         }
         candidates.count(pods.len());
@@ -267,7 +267,9 @@ impl TopologySpread {
     /// A candidate's current position.
     pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
         match self.domain(candidates, node) {
-            Some(domain) if self.nodes_in(candidates, domain) > MANY => NodeDomain::In(domain),
+            Some(domain) if self.nodes_in(candidates, domain) > LARGE_DOMAIN => {
+                NodeDomain::In(domain)
+            }
             Some(domain) => NodeDomain::With(self.pods[domain.index()] as usize),
             None if self.label(candidates, node).is_none() => NodeDomain::Unlabelled,
             None => NodeDomain::Uncounted,
@@ -291,7 +293,7 @@ impl TopologySpread {
         *self.sizes.entry(pods + 1).or_default() += 1;
     }
 
-    fn like_pods(&self, standing: NodeDomain) -> usize {
+    fn matching_pods(&self, standing: NodeDomain) -> usize {
         match standing {
             NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
             NodeDomain::In(domain) => self.pods[domain.index()] as usize,
@@ -310,7 +312,8 @@ impl TopologySpread {
         let domains: usize = self.sizes.values().sum();
         let emptiest = if domains < self.min_domains { None } else { self.sizes.keys().next() };
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
-        let after = number(self.like_pods(standing)).saturating_add(i64::from(self.counts_itself));
+        let after =
+            number(self.matching_pods(standing)).saturating_add(i64::from(self.counts_itself));
         (after.saturating_sub(emptiest.map_or(0, |pods| number(*pods))) > max_skew)
             .then_some("node(s) didn't match pod topology spread constraints")
     }
@@ -324,7 +327,7 @@ impl TopologySpread {
             NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
             NodeDomain::In(_) | NodeDomain::With(_) if fullest == 0 => score::FULL,
             NodeDomain::In(_) | NodeDomain::With(_) => {
-                let fewer = fullest.saturating_sub(self.like_pods(standing));
+                let fewer = fullest.saturating_sub(self.matching_pods(standing));
                 score::FULL * number(fewer) / number(fullest)
             }
         }

@@ -82,7 +82,7 @@ type BindingChoice<'a> = (&'a Claim, Option<&'a Volume>);
 pub(super) struct PreBind {
     pub(super) steps: Vec<Step>,
     /// Whether a volume has to be provisioned.
-    pub(super) is_slow: bool,
+    pub(super) needs_provisioning: bool,
     pub(super) rest: Option<Duration>,
 }
 
@@ -95,7 +95,7 @@ impl<'a> Volumes<'a> {
     }
 
     /// Ignores the replica locations of replicated volumes from now on.
-    pub(super) fn overlook_copies(&mut self) {
+    pub(super) fn ignore_replicas(&mut self) {
         self.needs.iter_mut().for_each(|need| need.copies = None);
     }
 
@@ -108,7 +108,7 @@ impl<'a> Volumes<'a> {
     }
 
     /// The node that a provisioner last rejected.
-    pub(super) fn given_back(&self) -> Option<&'a str> {
+    pub(super) fn rejected_node(&self) -> Option<&'a str> {
         let mut open = self.needs.iter().filter(|need| matches!(need.state, State::Open(_)));
         open.find_map(|need| need.claim.provisioning.tried.as_ref()).map(|(node, _)| node.as_str())
     }
@@ -183,9 +183,9 @@ impl<'a> Volumes<'a> {
             .named::<NodeDrivers>("", &book.name)
             .map(|it| it.0.as_slice())
             .unwrap_or_default();
-        for (driver, _) in self.needs.iter().filter_map(|need| driven(world, need.claim)) {
+        for (driver, _) in self.needs.iter().filter_map(|need| driver_and_id(world, need.claim)) {
             let most = match there.iter().find(|(name, _)| name == driver) {
-                None if world.named::<Driver>("", driver).is_some_and(|it| it.must_be_there) => {
+                None if world.named::<Driver>("", driver).is_some_and(|it| it.required_on_node) => {
                     return Err("node(s) didn't have the CSI driver of a volume");
                 }
                 None | Some((_, None)) => continue,
@@ -196,13 +196,15 @@ impl<'a> Volumes<'a> {
             let pods = book.pods().map(|pod| &**pod).filter(|pod| !pod.finished()).chain(arrivals);
             let claims = pods.flat_map(|pod| storage::claims_of(world, pod));
             let mut volumes: BTreeSet<&str> =
-                claims.filter_map(|it| is_its(driven(world, it)?)).collect();
+                claims.filter_map(|it| is_its(driver_and_id(world, it)?)).collect();
             // Volumes of departed pods count until they are detached.
             let prefix = format!("kubernetes.io/csi/{driver}^");
             let listed = book.node.iter().flat_map(|node| storage::listed(node));
             volumes.extend(listed.filter(|name| name.starts_with(&prefix)));
             let before = volumes.len();
-            volumes.extend(self.needs.iter().filter_map(|need| is_its(driven(world, need.claim)?)));
+            volumes.extend(
+                self.needs.iter().filter_map(|need| is_its(driver_and_id(world, need.claim)?)),
+            );
             if volumes.len() > most.max(before) {
                 return Err("node(s) exceed max volume count");
             }
@@ -217,8 +219,9 @@ impl<'a> Volumes<'a> {
         place: usize,
         now: Now,
     ) -> PreBind {
-        let is_slow = self.needs.iter().any(|need| matches!(need.state, State::Asked(_)));
-        let mut preparation = PreBind { is_slow, ..PreBind::default() };
+        let needs_provisioning =
+            self.needs.iter().any(|need| matches!(need.state, State::Asked(_)));
+        let mut preparation = PreBind { needs_provisioning, ..PreBind::default() };
         let book = candidates.nodes[place].book;
         let (Ok(chosen), Some(node)) = (self.choose(candidates, place), &book.node) else {
             return preparation;
@@ -232,10 +235,10 @@ impl<'a> Volumes<'a> {
             promises.served.insert(&claim.head.key);
             if let Some(volume) = volume {
                 promises.given.insert(&volume.head.key);
-                preparation.steps.push(volume.give_to(claim));
+                preparation.steps.push(volume.bind_to(claim));
             } else {
                 promises.asked.push((claim, node));
-                preparation.is_slow = true;
+                preparation.needs_provisioning = true;
                 preparation.steps.push(claim.select(&book.name, now));
             }
         }
@@ -248,18 +251,18 @@ fn need<'a>(
     namespace: &str,
     wanted: &ClaimUse,
 ) -> Result<ClaimRequirement<'a>, String> {
-    let said = |what: &str| format!("persistentvolumeclaim {:?} {what}", wanted.name);
+    let describe = |what: &str| format!("persistentvolumeclaim {:?} {what}", wanted.name);
     let claim: &Claim =
-        world.named::<Claim>(namespace, &wanted.name).ok_or_else(|| said("not found"))?;
+        world.named::<Claim>(namespace, &wanted.name).ok_or_else(|| describe("not found"))?;
     if !claim.serves(wanted) {
-        return Err(said("was not created for this pod"));
+        return Err(describe("was not created for this pod"));
     }
     if claim.head.terminating {
-        return Err(said("is being deleted"));
+        return Err(describe("is being deleted"));
     }
     let volume = if claim.volume.is_some() { claim.bound(world) } else { claim.reserved(world) };
     if volume.is_some_and(|it| it.is_on_hold) {
-        return Err(said(restore_hold::EXPLANATION));
+        return Err(describe(restore_hold::EXPLANATION));
     }
     let waiting = claim.class(world).filter(|class| class.waits && claim.volume.is_none());
     let state = match (volume, waiting, &claim.provisioning.node) {
@@ -268,26 +271,27 @@ fn need<'a>(
         (None, Some(class), None) => {
             State::Open(Box::new(AvailableStorage::new(world, claim, class)))
         }
-        (None, None, _) if claim.completed => return Err(said("has lost its volume")),
+        (None, None, _) if claim.completed => return Err(describe("has lost its volume")),
         (None, None, _) => {
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
     };
     let copies = volume.filter(|it| replicated::is_replicated(it));
     let copies = copies
-        .map(|it| replicated::record_of(world, it).ok_or_else(|| said("has lost its volume")));
+        .map(|it| replicated::record_of(world, it).ok_or_else(|| describe("has lost its volume")));
     let copies = copies.transpose()?;
     if volume.is_some_and(|it| it.is_shared_by(claim)) {
         return Ok(ClaimRequirement { claim, holders: BTreeSet::new(), state, copies });
     }
-    let is_on =
-        |pod: &&Pod| !pod.finished() && !storage::is_off(world.node(&pod.node).map(|it| &**it));
+    let is_on = |pod: &&Pod| {
+        !pod.finished() && !storage::is_out_of_service(world.node(&pod.node).map(|it| &**it))
+    };
     let holders = storage::users(world, claim).filter(is_on).map(|pod| &*pod.node).collect();
     Ok(ClaimRequirement { claim, holders, state, copies })
 }
 
 /// The driver and unique ID of a PVC's volume, even before it is provisioned.
-fn driven<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a str)> {
+fn driver_and_id<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a str)> {
     match claim.bound(world) {
         Some(volume) => Some((&volume.csi.as_ref()?.0, volume.unique_name.as_ref()?)),
         None => Some((claim.class(world)?.provisioner.as_ref()?, &claim.head.uid)),

@@ -55,7 +55,7 @@ impl<'a> Claims<'a> {
         let mut are_there = true;
         for (template, key) in self.of(ordinal) {
             if let Some(claim) = self.world.object(&key) {
-                are_there &= !self.is_doomed(claim);
+                are_there &= !self.is_pending_deletion(claim);
                 continue;
             }
             let mut claim = claim_from(template, &key.namespace, &key.name);
@@ -67,7 +67,7 @@ impl<'a> Claims<'a> {
             }
             let notice =
                 self.workload.notice("SuccessfulCreate", format!("Created claim: {}", key.name));
-            plan.push_told(Step::Create { resource: Claim::RESOURCE, object: claim }, notice);
+            plan.push_with_event(Step::Create { resource: Claim::RESOURCE, object: claim }, notice);
             are_there = false;
         }
         are_there
@@ -89,7 +89,7 @@ impl<'a> Claims<'a> {
     }
 
     /// The steps that set PVC owners according to the retention policy. `pods` are the set's pods by ordinal.
-    pub(super) fn settle<'p>(
+    pub(super) fn reconcile_owners<'p>(
         &self,
         wanted: &Range<usize>,
         pods: impl Iterator<Item = (usize, &'p Pod)>,
@@ -100,7 +100,9 @@ impl<'a> Claims<'a> {
         let of_pods = pods.flat_map(|(ordinal, pod)| {
             let leaving = self.world.object(&pod.key).filter(|_| !wanted.contains(&ordinal));
             let claims = self.of(ordinal).filter_map(|(_, key)| self.world.object(&key));
-            claims.filter_map(move |claim| self.give(claim, &pod.metadata.uid, self.owner(leaving)))
+            claims.filter_map(move |claim| {
+                self.set_owner(claim, &pod.metadata.uid, self.owner(leaving))
+            })
         });
         let steps: Vec<Step> = of_pods.take(BURST).collect();
         if !steps.is_empty() || self.owner(None).is_some() {
@@ -109,7 +111,7 @@ impl<'a> Claims<'a> {
         // Also release the PVCs of ordinals that no longer have a pod.
         let owned = self.world.dependents(self.workload.object.uid());
         let owned = owned.filter(|it| it.key.resource == Claim::RESOURCE);
-        owned.filter_map(|claim| self.give(claim, "", None)).take(BURST).collect()
+        owned.filter_map(|claim| self.set_owner(claim, "", None)).take(BURST).collect()
     }
 
     /// The desired owner of a PVC. `leaving` is its pod, if that is being scaled away.
@@ -122,7 +124,12 @@ impl<'a> Claims<'a> {
     }
 
     /// The step that replaces the set's and the pod's owner references with `owner`. Skips PVCs that have another controller.
-    fn give(&self, claim: &Object, pod_uid: &str, owner: Option<OwnerReference>) -> Option<Step> {
+    fn set_owner(
+        &self,
+        claim: &Object,
+        pod_uid: &str,
+        owner: Option<OwnerReference>,
+    ) -> Option<Step> {
         let is_ours =
             |it: &OwnerReference| [self.workload.object.uid(), pod_uid].contains(&&*it.uid);
         let before = &claim.metadata.owners;
@@ -135,7 +142,7 @@ impl<'a> Claims<'a> {
     }
 
     /// Whether a PVC is terminating, or about to be collected because its owning pod or set is gone.
-    fn is_doomed(&self, claim: &Object) -> bool {
+    fn is_pending_deletion(&self, claim: &Object) -> bool {
         let is_gone = |it: &OwnerReference| {
             [Pod::KIND, StatefulSet::KIND].contains(&it.kind.as_str())
                 && self.world.by_uid(&it.uid).is_none()

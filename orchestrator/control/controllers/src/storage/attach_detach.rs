@@ -18,7 +18,10 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::json;
 
-use super::{Attachment, Claim, Driver, IndexKey, Volume, claims_of, is_off, listed, tell, users};
+use super::{
+    Attachment, Claim, Driver, IndexKey, Volume, claims_of, emit_once, is_out_of_service, listed,
+    users,
+};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed, TypedView};
@@ -40,7 +43,7 @@ impl Controller for AttachDetachController {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut nodes = BTreeSet::new();
-        if !is_alike(change) {
+        if !is_irrelevant(change) {
             change.sides().for_each(|side| concerned(world, side, &mut nodes));
         }
         nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
@@ -61,9 +64,9 @@ impl Controller for AttachDetachController {
             plan: Plan::nothing(),
         };
         let wanted = dock.wanted();
-        dock.let_go(&wanted);
+        dock.detach_unused(&wanted);
         for (name, wish) in &wanted {
-            dock.bring(name, wish);
+            dock.attach(name, wish);
         }
         if let Some(object) = world.object(key).filter(|_| dock.listed != before) {
             dock.plan.push(list(object, &dock.listed));
@@ -78,12 +81,12 @@ impl Controller for AttachDetachController {
 }
 
 /// Whether a Pod or Node change is irrelevant to attachment, as most are.
-fn is_alike(change: &Change) -> bool {
+fn is_irrelevant(change: &Change) -> bool {
     if let Some((before, after)) = change.before::<Node>().zip(change.after::<Node>()) {
         let (before, after): (&Node, &Node) = (before, after);
         return listed(before).eq(listed(after))
             && in_use(before).eq(in_use(after))
-            && is_off(Some(before)) == is_off(Some(after))
+            && is_out_of_service(Some(before)) == is_out_of_service(Some(after))
             && before.metadata.labels == after.metadata.labels;
     }
     let state = |pod: &Pod| (pod.bound(), pod.finished(), pod.terminating(), pod.is_shut_down());
@@ -162,7 +165,9 @@ impl<'a> NodeAttachments<'a> {
     /// The volumes that the node needs, by unique name.
     fn wanted(&self) -> BTreeMap<&'a str, DesiredAttachment<'a>> {
         let (world, mut wanted) = (self.world, BTreeMap::<_, DesiredAttachment<'a>>::new());
-        let Some(node) = self.node.filter(|node| !is_off(Some(node))) else { return wanted };
+        let Some(node) = self.node.filter(|node| !is_out_of_service(Some(node))) else {
+            return wanted;
+        };
         for pod in world.pods_on(self.name).filter(|pod| !pod.finished() && !pod.is_shut_down()) {
             for volume in claims_of(world, pod).filter_map(|claim| claim.bound(world)) {
                 let Some(name) = volume.unique_name.as_deref() else { continue };
@@ -185,15 +190,18 @@ impl<'a> NodeAttachments<'a> {
 
     /// Whether the node may have the volume open.
     fn uses(&self, name: &str) -> bool {
-        let says = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
+        let is_reported = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
         let is_fenced = || {
             let mut volumes = self.world.linked::<Volume>(&IndexKey::Called(name.to_owned()));
             replicated::is_given_up(self.world, self.name) && volumes.any(replicated::is_replicated)
         };
-        says && !is_off(self.node) && !is_fenced() && !planted_bugs::active(Bug::DetachWhileInUse)
+        is_reported
+            && !is_out_of_service(self.node)
+            && !is_fenced()
+            && !planted_bugs::active(Bug::DetachWhileInUse)
     }
 
-    fn let_go(&mut self, wanted: &BTreeMap<&str, DesiredAttachment<'_>>) {
+    fn detach_unused(&mut self, wanted: &BTreeMap<&str, DesiredAttachment<'_>>) {
         let world = self.world;
         let is_kept = |name: &str| wanted.contains_key(name) || self.uses(name);
         let attachments = world.linked::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
@@ -209,7 +217,7 @@ impl<'a> NodeAttachments<'a> {
         self.plan.steps.extend(steps);
     }
 
-    fn bring(&mut self, name: &'a str, wish: &DesiredAttachment<'a>) {
+    fn attach(&mut self, name: &'a str, wish: &DesiredAttachment<'a>) {
         let (world, volume) = (self.world, wish.volume);
         let shown = &volume.head.key.name;
         if wish.pods.is_empty() {
@@ -251,7 +259,7 @@ impl<'a> NodeAttachments<'a> {
     fn tell(&mut self, wish: &DesiredAttachment<'_>, message: &str) {
         for pod in &wish.pods {
             let word = (Severity::Warning, "FailedAttachVolume", message.to_owned());
-            self.plan.reports.extend(tell(self.world, &pod.key, COMPONENT, word).reports);
+            self.plan.reports.extend(emit_once(self.world, &pod.key, COMPONENT, word).reports);
         }
     }
 }

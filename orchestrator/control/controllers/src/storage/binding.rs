@@ -17,7 +17,9 @@ use podium_types::storage::{
 use podium_types::{Now, ObjectKey, Severity, Step};
 use serde_json::json;
 
-use super::{Claim, Class, EventMessage, IndexKey, Volume, claims_of, is_off, tell, users};
+use super::{
+    Claim, Class, EventMessage, IndexKey, Volume, claims_of, emit_once, is_out_of_service, users,
+};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
@@ -48,13 +50,15 @@ impl Controller for Binder {
         let (mut keys, mut links) = (Vec::new(), Vec::new());
         if *resource == Class::RESOURCE {
             links = vec![IndexKey::Unbound(name()), IndexKey::Unbound(String::new())];
-        } else if *resource == Node::RESOURCE && is_off(change.after::<Node>().map(|it| &**it)) {
+        } else if *resource == Node::RESOURCE
+            && is_out_of_service(change.after::<Node>().map(|it| &**it))
+        {
             links.push(IndexKey::Selected(name()));
         } else if *resource == Volume::RESOURCE {
             links.push(IndexKey::Names(name()));
-            let free = change.after::<Volume>().filter(|volume| volume.kept_for.is_none());
+            let free = change.after::<Volume>().filter(|volume| volume.claim_ref.is_none());
             links.extend(free.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
-            keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
+            keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.claim_ref.clone()?.0)));
         }
         let claims = links.iter().flat_map(|link| world.linked::<Claim>(link));
         keys.extend(claims.map(|claim| (*claim.head.key).clone()));
@@ -64,15 +68,15 @@ impl Controller for Binder {
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some(claim) = world.get::<Claim>(key) else { return Plan::nothing() };
         let next = match &claim.volume {
-            None if claim.head.terminating => BindAction::Rest,
+            None if claim.head.terminating => BindAction::Idle,
             None => find(world, claim, now),
             Some(name) => keep(world, claim, name),
         };
         match next {
             BindAction::Write(step) => Plan::of(vec![step]),
-            BindAction::Tell(word) => tell(world, key, COMPONENT, word),
+            BindAction::Report(word) => emit_once(world, key, COMPONENT, word),
             BindAction::Wait(time) => Plan::wait(time),
-            BindAction::Rest => Plan::nothing(),
+            BindAction::Idle => Plan::nothing(),
         }
     }
 
@@ -91,9 +95,9 @@ impl Controller for Binder {
 
 enum BindAction {
     Write(Step),
-    Tell(EventMessage),
+    Report(EventMessage),
     Wait(Duration),
-    Rest,
+    Idle,
 }
 
 /// Reconciles a PVC without `volumeName`.
@@ -105,8 +109,8 @@ fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
         None => None,
     };
     if let Some(volume) = claim.reserved(world).or_else(free) {
-        if !volume.has_met(claim) {
-            return BindAction::Write(volume.give_to(claim));
+        if !volume.is_bound_to(claim) {
+            return BindAction::Write(volume.bind_to(claim));
         }
         return BindAction::Write(claim.head.patch(
             None,
@@ -125,11 +129,11 @@ fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
         (Some(class), _) => provision(world, claim, class, now),
         (None, "") => {
             let why = "no persistent volumes available for this claim and no storage class is set";
-            BindAction::Tell((Severity::Normal, "FailedBinding", why.to_owned()))
+            BindAction::Report((Severity::Normal, "FailedBinding", why.to_owned()))
         }
         (None, name) => {
             let why = format!("storageclass.storage.k8s.io {name:?} not found");
-            BindAction::Tell((Severity::Warning, "ProvisioningFailed", why))
+            BindAction::Report((Severity::Warning, "ProvisioningFailed", why))
         }
     }
 }
@@ -138,7 +142,7 @@ fn find(world: &Cache, claim: &Claim, now: Now) -> BindAction {
 fn host<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
     let pods = users(world, claim).filter(|pod| pod.active());
     let mut nodes = pods.filter_map(|pod| Some((&*pod.node, &**world.node(&pod.node)?)));
-    nodes.find(|(_, node)| !is_off(Some(node)))
+    nodes.find(|(_, node)| !is_out_of_service(Some(node)))
 }
 
 /// The newest StorageClass that is marked as the default.
@@ -154,12 +158,12 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
     };
     match &claim.provisioning.node {
         // The provisioner that would clear the selection may have run on that node.
-        Some(node) if is_off(world.node(node).map(|it| &**it)) => {
+        Some(node) if is_out_of_service(world.node(node).map(|it| &**it)) => {
             return annotate(json!({SELECTED_NODE: null}));
         }
         // The driver reports the error.
         None if class.waits && volume_drivers::refusal(claim, class).is_some() => {
-            return BindAction::Rest;
+            return BindAction::Idle;
         }
         None if class.waits => {
             let is_served =
@@ -170,7 +174,7 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
                     .map_or_else(|| BindAction::Write(claim.select(node, now)), BindAction::Wait);
             }
             let why = "waiting for first consumer to be created before binding";
-            return BindAction::Tell((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
+            return BindAction::Report((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
         }
         Some(_) | None => {}
     }
@@ -180,14 +184,14 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
                 "no available volume of class {} matches, and the class has no provisioner",
                 class.name
             );
-            BindAction::Tell((Severity::Warning, "FailedBinding", why))
+            BindAction::Report((Severity::Warning, "FailedBinding", why))
         }
         Some(name) if claim.provisioning.provisioner.as_ref() != Some(name) => {
             annotate(json!({PROVISIONER: name, PROVISIONER_BETA: name}))
         }
         Some(name) => {
             let why = format!("Waiting for a volume to be created by the provisioner '{name}'");
-            BindAction::Tell((Severity::Normal, "ExternalProvisioning", why))
+            BindAction::Report((Severity::Normal, "ExternalProvisioning", why))
         }
     }
 }
@@ -195,8 +199,8 @@ fn provision(world: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
 /// Reconciles a PVC with `volumeName`, whether pre-bound or bound.
 fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
     let denied = |lost: &'static str, why: String| match claim.phase.as_str() {
-        _ if !claim.completed => BindAction::Tell((Severity::Warning, "FailedBinding", why)),
-        "Lost" => BindAction::Tell((Severity::Warning, lost, why)),
+        _ if !claim.completed => BindAction::Report((Severity::Warning, "FailedBinding", why)),
+        "Lost" => BindAction::Report((Severity::Warning, lost, why)),
         _ => BindAction::Write(
             claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}})),
         ),
@@ -204,21 +208,21 @@ fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
     let Some(volume) = world.named::<Volume>("", name) else {
         return denied("ClaimLost", format!("there is no volume {name:?}"));
     };
-    if volume.has_met(claim) {
+    if volume.is_bound_to(claim) {
         return complete(claim, volume);
     }
-    if volume.kept_for.is_some() && !volume.awaits(claim) {
+    if volume.claim_ref.is_some() && !volume.is_prebound_to(claim) {
         return denied(
             "ClaimMisbound",
             format!("volume {name:?} already bound to a different claim"),
         );
     }
-    match volume.misfit(claim) {
+    match volume.mismatch(claim) {
         Some(why) => {
             denied("ClaimLost", format!("Cannot bind to requested volume {name:?}: {why}"))
         }
-        None if claim.head.terminating => BindAction::Rest,
-        None => BindAction::Write(volume.give_to(claim)),
+        None if claim.head.terminating => BindAction::Idle,
+        None => BindAction::Write(volume.bind_to(claim)),
     }
 }
 
@@ -232,12 +236,12 @@ fn complete(claim: &Claim, volume: &Volume) -> BindAction {
         let has = &volume.shape;
         return BindAction::Write(claim.head.patch(Some("status"), json!({"status": {
             "phase": "Bound", "accessModes": has.modes, "capacity": {"storage": has.size.to_string()},
-            "currentVolumeAttributesClassName": has.tuning,
+            "currentVolumeAttributesClassName": has.attributes_class,
         }})));
     }
     if claim.shape.size > claim.capacity.max(volume.shape.size) {
         let why = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
-        return BindAction::Tell((Severity::Normal, "ExternalExpanding", why));
+        return BindAction::Report((Severity::Normal, "ExternalExpanding", why));
     }
-    BindAction::Rest
+    BindAction::Idle
 }

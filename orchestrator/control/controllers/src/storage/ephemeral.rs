@@ -35,7 +35,7 @@ impl Controller for EphemeralClaims {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let Some((object, pod)) = world.whole::<Pod>(key) else { return Plan::nothing() };
+        let Some((object, pod)) = world.get_with_object::<Pod>(key) else { return Plan::nothing() };
         let create = |wanted: &ClaimUse| {
             let template = serde_json::from_str(&wanted.made.as_ref()?.template).ok()?;
             let mut claim = claim_from(&template, &key.namespace, &wanted.name);

@@ -18,13 +18,13 @@ pub(crate) enum IndexKey {
     /// Unbound PVCs with this selected node.
     Selected(String),
     /// PVs whose `claimRef` names a PVC.
-    KeptFor(ObjectKey),
+    ReservedFor(ObjectKey),
     /// PVs of a StorageClass that have no `claimRef`.
     Free(String),
     /// PVs with this unique name. Several may refer to the same storage.
     Called(String),
     /// PVCs and PVs of a VolumeAttributesClass.
-    Tuned(String),
+    AttributesClass(String),
     /// Attachments of a volume.
     Attaches(String),
     /// Attachments to a node.
@@ -32,7 +32,7 @@ pub(crate) enum IndexKey {
     /// Nodes that list this unique name in `volumesAttached`.
     Lists(String),
     /// CSIStorageCapacities of a StorageClass.
-    RoomFor(String),
+    CapacityFor(String),
     /// ReplicatedVolumes with a replica on a node.
     Keeps(String),
     /// Allotments and ReplicatedVolumes cloned from this handle.
@@ -50,15 +50,18 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             let unbound = || IndexKey::Unbound(claim.shape.class.clone());
             let own = claim.volume.clone().map_or_else(unbound, IndexKey::Names);
             let selected = claim.provisioning.node.clone().filter(|_| claim.volume.is_none());
-            let tuned = claim.tunings.iter().cloned().map(IndexKey::Tuned);
+            let tuned = claim.attributes_classes.iter().cloned().map(IndexKey::AttributesClass);
             tuned.chain([own]).chain(selected.map(IndexKey::Selected)).collect()
         }
         TypedView::Volume(volume) => {
             let free = || IndexKey::Free(volume.shape.class.clone());
-            let own =
-                volume.kept_for.clone().map_or_else(free, |(claim, _)| IndexKey::KeptFor(claim));
-            let (called, tuned) = (volume.unique_name.clone(), volume.shape.tuning.clone());
-            [Some(own), called.map(IndexKey::Called), tuned.map(IndexKey::Tuned)]
+            let own = volume
+                .claim_ref
+                .clone()
+                .map_or_else(free, |(claim, _)| IndexKey::ReservedFor(claim));
+            let (called, tuned) =
+                (volume.unique_name.clone(), volume.shape.attributes_class.clone());
+            [Some(own), called.map(IndexKey::Called), tuned.map(IndexKey::AttributesClass)]
                 .into_iter()
                 .flatten()
                 .collect()
@@ -69,7 +72,7 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
         TypedView::Node(node) => {
             listed(node).map(|name| IndexKey::Lists(name.to_owned())).collect()
         }
-        TypedView::Capacity(capacity) => vec![IndexKey::RoomFor(capacity.class.clone())],
+        TypedView::Capacity(capacity) => vec![IndexKey::CapacityFor(capacity.class.clone())],
         TypedView::Allotment(it) => copy_of(&it.spec.source).into_iter().collect(),
         TypedView::ReplicatedVolume(it) => {
             let keepers = it.spec.copies.iter().map(|copy| IndexKey::Keeps(copy.node_name.clone()));

@@ -29,14 +29,14 @@ impl Controller for Protection {
             IndexKey::Names(name) | IndexKey::Attaches(name) => {
                 Some(ObjectKey::new(Volume::RESOURCE, "", name))
             }
-            IndexKey::Tuned(name) => {
+            IndexKey::AttributesClass(name) => {
                 Some(ObjectKey::new(resources::VOLUME_ATTRIBUTES_CLASSES, "", name))
             }
             _ => None,
         };
         let mut keys: Vec<_> = change.before.iter().flat_map(links).filter_map(named).collect();
         if change.key.resource == Claim::RESOURCE {
-            let kept = world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone()));
+            let kept = world.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
             keys.extend(kept.map(|volume| (*volume.head.key).clone()));
         }
         keys.retain(|key| world.object(key).is_some_and(Object::terminating));
@@ -79,7 +79,7 @@ fn is_in_use(world: &Cache, object: &Object) -> bool {
                 || attachments.any(|it| it.of_cluster(world).is_some())
         }
         _ => {
-            let link = IndexKey::Tuned(name.clone());
+            let link = IndexKey::AttributesClass(name.clone());
             world.linked::<Claim>(&link).next().is_some()
                 || world.linked::<Volume>(&link).next().is_some()
         }

@@ -26,7 +26,7 @@ impl Controller for Reclaimer {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Claim::RESOURCE {
-            let kept = world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone()));
+            let kept = world.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
             return kept.map(|volume| (*volume.head.key).clone()).collect();
         }
         change.after::<Volume>().map(|_| (*change.key).clone()).into_iter().collect()
@@ -51,7 +51,7 @@ fn next(world: &Cache, volume: &Volume, now: Now) -> Option<Step> {
         let notes = json!({"annotations": {BOUND_BY_CONTROLLER: null}});
         Some(volume.head.patch(None, json!({"metadata": notes, "spec": {"claimRef": null}})))
     };
-    if !matches!(volume.kept_for, Some((_, Some(_)))) {
+    if !matches!(volume.claim_ref, Some((_, Some(_)))) {
         return enter("Available", None);
     }
     let Some(claim) = volume.claim(world) else {
@@ -73,7 +73,7 @@ fn next(world: &Cache, volume: &Volume, now: Now) -> Option<Step> {
     match claim.volume.as_ref()? {
         name if *name == volume.head.key.name => enter("Bound", None),
         _ if volume.was_provisioned && volume.is_deleted_after => enter("Released", None),
-        _ if volume.was_chosen => free(),
+        _ if volume.bound_by_controller => free(),
         _ => Some(volume.head.patch(None, json!({"spec": {"claimRef": {"uid": null}}}))),
     }
 }

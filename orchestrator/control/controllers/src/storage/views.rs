@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::{IndexKey, claim_key};
 use crate::cache::Cache;
 use crate::object::{Typed, TypedView};
-use crate::pod::{ClaimUse, rest_of};
+use crate::pod::{ClaimUse, remaining_delay};
 use crate::scheduler::node_affinity;
 use crate::selector::{Labels, selects};
 
@@ -56,7 +56,7 @@ pub struct Claim {
     pub(crate) completed: bool,
     pub(crate) phase: String,
     /// The current and pending VolumeAttributesClasses.
-    pub(crate) tunings: Vec<String>,
+    pub(crate) attributes_classes: Vec<String>,
     /// `status.capacity`.
     pub(crate) capacity: Quantity,
 }
@@ -81,7 +81,7 @@ pub(crate) struct VolumeProperties {
     pub(crate) modes: Vec<&'static str>,
     pub(crate) is_block: bool,
     /// The VolumeAttributesClass.
-    pub(crate) tuning: Option<String>,
+    pub(crate) attributes_class: Option<String>,
 }
 
 /// A PersistentVolume.
@@ -91,9 +91,9 @@ pub struct Volume {
     pub(crate) shape: VolumeProperties,
     labels: Labels,
     /// `claimRef`: the PVC's key, and its UID once bound.
-    pub(crate) kept_for: Option<(ObjectKey, Option<String>)>,
+    pub(crate) claim_ref: Option<(ObjectKey, Option<String>)>,
     /// Whether the controller, rather than a user, set `claimRef`.
-    pub(crate) was_chosen: bool,
+    pub(crate) bound_by_controller: bool,
     pub(crate) was_provisioned: bool,
     /// Whether a restore hold keeps all nodes from using the PV.
     pub(crate) is_on_hold: bool,
@@ -148,9 +148,9 @@ pub struct Attachment {
 pub struct Driver {
     pub(crate) attaches: bool,
     /// Whether the driver publishes CSIStorageCapacity objects.
-    pub(crate) tells_room: bool,
+    pub(crate) publishes_capacity: bool,
     /// `preventPodSchedulingIfMissing`: whether pods are kept off nodes that lack the driver.
-    pub(crate) must_be_there: bool,
+    pub(crate) required_on_node: bool,
 }
 
 /// A CSINode: its drivers, each with an optional volume limit.
@@ -225,7 +225,7 @@ impl VolumeProperties {
             size,
             modes: known.filter(|mode| modes.iter().any(|it| it == mode)).collect(),
             is_block: storage::is_block(object),
-            tuning: text(object, &["spec", "volumeAttributesClassName"]),
+            attributes_class: text(object, &["spec", "volumeAttributesClassName"]),
         }
     }
 }
@@ -235,8 +235,8 @@ impl Claim {
         let noted = |key| object::annotation(object, key).map(str::to_owned);
         let tried = object::annotation(object, TRIED).and_then(|it| it.split_once(' '));
         let shape = VolumeProperties::read(object, storage::requested(object));
-        let tunings = [
-            shape.tuning.clone(),
+        let attributes_classes = [
+            shape.attributes_class.clone(),
             text(object, &["status", "currentVolumeAttributesClassName"]),
             text(object, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
         ];
@@ -259,7 +259,7 @@ impl Claim {
             },
             completed: noted(storage::BIND_COMPLETED).is_some(),
             phase: text(object, &["status", "phase"]).unwrap_or_default(),
-            tunings: tunings.into_iter().flatten().collect(),
+            attributes_classes: attributes_classes.into_iter().flatten().collect(),
             capacity: quantity::of(at(object, &["status", "capacity", "storage"]))
                 .unwrap_or_default(),
         })
@@ -278,7 +278,7 @@ impl Claim {
 
     /// The time until a node may be selected again.
     pub(crate) fn pause(&self, now: Now) -> Option<Duration> {
-        rest_of(PAUSE, self.provisioning.tried.as_ref()?.1, now)
+        remaining_delay(PAUSE, self.provisioning.tried.as_ref()?.1, now)
     }
 
     pub(crate) fn is_for_one_pod(&self) -> bool {
@@ -292,15 +292,15 @@ impl Claim {
     /// The bound PV, if the two reference each other.
     pub(crate) fn bound<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", self.volume.as_ref()?)?;
-        volume.has_met(self).then_some(volume)
+        volume.is_bound_to(self).then_some(volume)
     }
 
     /// A suitable PV reserved for this unbound PVC, preferring one that references it by UID.
     pub(crate) fn reserved<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
-        let kept = world.linked::<Volume>(&IndexKey::KeptFor((*self.head.key).clone()));
-        let kept = kept.filter(|volume| volume.has_met(self) || volume.awaits(self));
-        kept.filter(|volume| volume.misfit(self).is_none())
-            .min_by_key(|volume| !volume.has_met(self))
+        let kept = world.linked::<Volume>(&IndexKey::ReservedFor((*self.head.key).clone()));
+        let kept = kept.filter(|volume| volume.is_bound_to(self) || volume.is_prebound_to(self));
+        kept.filter(|volume| volume.mismatch(self).is_none())
+            .min_by_key(|volume| !volume.is_bound_to(self))
     }
 
     /// The suitable available PVs, smallest first.
@@ -310,7 +310,7 @@ impl Claim {
         };
         let free = world.linked::<Volume>(&IndexKey::Free(self.shape.class.clone()));
         let mut offers: Vec<_> =
-            free.filter(|it| it.misfit(self).is_none()).filter(is_selected).collect();
+            free.filter(|it| it.mismatch(self).is_none()).filter(is_selected).collect();
         offers.sort_by_key(|volume| (volume.shape.size, volume.shape.modes.len()));
         offers
     }
@@ -319,7 +319,7 @@ impl Claim {
 impl Volume {
     fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         let (spec, noted) = (&object["spec"], |key| object::annotation(object, key).is_some());
-        let kept_for = text(spec, &["claimRef", "name"]).map(|name| {
+        let claim_ref = text(spec, &["claimRef", "name"]).map(|name| {
             let namespace = str_at(spec, &["claimRef", "namespace"]).unwrap_or_default();
             (claim_key(namespace, &name), text(spec, &["claimRef", "uid"]))
         });
@@ -330,9 +330,9 @@ impl Volume {
             labels: object::labels(object)
                 .map(|(key, it)| (key.to_owned(), it.to_owned()))
                 .collect(),
-            kept_for,
+            claim_ref,
             is_on_hold: podium_types::restore_hold::is_held(object),
-            was_chosen: noted(storage::BOUND_BY_CONTROLLER),
+            bound_by_controller: noted(storage::BOUND_BY_CONTROLLER),
             was_provisioned: noted(storage::PROVISIONED_BY),
             is_deleted_after: spec["persistentVolumeReclaimPolicy"] == "Delete",
             csi: text(spec, &["csi", "driver"]).zip(text(spec, &["csi", "volumeHandle"])),
@@ -343,29 +343,29 @@ impl Volume {
     }
 
     /// Whether `claimRef` references this PVC by UID.
-    pub(crate) fn has_met(&self, claim: &Claim) -> bool {
-        matches!(&self.kept_for, Some((key, Some(uid))) if *uid == claim.head.uid && *key == *claim.head.key)
+    pub(crate) fn is_bound_to(&self, claim: &Claim) -> bool {
+        matches!(&self.claim_ref, Some((key, Some(uid))) if *uid == claim.head.uid && *key == *claim.head.key)
     }
 
     /// Whether `claimRef` references this PVC by name only.
-    pub(crate) fn awaits(&self, claim: &Claim) -> bool {
-        matches!(&self.kept_for, Some((key, None)) if *key == *claim.head.key)
+    pub(crate) fn is_prebound_to(&self, claim: &Claim) -> bool {
+        matches!(&self.claim_ref, Some((key, None)) if *key == *claim.head.key)
     }
 
     /// The PVC that `claimRef` references by UID, if it exists.
     pub(crate) fn claim<'a>(&self, world: &'a Cache) -> Option<&'a Claim> {
-        let claim: &Claim = world.get::<Claim>(&self.kept_for.as_ref()?.0)?;
-        self.has_met(claim).then_some(claim)
+        let claim: &Claim = world.get::<Claim>(&self.claim_ref.as_ref()?.0)?;
+        self.is_bound_to(claim).then_some(claim)
     }
 
     /// The reason why the PV cannot satisfy a PVC. The class is not checked for a pre-bound PV.
-    pub(crate) fn misfit(&self, claim: &Claim) -> Option<&'static str> {
+    pub(crate) fn mismatch(&self, claim: &Claim) -> Option<&'static str> {
         let (has, wants) = (&self.shape, &claim.shape);
         let against = [
-            (self.head.terminating && !self.has_met(claim), "it is being deleted"),
+            (self.head.terminating && !self.is_bound_to(claim), "it is being deleted"),
             (has.size < wants.size, "it is too small"),
             (
-                self.kept_for.is_none() && has.class != wants.class,
+                self.claim_ref.is_none() && has.class != wants.class,
                 "its storageClassName does not match",
             ),
             (has.is_block != wants.is_block, "its volumeMode does not match"),
@@ -373,7 +373,10 @@ impl Volume {
                 !wants.modes.iter().all(|it| has.modes.contains(it)),
                 "it lacks one of the accessModes",
             ),
-            (has.tuning != wants.tuning, "its volumeAttributesClassName does not match"),
+            (
+                has.attributes_class != wants.attributes_class,
+                "its volumeAttributesClassName does not match",
+            ),
         ];
         against.into_iter().find_map(|(holds, why)| holds.then_some(why))
     }
@@ -393,12 +396,12 @@ impl Volume {
     }
 
     /// The step that binds the PV to a PVC.
-    pub(crate) fn give_to(&self, claim: &Claim) -> Step {
+    pub(crate) fn bind_to(&self, claim: &Claim) -> Step {
         let ObjectKey { namespace, name, .. } = &*claim.head.key;
         let mut patch = json!({"spec": {"claimRef": {
             "apiVersion": "v1", "kind": Claim::KIND, "namespace": namespace, "name": name, "uid": claim.head.uid,
         }}});
-        if self.kept_for.is_none() {
+        if self.claim_ref.is_none() {
             patch["metadata"] = json!({"annotations": {storage::BOUND_BY_CONTROLLER: "yes"}});
         }
         self.head.patch(None, patch)
@@ -464,8 +467,8 @@ impl Driver {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         Ok(Self {
             attaches: storage::needs_attachment(Some(object)),
-            tells_room: object::bool_at(object, &["spec", "storageCapacity"]),
-            must_be_there: object::bool_at(object, &["spec", "preventPodSchedulingIfMissing"]),
+            publishes_capacity: object::bool_at(object, &["spec", "storageCapacity"]),
+            required_on_node: object::bool_at(object, &["spec", "preventPodSchedulingIfMissing"]),
         })
     }
 }

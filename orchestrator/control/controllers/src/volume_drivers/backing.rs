@@ -61,7 +61,7 @@ impl<'a> BackingVolume<'a> {
     /// Whether the storage has yet to be populated from its [source](Self::source).
     pub(super) fn needs_source(self) -> bool {
         let is_filled = match self {
-            Self::Single(it) => it.status.was_made(),
+            Self::Single(it) => it.status.was_created(),
             Self::Replicated(it) => it.status.bytes > 0,
         };
         !is_filled && !self.is_to_be_erased()
@@ -97,7 +97,7 @@ impl<'a> BackingVolume<'a> {
     }
 
     /// An error reported by a node, prefixed with the node's name.
-    pub(super) fn complaint(self) -> Option<String> {
+    pub(super) fn node_error(self) -> Option<String> {
         let (node, message) = match self {
             Self::Single(it) => Some((&it.spec.node_name, &it.status.message)),
             Self::Replicated(ReplicatedVolume { spec, status, .. }) => {

@@ -28,45 +28,51 @@ impl Controller for CapacityController {
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
         let name = change.key.name.as_str();
-        if room_changed(change) {
-            let classes = world.all::<Class>().filter(|(_, class)| takes_room(class));
+        if capacity_changed(change) {
+            let classes = world.all::<Class>().filter(|(_, class)| uses_local_disks(class));
             return classes.map(|(class, _)| pair(&class.name, name)).collect();
         }
-        if change.sides_of::<Class>().any(|class| takes_room(class)) {
+        if change.sides_of::<Class>().any(|class| uses_local_disks(class)) {
             return world.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
         }
-        let told = change.sides_of::<Capacity>().filter_map(|it| {
+        let published = change.sides_of::<Capacity>().filter_map(|it| {
             Some(pair(&it.class, it.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?))
         });
-        told.collect()
+        published.collect()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let (class, node) = (key.namespace.as_str(), key.name.as_str());
         let name = format!("local-{}", derived::digest(&[class, node]));
-        let told =
-            world.whole::<Capacity>(&ObjectKey::new(Capacity::RESOURCE, NAMESPACE, name.clone()));
+        let published = world.get_with_object::<Capacity>(&ObjectKey::new(
+            Capacity::RESOURCE,
+            NAMESPACE,
+            name.clone(),
+        ));
         let pair = world
             .named::<Machine>("", node)
-            .zip(world.named::<Class>("", class).filter(|it| takes_room(it)));
+            .zip(world.named::<Class>("", class).filter(|it| uses_local_disks(it)));
         let sizes = pair.and_then(|(machine, class)| {
-            let all = rooms(machine, disk_of(class)).fold(0, u64::saturating_add);
-            Some((quantity(all), quantity(rooms(machine, disk_of(class)).max()?)))
+            let all = free_bytes(machine, disk_of(class)).fold(0, u64::saturating_add);
+            Some((quantity(all), quantity(free_bytes(machine, disk_of(class)).max()?)))
         });
         let Some((free, largest)) = sizes else {
             return Plan::of(
-                told.map(|(object, _)| object.delete(Propagation::Background))
+                published
+                    .map(|(object, _)| object.delete(Propagation::Background))
                     .into_iter()
                     .collect(),
             );
         };
         let mut object =
             json!({"capacity": free.to_string(), "maximumVolumeSize": largest.to_string()});
-        Plan::of(vec![match told {
-            Some((_, told)) if (told.free, told.largest) == (Some(free), Some(largest)) => {
+        Plan::of(vec![match published {
+            Some((_, published))
+                if (published.free, published.largest) == (Some(free), Some(largest)) =>
+            {
                 return Plan::nothing();
             }
-            Some((told, _)) => told.patch(None, object),
+            Some((published, _)) => published.patch(None, object),
             None => {
                 object["apiVersion"] = json!("storage.k8s.io/v1");
                 object["kind"] = json!(Capacity::KIND);
@@ -80,8 +86,9 @@ impl Controller for CapacityController {
 }
 
 /// The free bytes on a machine's named disk, or on each disk if `disk` is empty.
-pub(super) fn rooms<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterator<Item = u64> {
-    let usable = said(machine).iter().filter(move |room| disk.is_empty() || disk == room.disk);
+pub(super) fn free_bytes<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterator<Item = u64> {
+    let usable =
+        reported_capacity(machine).iter().filter(move |room| disk.is_empty() || disk == room.disk);
     usable.map(|room| room.bytes)
 }
 
@@ -90,16 +97,16 @@ pub(super) fn disk_of(class: &Class) -> &str {
     class.terms.parameters.get("disk").map_or("", String::as_str)
 }
 
-pub(super) fn room_changed(change: &Change) -> bool {
+pub(super) fn capacity_changed(change: &Change) -> bool {
     let [before, after] =
-        [change.before::<Machine>(), change.after()].map(|it| it.map(|it| said(it)));
+        [change.before::<Machine>(), change.after()].map(|it| it.map(|it| reported_capacity(it)));
     before.unwrap_or_default() != after.unwrap_or_default()
 }
 
-fn said(machine: &Machine) -> &[DiskCapacity] {
+fn reported_capacity(machine: &Machine) -> &[DiskCapacity] {
     machine.status.as_ref().map(|status| status.room.as_slice()).unwrap_or_default()
 }
 
-fn takes_room(class: &Class) -> bool {
+fn uses_local_disks(class: &Class) -> bool {
     class.provisioner.as_deref().is_some_and(is_on_disks)
 }

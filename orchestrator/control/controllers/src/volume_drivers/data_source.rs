@@ -25,7 +25,7 @@ pub(super) enum DataSource {
 }
 
 /// The name of the temporary snapshot of a replicated source. It is deleted once the PVC has its volume.
-pub(super) fn go_between(claim: &Claim) -> String {
+pub(super) fn temporary_snapshot_name(claim: &Claim) -> String {
     format!("source-{}", claim.head.uid)
 }
 
@@ -41,11 +41,12 @@ pub(super) fn find(world: &Cache, claim: &Claim, named: &Value) -> Result<DataSo
         (volume_snapshot::GROUP, "VolumeSnapshot") => of_snapshot(world, namespace, name),
         _ => Err("is neither a claim nor a snapshot; a populator has to fill the volume"),
     };
-    let found = handle.map_err(str::to_owned).and_then(|handle| behind(world, claim, handle));
+    let found =
+        handle.map_err(str::to_owned).and_then(|handle| resolve_handle(world, claim, handle));
     found.map_err(|why| format!("the {kind} {name:?} {why}"))
 }
 
-fn behind(world: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, String> {
+fn resolve_handle(world: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, String> {
     match BackingVolume::named(world, handle) {
         Some((object, BackingVolume::Single(Allotment { spec, status, .. })))
             if spec.nfs.is_none() =>
@@ -59,9 +60,9 @@ fn behind(world: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, Stri
         }
         Some((_, BackingVolume::Replicated(volume))) => {
             fits(claim, volume.spec.block, volume.status.bytes)?;
-            let name = go_between(claim);
+            let name = temporary_snapshot_name(claim);
             match allotment(world, &name) {
-                Some((_, it)) if it.status.was_made() => behind(world, claim, &name),
+                Some((_, it)) if it.status.was_created() => resolve_handle(world, claim, &name),
                 Some(_) => Ok(DataSource::Coming(None)),
                 None => {
                     let spec = replicated::order_of_snapshot(world, volume, &claim.head.uid)?;

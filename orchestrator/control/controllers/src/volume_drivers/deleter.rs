@@ -2,14 +2,14 @@
 
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
-use super::{BackingVolume, POLICY_PROTECTION, handle_of, touched, volumes_of};
+use super::{BackingVolume, POLICY_PROTECTION, affected, handle_of, volumes_of};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::garbage_collector::remove_finalizer;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
-use crate::storage::{Claim, IndexKey, Volume, tell};
+use crate::storage::{Claim, IndexKey, Volume, emit_once};
 
 const COMPONENT: &str = "disk-deleter";
 
@@ -23,33 +23,39 @@ impl Controller for Deleter {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let named =
-            touched(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
+            affected(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
         let left = change.before::<Claim>().filter(|_| change.after.is_none()).into_iter();
-        let left =
-            left.flat_map(|_| world.linked::<Volume>(&IndexKey::KeptFor((*change.key).clone())));
+        let left = left
+            .flat_map(|_| world.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone())));
         let all = named.chain(left).chain(change.after::<Volume>().map(|it| &**it));
         all.filter(|it| handle_of(it).is_some()).map(|it| (*it.head.key).clone()).collect()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let found =
-            world.whole::<Volume>(key).and_then(|(object, it)| Some((object, it, handle_of(it)?)));
+        let found = world
+            .get_with_object::<Volume>(key)
+            .and_then(|(object, it)| Some((object, it, handle_of(it)?)));
         let Some((object, volume, handle)) = found else { return Plan::nothing() };
         let step = match (BackingVolume::named(world, handle), is_due(world, volume)) {
             (Some((order, _)), true) if !order.terminating() => {
                 Some(order.delete(Propagation::Background))
             }
             (Some((_, it)), true) => {
-                let Some(why) = it.complaint().filter(|_| it.is_to_be_erased()) else {
+                let Some(why) = it.node_error().filter(|_| it.is_to_be_erased()) else {
                     return Plan::nothing();
                 };
-                return tell(world, key, COMPONENT, (Severity::Warning, "VolumeFailedDelete", why));
+                return emit_once(
+                    world,
+                    key,
+                    COMPONENT,
+                    (Severity::Warning, "VolumeFailedDelete", why),
+                );
             }
             (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
             // Until the Allotment is marked in use, this PV is the only record of that.
             (Some((_, it)), false) if !it.made_for().is_empty() => None,
             (Some(_), false) if may_become_due(volume) => None,
-            (_, _) => let_go(object),
+            (_, _) => release_finalizer(object),
         };
         Plan::of(step.into_iter().collect())
     }
@@ -70,10 +76,10 @@ pub(super) fn is_due(world: &Cache, volume: &Volume) -> bool {
 fn may_become_due(volume: &Volume) -> bool {
     volume.was_provisioned
         && volume.is_deleted_after
-        && matches!(volume.kept_for, Some((_, Some(_))))
+        && matches!(volume.claim_ref, Some((_, Some(_))))
 }
 
-fn let_go(volume: &Object) -> Option<Step> {
+fn release_finalizer(volume: &Object) -> Option<Step> {
     let waits = volume.terminating() && volume.metadata.has_finalizer(POLICY_PROTECTION);
     waits.then(|| remove_finalizer(volume, POLICY_PROTECTION))
 }

@@ -15,8 +15,8 @@ use podium_types::{Now, ObjectKey, Propagation, Step, restore_hold};
 use serde_json::json;
 
 use super::{
-    BYTES_PROTECTION, BackingVolume, data_source, deleter, handle_for, handle_of, messenger,
-    snapshotter, touched, unique_names, volumes_of,
+    BYTES_PROTECTION, BackingVolume, affected, data_source, deleter, handle_for, handle_of,
+    nfs_provisioning_node, snapshotter, unique_names, volumes_of,
 };
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
@@ -36,13 +36,15 @@ impl Controller for VolumeLifecycle {
     }
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let own = touched(world, change).into_iter().flat_map(|(name, it)| [name, it.source()]);
+        let own = affected(world, change).into_iter().flat_map(|(name, it)| [name, it.source()]);
         let of_volumes = change.sides_of::<Volume>().filter_map(|it| handle_of(it));
         let ordered = change.sides_of::<ReplicatedVolume>().flat_map(|it| &it.spec.snapshot);
         let named = own.chain(of_volumes).chain(ordered.map(|it| it.name.as_str()));
         let mut names: Vec<String> = named.map(str::to_owned).collect();
         names.extend(
-            change.sides_of::<Claim>().flat_map(|it| [handle_for(it), data_source::go_between(it)]),
+            change
+                .sides_of::<Claim>()
+                .flat_map(|it| [handle_for(it), data_source::temporary_snapshot_name(it)]),
         );
         names.extend(
             change.sides().filter_map(Content::of).map(|it| snapshotter::allotment_of(&it)),
@@ -76,7 +78,7 @@ fn next(world: &Cache, object: &Object, holding: BackingVolume<'_>) -> Option<St
         return respec(json!({"madeFor": null}));
     } else if object.terminating() {
         if !is_held(world, name, holding)
-            && !is_in_a_copying(world, name, holding)
+            && !has_pending_copy(world, name, holding)
             && !is_attached(world, name)
         {
             // The original cluster of a restore may still use the directory: only the object is deleted.
@@ -90,10 +92,10 @@ fn next(world: &Cache, object: &Object, holding: BackingVolume<'_>) -> Option<St
         return Some(object.delete(Propagation::Background));
     }
     let BackingVolume::Single(Allotment { spec, status, .. }) = holding else { return None };
-    let has_work = spec.erase || !status.was_made() || status.bytes < spec.bytes;
+    let has_work = spec.erase || !status.was_created() || status.bytes < spec.bytes;
     let is_ready = world.node(&spec.node_name).is_some_and(|node| filter::ready(node));
     if spec.nfs.is_some() && has_work && !is_ready {
-        return respec(json!({"nodeName": messenger(world)?}));
+        return respec(json!({"nodeName": nfs_provisioning_node(world)?}));
     }
     None
 }
@@ -121,7 +123,7 @@ fn detached(change: &Change) -> impl Iterator<Item = &str> {
 }
 
 /// Whether the storage is the source of a pending clone or the target of a replicated volume's snapshot.
-fn is_in_a_copying(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
+fn has_pending_copy(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
     let link = IndexKey::CopyOf(name.to_owned());
     let singles = world.linked::<Allotment>(&link).map(BackingVolume::Single);
     let mut copies = singles.chain(world.linked(&link).map(BackingVolume::Replicated));

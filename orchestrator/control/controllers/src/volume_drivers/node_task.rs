@@ -6,15 +6,15 @@ use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, Allotmen
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
     /// Create the volume: the node has never reported it created.
-    Make,
+    Create,
     /// Expand the volume to the requested size.
     Grow,
     /// Erase the volume, as requested.
     Erase,
     /// Report the volume lost. It is never recreated, because it would be empty.
-    Miss,
+    MarkLost,
     /// Report that a lost volume's disk is back.
-    Find,
+    MarkFound,
 }
 
 const LOST: &str =
@@ -27,31 +27,37 @@ pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     match status.phase {
         Some(AllotmentPhase::Erased) => None,
         _ if spec.erase => Some(Task::Erase),
-        None | Some(AllotmentPhase::Refused) => Some(Task::Make),
-        Some(AllotmentPhase::Lost) => there.then_some(Task::Find),
-        Some(AllotmentPhase::Ready) if !there => Some(Task::Miss),
+        None | Some(AllotmentPhase::Refused) => Some(Task::Create),
+        Some(AllotmentPhase::Lost) => there.then_some(Task::MarkFound),
+        Some(AllotmentPhase::Ready) if !there => Some(Task::MarkLost),
         Some(AllotmentPhase::Ready) => (spec.bytes > status.bytes).then_some(Task::Grow),
     }
 }
 
 /// The status after a task that returned this size or error.
 #[must_use]
-pub fn answer(before: &AllotmentStatus, task: Task, done: Result<u64, String>) -> AllotmentStatus {
+pub fn next_status(
+    before: &AllotmentStatus,
+    task: Task,
+    done: Result<u64, String>,
+) -> AllotmentStatus {
     let (phase, bytes, message) = match (task, done) {
-        (Task::Make | Task::Grow, Ok(bytes)) => (Some(AllotmentPhase::Ready), bytes, String::new()),
+        (Task::Create | Task::Grow, Ok(bytes)) => {
+            (Some(AllotmentPhase::Ready), bytes, String::new())
+        }
         (Task::Erase, Ok(_)) => (Some(AllotmentPhase::Erased), 0, String::new()),
-        (Task::Miss, _) => (Some(AllotmentPhase::Lost), before.bytes, LOST.to_owned()),
-        (Task::Find, _) => (Some(AllotmentPhase::Ready), before.bytes, String::new()),
-        (Task::Make, Err(why)) => (Some(AllotmentPhase::Refused), 0, why),
+        (Task::MarkLost, _) => (Some(AllotmentPhase::Lost), before.bytes, LOST.to_owned()),
+        (Task::MarkFound, _) => (Some(AllotmentPhase::Ready), before.bytes, String::new()),
+        (Task::Create, Err(why)) => (Some(AllotmentPhase::Refused), 0, why),
         (Task::Grow | Task::Erase, Err(why)) => (before.phase, before.bytes, why),
     };
     // Ignore digits: free space differs at each attempt and does not justify a write.
     let words = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
-    let is_news = words(&message) != words(&before.message);
+    let has_changed = words(&message) != words(&before.message);
     AllotmentStatus {
         phase,
         bytes,
-        message: if is_news { message } else { before.message.clone() },
+        message: if has_changed { message } else { before.message.clone() },
     }
 }
 
@@ -61,20 +67,20 @@ mod tests {
 
     fn after(allotment: &mut Allotment, there: bool, done: Result<u64, &str>) -> Option<Task> {
         let task = task(allotment, there)?;
-        allotment.status = answer(&allotment.status, task, done.map_err(str::to_owned));
+        allotment.status = next_status(&allotment.status, task, done.map_err(str::to_owned));
         Some(task)
     }
 
     #[test]
     fn volume_is_never_recreated_and_is_erased_only_on_request() {
         let mut allotment = Allotment::default();
-        assert_eq!(after(&mut allotment, false, Err("no room")), Some(Task::Make));
-        assert_eq!(after(&mut allotment, false, Ok(16)), Some(Task::Make));
+        assert_eq!(after(&mut allotment, false, Err("no room")), Some(Task::Create));
+        assert_eq!(after(&mut allotment, false, Ok(16)), Some(Task::Create));
         assert_eq!(after(&mut allotment, true, Ok(0)), None);
         allotment.spec.bytes = 32;
-        assert_eq!(after(&mut allotment, false, Ok(0)), Some(Task::Miss));
+        assert_eq!(after(&mut allotment, false, Ok(0)), Some(Task::MarkLost));
         assert_eq!(after(&mut allotment, false, Ok(0)), None);
-        assert_eq!(after(&mut allotment, true, Ok(0)), Some(Task::Find));
+        assert_eq!(after(&mut allotment, true, Ok(0)), Some(Task::MarkFound));
         assert_eq!(after(&mut allotment, true, Err("3 left")), Some(Task::Grow));
         assert_eq!(after(&mut allotment, true, Err("2 left")), Some(Task::Grow));
         assert_eq!((allotment.status.bytes, allotment.status.message.as_str()), (16, "3 left"));

@@ -20,15 +20,15 @@ use serde_json::{Value, json};
 use super::data_source::{self, DataSource};
 use super::replicated::{self, Policy};
 use super::{
-    BackingVolume, POLICY_PROTECTION, bytes, capacity, handle_for, is_built_in, is_on_disks,
-    messenger, order, quantity, touched,
+    BackingVolume, POLICY_PROTECTION, affected, bytes, capacity, handle_for, is_built_in,
+    is_on_disks, nfs_provisioning_node, order, quantity,
 };
 use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::scheduler::filter;
-use crate::storage::{Claim, Class, IndexKey, Volume, claim_key, tell};
+use crate::storage::{Claim, Class, IndexKey, Volume, claim_key, emit_once};
 use crate::volume_snapshot;
 
 const COMPONENT: &str = "disk-provisioner";
@@ -44,17 +44,17 @@ impl Controller for Provisioner {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let named =
-            touched(world, change).into_iter().filter_map(|(_, it)| it.claim().split_once('/'));
+            affected(world, change).into_iter().filter_map(|(_, it)| it.claim().split_once('/'));
         let mut keys: Vec<_> = named.map(|(namespace, name)| claim_key(namespace, name)).collect();
         keys.extend(change.after::<Claim>().map(|_| (*change.key).clone()));
-        keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.kept_for.clone()?.0)));
+        keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.claim_ref.clone()?.0)));
         let resource = &change.key.resource;
         let phase = |claim: Option<&std::sync::Arc<Claim>>| claim.map(|it| it.phase.clone());
         let may_help_others =
             [Class::RESOURCE, volume_snapshot::SNAPSHOTS, volume_snapshot::CONTENTS]
                 .contains(resource)
-                || replicated::place_changed(change)
-                || capacity::room_changed(change);
+                || replicated::placement_changed(change)
+                || capacity::capacity_changed(change);
         let may_be_source = *resource == Allotment::RESOURCE
             || replicated::sync_changed(change)
             || phase(change.before()) != phase(change.after());
@@ -73,7 +73,7 @@ impl Controller for Provisioner {
         let planned =
             match (BackingVolume::named(world, &wish.name), refusal(wish.claim, wish.class)) {
                 (None, Some(_)) if wish.claim.provisioning.node.is_some() => {
-                    Ok(Plan::of(vec![wish.give_back()]))
+                    Ok(Plan::of(vec![wish.clear_selected_node()]))
                 }
                 (None, Some(why)) => Err(why),
                 (None, None) => wish.order().map(|step| Plan::of(step.into_iter().collect())),
@@ -83,7 +83,9 @@ impl Controller for Provisioner {
                     wish.follow_copies(object, it)
                 }
             };
-        planned.unwrap_or_else(|why| tell(world, key, COMPONENT, (Severity::Warning, FAILED, why)))
+        planned.unwrap_or_else(|why| {
+            emit_once(world, key, COMPONENT, (Severity::Warning, FAILED, why))
+        })
     }
 
     /// Serializes replica placement: concurrent plans would all choose the same machines.
@@ -118,7 +120,7 @@ pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
         (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
         (!is_local && claim.source.is_some(), "spec.dataSource"),
         (claim.selector.is_some(), "spec.selector"),
-        (claim.shape.tuning.is_some(), "spec.volumeAttributesClassName"),
+        (claim.shape.attributes_class.is_some(), "spec.volumeAttributesClassName"),
     ];
     let what = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what))?;
     Some(format!("{driver} does not support {what}"))
@@ -141,19 +143,21 @@ struct ProvisionRequest<'a> {
 
 impl<'a> ProvisionRequest<'a> {
     fn of(world: &'a Cache, key: &ObjectKey) -> Option<Self> {
-        let (object, claim) = world.whole::<Claim>(key)?;
+        let (object, claim) = world.get_with_object::<Claim>(key)?;
         let class = claim.class(world)?;
         let (driver, name) = (driver_of(class)?, handle_for(claim));
         let asked = &claim.provisioning;
         let is_asked =
             asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
         // No node is ever selected for an unsupported PVC, so report the error without waiting for one.
-        let is_hopeless = class.waits && refusal(claim, class).is_some();
+        let is_unsupported = class.waits && refusal(claim, class).is_some();
         let is_served = claim.volume.is_some()
             || claim.reserved(world).is_some()
             || world.named::<Volume>("", &name).is_some();
-        ((is_asked || is_hopeless || claim.source.is_some()) && !is_served && !object.terminating())
-            .then_some(Self { world, object, claim, class, driver, name })
+        ((is_asked || is_unsupported || claim.source.is_some())
+            && !is_served
+            && !object.terminating())
+        .then_some(Self { world, object, claim, class, driver, name })
     }
 
     /// Returns the step that requests the storage or its prerequisite, or the reason why provisioning is impossible.
@@ -176,7 +180,8 @@ impl<'a> ProvisionRequest<'a> {
                 share: needed("share")?,
                 options,
             });
-            spec.node_name = messenger(self.world).ok_or("no node is Ready")?.to_owned();
+            spec.node_name =
+                nfs_provisioning_node(self.world).ok_or("no node is Ready")?.to_owned();
             return Ok(Some(order::<Allotment>(&self.name, &spec)));
         }
         let mut node = claim.provisioning.node.clone();
@@ -194,7 +199,7 @@ impl<'a> ProvisionRequest<'a> {
             return self.order_copies(spec, node.as_deref()).map(Some);
         }
         capacity::disk_of(self.class).clone_into(&mut spec.disk);
-        spec.node_name = node.map_or_else(|| self.roomiest(&spec), Ok)?;
+        spec.node_name = node.map_or_else(|| self.node_with_most_space(&spec), Ok)?;
         Ok(Some(order::<Allotment>(&self.name, &spec)))
     }
 
@@ -228,7 +233,7 @@ impl<'a> ProvisionRequest<'a> {
     }
 
     /// The step that clears the PVC's selected node.
-    fn give_back(&self) -> Step {
+    fn clear_selected_node(&self) -> Step {
         self.object.patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}))
     }
 
@@ -237,7 +242,7 @@ impl<'a> ProvisionRequest<'a> {
     }
 
     /// Chooses the node with the most free space, for a class with Immediate binding.
-    fn roomiest(&self, spec: &AllotmentSpec) -> Result<String, String> {
+    fn node_with_most_space(&self, spec: &AllotmentSpec) -> Result<String, String> {
         let open = |node: &Node| {
             let cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
             filter::ready(node) && !cordoned && self.class.allows(node)
@@ -245,7 +250,7 @@ impl<'a> ProvisionRequest<'a> {
         let nodes = self.world.all::<Node>().filter(|(_, node)| open(node));
         let rooms = nodes.filter_map(|(key, _)| {
             let machine = self.world.named::<Machine>("", &key.name)?;
-            Some((capacity::rooms(machine, capacity::disk_of(self.class)).max()?, &key.name))
+            Some((capacity::free_bytes(machine, capacity::disk_of(self.class)).max()?, &key.name))
         });
         let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
         best.map(|(_, node)| node.clone())
@@ -257,25 +262,25 @@ impl<'a> ProvisionRequest<'a> {
         let Allotment { spec, status, .. } = allotment;
         let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
         let is_placed = spec.nfs.is_none() && spec.source.is_empty();
-        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
         if spec.nfs.is_none() && self.world.node(node).is_none()
             || is_placed && selected.is_some_and(|it| it != node)
         {
-            return Ok(anew);
+            return Ok(recreate);
         }
         let why = format!("on {node}: {}", status.message);
         match status.phase {
             None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
-            Some(AllotmentPhase::Ready) => Ok(self.hand_out(BackingVolume::Single(allotment))),
+            Some(AllotmentPhase::Ready) => Ok(self.create_pv(BackingVolume::Single(allotment))),
             // Safe to recreate: the volume has never been written to.
-            Some(AllotmentPhase::Lost) => Ok(anew),
+            Some(AllotmentPhase::Lost) => Ok(recreate),
             Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
-                Ok(self.elsewhere(anew, why))
+                Ok(self.reschedule(recreate, why))
             }
             Some(AllotmentPhase::Refused)
-                if is_placed && self.roomiest(spec).is_ok_and(|it| it != *node) =>
+                if is_placed && self.node_with_most_space(spec).is_ok_and(|it| it != *node) =>
             {
-                Ok(anew)
+                Ok(recreate)
             }
             Some(AllotmentPhase::Refused) => Err(why),
         }
@@ -285,7 +290,7 @@ impl<'a> ProvisionRequest<'a> {
     fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
         let (ReplicatedVolume { spec, status, .. }, holding) =
             (volume, BackingVolume::Replicated(volume));
-        let anew = Plan::of(vec![object.delete(Propagation::Background)]);
+        let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
         let selected = self.claim.provisioning.node.as_ref().filter(|_| spec.source.is_empty());
         let is_left = |node: &String| self.world.node(node).is_none();
         let first = spec.members().find(|it| it.id == FIRST_COPY);
@@ -296,13 +301,13 @@ impl<'a> ProvisionRequest<'a> {
         if volume.in_sync().all(|it| is_left(&it.node_name))
             && first.is_none_or(|it| is_left(&it.node_name) || is_moved(it) || is_lost)
         {
-            return Ok(anew);
+            return Ok(recreate);
         }
         let is_whole = volume.in_sync().count() >= spec.replicas as usize;
-        match holding.complaint() {
-            _ if is_whole => Ok(self.hand_out(holding)),
+        match holding.node_error() {
+            _ if is_whole => Ok(self.create_pv(holding)),
             Some(why) if selected.is_some() && phase == Some(AllotmentPhase::Refused) => {
-                Ok(self.elsewhere(anew, why))
+                Ok(self.reschedule(recreate, why))
             }
             Some(why) => Err(why),
             None => Ok(Plan::nothing()),
@@ -310,17 +315,17 @@ impl<'a> ProvisionRequest<'a> {
     }
 
     /// Extends the plan so that the scheduler chooses another node.
-    fn elsewhere(&self, mut anew: Plan, why: String) -> Plan {
+    fn reschedule(&self, mut recreate: Plan, why: String) -> Plan {
         let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, why);
-        anew.push_told(self.give_back(), notice);
-        anew
+        recreate.push_with_event(self.clear_selected_node(), notice);
+        recreate
     }
 
-    fn hand_out(&self, holding: BackingVolume<'_>) -> Plan {
+    fn create_pv(&self, holding: BackingVolume<'_>) -> Plan {
         let step = Step::Create { resource: Volume::RESOURCE, object: self.volume(holding) };
         let message = format!("Successfully provisioned volume {}", self.name);
         let mut plan = Plan::nothing();
-        plan.push_told(
+        plan.push_with_event(
             step,
             self.object.notice(COMPONENT, Severity::Normal, "ProvisioningSucceeded", message),
         );

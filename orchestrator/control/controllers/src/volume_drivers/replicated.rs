@@ -38,7 +38,7 @@ use crate::pod::Pod;
 use crate::scheduler::filter;
 use crate::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_of};
 
-pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, without_room};
+pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, space_shortage};
 pub use failover::FailoverController;
 pub(crate) use failover::is_given_up;
 pub(super) use placement::first_copies;
@@ -72,15 +72,16 @@ impl Default for Policy {
 impl Policy {
     /// Parses the StorageClass parameters. The error is user-facing.
     pub(super) fn of(class: &Class) -> Result<Self, String> {
-        let (said, usual) = (|name: &str| class.terms.parameters.get(name), Self::default());
-        let copies = match said("copies").map(String::as_str) {
-            None => usual.copies,
+        let (parameter, defaults) =
+            (|name: &str| class.terms.parameters.get(name), Self::default());
+        let copies = match parameter("copies").map(String::as_str) {
+            None => defaults.copies,
             Some("2") => 2,
             Some("3") => 3,
             Some(other) => return Err(format!("parameters.copies must be 2 or 3, not {other:?}")),
         };
-        let min_in_sync = match said("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
-            None => usual.min_in_sync,
+        let min_in_sync = match parameter("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
+            None => defaults.min_in_sync,
             Some((_, Ok(minimum))) if (1..=copies).contains(&minimum) => minimum,
             Some((other, _)) => {
                 return Err(format!(
@@ -88,8 +89,9 @@ impl Policy {
                 ));
             }
         };
-        let rebuild_after = match said("rebuildAfterSeconds").map(|it| (it, it.parse::<u32>())) {
-            None => usual.rebuild_after,
+        let rebuild_after = match parameter("rebuildAfterSeconds").map(|it| (it, it.parse::<u32>()))
+        {
+            None => defaults.rebuild_after,
             Some((_, Ok(seconds))) => Duration::from_secs(seconds.into()),
             Some((other, Err(_))) => {
                 return Err(format!(
@@ -129,11 +131,11 @@ pub(crate) fn waiting_for<'a>(world: &'a Cache, node: &'a str) -> impl Iterator<
                 && world.node(&copy.node_name).is_some_and(|it| filter::ready(it))
         };
         volume.in_sync().any(|it| it.node_name == node)
-            && living(world, volume).filter(|it| it.node_name != node).count()
+            && available_replicas(world, volume).filter(|it| it.node_name != node).count()
                 < volume.min_in_sync()
             && others().any(catches_up)
     };
-    kept_by(world, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())
+    volumes_on_node(world, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())
 }
 
 fn name_of(volume: &ReplicatedVolume) -> &str {
@@ -145,7 +147,7 @@ fn key_of(volume: &ReplicatedVolume) -> ObjectKey {
 }
 
 /// The volumes with a replica on a node, including replicas pending erasure.
-pub(super) fn kept_by<'a>(
+pub(super) fn volumes_on_node<'a>(
     world: &'a Cache,
     node: &str,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> + use<'a> {
@@ -153,17 +155,20 @@ pub(super) fn kept_by<'a>(
 }
 
 /// Whether a node is Ready and not still tainted after a failure.
-fn is_there(world: &Cache, node: &str) -> bool {
+fn is_node_available(world: &Cache, node: &str) -> bool {
     world.node(node).is_some_and(|node| filter::ready(node) && !taint::is_dead(node))
 }
 
 /// The in-sync replicas on available nodes, from which the volume can be opened.
-fn living<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> impl Iterator<Item = &'a CopyOrder> {
-    volume.in_sync().filter(|copy| is_there(world, &copy.node_name))
+fn available_replicas<'a>(
+    world: &Cache,
+    volume: &'a ReplicatedVolume,
+) -> impl Iterator<Item = &'a CopyOrder> {
+    volume.in_sync().filter(|copy| is_node_available(world, &copy.node_name))
 }
 
 /// Whether a Node change affects replica placement.
-pub(super) fn place_changed(change: &Change) -> bool {
+pub(super) fn placement_changed(change: &Change) -> bool {
     fn place(node: &Node) -> impl PartialEq {
         let label = |key| node.metadata.labels.as_ref().and_then(|all| all.get(key));
         let spec = node.spec.as_ref().map(|it| (it.unschedulable, &it.taints));

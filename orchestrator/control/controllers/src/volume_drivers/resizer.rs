@@ -7,7 +7,7 @@ use podium_types::{Now, ObjectKey, Severity};
 use serde_json::{Value, json};
 
 use super::replicated::{self, CLOSED, DEGRADED};
-use super::{BackingVolume, bytes, handle_of, is_on_disks, quantity, touched, volumes_of};
+use super::{BackingVolume, affected, bytes, handle_of, is_on_disks, quantity, volumes_of};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Object;
@@ -32,14 +32,14 @@ impl Controller for Resizer {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let volumes =
-            touched(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
+            affected(world, change).into_iter().flat_map(|(name, _)| volumes_of(world, name));
         let volumes = volumes.chain(change.after::<Volume>().map(|it| &**it));
-        let claims = volumes.filter_map(|volume| Some(volume.kept_for.clone()?.0));
+        let claims = volumes.filter_map(|volume| Some(volume.claim_ref.clone()?.0));
         claims.chain(change.after::<Claim>().map(|_| (*change.key).clone())).collect()
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = world.whole::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");
+        let found = world.get_with_object::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");
         let Some((object, claim)) = found else { return Plan::nothing() };
         let Some((volume, handle)) = claim.bound(world).and_then(|it| Some((it, handle_of(it)?)))
         else {
@@ -65,7 +65,7 @@ impl Controller for Resizer {
             // A pre-existing NFS export.
             None => return plan,
         };
-        note(&mut plan, (object, claim), volume, condition, now);
+        update_status(&mut plan, (object, claim), volume, condition, now);
         plan
     }
 }
@@ -95,7 +95,7 @@ fn grow(
         BackingVolume::Single(_) => ordered != wanted && ordered.max(wanted) > has,
         BackingVolume::Replicated(_) if wanted <= ordered.max(has) => false,
         BackingVolume::Replicated(record) => {
-            match replicated::without_room(world, record, wanted) {
+            match replicated::space_shortage(world, record, wanted) {
                 Some(why) => return Some((CANNOT_GROW, why)),
                 None => true,
             }
@@ -106,7 +106,7 @@ fn grow(
     }
     if has < wanted {
         let resizing = || (RESIZING, format!("expanding the volume to {asked}"));
-        return Some(holding.complaint().map_or_else(resizing, |why| (CANNOT_GROW, why)));
+        return Some(holding.node_error().map_or_else(resizing, |why| (CANNOT_GROW, why)));
     }
     if volume.shape.size < asked {
         let size = quantity(has).max(asked).to_string();
@@ -116,7 +116,7 @@ fn grow(
 }
 
 /// Updates the capacity and this controller's conditions in the PVC's status.
-fn note(
+fn update_status(
     plan: &mut Plan,
     (object, claim): (&Object, &Claim),
     volume: &Volume,
@@ -128,17 +128,19 @@ fn note(
     };
     let (ours, others): (Vec<&Value>, Vec<&Value>) = claim.conditions.iter().partition(is_ours);
     let holds = match (&condition, ours.as_slice()) {
-        (Some((name, message)), [said]) => said["type"] == *name && said["message"] == *message,
-        (condition, said) => condition.is_none() && said.is_empty(),
+        (Some((name, message)), [existing]) => {
+            existing["type"] == *name && existing["message"] == *message
+        }
+        (condition, existing) => condition.is_none() && existing.is_empty(),
     };
     let (size, has_grown) = (volume.shape.size, claim.capacity < volume.shape.size);
     if holds && !has_grown {
         return;
     }
-    let said = condition.as_ref().map(|(name, message)| {
+    let existing = condition.as_ref().map(|(name, message)| {
         json!({"type": name, "status": "True", "message": message, "lastTransitionTime": now.time()})
     });
-    let conditions: Vec<&Value> = others.into_iter().chain(&said).collect();
+    let conditions: Vec<&Value> = others.into_iter().chain(&existing).collect();
     let status = json!({"conditions": conditions, "capacity": {"storage": size.to_string()}});
     let step = object.patch(Some("status"), json!({"status": status}));
     let (severity, reason, message) = match condition {
@@ -152,5 +154,5 @@ fn note(
             return;
         }
     };
-    plan.push_told(step, object.notice(COMPONENT, severity, reason, message));
+    plan.push_with_event(step, object.notice(COMPONENT, severity, reason, message));
 }

@@ -8,7 +8,7 @@ use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, Allotmen
 use podium_types::{Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
-use super::{BackingVolume, allotment, is_built_in, is_on_disks, order, replicated, touched};
+use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, order, replicated};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::garbage_collector::remove_finalizer;
@@ -26,7 +26,7 @@ impl Controller for Snapshotter {
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys: Vec<_> =
             change.after.iter().filter_map(Content::of).map(|_| (*change.key).clone()).collect();
-        let names: Vec<&str> = touched(world, change).into_iter().map(|(name, _)| name).collect();
+        let names: Vec<&str> = affected(world, change).into_iter().map(|(name, _)| name).collect();
         if !names.is_empty() {
             let concerned = |it: &Content<'_>| {
                 names.contains(&allotment_of(it).as_str())
@@ -40,7 +40,7 @@ impl Controller for Snapshotter {
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let content = world.object(key).and_then(Content::of).filter(|it| is_built_in(it.driver()));
         let step = content.and_then(|content| match content.object.terminating() {
-            true => end(world, &content),
+            true => finalize(world, &content),
             false => take(world, &content, now).unwrap_or_else(|why| content.fail(&why, now)),
         });
         Plan::of(step.into_iter().collect())
@@ -92,7 +92,9 @@ fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
 /// Builds the Allotment spec for a snapshot of volume `handle`, requested by the content with this UID.
 fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
     match BackingVolume::named(world, handle).filter(|(object, _)| !object.terminating()) {
-        Some((_, BackingVolume::Single(it))) if it.status.was_made() && it.spec.nfs.is_none() => {
+        Some((_, BackingVolume::Single(it)))
+            if it.status.was_created() && it.spec.nfs.is_none() =>
+        {
             Ok(AllotmentSpec {
                 snapshot: true,
                 source: handle.to_owned(),
@@ -110,7 +112,7 @@ fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, Stri
     }
 }
 
-fn end(world: &Cache, content: &Content<'_>) -> Option<Step> {
+fn finalize(world: &Cache, content: &Content<'_>) -> Option<Step> {
     if !content.is_released() || !content.object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return None;
     }

@@ -61,13 +61,16 @@ impl Controller for SnapshotController {
         let mut plan = Plan::nothing();
         let Some(snapshot) = world.object(key).and_then(Snapshot::of) else { return plan };
         let object = snapshot.object;
-        let next =
-            if object.terminating() { Ok(end(world, snapshot)) } else { bind(world, snapshot) };
+        let next = if object.terminating() {
+            Ok(finalize(world, snapshot))
+        } else {
+            bind(world, snapshot)
+        };
         match next {
             Ok(step) => plan.steps.extend(step),
             Err(why) => {
                 if let Some(step) = fail(object, snapshot.json, &why, now) {
-                    plan.push_told(
+                    plan.push_with_event(
                         step,
                         object.notice(COMPONENT, Severity::Warning, "SnapshotFailed", why),
                     );
@@ -110,7 +113,8 @@ fn is_meant_for(content: Content<'_>, snapshot: Snapshot<'_>) -> bool {
 fn take(world: &Cache, snapshot: Snapshot<'_>, name: &str) -> Result<Option<Step>, String> {
     let about = |what: &str| format!("the claim {name} {what}");
     let key = claim_key(&snapshot.object.key.namespace, name);
-    let (object, claim) = world.whole::<Claim>(&key).ok_or_else(|| about("does not exist"))?;
+    let (object, claim) =
+        world.get_with_object::<Claim>(&key).ok_or_else(|| about("does not exist"))?;
     let volume = claim.bound(world).ok_or_else(|| about("has no volume yet"))?;
     let (driver, _) = volume.csi.as_ref().ok_or_else(|| about("is not backed by a CSI volume"))?;
     let Some(class) = text(snapshot.json, &["spec", "volumeSnapshotClassName"]) else {
@@ -177,15 +181,16 @@ fn content_for(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value 
 }
 
 fn copy_status(snapshot: Snapshot<'_>, content: Content<'_>) -> Option<Step> {
-    let said = |field| at(content.json, &["status", field]);
-    let taken =
-        said("creationTime").as_i64().and_then(|it| Timestamp::from_nanosecond(it.into()).ok());
+    let content_status = |field| at(content.json, &["status", field]);
+    let taken = content_status("creationTime")
+        .as_i64()
+        .and_then(|it| Timestamp::from_nanosecond(it.into()).ok());
     let status = json!({
         "boundVolumeSnapshotContentName": content.object.key.name,
         "readyToUse": content.is_ready(),
         "creationTime": taken.map(print_time),
-        "restoreSize": said("restoreSize").as_i64().map(|bytes| Quantity::from_bytes(bytes).to_string()),
-        "error": said("error"),
+        "restoreSize": content_status("restoreSize").as_i64().map(|bytes| Quantity::from_bytes(bytes).to_string()),
+        "error": content_status("error"),
     });
     let (has, fields) = (
         &snapshot.json["status"],
@@ -200,7 +205,7 @@ fn copy_status(snapshot: Snapshot<'_>, content: Content<'_>) -> Option<Step> {
     (!holds).then(|| snapshot.object.patch(Some("status"), json!({"status": status})))
 }
 
-fn end(world: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
+fn finalize(world: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
     let (object, content) = (snapshot.object, snapshot.bound(world));
     let finalizer = FINALIZERS.into_iter().find(|it| object.metadata.has_finalizer(it))?;
     let restores = |claim: &Claim| {

@@ -72,9 +72,12 @@ pub fn contenders(world: &Cache) -> Vec<VoterCandidate> {
 pub fn corrections(world: &Cache, members: &Members) -> Vec<Step> {
     let votes = |key: &str| members.all.values().any(|it| it.votes && it.key == key);
     let wrong = world.all::<Machine>().filter(|(key, machine)| {
-        let says_so = machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
+        let reports_voter =
+            machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
         let silent = || world.judgement(&key.name).is_some_and(|it| it.life == Liveness::Dead);
-        says_so && silent() && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
+        reports_voter
+            && silent()
+            && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
     });
     let correct = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
         let Metadata { uid, resource_version, .. } = &machine.metadata;

@@ -10,7 +10,7 @@ use super::{Change, Member, VoterCandidate, VoterTimeouts};
 use crate::planted_bugs::{self, Bug};
 
 /// The minimum number of voters that tolerates a failure.
-const FEWEST: usize = 3;
+const MIN_FAULT_TOLERANT: usize = 3;
 
 /// A machine, a member of the store, or both.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl Participant {
     }
 
     /// A member whose Machine does not exist yet or was deleted.
-    pub(super) fn stranger(member: &Member) -> Self {
+    pub(super) fn without_machine(member: &Member) -> Self {
         Self::of(&VoterCandidate {
             name: format!("key {}", member.key),
             key: member.key.clone(),
@@ -103,17 +103,17 @@ impl<'a> Selection<'a> {
     pub(super) fn next(&self) -> Option<Change> {
         let now: Voters = self.people.iter().filter(|it| it.is_voter()).collect();
         // No change is possible without a quorum, which a new leader may not have heard from yet.
-        if margin(&now) < 0 {
+        if fault_tolerance(&now) < 0 {
             return None;
         }
-        if let Some(to) = relief(&now) {
-            return Some(Change::HandOver { to });
+        if let Some(to) = failing_leader_successor(&now) {
+            return Some(Change::TransferLeadership { to });
         }
         let best = self.choose();
         let goal = if self.is_better(&now, &best) { Some(best) } else { self.spread(&now) };
         match goal {
             Some(goal) => self.towards(&now, &goal),
-            None => self.dismissed(&now).map(|member| Change::Dismiss { member }),
+            None => self.unneeded_learner(&now).map(|member| Change::RemoveLearner { member }),
         }
     }
 
@@ -192,13 +192,13 @@ impl<'a> Selection<'a> {
         let here = welcome().filter(|(_, it)| !it.is_voter() || it.follows).count();
         let now = self.people.iter().filter(|it| it.is_voter()).count();
         let kept = odd(welcome().count(), self.most).min(now);
-        odd(here, self.most).max(kept).max(claims.len().min(FEWEST).min(self.most))
+        odd(here, self.most).max(kept).max(claims.len().min(MIN_FAULT_TOLERANT).min(self.most))
     }
 
     /// Whether to switch to `then`: it tolerates more failures, or fixes another problem and tolerates at least one.
     fn is_better(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
         let leaves = |it: &&&Participant| !has(then, it);
-        let (before, after) = (margin(now), margin(then));
+        let (before, after) = (fault_tolerance(now), fault_tolerance(then));
         let expels =
             now.iter().filter(leaves).any(|it| it.voting == Some(VoterEligibility::Expelled));
         after > before || (after >= 1 && self.is_wrong(now, then)) || (after >= 0 && expels)
@@ -222,7 +222,7 @@ impl<'a> Selection<'a> {
 
     /// The voters after one swap that improves zone spread. Only applies to a stable cluster.
     fn spread(&self, now: &Voters<'a>) -> Option<Voters<'a>> {
-        if now.len() < FEWEST || !self.is_calm(now) {
+        if now.len() < MIN_FAULT_TOLERANT || !self.is_stable(now) {
             return None;
         }
         let is_able =
@@ -237,22 +237,22 @@ impl<'a> Selection<'a> {
             seated().map(|leaves| {
                 let stay = now.iter().copied().filter(|it| it.key != leaves.key);
                 let then: Voters = stay.chain([*enters]).collect();
-                let rank = (crowding(&then), leaves.leads, enters.member.is_none());
+                let rank = (zone_concentration(&then), leaves.leads, enters.member.is_none());
                 ((rank, &enters.name, &leaves.name), then)
             })
         });
         let best = exchanges.min_by(|(one, _), (other, _)| one.cmp(other));
-        best.map(|(_, then)| then).filter(|then| crowding(then) < crowding(now))
+        best.map(|(_, then)| then).filter(|then| zone_concentration(then) < zone_concentration(now))
     }
 
-    fn is_calm(&self, now: &Voters<'_>) -> bool {
+    fn is_stable(&self, now: &Voters<'_>) -> bool {
         now.iter().all(|it| it.follows && (it.leads || it.span >= self.patience.steady))
     }
 
     /// One step from the current voters to the desired ones.
     fn towards(&self, now: &Voters<'_>, goal: &Voters<'_>) -> Option<Change> {
         if let Some(next) = goal.iter().find(|it| it.member.is_none()) {
-            return Some(Change::Learn { name: next.name.clone(), key: next.key.clone() });
+            return Some(Change::AddLearner { name: next.name.clone(), key: next.key.clone() });
         }
         let waits = |it: &&&Participant| !it.votes && !it.follows;
         if goal.iter().any(|it| waits(&it)) && !planted_bugs::active(Bug::ElectWhoLags) {
@@ -262,8 +262,8 @@ impl<'a> Selection<'a> {
         let successor = goal.iter().filter(stays).min_by_key(|it| it.failing);
         let successor = successor.and_then(|it| it.member);
         match successor.filter(|_| !goal.iter().any(|it| it.leads)) {
-            Some(to) => Some(Change::HandOver { to }),
-            None => Some(Change::Elect {
+            Some(to) => Some(Change::TransferLeadership { to }),
+            None => Some(Change::SetVoters {
                 voters: goal.iter().filter_map(|it| it.member).collect(),
                 enter: names(goal, now),
                 leave: names(now, goal),
@@ -272,8 +272,8 @@ impl<'a> Selection<'a> {
     }
 
     /// An unneeded learner. An eligible one is kept until the cluster is stable.
-    fn dismissed(&self, now: &Voters<'_>) -> Option<u64> {
-        let calm = self.is_calm(now);
+    fn unneeded_learner(&self, now: &Voters<'_>) -> Option<u64> {
+        let calm = self.is_stable(now);
         let is_idle = |it: &&Participant| {
             let may = !matches!(
                 it.voting,
@@ -287,7 +287,7 @@ impl<'a> Selection<'a> {
 }
 
 /// The successor of a leader whose disk is failing. A leadership transfer needs no replacement voter.
-fn relief(voters: &Voters<'_>) -> Option<u64> {
+fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
     voters.iter().find(|it| it.leads && it.failing)?;
     let is_welcome = |it: &Participant| {
         !matches!(it.voting, Some(VoterEligibility::Denied | VoterEligibility::Expelled))
@@ -305,14 +305,14 @@ fn odd(machines: usize, most: usize) -> usize {
 }
 
 /// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted only once caught up.
-fn margin(voters: &Voters<'_>) -> i64 {
+fn fault_tolerance(voters: &Voters<'_>) -> i64 {
     let here = voters.iter().filter(|it| it.follows || !it.votes).count();
     let majority = voters.len() / 2 + 1;
     i64::try_from(here).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
 }
 
 /// The zone concentration of the voters; lower is better.
-fn crowding(voters: &Voters<'_>) -> usize {
+fn zone_concentration(voters: &Voters<'_>) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
     voters.iter().for_each(|it| *zones.entry(&it.zone).or_default() += 1);
     zones.values().map(|count| count * count).sum()

@@ -12,7 +12,7 @@ use super::{Change, Member, Members, VoterCandidate, VoterSelector, VoterTimeout
 const CATCHES_UP: u64 = 7;
 const MINUTE: u64 = 60;
 /// The reconcile interval.
-const LOOK: u64 = 2;
+const RECONCILE_INTERVAL: u64 = 2;
 
 struct TestMachine {
     contender: VoterCandidate,
@@ -32,7 +32,7 @@ impl TestMachine {
 }
 
 struct TestCluster {
-    houses: BTreeMap<String, TestMachine>,
+    hosts: BTreeMap<String, TestMachine>,
     leader: Option<String>,
     council: VoterSelector,
     most: Option<usize>,
@@ -45,8 +45,8 @@ struct TestCluster {
 impl TestCluster {
     /// Creates eligible machines `n1`, `n2`…, of which the first `voters` are voters.
     fn new(machines: usize, voters: usize) -> Self {
-        let mut town = Self {
-            houses: BTreeMap::new(),
+        let mut cluster = Self {
+            hosts: BTreeMap::new(),
             leader: None,
             council: VoterSelector::new(VoterTimeouts::default(), None),
             most: None,
@@ -55,14 +55,14 @@ impl TestCluster {
             log: Vec::new(),
         };
         for number in 1..=machines {
-            town.build(&format!("n{number}"), "");
+            cluster.build(&format!("n{number}"), "");
             if number <= voters {
-                town.last_id += 1;
-                let member = Some((town.last_id, true, 0));
-                town.house(&format!("n{number}")).member = member;
+                cluster.last_id += 1;
+                let member = Some((cluster.last_id, true, 0));
+                cluster.host(&format!("n{number}")).member = member;
             }
         }
-        town
+        cluster
     }
 
     fn build(&mut self, name: &str, zone: &str) {
@@ -76,47 +76,46 @@ impl TestCluster {
             failing: false,
             memory_bytes: 1 << 30,
         };
-        self.houses.insert(name.to_owned(), TestMachine { contender, on: true, member: None });
+        self.hosts.insert(name.to_owned(), TestMachine { contender, on: true, member: None });
     }
 
-    fn house(&mut self, name: &str) -> &mut TestMachine {
-        self.houses.get_mut(name).expect("a machine")
+    fn host(&mut self, name: &str) -> &mut TestMachine {
+        self.hosts.get_mut(name).expect("a machine")
     }
 
     fn set(&mut self, name: &str, voting: Option<VoterEligibility>) {
-        self.house(name).contender.voting = voting;
+        self.host(name).contender.voting = voting;
     }
 
     fn voters(&self) -> Vec<&str> {
-        let voters = self.houses.iter().filter(|(_, house)| house.votes());
+        let voters = self.hosts.iter().filter(|(_, host)| host.votes());
         voters.map(|(name, _)| name.as_str()).collect()
     }
 
     fn learners(&self) -> usize {
-        self.houses.values().filter(|house| house.member.is_some() && !house.votes()).count()
+        self.hosts.values().filter(|host| host.member.is_some() && !host.votes()).count()
     }
 
     /// The number of voter failures currently tolerated.
     fn margin(&self) -> i64 {
-        let voters: Vec<&TestMachine> =
-            self.houses.values().filter(|house| house.votes()).collect();
-        let on = voters.iter().filter(|house| house.on).count();
+        let voters: Vec<&TestMachine> = self.hosts.values().filter(|host| host.votes()).collect();
+        let on = voters.iter().filter(|host| host.on).count();
         i64::try_from(on).expect("few") - i64::try_from(voters.len() / 2 + 1).expect("few")
     }
 
     fn run(&mut self, seconds: u64) {
         let end = self.now + seconds;
         while self.now < end {
-            self.now += LOOK;
+            self.now += RECONCILE_INTERVAL;
             self.tick();
         }
     }
 
     fn tick(&mut self) {
-        let on = |house: &TestMachine| house.on && house.votes();
-        let leads = self.leader.as_ref().is_some_and(|name| self.houses.get(name).is_some_and(on));
+        let on = |host: &TestMachine| host.on && host.votes();
+        let leads = self.leader.as_ref().is_some_and(|name| self.hosts.get(name).is_some_and(on));
         if !leads {
-            let next = self.houses.iter().find(|(_, house)| on(house));
+            let next = self.hosts.iter().find(|(_, host)| on(host));
             self.lead(next.map(|(name, _)| name.clone()));
         }
         if self.margin() < 0 {
@@ -124,22 +123,22 @@ impl TestCluster {
         }
         let Some(leader) = self.leader.clone() else { return };
         let (now, moment) = (self.now, Duration::from_secs(self.now));
-        let leader = self.house(&leader).member.expect("a voter").0;
-        let members = self.houses.values().filter_map(|house| {
-            let (id, votes, _) = house.member?;
-            let (key, follows) = (house.contender.key.clone(), house.follows(now));
+        let leader = self.host(&leader).member.expect("a voter").0;
+        let members = self.hosts.values().filter_map(|host| {
+            let (id, votes, _) = host.member?;
+            let (key, follows) = (host.contender.key.clone(), host.follows(now));
             Some((id, Member { key, votes, follows }))
         });
         let members = Members { leader, all: members.collect(), unsettled: false };
         let contenders: Vec<VoterCandidate> = self
-            .houses
+            .hosts
             .values()
-            .map(|house| VoterCandidate {
-                fit: house.on && !house.contender.cordoned,
-                ..house.contender.clone()
+            .map(|host| VoterCandidate {
+                fit: host.on && !host.contender.cordoned,
+                ..host.contender.clone()
             })
             .collect();
-        if let Some(change) = self.council.look(&members, &contenders, moment) {
+        if let Some(change) = self.council.reconcile(&members, &contenders, moment) {
             self.log.push((self.now, change.clone()));
             self.make(change);
         }
@@ -153,29 +152,28 @@ impl TestCluster {
     fn make(&mut self, change: Change) {
         let now = self.now;
         match change {
-            Change::Settle => unreachable!("every change here is whole"),
-            Change::Learn { name, .. } => {
+            Change::FinishJoint => unreachable!("every change here is whole"),
+            Change::AddLearner { name, .. } => {
                 self.last_id += 1;
                 let member = Some((self.last_id, false, now));
-                let house = self.house(&name);
-                assert!(house.member.is_none() && house.on);
-                house.member = member;
+                let host = self.host(&name);
+                assert!(host.member.is_none() && host.on);
+                host.member = member;
             }
-            Change::HandOver { to } => {
-                let is = |house: &TestMachine| house.member.is_some_and(|(id, ..)| id == to);
-                let next = self.houses.iter().find(|(_, house)| is(house));
-                let (name, house) = next.expect("a member");
-                assert!(house.on && house.votes());
+            Change::TransferLeadership { to } => {
+                let is = |host: &TestMachine| host.member.is_some_and(|(id, ..)| id == to);
+                let next = self.hosts.iter().find(|(_, host)| is(host));
+                let (name, host) = next.expect("a member");
+                assert!(host.on && host.votes());
                 self.lead(Some(name.clone()));
             }
-            Change::Dismiss { member } => {
-                let is =
-                    |house: &&mut TestMachine| house.member.is_some_and(|(id, ..)| id == member);
-                let house = self.houses.values_mut().find(is).expect("a member");
-                assert!(!house.votes());
-                house.member = None;
+            Change::RemoveLearner { member } => {
+                let is = |host: &&mut TestMachine| host.member.is_some_and(|(id, ..)| id == member);
+                let host = self.hosts.values_mut().find(is).expect("a member");
+                assert!(!host.votes());
+                host.member = None;
             }
-            Change::Elect { voters, .. } => self.elect(&voters),
+            Change::SetVoters { voters, .. } => self.elect(&voters),
         }
     }
 
@@ -183,9 +181,9 @@ impl TestCluster {
     fn elect(&mut self, voters: &BTreeSet<u64>) {
         let before = self.margin();
         let mut expels = false;
-        for house in self.houses.values_mut() {
-            let Some((id, votes, since)) = house.member else { continue };
-            let voting = house.contender.voting;
+        for host in self.hosts.values_mut() {
+            let Some((id, votes, since)) = host.member else { continue };
+            let voting = host.contender.voting;
             if voters.contains(&id) {
                 let may = matches!(
                     voting,
@@ -195,12 +193,12 @@ impl TestCluster {
                             | VoterEligibility::Reserve
                     )
                 );
-                assert!(votes || may, "{} may not vote", house.contender.name);
-                assert!(votes || house.follows(self.now), "it has not caught up");
-                house.member = Some((id, true, since));
+                assert!(votes || may, "{} may not vote", host.contender.name);
+                assert!(votes || host.follows(self.now), "it has not caught up");
+                host.member = Some((id, true, since));
             } else if votes {
                 expels |= voting == Some(VoterEligibility::Expelled);
-                house.member = None;
+                host.member = None;
             }
         }
         let (count, after) = (self.voters().len(), self.margin());
@@ -213,35 +211,39 @@ impl TestCluster {
     }
 
     fn elections(&self) -> Vec<u64> {
-        let elections = self.log.iter().filter(|(_, it)| matches!(it, Change::Elect { .. }));
+        let elections = self.log.iter().filter(|(_, it)| matches!(it, Change::SetVoters { .. }));
         elections.map(|(at, _)| *at).collect()
     }
 }
 
 #[test]
 fn failing_disk_moves_leadership_then_replaces_voter() {
-    let mut town = TestCluster::new(3, 3);
-    town.house("n1").contender.failing = true;
-    town.run(60 * MINUTE);
-    assert!(matches!(town.log[..], [(1002, Change::HandOver { .. })]), "{:?}", town.log);
-    assert_eq!(town.voters(), ["n1", "n2", "n3"]);
-    town.build("n4", "");
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n2", "n3", "n4"]);
+    let mut cluster = TestCluster::new(3, 3);
+    cluster.host("n1").contender.failing = true;
+    cluster.run(60 * MINUTE);
+    assert!(
+        matches!(cluster.log[..], [(1002, Change::TransferLeadership { .. })]),
+        "{:?}",
+        cluster.log
+    );
+    assert_eq!(cluster.voters(), ["n1", "n2", "n3"]);
+    cluster.build("n4", "");
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n2", "n3", "n4"]);
     // A voter that its failing disk has stopped is replaced without waiting.
-    town.build("n5", "");
-    town.house("n3").contender.failing = true;
-    town.house("n3").on = false;
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n2", "n4", "n5"]);
+    cluster.build("n5", "");
+    cluster.host("n3").contender.failing = true;
+    cluster.host("n3").on = false;
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n2", "n4", "n5"]);
 }
 
 #[test]
 fn membership_is_unchanged_when_all_disks_fail() {
-    let mut town = TestCluster::new(4, 3);
-    town.houses.values_mut().for_each(|house| house.contender.failing = true);
-    town.run(60 * MINUTE);
-    assert_eq!(town.log, []);
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.hosts.values_mut().for_each(|host| host.contender.failing = true);
+    cluster.run(60 * MINUTE);
+    assert_eq!(cluster.log, []);
 }
 
 #[test]
@@ -249,216 +251,216 @@ fn voter_count_is_three_or_five_by_cluster_size() {
     for (machines, founders, expected) in
         [(1, 1, 1), (2, 1, 1), (2, 2, 2), (3, 1, 3), (4, 3, 3), (4, 4, 3), (5, 3, 5), (9, 3, 5)]
     {
-        let mut town = TestCluster::new(machines, founders);
-        town.run(MINUTE);
-        assert_eq!(town.voters().len(), expected, "{machines} machines, founded by {founders}");
-        assert!(town.elections().len() <= 1, "one change is enough");
-        town.log.clear();
-        town.run(60 * MINUTE);
-        assert_eq!(town.log, [], "{machines} machines come to rest");
+        let mut cluster = TestCluster::new(machines, founders);
+        cluster.run(MINUTE);
+        assert_eq!(cluster.voters().len(), expected, "{machines} machines, founded by {founders}");
+        assert!(cluster.elections().len() <= 1, "one change is enough");
+        cluster.log.clear();
+        cluster.run(60 * MINUTE);
+        assert_eq!(cluster.log, [], "{machines} machines come to rest");
     }
 }
 
 #[test]
 fn voter_count_respects_configured_maximum() {
-    let mut town = TestCluster::new(7, 5);
-    town.most = Some(3);
-    town.run(MINUTE);
-    assert_eq!(town.voters().len(), 3);
+    let mut cluster = TestCluster::new(7, 5);
+    cluster.most = Some(3);
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters().len(), 3);
 }
 
 #[test]
 fn voter_is_replaced_after_long_outage_but_not_reboot() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.house("n2").on = false;
-    town.run(9 * MINUTE);
-    town.house("n2").on = true;
-    town.run(20 * MINUTE);
-    assert_eq!(town.log, []);
-    town.house("n2").on = false;
-    town.run(10 * MINUTE + 30);
-    assert_eq!(town.voters(), ["n1", "n3", "n4"]);
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.host("n2").on = false;
+    cluster.run(9 * MINUTE);
+    cluster.host("n2").on = true;
+    cluster.run(20 * MINUTE);
+    assert_eq!(cluster.log, []);
+    cluster.host("n2").on = false;
+    cluster.run(10 * MINUTE + 30);
+    assert_eq!(cluster.voters(), ["n1", "n3", "n4"]);
     // The returning machine does not displace its replacement.
-    town.log.clear();
-    town.house("n2").on = true;
-    town.run(60 * MINUTE);
-    assert_eq!(town.log, []);
+    cluster.log.clear();
+    cluster.host("n2").on = true;
+    cluster.run(60 * MINUTE);
+    assert_eq!(cluster.log, []);
 }
 
 #[test]
 fn cordoned_voter_is_replaced_only_after_an_hour() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.house("n2").contender.cordoned = true;
-    town.house("n2").on = false;
-    town.run(59 * MINUTE);
-    assert_eq!(town.log, []);
-    town.run(2 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n3", "n4"]);
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.host("n2").contender.cordoned = true;
+    cluster.host("n2").on = false;
+    cluster.run(59 * MINUTE);
+    assert_eq!(cluster.log, []);
+    cluster.run(2 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n3", "n4"]);
 }
 
 #[test]
 fn dead_leader_is_replaced_too() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.house("n1").on = false;
-    town.run(11 * MINUTE);
-    assert_eq!(town.voters(), ["n2", "n3", "n4"]);
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.host("n1").on = false;
+    cluster.run(11 * MINUTE);
+    assert_eq!(cluster.voters(), ["n2", "n3", "n4"]);
 }
 
 #[test]
 fn without_spares_three_voters_stay_and_five_shrink_to_three() {
-    let mut town = TestCluster::new(3, 3);
-    town.house("n3").on = false;
-    town.run(90 * MINUTE);
-    assert_eq!((town.voters().len(), town.log.len()), (3, 0));
-    let mut town = TestCluster::new(5, 5);
-    town.house("n5").on = false;
-    town.run(90 * MINUTE);
-    assert_eq!((town.voters().len(), town.log.len()), (5, 0));
-    town.house("n4").on = false;
-    town.run(11 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n3"]);
+    let mut cluster = TestCluster::new(3, 3);
+    cluster.host("n3").on = false;
+    cluster.run(90 * MINUTE);
+    assert_eq!((cluster.voters().len(), cluster.log.len()), (3, 0));
+    let mut cluster = TestCluster::new(5, 5);
+    cluster.host("n5").on = false;
+    cluster.run(90 * MINUTE);
+    assert_eq!((cluster.voters().len(), cluster.log.len()), (5, 0));
+    cluster.host("n4").on = false;
+    cluster.run(11 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n3"]);
 }
 
 #[test]
 fn unavailable_machine_does_not_count_towards_five_voters() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.house("n3").on = false;
-    town.build("n5", "");
-    town.run(5 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n3"]);
-    town.house("n3").on = true;
-    town.run(MINUTE);
-    assert_eq!(town.voters().len(), 5);
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.host("n3").on = false;
+    cluster.build("n5", "");
+    cluster.run(5 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n3"]);
+    cluster.host("n3").on = true;
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters().len(), 5);
 }
 
 #[test]
 fn voters_are_spread_over_zones_at_promotion_and_later() {
-    let mut town = TestCluster::new(1, 1);
+    let mut cluster = TestCluster::new(1, 1);
     for (name, zone) in [("n2", "a"), ("n3", "a"), ("n4", "b"), ("n5", "c")] {
-        town.build(name, zone);
+        cluster.build(name, zone);
     }
-    town.house("n1").contender.zone = "a".to_owned();
-    town.most = Some(3);
-    town.lead(Some("n1".to_owned()));
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n1", "n4", "n5"]);
+    cluster.host("n1").contender.zone = "a".to_owned();
+    cluster.most = Some(3);
+    cluster.lead(Some("n1".to_owned()));
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n4", "n5"]);
     // The zone labels are added only after the voters were chosen.
-    let mut town = TestCluster::new(6, 3);
-    town.most = Some(3);
+    let mut cluster = TestCluster::new(6, 3);
+    cluster.most = Some(3);
     for (name, zone) in
         [("n1", "a"), ("n2", "a"), ("n3", "a"), ("n4", "b"), ("n5", "b"), ("n6", "c")]
     {
-        town.house(name).contender.zone = zone.to_owned();
+        cluster.host(name).contender.zone = zone.to_owned();
     }
-    town.run(9 * MINUTE);
-    assert_eq!(town.log, [], "nobody moves in a hurry");
-    town.run(60 * MINUTE);
-    let voters = town.voters();
+    cluster.run(9 * MINUTE);
+    assert_eq!(cluster.log, [], "nobody moves in a hurry");
+    cluster.run(60 * MINUTE);
+    let voters = cluster.voters();
     assert!(voters.contains(&"n1") && voters.contains(&"n6"), "{voters:?}");
     assert!(voters.contains(&"n4") != voters.contains(&"n5"), "{voters:?}");
-    assert_eq!(town.elections().len(), 2);
+    assert_eq!(cluster.elections().len(), 2);
 }
 
 #[test]
 fn ineligible_machine_is_not_promoted_and_unset_voter_is_kept() {
-    let mut town = TestCluster::new(6, 3);
-    town.set("n1", None);
+    let mut cluster = TestCluster::new(6, 3);
+    cluster.set("n1", None);
     for (name, voting) in [
         ("n4", None),
         ("n5", Some(VoterEligibility::Denied)),
         ("n6", Some(VoterEligibility::Expelled)),
     ] {
-        town.set(name, voting);
+        cluster.set(name, voting);
     }
-    town.house("n3").on = false;
-    town.run(60 * MINUTE);
-    assert_eq!((town.voters(), town.log.len()), (vec!["n1", "n2", "n3"], 0));
+    cluster.host("n3").on = false;
+    cluster.run(60 * MINUTE);
+    assert_eq!((cluster.voters(), cluster.log.len()), (vec!["n1", "n2", "n3"], 0));
 }
 
 #[test]
 fn demoted_leader_transfers_leadership_before_removal() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.set("n1", Some(VoterEligibility::Denied));
-    town.run(MINUTE);
-    let kinds: Vec<&str> = town
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.set("n1", Some(VoterEligibility::Denied));
+    cluster.run(MINUTE);
+    let kinds: Vec<&str> = cluster
         .log
         .iter()
         .map(|(_, change)| match change {
-            Change::Learn { name, .. } => name,
-            Change::HandOver { .. } => "hands over",
-            Change::Elect { .. } => "election",
-            Change::Settle | Change::Dismiss { .. } => "something else",
+            Change::AddLearner { name, .. } => name,
+            Change::TransferLeadership { .. } => "hands over",
+            Change::SetVoters { .. } => "election",
+            Change::FinishJoint | Change::RemoveLearner { .. } => "something else",
         })
         .collect();
     assert_eq!(kinds, ["n4", "hands over", "election"]);
-    assert_eq!(town.voters(), ["n2", "n3", "n4"]);
+    assert_eq!(cluster.voters(), ["n2", "n3", "n4"]);
 }
 
 #[test]
 fn demoted_voter_awaits_replacement_but_expelled_does_not() {
-    let mut town = TestCluster::new(3, 3);
-    town.set("n3", Some(VoterEligibility::Denied));
-    town.run(30 * MINUTE);
-    assert_eq!(town.log, []);
-    town.build("n4", "");
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n4"]);
-    town.set("n4", Some(VoterEligibility::Expelled));
-    town.run(2);
-    assert_eq!(town.voters(), ["n1", "n2"]);
-    town.run(60 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2"], "it stays out");
-    town.build("n5", "");
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n5"]);
+    let mut cluster = TestCluster::new(3, 3);
+    cluster.set("n3", Some(VoterEligibility::Denied));
+    cluster.run(30 * MINUTE);
+    assert_eq!(cluster.log, []);
+    cluster.build("n4", "");
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n4"]);
+    cluster.set("n4", Some(VoterEligibility::Expelled));
+    cluster.run(2);
+    assert_eq!(cluster.voters(), ["n1", "n2"]);
+    cluster.run(60 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2"], "it stays out");
+    cluster.build("n5", "");
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n5"]);
 }
 
 #[test]
 fn preferred_machine_is_promoted_and_reserve_voter_replaced() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.set("n4", Some(VoterEligibility::Preferred));
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n4"]);
-    town.house("n2").on = false;
-    town.set("n2", Some(VoterEligibility::Reserve));
-    town.run(MINUTE);
-    assert_eq!(town.voters(), ["n1", "n3", "n4"], "nobody waits for a reserve");
-    town.house("n2").on = true;
-    town.house("n3").on = false;
-    town.run(11 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n2", "n4"], "where nobody else can, it votes");
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.set("n4", Some(VoterEligibility::Preferred));
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n4"]);
+    cluster.host("n2").on = false;
+    cluster.set("n2", Some(VoterEligibility::Reserve));
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n3", "n4"], "nobody waits for a reserve");
+    cluster.host("n2").on = true;
+    cluster.host("n3").on = false;
+    cluster.run(11 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n4"], "where nobody else can, it votes");
 }
 
 #[test]
 fn rebooting_preferred_voter_is_not_displaced() {
-    let mut town = TestCluster::new(4, 3);
+    let mut cluster = TestCluster::new(4, 3);
     for name in ["n1", "n2", "n3", "n4"] {
-        town.set(name, Some(VoterEligibility::Preferred));
+        cluster.set(name, Some(VoterEligibility::Preferred));
     }
-    town.run(MINUTE);
-    town.house("n2").on = false;
-    town.run(9 * MINUTE);
-    assert_eq!(town.log, []);
-    town.run(2 * MINUTE);
-    assert_eq!(town.voters(), ["n1", "n3", "n4"]);
+    cluster.run(MINUTE);
+    cluster.host("n2").on = false;
+    cluster.run(9 * MINUTE);
+    assert_eq!(cluster.log, []);
+    cluster.run(2 * MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n3", "n4"]);
 }
 
 #[test]
 fn learner_that_never_catches_up_is_removed() {
-    let mut town = TestCluster::new(4, 3);
-    town.run(MINUTE);
-    town.house("n3").on = false;
-    town.run(10 * MINUTE + 2);
-    assert_eq!(town.learners(), 1);
-    town.house("n4").on = false;
-    town.run(3 * MINUTE);
-    assert_eq!((town.learners(), town.elections().len()), (0, 0));
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.run(MINUTE);
+    cluster.host("n3").on = false;
+    cluster.run(10 * MINUTE + 2);
+    assert_eq!(cluster.learners(), 1);
+    cluster.host("n4").on = false;
+    cluster.run(3 * MINUTE);
+    assert_eq!((cluster.learners(), cluster.elections().len()), (0, 0));
 }
 
 #[test]
@@ -466,7 +468,7 @@ fn joint_configuration_is_completed_first() {
     let mut council = VoterSelector::new(VoterTimeouts::default(), None);
     let member = Member { key: "a".to_owned(), votes: true, follows: true };
     let members = Members { leader: 1, all: [(1, member)].into(), unsettled: true };
-    assert_eq!(council.look(&members, &[], Duration::ZERO), Some(Change::Settle));
+    assert_eq!(council.reconcile(&members, &[], Duration::ZERO), Some(Change::FinishJoint));
 }
 
 /// A seeded pseudo-random number generator.
@@ -489,22 +491,22 @@ proptest! {
     fn membership_invariants_hold_and_converge_under_random_events(seed: u64, machines in 3..9_usize) {
         let mut town = TestCluster::new(machines, 3);
         let mut draw = random(seed);
-        let names: Vec<String> = town.houses.keys().cloned().collect();
+        let names: Vec<String> = town.hosts.keys().cloned().collect();
         for _ in 0..25 {
             let name = &names[usize::try_from(draw(names.len() as u64)).expect("small")];
             match draw(8) {
                 0..=3 => {
-                    let on = town.house(name).on;
-                    town.house(name).on = !on;
+                    let on = town.host(name).on;
+                    town.host(name).on = !on;
                     // No cluster survives the loss of quorum.
                     if town.margin() < 0 {
-                        town.house(name).on = true;
+                        town.host(name).on = true;
                     }
                 }
-                4 => town.house(name).contender.zone = ["a", "b", "c"][usize::try_from(draw(3)).expect("small")].to_owned(),
+                4 => town.host(name).contender.zone = ["a", "b", "c"][usize::try_from(draw(3)).expect("small")].to_owned(),
                 5 => {
-                    let cordoned = town.house(name).contender.cordoned;
-                    town.house(name).contender.cordoned = !cordoned;
+                    let cordoned = town.host(name).contender.cordoned;
+                    town.host(name).contender.cordoned = !cordoned;
                 }
                 _ => {
                     let all = [VoterEligibility::Preferred, VoterEligibility::Allowed, VoterEligibility::Reserve, VoterEligibility::Denied];
@@ -513,7 +515,7 @@ proptest! {
             }
             town.run(1 + draw(20 * MINUTE));
         }
-        for house in town.houses.values_mut() {
+        for house in town.hosts.values_mut() {
             house.on = true;
             house.contender.cordoned = false;
         }
@@ -523,10 +525,10 @@ proptest! {
         prop_assert_eq!(&town.log, &[]);
         let is = |house: &TestMachine, voting| house.contender.voting == Some(voting);
         let welcome = |house: &&TestMachine| is(house, VoterEligibility::Allowed) || is(house, VoterEligibility::Preferred);
-        let able = town.houses.values().filter(welcome).count();
+        let able = town.hosts.values().filter(welcome).count();
         let voters = town.voters().len();
         prop_assert_eq!(voters, match able { 0..=4 => 3, _ => 5 }, "{} may vote", able);
-        let unwelcome = town.houses.values().filter(|house| house.votes() && !welcome(house)).count();
+        let unwelcome = town.hosts.values().filter(|house| house.votes() && !welcome(house)).count();
         prop_assert_eq!(unwelcome, 3_usize.saturating_sub(able));
     }
 
@@ -539,7 +541,7 @@ proptest! {
             town.run(MINUTE);
             let voters = town.voters();
             let victim = voters[usize::try_from(draw(voters.len() as u64)).expect("small")].to_owned();
-            town.house(&victim).on = false;
+            town.host(&victim).on = false;
             town.run(draw(10 * MINUTE));
             town.build(&format!("n{number}"), "");
             town.run(11 * MINUTE);

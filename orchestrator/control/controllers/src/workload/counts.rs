@@ -8,7 +8,7 @@ use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::cache::{Cache, PodCounts};
 use crate::plan::Plan;
-use crate::pod::{Pod, rest_of};
+use crate::pod::{Pod, remaining_delay};
 
 /// A snapshot of pod counts. Finished pods are excluded, and terminating pods count only as terminating.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -91,6 +91,6 @@ pub(crate) fn available(
     plan: &mut Plan,
 ) -> bool {
     let Some(since) = pod.ready_since.filter(|_| pod.active()) else { return false };
-    let rest = rest_of(seconds(min_ready_seconds.unwrap_or_default()), since, now);
+    let rest = remaining_delay(seconds(min_ready_seconds.unwrap_or_default()), since, now);
     rest.inspect(|rest| plan.wake(*rest)).is_none()
 }

@@ -11,7 +11,7 @@ use super::ownership::reference_to;
 use crate::cache::Cache;
 use crate::object::Object;
 use crate::plan::{Plan, Verb};
-use crate::pod::{Pod, rest_of};
+use crate::pod::{Pod, remaining_delay};
 
 /// Maximum pod creations or deletions per plan, so that one workload cannot monopolize the store. The rest follow once these are observed.
 pub(crate) const BURST: usize = 500;
@@ -73,18 +73,18 @@ impl Workload<'_> {
         let spec = template.get("spec");
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
         let notice = self.notice("SuccessfulCreate", format!("Created pod: {name}"));
-        plan.push_told(Step::Create { resource: resources::PODS, object: pod }, notice);
+        plan.push_with_event(Step::Create { resource: resources::PODS, object: pod }, notice);
     }
 
     /// Deletes a pod.
     pub(crate) fn delete(self, pod: &Pod, plan: &mut Plan) {
         let notice = self.notice("SuccessfulDelete", format!("Deleted pod: {}", pod.key.name));
-        plan.push_told(pod.delete(), notice);
+        plan.push_with_event(pod.delete(), notice);
     }
 
     /// Deletes a pod that finished unexpectedly, so that it can be replaced.
-    pub(crate) fn clear_away(self, pod: &Pod, now: Now, plan: &mut Plan) {
-        match rest_of(RETRY, pod.metadata.created, now) {
+    pub(crate) fn delete_finished(self, pod: &Pod, now: Now, plan: &mut Plan) {
+        match remaining_delay(RETRY, pod.metadata.created, now) {
             _ if pod.terminating() => {}
             Some(rest) => plan.wake(rest),
             None => self.delete(pod, plan),

@@ -23,11 +23,11 @@ pub(crate) fn write<S: Serialize + PartialEq>(
         return None;
     }
     let value = |status: &S| podium_types::to_value(status).ok();
-    Some(write_noted(object, &value(before)?, value(after)?, None))
+    Some(write_with_annotations(object, &value(before)?, value(after)?, None))
 }
 
 /// Writes the status together with annotations, which hold controller state that has no status field.
-pub(crate) fn write_noted(
+pub(crate) fn write_with_annotations(
     object: &Object,
     before: &Value,
     after: Value,

@@ -22,7 +22,7 @@ fn key_of(name: &str) -> ObjectKey {
 }
 
 /// The ready and not-ready address counts, and the first port.
-fn told(cluster: &Cluster, name: &str) -> Option<(usize, usize, Option<i32>)> {
+fn endpoint_counts(cluster: &Cluster, name: &str) -> Option<(usize, usize, Option<i32>)> {
     let endpoints: Endpoints =
         podium_types::from_value(&cluster.api.get(&key_of(name))?).expect("its shape");
     let subset = endpoints.subsets.unwrap_or_default().into_iter().next().unwrap_or_default();
@@ -40,25 +40,29 @@ fn endpoints_of_a_service_follow_its_pods() {
     let mut cluster = cluster(1);
     cluster.put(objects::service("web", "web"));
     cluster.settle();
-    assert_eq!(told(&cluster, "web"), Some((0, 0, None)), "one without pods has an empty one");
+    assert_eq!(
+        endpoint_counts(&cluster, "web"),
+        Some((0, 0, None)),
+        "one without pods has an empty one"
+    );
     cluster.put(objects::pod("a", "web", 10));
     cluster.put(objects::pod("b", "web", 10));
     cluster.settle();
-    assert_eq!(told(&cluster, "web"), Some((2, 0, Some(8080))));
+    assert_eq!(endpoint_counts(&cluster, "web"), Some((2, 0, Some(8080))));
     let unready = json!({"status": objects::readiness(false, cluster.now())});
     cluster.patch(&pod_key("default", "a"), Some("status"), unready);
     cluster.settle_controllers();
-    assert_eq!(told(&cluster, "web"), Some((1, 1, Some(8080))));
+    assert_eq!(endpoint_counts(&cluster, "web"), Some((1, 1, Some(8080))));
     delete(&mut cluster, pod_key("default", "b"));
     cluster.settle_controllers();
-    assert_eq!(told(&cluster, "web"), Some((0, 1, Some(8080))), "one that ends is none");
+    assert_eq!(endpoint_counts(&cluster, "web"), Some((0, 1, Some(8080))), "one that ends is none");
     cluster.settle();
     delete(&mut cluster, key_of("web"));
     cluster.settle();
-    assert!(told(&cluster, "web").is_some(), "it comes back");
+    assert!(endpoint_counts(&cluster, "web").is_some(), "it comes back");
     delete(&mut cluster, service_key("default", "web"));
     cluster.settle();
-    assert_eq!(told(&cluster, "web"), None);
+    assert_eq!(endpoint_counts(&cluster, "web"), None);
     assert_at_rest(&cluster);
 }
 
@@ -116,10 +120,14 @@ fn user_written_endpoints_are_mirrored_to_slices() {
     cluster.settle();
     delete(&mut cluster, service_key("default", "db"));
     cluster.settle();
-    assert_eq!((told(&cluster, "db"), mirrored(&cluster)), (None, Vec::new()), "all go together");
+    assert_eq!(
+        (endpoint_counts(&cluster, "db"), mirrored(&cluster)),
+        (None, Vec::new()),
+        "all go together"
+    );
     cluster.put(endpoints(json!([{"ip": "192.0.2.8"}])));
     cluster.settle();
-    assert!(told(&cluster, "db").is_some(), "one that never had a service stays");
+    assert!(endpoint_counts(&cluster, "db").is_some(), "one that never had a service stays");
     assert_at_rest(&cluster);
 }
 
@@ -145,7 +153,11 @@ fn third_party_slices_are_left_alone() {
         let slice = cluster.api.get(&key).expect("it stays");
         assert_eq!(object::generation(&slice), 1, "nobody has changed {name}");
     }
-    assert_eq!(told(&cluster, "web"), Some((0, 0, None)), "an Endpoints tells of pods alone");
+    assert_eq!(
+        endpoint_counts(&cluster, "web"),
+        Some((0, 0, None)),
+        "an Endpoints tells of pods alone"
+    );
     assert_at_rest(&cluster);
 }
 
@@ -182,11 +194,11 @@ fn service_cidr_is_removed_once_unused() {
         assert_eq!(condition["type"], "Ready");
         Some((condition["status"].as_str()?.to_owned(), condition["reason"].as_str()?.to_owned()))
     };
-    let told = |status: &str, reason: &str| Some((status.to_owned(), reason.to_owned()));
-    assert_eq!(ready(&cluster, "more"), told("True", "Ready"));
+    let endpoint_counts = |status: &str, reason: &str| Some((status.to_owned(), reason.to_owned()));
+    assert_eq!(ready(&cluster, "more"), endpoint_counts("True", "Ready"));
     delete(&mut cluster, key("more"));
     cluster.settle();
-    assert_eq!(ready(&cluster, "more"), told("False", "Terminating"));
+    assert_eq!(ready(&cluster, "more"), endpoint_counts("False", "Terminating"));
     assert_at_rest(&cluster);
 
     // A second range that covers the address unblocks the deletion.
@@ -195,7 +207,7 @@ fn service_cidr_is_removed_once_unused() {
     assert_eq!(ready(&cluster, "more"), None);
     delete(&mut cluster, key("wide"));
     cluster.settle();
-    assert_eq!(ready(&cluster, "wide"), told("False", "Terminating"));
+    assert_eq!(ready(&cluster, "wide"), endpoint_counts("False", "Terminating"));
     delete(&mut cluster, service_key("default", "web"));
     cluster.settle();
     assert_eq!(ready(&cluster, "wide"), None);

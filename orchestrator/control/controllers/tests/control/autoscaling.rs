@@ -52,7 +52,7 @@ fn hpa_scales_up_at_once_and_down_after_stabilization() {
     assert_eq!(under(&mut cluster, 200, 60), 4);
     assert_eq!(under(&mut cluster, 100, 285), 4);
     assert_eq!(under(&mut cluster, 100, 25), 2);
-    assert_eq!(cluster.told("SuccessfulRescale").len(), 2);
+    assert_eq!(cluster.event_messages("SuccessfulRescale").len(), 2);
     assert_at_rest(&cluster);
 }
 
@@ -136,26 +136,26 @@ fn each_ten() -> Value {
 }
 
 /// The replica count after a round with these per-object metric values.
-fn told(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
+fn replicas_for(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
     let reading =
         |(of, value): &(&str, i64)| MetricSample { of: (*of).into(), value_milli: value * 1000 };
     let readings: Vec<MetricSample> = values.iter().map(reading).collect();
-    cluster.tell_metrics(move |_, _| Ok(readings.clone()));
+    cluster.set_metrics(move |_, _| Ok(readings.clone()));
     under(cluster, 100, 10)
 }
 
 #[test]
 fn external_metric_is_averaged_over_replicas() {
     let (mut cluster, key) = balanced(by("External", &each_ten()));
-    let question = &cluster.inquiries[0].questions[0];
+    let question = &cluster.inquiries[0].queries[0];
     assert_eq!((&*question.metric, &*question.series), ("jobs", "queue=a"));
-    assert_eq!(told(&mut cluster, &[("", 21)]), 2, "within the tolerance");
+    assert_eq!(replicas_for(&mut cluster, &[("", 21)]), 2, "within the tolerance");
     let current = &cluster.status(&key)["currentMetrics"][0]["external"]["current"];
     assert_eq!(*current, json!({"averageValue": "10500m"}));
-    assert_eq!(told(&mut cluster, &[("", 30), ("", 11)]), 5, "series are added");
-    assert_eq!(told(&mut cluster, &[]), 5, "nothing is not zero");
+    assert_eq!(replicas_for(&mut cluster, &[("", 30), ("", 11)]), 5, "series are added");
+    assert_eq!(replicas_for(&mut cluster, &[]), 5, "nothing is not zero");
     assert_eq!(reasons(&cluster, &key)[0], "FailedGetExternalMetric");
-    assert_eq!(told(&mut cluster, &[("", -5)]), 1);
+    assert_eq!(replicas_for(&mut cluster, &[("", -5)]), 1);
     assert_eq!(reasons(&cluster, &key), ["ValidMetricFound", "TooFewReplicas"]);
     assert_at_rest(&cluster);
 }
@@ -164,12 +164,15 @@ fn external_metric_is_averaged_over_replicas() {
 fn object_metric_scales_replicas_proportionally() {
     let (mut cluster, key) = balanced(by("Object", &json!({"type": "Value", "value": "10"})));
     let service = ObjectRef { group: String::new(), kind: "Service".into(), name: "s".into() };
-    assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Object(service));
-    assert_eq!([10, 20, 10, 5].map(|value| told(&mut cluster, &[("s", value)])), [2, 4, 4, 2]);
+    assert_eq!(cluster.inquiries[0].queries[0].about, MetricSubject::Object(service));
+    assert_eq!(
+        [10, 20, 10, 5].map(|value| replicas_for(&mut cluster, &[("s", value)])),
+        [2, 4, 4, 2]
+    );
     let status = cluster.status(&key)["currentMetrics"][0]["object"].take();
     assert_eq!(status["current"], json!({"value": "5"}));
     assert_eq!(status["describedObject"]["name"], "s");
-    cluster.tell_metrics(|_, _| Err("it is down".to_owned()));
+    cluster.set_metrics(|_, _| Err("it is down".to_owned()));
     assert_eq!(under(&mut cluster, 100, 30), 2);
     let condition = cluster.status(&key)["conditions"][1].take();
     assert_eq!(condition["reason"], "FailedGetObjectMetric");
@@ -179,12 +182,16 @@ fn object_metric_scales_replicas_proportionally() {
 #[test]
 fn pod_without_metric_dampens_scaling() {
     let (mut cluster, key) = balanced(by("Pods", &each_ten()));
-    assert_eq!(cluster.inquiries[0].questions[0].about, MetricSubject::Pods("app=web".to_owned()));
+    assert_eq!(cluster.inquiries[0].queries[0].about, MetricSubject::Pods("app=web".to_owned()));
     let pods = cluster.api.typed::<Pod>();
     let [one, two] = [0, 1].map(|place| pods[place].0.name.as_str());
-    assert_eq!(told(&mut cluster, &[(one, 20), ("stranger", 500)]), 2, "the other may be idle");
-    assert_eq!(told(&mut cluster, &[(one, 1)]), 2, "or busy");
-    assert_eq!(told(&mut cluster, &[(one, 20), (two, 10)]), 3);
+    assert_eq!(
+        replicas_for(&mut cluster, &[(one, 20), ("stranger", 500)]),
+        2,
+        "the other may be idle"
+    );
+    assert_eq!(replicas_for(&mut cluster, &[(one, 1)]), 2, "or busy");
+    assert_eq!(replicas_for(&mut cluster, &[(one, 20), (two, 10)]), 3);
     let current = &cluster.status(&key)["currentMetrics"][0]["pods"]["current"];
     assert_eq!(*current, json!({"averageValue": "15"}));
 }
@@ -203,7 +210,7 @@ fn hung_metrics_server_delays_only_its_own_hpas() {
     };
     assert_eq!([replicas(&cluster, "web"), replicas(&cluster, "queue")], [10, 1]);
     assert_eq!(cluster.inquiries.len(), 1, "it is not asked again meanwhile");
-    told(&mut cluster, &[("", 30)]);
+    replicas_for(&mut cluster, &[("", 30)]);
     assert_eq!(replicas(&cluster, "queue"), 3);
 }
 
@@ -236,5 +243,5 @@ fn hpa_scales_custom_resource_through_scale_subresource() {
     under(&mut cluster, 150, 30);
     let flock = cluster.api.get(&ObjectKey::new(resource, "default", "f")).expect("a Flock");
     assert_eq!(flock["spec"]["replicas"], 3, "{}", cluster.status(&key));
-    assert_eq!(cluster.told("SuccessfulRescale").len(), 1);
+    assert_eq!(cluster.event_messages("SuccessfulRescale").len(), 1);
 }

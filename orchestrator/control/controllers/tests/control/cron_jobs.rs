@@ -56,7 +56,7 @@ fn resumed_cron_job_runs_last_missed_time_within_deadline() {
         assert!(after(&mut cluster, 5).is_empty());
         cluster.respec(&cron, json!({"suspend": false}));
         assert_eq!(after(&mut cluster, 1), runs);
-        assert_eq!(cluster.told("MissSchedule").len(), missed);
+        assert_eq!(cluster.event_messages("MissSchedule").len(), missed);
     }
 }
 

@@ -98,6 +98,6 @@ fn startup_taint_is_removed_when_daemons_are_ready_or_on_timeout() {
         cluster.settle_for(Duration::from_secs(wait));
         assert_eq!(cluster.pod(node)["spec"]["nodeName"], node);
     }
-    assert_eq!(cluster.told("DaemonsLate").len(), 1);
+    assert_eq!(cluster.event_messages("DaemonsLate").len(), 1);
     assert_at_rest(&cluster);
 }

@@ -35,7 +35,7 @@ fn tenant_borrows_idle_capacity_and_returns_it() {
         ask(&mut cluster, name, Some(weight));
         assert_eq!(running(&cluster), shares);
     }
-    assert_eq!(cluster.told("Preempted").len(), 12, "none in vain");
+    assert_eq!(cluster.event_messages("Preempted").len(), 12, "none in vain");
     assert_at_rest(&cluster);
 }
 
@@ -93,7 +93,7 @@ fn moved_after(cluster: &mut Cluster, seconds: u64) -> usize {
 fn pods_rebalance_one_at_a_time_to_stable_new_node() {
     let mut cluster = lopsided(|_| {});
     assert_eq!([290, 15, 15, 1000].map(|seconds| moved_after(&mut cluster, seconds)), [0, 1, 2, 2]);
-    assert_eq!(cluster.told("Rebalanced").len(), 2);
+    assert_eq!(cluster.event_messages("Rebalanced").len(), 2);
     assert_at_rest(&cluster);
 }
 
@@ -111,6 +111,9 @@ fn rebalancer_respects_pdbs_local_storage_selectors_and_opt_out() {
         with("nodeSelector", json!({"kubernetes.io/hostname": "n1"})),
         lopsided(|web| web["metadata"]["annotations"][REBALANCE] = json!("false")),
     ] {
-        assert_eq!((moved_after(&mut cluster, 400), cluster.told("Rebalanced").len()), (0, 0));
+        assert_eq!(
+            (moved_after(&mut cluster, 400), cluster.event_messages("Rebalanced").len()),
+            (0, 0)
+        );
     }
 }

@@ -26,7 +26,7 @@ fn anti_affine_pods_get_separate_nodes_or_report_failure() {
     web(&mut cluster, 5, json!({"podAntiAffinity": {REQUIRED: [term("web", HOST)]}}));
     assert_eq!(cluster.hosts(), ["", "", "n1", "n2", "n3"]);
     let why = "0/3 nodes are available: 3 node(s) didn't match pod anti-affinity rules.";
-    assert_eq!(cluster.told("FailedScheduling"), [why; 2]);
+    assert_eq!(cluster.event_messages("FailedScheduling"), [why; 2]);
 }
 
 #[test]

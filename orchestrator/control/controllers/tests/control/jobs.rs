@@ -184,7 +184,7 @@ fn job_pinned_to_evicting_node_backs_off() {
         let job = cluster.make_with(job, spec);
         let seen = [5, 10, 10, 10].map(|seconds| {
             cluster.settle_for(Duration::from_secs(seconds));
-            cluster.told("SuccessfulCreate").len()
+            cluster.event_messages("SuccessfulCreate").len()
         });
         assert_eq!((seen, verdict(&cluster, &job)), (tries, end.to_owned()));
     }

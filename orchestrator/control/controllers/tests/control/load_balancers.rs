@@ -71,7 +71,7 @@ fn address_is_exclusive_stable_and_reused_after_release() {
     let [a, b, c] = ["a", "b", "c"].map(|name| plain(&mut cluster, name));
     let all = |cluster: &Cluster| [&a, &b, &c].map(|it| has(cluster, it));
     assert_eq!(all(&cluster), ["192.0.2.200", "192.0.2.202", "PoolExhausted"]);
-    assert_eq!(cluster.told("PoolExhausted").len(), 1);
+    assert_eq!(cluster.event_messages("PoolExhausted").len(), 1);
     let lan = ObjectKey::new(resources::ADDRESS_POOLS, "", "lan");
     assert_eq!(cluster.status(&lan), json!({"size": 3, "used": 2}));
     cluster.respec(&a, json!({"type": "ClusterIP"}));
@@ -155,7 +155,7 @@ fn announcement_fails_over_on_node_loss_or_drain_without_failback() {
     offer(&mut cluster, &first, None);
     assert_eq!(who(&cluster), second, "a cordoned node is better than none");
     offer(&mut cluster, second, None);
-    assert_eq!(cluster.told("NotAnnounced"), ["192.0.2.200 is announced by no node"]);
+    assert_eq!(cluster.event_messages("NotAnnounced"), ["192.0.2.200 is announced by no node"]);
 }
 
 #[test]

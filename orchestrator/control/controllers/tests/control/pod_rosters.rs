@@ -9,7 +9,7 @@ use crate::support::objects::{self, pod_key};
 use crate::{assert_at_rest, cluster};
 
 /// The roster identities of the only node, excluding the gateway.
-fn told(cluster: &Cluster) -> Option<Vec<Value>> {
+fn identities(cluster: &Cluster) -> Option<Vec<Value>> {
     let roster = cluster.api.get(&ObjectKey::new(resources::POD_ROSTERS, "", "n1"))?;
     let all = roster["identities"].as_array().cloned().unwrap_or_default();
     Some(all.into_iter().filter(|it| it["namespace"] == "default").collect())
@@ -32,7 +32,7 @@ fn rosters_exist_with_policies_and_list_only_node_addresses() {
     cluster.put(pod);
     cluster.settle();
     has_address(&mut cluster, "10.244.0.7");
-    assert_eq!(told(&cluster), None);
+    assert_eq!(identities(&cluster), None);
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"namespace": "default", "name": "web"},
@@ -43,16 +43,16 @@ fn rosters_exist_with_policies_and_list_only_node_addresses() {
     let pods =
         json!([{"uid": cluster.api.uid(&pod_key("default", "a")), "addresses": ["10.244.0.7"]}]);
     let web = json!({"namespace": "default", "labels": {"app": "web"}, "otherLabels": ["customer"], "pods": pods});
-    assert_eq!(told(&cluster), Some(vec![web]));
+    assert_eq!(identities(&cluster), Some(vec![web]));
     has_address(&mut cluster, "10.244.1.7");
-    assert_eq!(told(&cluster), Some(Vec::new()), "that is another node's");
+    assert_eq!(identities(&cluster), Some(Vec::new()), "that is another node's");
     has_address(&mut cluster, "10.244.0.8");
-    assert_eq!(told(&cluster).map(|all| all.len()), Some(1));
+    assert_eq!(identities(&cluster).map(|all| all.len()), Some(1));
     cluster.exit("a", 0);
     cluster.settle_controllers();
-    assert_eq!(told(&cluster), Some(Vec::new()), "its address is free");
+    assert_eq!(identities(&cluster), Some(Vec::new()), "its address is free");
     cluster.delete(&objects::key_of(&policy), Propagation::Background);
     cluster.settle();
-    assert_eq!(told(&cluster), None);
+    assert_eq!(identities(&cluster), None);
     assert_at_rest(&cluster);
 }

@@ -40,8 +40,8 @@ fn lowest_priority_pod_is_preempted_with_events_on_both() {
     assert_eq!(cluster.active(), ["b", "c", "d", "urgent"]);
     assert_eq!(cluster.pod("urgent")["status"]["nominatedNodeName"], "n1");
     assert_eq!(cluster.status(&victim)["conditions"][2]["reason"], "PreemptionByScheduler");
-    assert_eq!(cluster.told("Preempting"), ["Evicted pod a of priority 1 from node n1"]);
-    assert_eq!(cluster.told("Preempted").len(), 1);
+    assert_eq!(cluster.event_messages("Preempting"), ["Evicted pod a of priority 1 from node n1"]);
+    assert_eq!(cluster.event_messages("Preempted").len(), 1);
     cluster.exit("a", 143);
     cluster.settle();
     assert_eq!(cluster.pod("urgent")["spec"]["nodeName"], "n1");
@@ -56,7 +56,7 @@ fn preempted_capacity_is_reserved_for_preemptor() {
     cluster.exit("a", 143);
     cluster.scramble(|_| {});
     assert_eq!(cluster.hosts(), ["", "", "n1", "n2", "n2"]);
-    assert_eq!(cluster.told("Preempted").len(), 2);
+    assert_eq!(cluster.event_messages("Preempted").len(), 2);
     assert_at_rest(&cluster);
 }
 

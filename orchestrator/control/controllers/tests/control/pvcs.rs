@@ -49,7 +49,7 @@ fn pvc_binds_smallest_matching_pv() {
     );
     assert!(
         cluster
-            .told("FailedBinding")
+            .event_messages("FailedBinding")
             .contains(&json!("Cannot bind to requested volume \"small\": it is too small"))
     );
     assert_at_rest(&cluster);

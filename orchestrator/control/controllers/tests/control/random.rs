@@ -26,7 +26,7 @@ enum Operation {
     Relabel(usize),
 }
 
-fn deed() -> impl Strategy<Value = Operation> {
+fn action() -> impl Strategy<Value = Operation> {
     prop_oneof![
         30 => (0..4096_usize).prop_map(Operation::Turn),
         2 => (0..3_u8, 0..6_i32, 1..900_u32).prop_map(|(name, replicas, cpu)| Operation::Deploy { name, replicas, cpu }),
@@ -64,9 +64,9 @@ fn machine(number: u8) -> serde_json::Value {
     objects::node(&format!("n{number}"), 1000, 5)
 }
 
-fn act(cluster: &mut Cluster, deed: Operation) {
+fn act(cluster: &mut Cluster, action: Operation) {
     let web = |name: u8| deployment_key("default", &format!("web{name}"));
-    match deed {
+    match action {
         Operation::Turn(choice) => cluster.turn(choice),
         Operation::Deploy { name, replicas, cpu } => {
             let mut object = objects::deployment(&format!("web{name}"), replicas, "image:1");
@@ -121,7 +121,7 @@ proptest! {
     /// Under any sequence of actions, no pod is bound twice, no node is overcommitted and no object is taken from its owner. Afterwards the
     /// cluster converges, and a full resync finds nothing to do.
     #[test]
-    fn cluster_keeps_invariants_and_converges(deeds in prop::collection::vec(deed(), 1..250)) {
+    fn cluster_keeps_invariants_and_converges(deeds in prop::collection::vec(action(), 1..250)) {
         let mut cluster = cluster(0);
         cluster.put(machine(1));
         cluster.put(machine(2));

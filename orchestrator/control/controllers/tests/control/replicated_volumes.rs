@@ -41,7 +41,9 @@ fn with_database(zones: &[&str]) -> ReplicatedCluster {
     let template = json!({"metadata": {"name": "data"}, "spec": claim_spec("two", "1Gi")});
     let spec = json!({"volumeClaimTemplates": [template]});
     world.cluster.make_with(objects::workload("StatefulSet", "db"), spec);
-    world.until(20, |it| it.mounted() == ["n2"] && it.copies(DATA).len() == 2 && it.is_whole(DATA));
+    world.until(20, |it| {
+        it.mounted() == ["n2"] && it.copies(DATA).len() == 2 && it.is_healthy(DATA)
+    });
     world
 }
 
@@ -69,11 +71,11 @@ impl ReplicatedCluster {
     fn three_used_claims(&mut self) -> [&'static str; 3] {
         let names = ["a", "b", "c"];
         names.iter().for_each(|name| self.cluster.put(claim(name, "now", "1Gi")));
-        self.until(20, |it| names.iter().all(|name| it.is_whole(name)));
+        self.until(20, |it| names.iter().all(|name| it.is_healthy(name)));
         let more = json!({"resources": {"requests": {"storage": "2Gi"}}});
         names.iter().for_each(|name| self.cluster.respec(&claim_key(name), more.clone()));
         let has_grown =
-            |it: &Self, name| it.is_whole(name) && it.volume(name).status.bytes == 2 * GIB;
+            |it: &Self, name| it.is_healthy(name) && it.volume(name).status.bytes == 2 * GIB;
         self.until(20, |it| names.into_iter().all(|name| has_grown(it, name)));
         names
     }
@@ -92,7 +94,7 @@ impl ReplicatedCluster {
         nodes
     }
 
-    fn is_whole(&self, claim: &str) -> bool {
+    fn is_healthy(&self, claim: &str) -> bool {
         let volume = self.volume(claim);
         [volume.in_sync().count(), volume.spec.members().count()]
             == [volume.spec.replicas as usize; 2]
@@ -105,8 +107,8 @@ impl ReplicatedCluster {
         each.map(|it| format!("{} {}", it["type"], it["message"])).collect()
     }
 
-    fn has_told(&self, reason: &str, words: &str) -> bool {
-        self.cluster.told(reason).iter().any(|it| it.to_string().contains(words))
+    fn has_event(&self, reason: &str, words: &str) -> bool {
+        self.cluster.event_messages(reason).iter().any(|it| it.to_string().contains(words))
     }
 }
 
@@ -135,10 +137,10 @@ fn unsatisfiable_storage_class_reports_reason() {
     ] {
         world.class(class, &parameters);
         world.cluster.put(claim(class, class, "1Gi"));
-        world.until(5, |it| it.has_told("ProvisioningFailed", why));
+        world.until(5, |it| it.has_event("ProvisioningFailed", why));
     }
     world.add("n4", "");
-    world.until(10, |it| it.is_whole("three"));
+    world.until(10, |it| it.is_healthy("three"));
     assert_eq!(world.copies("three"), ["n2", "n3", "n4"]);
 }
 
@@ -148,7 +150,7 @@ fn machine_that_rejects_replica_is_skipped() {
     world.broken.insert("n3".to_owned());
     world.cluster.put(claim("data", "two", "1Gi"));
     world.cluster.put(user("app", "data"));
-    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_healthy("data"));
     assert_eq!(world.copies("data"), ["n2", "n4"]);
 }
 
@@ -164,7 +166,7 @@ fn volume_fails_over_6_to_10_seconds_after_node_loss() {
     assert!(world.conditions(DATA).contains("VolumeDegraded"), "{}", world.conditions(DATA));
     // The machine returns in time and only resyncs.
     world.switch("n2", true);
-    world.until(15, |it| it.is_whole(DATA) && it.conditions(DATA).is_empty());
+    world.until(15, |it| it.is_healthy(DATA) && it.conditions(DATA).is_empty());
     assert_eq!(
         (world.copies(DATA), world.volume(DATA).spec.last_copy),
         (vec!["n2".to_owned(), "n3".to_owned()], 2)
@@ -183,7 +185,7 @@ fn pod_with_unreplicated_volume_does_not_fail_over() {
     for object in [plain, claim("other", "", "1Gi"), claim("data", "two", "1Gi"), pod] {
         world.cluster.put(object);
     }
-    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_healthy("data"));
     world.switch("n2", false);
     world.run(20);
     assert_eq!(world.cluster.names(&PODS), ["app"]);
@@ -199,7 +201,7 @@ fn unavailable_replica_is_rebuilt_before_removal() {
     world.run(20);
     assert_eq!(world.copies(DATA), ["n2", "n3", "n4"]);
     world.is_slow = false;
-    world.until(5, |it| it.copies(DATA) == ["n2", "n4"] && it.is_whole(DATA));
+    world.until(5, |it| it.copies(DATA) == ["n2", "n4"] && it.is_healthy(DATA));
     world.switch("n3", true);
     world.until(10, |it| it.volume(DATA).spec.copies.len() == 2 && it.files() == 2);
     assert_at_rest(&world.cluster);
@@ -220,7 +222,7 @@ fn stale_replica_is_not_opened_until_loss_is_accepted() {
     let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
     world.cluster.respec(&key, json!({"acceptedLoss": {"copy": 2, "epoch": volume.status.epoch}}));
     world.until(20, |it| {
-        it.mounted() == ["n3"] && it.copies(DATA) == ["n3", "n4"] && it.is_whole(DATA)
+        it.mounted() == ["n3"] && it.copies(DATA) == ["n3", "n4"] && it.is_healthy(DATA)
     });
 }
 
@@ -242,8 +244,8 @@ fn replica_follows_pod_and_leaves_drained_machine() {
     }
     world.cluster.delete_pod("db-0");
     world.until(20, |it| it.mounted() == ["n4"]);
-    assert!(world.has_told("CopyAdded", "n4: a pod has to run there"));
-    world.until(60, |it| it.copies(DATA) == ["n4", "n5"] && it.is_whole(DATA) && it.files() == 2);
+    assert!(world.has_event("CopyAdded", "n4: a pod has to run there"));
+    world.until(60, |it| it.copies(DATA) == ["n4", "n5"] && it.is_healthy(DATA) && it.files() == 2);
     assert_at_rest(&world.cluster);
 }
 
@@ -290,9 +292,9 @@ fn upgrade_waits_for_replica_resync() {
         upgrade::set_os(&mut world.cluster, name, &json!({"running": upgrade::slot("0.1.0")}));
     }
     world.run(10);
-    upgrade::ask(&mut world.cluster, "0.2.0");
+    upgrade::request_upgrade(&mut world.cluster, "0.2.0");
     world.run(1);
-    assert!(upgrade::obey(&mut world.cluster, "n2", false), "n2 is the first");
+    assert!(upgrade::step_machine(&mut world.cluster, "n2", false), "n2 is the first");
     world.run(20);
     let status = world.cluster.status(&upgrade::upgrade_key()).to_string();
     assert!(status.contains("data-db-0 are catching up") && world.mounted() == ["n2"], "{status}");
@@ -324,14 +326,16 @@ fn snapshot_uses_secondary_and_clones_are_replicated() {
     make(&mut world.cluster, CLASSES, class);
     world.cluster.put(claim("data", "two", "1Gi"));
     world.cluster.put(user("app", "data"));
-    world.until(20, |it| it.mounted() == ["n2"] && it.is_whole("data"));
+    world.until(20, |it| it.mounted() == ["n2"] && it.is_healthy("data"));
     let snapshot = of_data(&mut world.cluster);
-    world.until(20, |it| it.cluster.status(&snapshot)["readyToUse"] == true && it.is_whole("data"));
+    world.until(20, |it| {
+        it.cluster.status(&snapshot)["readyToUse"] == true && it.is_healthy("data")
+    });
     assert_eq!(world.cluster.api.list(&ALLOTMENTS)[0].1["spec"]["nodeName"], "n3");
     let clone = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
     for (name, source) in [("restored", from_monday()), ("cloned", clone)] {
         world.cluster.make_with(claim(name, "two", "1Gi"), source);
-        world.until(30, |it| it.is_whole(name));
+        world.until(30, |it| it.is_healthy(name));
         assert_eq!(world.volume(name).spec.copies[0].node_name, "n3");
     }
     world.cluster.delete(&snapshot, Propagation::Background);
@@ -346,7 +350,7 @@ fn min_in_sync_blocks_degraded_volume_until_lowered() {
     let mut world = machines(&["", ""]);
     world.class("strict", &json!({"minInSyncCopies": "2"}));
     world.cluster.put(claim("data", "strict", "1Gi"));
-    world.until(20, |it| it.is_whole("data"));
+    world.until(20, |it| it.is_healthy("data"));
     world.switch("n3", false);
     world.until(20, |it| it.conditions("data").contains("writes need 2"));
     world.cluster.put(user("app", "data"));

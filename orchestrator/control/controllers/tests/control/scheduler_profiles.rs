@@ -64,7 +64,7 @@ fn pods_are_ignored_until_their_scheduler_profile_exists() {
     cluster.put(set);
     cluster.settle();
     assert_eq!(cluster.hosts(), [""; 5]);
-    assert_eq!(cluster.told("FailedScheduling"), [Value::Null; 0]);
+    assert_eq!(cluster.event_messages("FailedScheduling"), [Value::Null; 0]);
     cluster.put(profile("mine", &json!({"strategy": "MostAllocated"})));
     cluster.settle();
     assert_eq!(cluster.hosts(), ["n1", "n1", "n1", "n1", "n2"]);
@@ -128,7 +128,10 @@ fn extender_failure_is_reported_and_pod_is_retried_last() {
     make(&mut cluster, "a", 100, "mine");
     make(&mut cluster, "b", 100, "mine");
     answer(&mut cluster, "a", advice(&[]));
-    assert_eq!(cluster.told("FailedScheduling"), ["0/1 nodes are available: 1 too warm."]);
+    assert_eq!(
+        cluster.event_messages("FailedScheduling"),
+        ["0/1 nodes are available: 1 too warm."]
+    );
     answer(&mut cluster, "b", Outcome::Failed("it is down".to_owned()));
     let condition = cluster.pod("b")["status"]["conditions"][0].take();
     assert_eq!([&condition["reason"], &condition["message"]], ["SchedulerError", "it is down"]);
@@ -175,7 +178,10 @@ fn preemption_precedes_extender_call_and_reserves_capacity() {
     let key = cluster.make_with(objects::pod("grand", "grand", 1500), spec);
     cluster.settle();
     answer(&mut cluster, "grand", advice(&[("n1", 0)]));
-    assert_eq!((node_of(&cluster, "grand"), cluster.told("Preempted").len()), ("n1".to_owned(), 1));
+    assert_eq!(
+        (node_of(&cluster, "grand"), cluster.event_messages("Preempted").len()),
+        ("n1".to_owned(), 1)
+    );
     cluster.delete(&key, Propagation::Background);
     cluster.settle();
     assert_eq!(cluster.hosts(), ["n1"]);
@@ -192,7 +198,7 @@ fn extender_binding_is_trusted_only_once_observed() {
     answer(&mut cluster, "a", Outcome::Bound);
     cluster.settle_for(Duration::from_secs(12));
     assert_eq!(
-        (node_of(&cluster, "a"), cluster.told("FailedScheduling").len()),
+        (node_of(&cluster, "a"), cluster.event_messages("FailedScheduling").len()),
         (String::new(), 1)
     );
 
@@ -202,7 +208,7 @@ fn extender_binding_is_trusted_only_once_observed() {
     cluster.call(Step::Bind { pods }).expect("bound");
     cluster.settle();
     answer(&mut cluster, "a", Outcome::Bound);
-    assert_eq!(cluster.told("Scheduled"), ["Successfully assigned default/a to n2"]);
+    assert_eq!(cluster.event_messages("Scheduled"), ["Successfully assigned default/a to n2"]);
 
     make(&mut cluster, "b", 100, "mine");
     answer(&mut cluster, "b", advice(&[("n2", 0)]));

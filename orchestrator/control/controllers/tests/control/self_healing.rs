@@ -44,7 +44,7 @@ fn config_change_restarts_opted_in_workloads() {
         let label = json!({"metadata": {"labels": {"only": "a-label"}}});
         cluster.patch(&ObjectKey::new(CONFIG_MAPS, "default", "settings"), None, label);
         cluster.settle();
-        assert!(cluster.told("ConfigurationChanged").is_empty());
+        assert!(cluster.event_messages("ConfigurationChanged").is_empty());
         for source in ["ConfigMap", "Secret"] {
             let before = cluster.of_active("/metadata/uid");
             configure(&mut cluster, source, "next");
@@ -69,7 +69,7 @@ fn timed_out_rollout_rolls_back_with_previous_config() {
         [&*cluster.of_active(USED)[0], "settings"].map(|it| value(&cluster, it)),
         ["good", "evil"]
     );
-    assert_eq!(cluster.told("RolledBack").len(), 1);
+    assert_eq!(cluster.event_messages("RolledBack").len(), 1);
     assert_at_rest(&cluster);
 
     cluster

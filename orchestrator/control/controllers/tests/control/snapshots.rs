@@ -3,7 +3,7 @@ use podium_types::kind::resources::{ALLOTMENTS, PERSISTENT_VOLUME_CLAIMS};
 use podium_types::{GroupResource, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
-use super::volume_drivers::{claim, obey, with_disks};
+use super::volume_drivers::{claim, run_nodes, with_disks};
 use crate::assert_at_rest;
 use crate::support::cluster::Cluster;
 
@@ -18,7 +18,7 @@ fn with_snapshots(policy: &str) -> (Cluster, ObjectKey) {
     let class = json!({"kind": "VolumeSnapshotClass", "metadata": metadata, "driver": "local.podium.dev", "deletionPolicy": policy});
     make(&mut cluster, CLASSES, class);
     let data = claim(&mut cluster, "data", "now", &json!({}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     (cluster, data)
 }
 
@@ -60,7 +60,7 @@ fn snapshot_protects_source_pvc_and_is_kept_during_restore() {
     cluster.delete(&data, Propagation::Background);
     cluster.settle();
     assert_eq!(cluster.names(&PERSISTENT_VOLUME_CLAIMS), ["data"]);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUME_CLAIMS).is_empty());
     let status = cluster.status(&monday);
     assert_eq!((&status["readyToUse"], &status["restoreSize"]), (&json!(true), &json!("1Gi")));
@@ -69,7 +69,7 @@ fn snapshot_protects_source_pvc_and_is_kept_during_restore() {
     cluster.delete(&monday, Propagation::Background);
     cluster.settle();
     assert!(cluster.api.list(&ALLOTMENTS).iter().all(|(_, it)| it["spec"]["erase"] != true));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&restored)["phase"], "Bound");
     assert!(cluster.names(&SNAPSHOTS).is_empty() && cluster.names(&CONTENTS).is_empty());
     let [(_, left)] = cluster.api.list(&ALLOTMENTS).try_into().expect("one Allotment");
@@ -81,14 +81,14 @@ fn snapshot_protects_source_pvc_and_is_kept_during_restore() {
 fn retained_content_rebinds_only_to_the_snapshot_it_names() {
     let (mut cluster, _) = with_snapshots("Retain");
     let monday = of_data(&mut cluster);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     cluster.delete(&monday, Propagation::Background);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     let [(key, content)] = cluster.api.list(&CONTENTS).try_into().expect("it is retained");
     let thief = snapshot(&mut cluster, "monday", &json!({"volumeSnapshotContentName": key.name}));
     assert_eq!(cluster.status(&thief)["readyToUse"], false);
     cluster.delete(&key, Propagation::Background);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!((cluster.names(&CONTENTS).len(), cluster.names(&ALLOTMENTS).len()), (0, 2));
 
     let again = snapshot(&mut cluster, "again", &json!({"volumeSnapshotContentName": "found"}));
@@ -104,7 +104,7 @@ fn retained_content_rebinds_only_to_the_snapshot_it_names() {
     let status = cluster.status(&again);
     assert!(status["readyToUse"] == true && status["error"].is_null(), "{status}");
     cluster.delete(&again, Propagation::Background);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.names(&ALLOTMENTS).len(), 1);
     assert_at_rest(&cluster);
 }
@@ -116,12 +116,12 @@ fn clone_retains_source_data_and_must_not_be_smaller() {
     let clone = claim(&mut cluster, "clone", "local", &spec);
     spec["resources"] = json!({"requests": {"storage": "100Mi"}});
     claim(&mut cluster, "small", "local", &spec);
-    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("requests less"));
+    assert!(cluster.event_messages("ProvisioningFailed")[0].to_string().contains("requests less"));
     cluster.delete(&data, Propagation::Background);
     cluster.settle();
     let all = cluster.api.list(&ALLOTMENTS);
     assert!(all.len() == 2 && all.iter().all(|(_, it)| it["spec"]["erase"] != true));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&clone)["phase"], "Bound");
     assert_eq!(cluster.names(&ALLOTMENTS).len(), 1);
 }

@@ -46,7 +46,7 @@ fn machines() -> Cluster {
     cluster
 }
 
-pub(super) fn ask(cluster: &mut Cluster, version: &str) {
+pub(super) fn request_upgrade(cluster: &mut Cluster, version: &str) {
     cluster.put(json!({
         "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"},
         "spec": {"version": version, "image": {"digest": digest(version)}},
@@ -54,7 +54,7 @@ pub(super) fn ask(cluster: &mut Cluster, version: &str) {
 }
 
 /// Simulates one upgrade step on a machine. Returns whether there was one.
-pub(super) fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
+pub(super) fn step_machine(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
     let machine = cluster.api.get(&machine_key(name)).expect("a machine");
     let order = &machine["spec"]["os"];
     if order.is_null() {
@@ -81,7 +81,7 @@ pub(super) fn obey(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
 fn finish(cluster: &mut Cluster, fails: &str) {
     for _ in 0..100 {
         cluster.settle();
-        let works = MACHINES.map(|name| obey(cluster, name, name == fails));
+        let works = MACHINES.map(|name| step_machine(cluster, name, name == fails));
         if works == [false; 3] {
             return;
         }
@@ -117,7 +117,7 @@ fn upgrade_drains_within_pdbs_and_uncordons() {
     }));
     cluster.settle();
     let before = pods(&cluster);
-    ask(&mut cluster, "0.2.0");
+    request_upgrade(&mut cluster, "0.2.0");
     finish(&mut cluster, "");
     assert_eq!(versions(&cluster), ["0.2.0"; 3]);
     let after = pods(&cluster);
@@ -131,7 +131,7 @@ fn upgrade_drains_within_pdbs_and_uncordons() {
 #[test]
 fn failed_upgrade_rolls_back_and_reports_reason() {
     let mut cluster = machines();
-    ask(&mut cluster, "0.2.0");
+    request_upgrade(&mut cluster, "0.2.0");
     finish(&mut cluster, "n2");
     assert_eq!(versions(&cluster), ["0.1.0"; 3]);
     let status = cluster.api.get(&upgrade_key()).expect("an upgrade")["status"].clone();
@@ -173,7 +173,7 @@ fn unmanaged_pods_stay_on_rebooting_machine() {
     let node = cluster.api.get(&node_key("n2")).expect("a node");
     assert!(node["spec"]["taints"].to_string().contains("NoExecute"), "{}", node["spec"]);
     cluster.silence("n2", false);
-    assert!(obey(&mut cluster, "n2", false));
+    assert!(step_machine(&mut cluster, "n2", false));
     cluster.settle_for(Duration::from_secs(20));
     assert_eq!(versions(&cluster), ["0.1.0", "0.2.0", "0.1.0"]);
     assert_eq!(pods(&cluster), before);

@@ -58,7 +58,7 @@ pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value
 }
 
 /// Simulates the nodes completing all Allotment tasks until none is left.
-pub(super) fn obey(cluster: &mut Cluster) {
+pub(super) fn run_nodes(cluster: &mut Cluster) {
     loop {
         cluster.settle();
         let answer = |(key, it): (ObjectKey, Value)| {
@@ -79,7 +79,7 @@ fn only_allotment(cluster: &Cluster) -> (ObjectKey, Value) {
     only
 }
 
-fn say(cluster: &mut Cluster, status: &Value) {
+fn report_status(cluster: &mut Cluster, status: &Value) {
     let (key, _) = only_allotment(cluster);
     cluster.patch(&key, Some("status"), json!({"status": status}));
     cluster.settle();
@@ -113,7 +113,7 @@ fn pod_is_placed_by_capacity_and_data_is_erased_before_pv() {
     assert!(cluster.names(&ALLOTMENTS).is_empty(), "it waits for a pod");
     pod_with(&mut cluster, "data");
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty(), "the node has not answered");
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&key)["capacity"]["storage"], "6Gi");
     assert_eq!(cluster.pod("user")["spec"]["nodeName"], "n2");
 
@@ -122,7 +122,7 @@ fn pod_is_placed_by_capacity_and_data_is_erased_before_pv() {
     cluster.settle();
     assert_eq!(only_allotment(&cluster).1["spec"]["erase"], true);
     assert_eq!(cluster.names(&PERSISTENT_VOLUMES).len(), 1);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty() && cluster.names(&ALLOTMENTS).is_empty());
     assert_at_rest(&cluster);
 }
@@ -133,14 +133,14 @@ fn pvc_is_rescheduled_when_node_lacks_space() {
     let key = claim(&mut cluster, "data", "local", &json!({}));
     pod_with(&mut cluster, "data");
     let first = only_allotment(&cluster).1["spec"]["nodeName"].clone();
-    say(&mut cluster, &json!({"phase": "Refused", "message": "no room"}));
+    report_status(&mut cluster, &json!({"phase": "Refused", "message": "no room"}));
     assert_ne!(
         cluster.api.get(&key).expect("the claim")["metadata"]["annotations"][SELECTED_NODE],
         first
     );
-    assert_eq!(cluster.told("ProvisioningFailed").len(), 1);
+    assert_eq!(cluster.event_messages("ProvisioningFailed").len(), 1);
     cluster.settle_for(std::time::Duration::from_secs(5));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&key)["phase"], "Bound");
     assert_ne!(only_allotment(&cluster).1["spec"]["nodeName"], first);
     assert_at_rest(&cluster);
@@ -150,25 +150,25 @@ fn pvc_is_rescheduled_when_node_lacks_space() {
 fn data_is_erased_only_when_unreferenced_and_requested() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "kept", &json!({}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     let (allotment, _) = only_allotment(&cluster);
     cluster.delete(&key, Propagation::Background);
     cluster.delete(
         &ObjectKey::new(PERSISTENT_VOLUMES, "", allotment.name.clone()),
         Propagation::Background,
     );
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
     assert_eq!(cluster.status(&allotment)["phase"], "Ready", "it is retained");
     cluster.delete(&allotment, Propagation::Background);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&ALLOTMENTS).is_empty());
 
     claim(&mut cluster, "used", "now", &json!({}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     cluster.delete(&only_allotment(&cluster).0, Propagation::Background);
     cluster.settle();
-    say(&mut cluster, &json!({"phase": "Erased"}));
+    report_status(&mut cluster, &json!({"phase": "Erased"}));
     assert_ne!(only_allotment(&cluster).1["spec"]["erase"], true, "its volume holds it");
     assert_at_rest(&cluster);
 }
@@ -179,7 +179,7 @@ fn pvc_deleted_before_binding_leaks_nothing() {
     let key = claim(&mut cluster, "data", "kept", &json!({}));
     only_allotment(&cluster);
     cluster.delete(&key, Propagation::Background);
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty() && cluster.names(&ALLOTMENTS).is_empty());
     assert_at_rest(&cluster);
 }
@@ -188,14 +188,14 @@ fn pvc_deleted_before_binding_leaks_nothing() {
 fn pvc_capacity_grows_after_node_expansion() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "now", &json!({}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     cluster.respec(&key, json!({"resources": {"requests": {"storage": "2Gi"}}}));
     cluster.settle();
     assert_eq!(conditions(&cluster, &key), ["Resizing"]);
-    say(&mut cluster, &json!({"message": "no room"}));
+    report_status(&mut cluster, &json!({"message": "no room"}));
     assert_eq!(conditions(&cluster, &key), ["ControllerResizeError"]);
     assert_eq!(cluster.status(&key)["capacity"]["storage"], "1Gi");
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&key)["capacity"]["storage"], "2Gi");
     assert!(conditions(&cluster, &key).is_empty());
     assert_at_rest(&cluster);
@@ -205,10 +205,10 @@ fn pvc_capacity_grows_after_node_expansion() {
 fn pvc_on_lost_machine_reports_loss_and_is_not_reprovisioned() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "now", &json!({}));
-    obey(&mut cluster);
-    say(&mut cluster, &json!({"phase": "Lost"}));
+    run_nodes(&mut cluster);
+    report_status(&mut cluster, &json!({"phase": "Lost"}));
     assert_eq!(conditions(&cluster, &key), ["VolumeLost"]);
-    say(&mut cluster, &json!({"phase": "Ready"}));
+    report_status(&mut cluster, &json!({"phase": "Ready"}));
     assert!(conditions(&cluster, &key).is_empty());
     cluster.delete(&node_key("n2"), Propagation::Background);
     cluster.delete(&ObjectKey::new(MACHINES, "", "n2"), Propagation::Background);
@@ -228,7 +228,9 @@ fn unsupported_pvc_field_is_reported() {
     let mut cluster = with_disks();
     claim(&mut cluster, "shared", "now", &json!({"accessModes": ["ReadWriteMany"]}));
     assert!(cluster.names(&ALLOTMENTS).is_empty());
-    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("spec.accessModes"));
+    assert!(
+        cluster.event_messages("ProvisioningFailed")[0].to_string().contains("spec.accessModes")
+    );
 }
 
 #[test]
@@ -247,7 +249,9 @@ fn unsupported_pvc_reserves_no_capacity() {
     cluster.put(pod);
     cluster.settle();
     assert!(selected(&cluster, &shared).is_null());
-    assert!(cluster.told("ProvisioningFailed")[0].to_string().contains("spec.accessModes"));
+    assert!(
+        cluster.event_messages("ProvisioningFailed")[0].to_string().contains("spec.accessModes")
+    );
 
     // Select a node, as a third-party scheduler would.
     cluster.patch(&shared, None, json!({"metadata": {"annotations": {SELECTED_NODE: "n2"}}}));
@@ -256,7 +260,7 @@ fn unsupported_pvc_reserves_no_capacity() {
 
     let data = claim(&mut cluster, "data", "local", &large);
     pod_with(&mut cluster, "data");
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert_eq!(cluster.status(&data)["phase"], "Bound", "n2 has room for one of the two");
 }
 
@@ -267,7 +271,7 @@ fn nfs_volume_under_a_restore_hold_is_neither_used_nor_erased() {
     let class = json!({"provisioner": "nfs.podium.dev", "parameters": parameters});
     cluster.put(storage("StorageClass", "nfs", class));
     let data = claim(&mut cluster, "data", "nfs", &json!({}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     let [volume, allotment] = [PERSISTENT_VOLUMES, ALLOTMENTS].map(|resource| {
         let (key, mut object) = cluster.api.list(&resource).remove(0);
         podium_types::restore_hold::hold(&resource, &mut object);
@@ -293,7 +297,7 @@ fn nfs_directory_is_created_and_removed_by_any_ready_node() {
     let class = json!({"provisioner": "nfs.podium.dev", "parameters": parameters, "mountOptions": ["vers=4.1"]});
     cluster.put(storage("StorageClass", "nfs", class));
     let key = claim(&mut cluster, "shared", "nfs", &json!({"accessModes": ["ReadWriteMany"]}));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     let (name, volume) = cluster.api.list(&PERSISTENT_VOLUMES).remove(0);
     assert_eq!(volume["spec"]["csi"]["volumeAttributes"]["subDir"], name.name);
     assert!(
@@ -305,7 +309,7 @@ fn nfs_directory_is_created_and_removed_by_any_ready_node() {
     cluster.settle();
     let spec = &only_allotment(&cluster).1["spec"];
     assert_eq!((&spec["nodeName"], &spec["erase"]), (&json!("n2"), &json!(true)));
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
 }
 
@@ -314,7 +318,7 @@ fn deleted_volume_is_erased_only_after_its_node_has_unmounted_it() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "local", &json!({}));
     pod_with(&mut cluster, "data");
-    obey(&mut cluster);
+    run_nodes(&mut cluster);
     let node = node_key(cluster.pod("user")["spec"]["nodeName"].as_str().expect("scheduled"));
     let name = format!("kubernetes.io/csi/local.podium.dev^{}", only_allotment(&cluster).0.name);
     cluster.patch(&node, Some("status"), json!({"status": {"volumesInUse": [name]}}));

@@ -55,7 +55,7 @@ fn volume_attaches_to_next_node_only_after_detach() {
     );
     cluster.settle();
     assert_eq!(
-        cluster.told("FailedAttachVolume"),
+        cluster.event_messages("FailedAttachVolume"),
         ["AttachVolume.Attach failed for volume \"v\" : no cable"]
     );
     assert!(cluster.listing("v").is_empty());
@@ -85,7 +85,7 @@ fn access_mode_limits_nodes_even_without_attachments() {
         }
         cluster.scramble(|cluster| assert!(cluster.listing("v").len() <= most));
         assert_eq!(
-            (cluster.listing("v").len(), cluster.told("FailedAttachVolume").len()),
+            (cluster.listing("v").len(), cluster.event_messages("FailedAttachVolume").len()),
             (most, 3 - most)
         );
         assert!(cluster.names(&VOLUME_ATTACHMENTS).is_empty());
@@ -141,7 +141,10 @@ fn pod_reserves_capacity_and_binds_where_volume_is_provisioned() {
     cluster.put(late_class("late"));
     cluster.put(claim("db", "late", "1Gi"));
     cluster.settle();
-    assert_eq!((cluster.selected("db"), cluster.told("WaitForFirstConsumer").len()), (None, 1));
+    assert_eq!(
+        (cluster.selected("db"), cluster.event_messages("WaitForFirstConsumer").len()),
+        (None, 1)
+    );
     cluster.put(user("db", "db"));
     cluster.settle();
     cluster.put(objects::pod("greedy", "greedy", 2000));

@@ -108,7 +108,7 @@ impl Api {
             Step::Bind { pods } => bound(&self.bind(user, &pods)),
             step => result_of(block_on(step_executor::make(&self.pipeline, user, step))),
         };
-        self.look();
+        self.drain_watch();
         result
     }
 
@@ -116,7 +116,7 @@ impl Api {
     pub fn report(&mut self, user: &User, steps: Vec<Step>) {
         let made = block_on(step_executor::make_all(&self.pipeline, user, steps));
         made.into_iter().for_each(|made| drop(result_of(made)));
-        self.look();
+        self.drain_watch();
     }
 
     fn bind(&self, user: &User, pods: &[Binding]) -> Vec<Result<u64, Status>> {
@@ -124,7 +124,7 @@ impl Api {
     }
 
     /// Applies pending watch events.
-    fn look(&mut self) {
+    fn drain_watch(&mut self) {
         while let Some(event) = self.watch.next().now_or_never() {
             let event = event_of(&event.expect("a reader that keeps up"));
             self.world.apply(&event);

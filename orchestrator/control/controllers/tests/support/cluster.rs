@@ -43,7 +43,7 @@ pub struct Cluster {
     driver: Driver,
     underway: Vec<InFlightRun>,
     undelivered: VecDeque<ObjectEvent>,
-    promises: InvariantChecker,
+    invariants: InvariantChecker,
     nodes: Nodes,
     /// `None` while the metrics server does not respond.
     metrics: Option<Box<Metrics>>,
@@ -71,7 +71,7 @@ impl Cluster {
             driver: Driver::new(controllers(settings), Cache::new()),
             underway: Vec::new(),
             undelivered: VecDeque::new(),
-            promises: InvariantChecker::default(),
+            invariants: InvariantChecker::default(),
             nodes: Nodes::default(),
             metrics: None,
             inquiries: Vec::new(),
@@ -83,7 +83,7 @@ impl Cluster {
         let (timings, now) = (Timings::default(), self.now());
         let health = NodeHealth::new(timings, me, now.monotonic);
         let driver = Driver::new(controllers(&settings(me)), self.api.world().clone());
-        self.driver = driver.judging(health, now);
+        self.driver = driver.with_health_monitor(health, now);
         self.underway.clear();
         self.inquiries.clear();
         self.undelivered.clear();
@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Installs a metrics server, which also answers pending queries.
-    pub fn tell_metrics(
+    pub fn set_metrics(
         &mut self,
         metrics: impl Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult + 'static,
     ) {
@@ -118,12 +118,12 @@ impl Cluster {
 
     fn inquire(&mut self, inquiry: MetricsRequest) {
         let answer = |question| Some(self.metrics.as_ref()?(self.api.world(), question));
-        let Some(answers) = inquiry.questions.iter().map(answer).collect() else {
+        let Some(answers) = inquiry.queries.iter().map(answer).collect() else {
             return self.inquiries.push(inquiry);
         };
         let namespace = &inquiry.autoscaler.namespace;
         let scale = inquiry.target.as_ref().map(|named| self.api.scale_of(namespace, named));
-        self.step(Input::Found(Box::new(MetricsResponse { inquiry, scale, answers })));
+        self.step(Input::Found(Box::new(MetricsResponse { inquiry, scale, results: answers })));
     }
 
     /// The current test time.
@@ -138,12 +138,12 @@ impl Cluster {
 
     /// The invariants violated so far.
     pub fn broken(&self) -> &[Invariant] {
-        self.promises.broken()
+        self.invariants.broken()
     }
 
     /// Enables the `maxUnavailable` check.
     pub fn check_availability(&mut self) {
-        self.promises.availability = true;
+        self.invariants.availability = true;
     }
 
     /// Makes an API call as a user. The error is the rejection message.
@@ -212,7 +212,7 @@ impl Cluster {
         while let Some(at) = self.next_wake().filter(|at| *at <= end) {
             self.pass(at.saturating_sub(self.now().monotonic));
             let beats = self.nodes.beat(self.api.world(), self.now().monotonic);
-            beats.into_iter().for_each(|beat| self.step(Input::Heard(beat)));
+            beats.into_iter().for_each(|beat| self.step(Input::Heartbeat(beat)));
             self.step(Input::Woken);
             self.settle();
         }
@@ -276,7 +276,7 @@ impl Cluster {
         for action in self.driver.step(self.now(), input) {
             match action {
                 Action::Run { run, controller, key, calls } => {
-                    self.promises.asked((controller, &key), &calls, self.api.world());
+                    self.invariants.asked((controller, &key), &calls, self.api.world());
                     let results = Vec::with_capacity(calls.len());
                     self.underway.push(InFlightRun { run, controller, key, calls, results });
                 }
@@ -313,15 +313,15 @@ impl Cluster {
             let InFlightRun { run, controller, key, calls, results } = self.underway.remove(index);
             let done = |result: &CallResult| matches!(result, CallResult::Done { .. });
             let done = calls.into_iter().zip(&results).filter(|(_, result)| done(result));
-            self.promises.done(controller, key, done.map(|(call, _)| call.step).collect());
+            self.invariants.done(controller, key, done.map(|(call, _)| call.step).collect());
             self.step(Input::Finished { run, results });
         }
     }
 
     fn make(&mut self, user: &User, step: Step) -> CallResult {
-        let before = self.promises.before(&step, self.api.world());
+        let before = self.invariants.before(&step, self.api.world());
         let result = self.api.make(user, step.clone());
-        self.promises.after(&step, &before, self.api.world());
+        self.invariants.after(&step, &before, self.api.world());
         self.undelivered.extend(self.api.take_events());
         result
     }

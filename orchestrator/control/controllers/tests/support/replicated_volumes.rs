@@ -107,8 +107,8 @@ impl ReplicatedCluster {
         for place in places {
             let mut kept = self.kept.remove(&place).expect("just seen");
             self.follow_pods(&place, &mut kept);
-            kept.keeper.hear(self.record(&place));
-            while self.look(&place, &mut kept) {}
+            kept.keeper.observe_cached(self.record(&place));
+            while self.reconcile(&place, &mut kept) {}
             self.kept.insert(place, kept);
         }
         self.keep_allotments();
@@ -116,7 +116,8 @@ impl ReplicatedCluster {
 
     fn record(&self, (node, handle): &(String, String)) -> Option<Record> {
         let key = ObjectKey::new(REPLICATED_VOLUMES, "", handle);
-        let (object, volume) = self.cluster.api.world().whole::<ReplicatedVolume>(&key)?;
+        let (object, volume) =
+            self.cluster.api.world().get_with_object::<ReplicatedVolume>(&key)?;
         let record = Record { revision: object.revision, volume: Arc::clone(volume) };
         volume.spec.copy_on(node).map(|_| record)
     }
@@ -142,38 +143,38 @@ impl ReplicatedCluster {
         let wish = if is_used { MountRequest::Mount } else { MountRequest::Unmount };
         if wish != kept.wish {
             kept.wish = wish;
-            kept.keeper.wish(Some(wish));
+            kept.keeper.request(Some(wish));
         }
     }
 
     /// Reconciles one replica. Returns whether anything was done.
-    fn look(&mut self, place: &(String, String), kept: &mut ReplicaState) -> bool {
-        self.feel_legs(&place.1, &mut kept.seen);
+    fn reconcile(&mut self, place: &(String, String), kept: &mut ReplicaState) -> bool {
+        self.update_members(&place.1, &mut kept.seen);
         let (now, world) = (self.cluster.now(), self.cluster.api.world());
         let is_away = |node: &str| {
             world.node(node).is_none_or(|it| !podium_controllers::scheduler::filter::ready(it))
         };
-        let around = ClusterView { is_cut_off: &|| false, is_away: &is_away };
+        let around = ClusterView { is_partitioned: &|| false, is_down: &is_away };
         let plan = kept.keeper.plan(&kept.seen, around, now);
-        let is_busy = plan.call.is_some() || plan.work.is_some() || plan.gate.is_some();
+        let is_busy = plan.call.is_some() || plan.work.is_some() || plan.io_hold.is_some();
         if let Some(call) = plan.call {
             self.commit(place, call);
-            kept.keeper.answered(self.record(place), now.monotonic);
+            kept.keeper.store_call_completed(self.record(place), now.monotonic);
         }
         if let Some(work) = plan.work {
             let outcome = self.work(&place.0, work, &mut kept.seen);
-            kept.keeper.worked(outcome, now.monotonic);
+            kept.keeper.disk_operation_completed(outcome, now.monotonic);
         }
-        if let Some(work) = plan.gate {
+        if let Some(work) = plan.io_hold {
             work_on_gates(work, &mut kept.seen);
-            kept.keeper.gate_worked(true, now.monotonic);
+            kept.keeper.io_hold_operation_completed(true, now.monotonic);
         }
         is_busy
     }
 
     fn commit(&mut self, (node, handle): &(String, String), call: StoreCall) {
         let StoreCall::Commit(Record { revision, volume }, status) = call else { return };
-        assert_eq!(transition::check_record(&volume, node, &status), Ok(()));
+        assert_eq!(transition::check_status(&volume, node, &status), Ok(()));
         let key = ObjectKey::new(REPLICATED_VOLUMES, "", handle);
         let Some(mut object) = self.cluster.api.get(&key) else { return };
         object["metadata"]["resourceVersion"] = json!(revision.to_string());
@@ -183,8 +184,8 @@ impl ReplicatedCluster {
     }
 
     /// Holds I/O on RAID members whose remote replica is no longer exported.
-    fn feel_legs(&self, handle: &str, seen: &mut ObservedVolume) {
-        let legs = seen.open.iter_mut().flat_map(|open| open.legs.values_mut());
+    fn update_members(&self, handle: &str, seen: &mut ObservedVolume) {
+        let legs = seen.open.iter_mut().flat_map(|open| open.raid_members.values_mut());
         for leg in legs.filter(|leg| leg.offer.is_some()) {
             let mut others = self.kept.iter().filter(|((_, of), _)| of == handle);
             leg.connected = others.any(|(_, other)| other.seen.offer == leg.offer);
@@ -220,13 +221,14 @@ impl ReplicatedCluster {
             (DiskOperation::Open { own, width }, open) => {
                 let (bytes, legs) =
                     (seen.bytes.unwrap_or_default(), [(own, leg(None, RaidMemberState::InSync))]);
-                *open = Some(OpenVolume { width, bytes, mounted: false, legs: legs.into() });
+                *open =
+                    Some(OpenVolume { width, bytes, mounted: false, raid_members: legs.into() });
             }
             (DiskOperation::Close, open) => *open = None,
             (DiskOperation::Join { leg: id, offer, .. }, Some(open)) => {
                 let joined =
                     leg(offer.map(|it| it.name), RaidMemberState::Syncing { left_bytes: 1 });
-                open.legs.insert(id, joined);
+                open.raid_members.insert(id, joined);
             }
             (DiskOperation::SetWidth(width), Some(open)) => open.width = width,
             (DiskOperation::Grow(bytes), Some(open)) => open.bytes = bytes,
@@ -256,10 +258,10 @@ fn work_on_gates(work: IoHoldOperation, seen: &mut ObservedVolume) {
     let Some(open) = &mut seen.open else { return };
     match work {
         IoHoldOperation::Heal(id, offer) => {
-            open.legs.entry(id).and_modify(|leg| leg.offer = Some(offer.name));
+            open.raid_members.entry(id).and_modify(|leg| leg.offer = Some(offer.name));
         }
-        IoHoldOperation::GiveUp(id) => drop(open.legs.remove(&id)),
-        IoHoldOperation::Abandon => open.legs.clear(),
+        IoHoldOperation::GiveUp(id) => drop(open.raid_members.remove(&id)),
+        IoHoldOperation::Abandon => open.raid_members.clear(),
         IoHoldOperation::Kill(_) => {}
     }
 }

@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     /// The messages of events with this reason.
-    pub fn told(&self, reason: &str) -> Vec<Value> {
+    pub fn event_messages(&self, reason: &str) -> Vec<Value> {
         let events = self.api.list(&resources::EVENTS).into_iter().map(|(_, event)| event);
         events
             .filter(|event| event["reason"] == reason)
@@ -92,10 +92,10 @@ impl Cluster {
     }
 
     /// Runs actions in a pseudo-random order and calls the closure after each.
-    pub fn scramble(&mut self, mut look: impl FnMut(&Self)) {
+    pub fn scramble(&mut self, mut check: impl FnMut(&Self)) {
         for turn in 0..1500_usize {
             self.turn(turn.wrapping_mul(2_654_435_761) >> 16);
-            look(self);
+            check(self);
         }
         self.settle();
     }

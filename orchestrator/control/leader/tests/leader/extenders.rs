@@ -60,7 +60,7 @@ async fn pod_with(pipeline: &Pipeline, name: &str, mut extenders: Value) {
 }
 
 /// Creates a profile and pod, then waits for the pod's node or scheduling failure.
-async fn fate(pipeline: &Pipeline, name: &str, extenders: Value) -> String {
+async fn scheduling_result(pipeline: &Pipeline, name: &str, extenders: Value) -> String {
     pod_with(pipeline, name, extenders).await;
     let key = ObjectKey::new(resources::PODS, "default", name).storage_key();
     let mut watch = pipeline.store().watch(&key, Revision::ZERO).expect("the whole history");
@@ -68,8 +68,8 @@ async fn fate(pipeline: &Pipeline, name: &str, extenders: Value) -> String {
         let record = watch.next().await.expect("an event").record.clone().expect("a pod");
         let pod: Value = serde_json::from_slice(&record.value).expect("JSON");
         let message = pod["status"]["conditions"][0]["message"].as_str();
-        if let Some(fate) = pod["spec"]["nodeName"].as_str().or(message) {
-            return fate.to_owned();
+        if let Some(scheduling_result) = pod["spec"]["nodeName"].as_str().or(message) {
+            return scheduling_result.to_owned();
         }
     }
 }
@@ -103,24 +103,30 @@ fn extenders_filter_prioritize_and_bind_while_another_hangs() {
             {"filterVerb": "not-the-first"},
             {"prioritizeVerb": "the-last", "nodeCacheCapable": true},
         ]);
-        assert_eq!(fate(&users, "both", both).await, "n3");
+        assert_eq!(scheduling_result(&users, "both", both).await, "n3");
         assert_eq!(sent("/x/not-the-first")["Pod"]["metadata"]["name"], "both");
         assert_eq!(sent("/x/the-last")["NodeNames"], json!(["n2", "n3"]));
 
         let by_names = |verb| json!([{"filterVerb": verb, "nodeCacheCapable": true}]);
         let none = "0/3 nodes are available: 1 node(s) were refused by an extender, 2 warm.";
-        assert_eq!(fate(&users, "none", by_names("none")).await, none);
-        assert!(fate(&users, "lied-to", by_names("invents")).await.contains("not in the request"));
+        assert_eq!(scheduling_result(&users, "none", by_names("none")).await, none);
         assert!(
-            fate(&users, "confused", by_names("nonsense"))
+            scheduling_result(&users, "lied-to", by_names("invents"))
+                .await
+                .contains("not in the request")
+        );
+        assert!(
+            scheduling_result(&users, "confused", by_names("nonsense"))
                 .await
                 .contains("cannot decode the response")
         );
 
-        let unbound = fate(&users, "unbound", json!([{"bindVerb": "fails"}])).await;
+        let unbound = scheduling_result(&users, "unbound", json!([{"bindVerb": "fails"}])).await;
         assert!(unbound.contains("has failed to bind: xxx") && unbound.len() < 300, "{unbound}");
         assert_eq!(sent("/x/fails")["PodName"], "unbound");
-        let bound = fate(&users, "saved", json!([{"bindVerb": "fails", "ignorable": true}])).await;
+        let bound =
+            scheduling_result(&users, "saved", json!([{"bindVerb": "fails", "ignorable": true}]))
+                .await;
         assert_eq!(sent("/x/fails")["Node"], bound);
     });
 }

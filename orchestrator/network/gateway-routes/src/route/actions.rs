@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 use podium_gateway::table::{
-    Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, names_a_hop,
+    Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, is_hop_by_hop,
 };
 use podium_types::gateway::target;
 use podium_types::object;
@@ -19,7 +19,7 @@ use crate::gateway::not_granted;
 
 /// Reads the rules of one route.
 pub(super) struct Reader<'a, 'b> {
-    pub(super) draft: &'a mut TableBuilder<'b>,
+    pub(super) builder: &'a mut TableBuilder<'b>,
     pub(super) kind: &'static str,
     pub(super) route: &'a Value,
     pub(super) unresolved: &'a mut Option<RouteProblem>,
@@ -56,22 +56,22 @@ impl Reader<'_, '_> {
                 "InvalidKind",
                 format!("backend kind {} is not supported", text(reference, "kind")),
             )),
-            Some(key) if self.draft.charter.allows(self.kind, namespace, &key) => {
-                self.draft.backend(&key, &reference["port"])
+            Some(key) if self.builder.scope.allows(self.kind, namespace, &key) => {
+                self.builder.backend(&key, &reference["port"])
             }
             Some(key) => Err(not_granted(&key)),
         };
-        let backend = found.map_err(|flaw| self.unresolved.get_or_insert(flaw)).ok()?;
+        let backend = found.map_err(|problem| self.unresolved.get_or_insert(problem)).ok()?;
         Some(Backend { is_http2: backend.is_http2 || self.kind == "GRPCRoute", ..backend })
     }
 
     /// Translates the filters of a rule or a backend. Returns `None` if one is an ExtensionRef, since no extensions exist.
     fn filters(&mut self, of: &Value, rule: &Value) -> Result<Option<Vec<Filter>>, RouteProblem> {
         let mut filters = Vec::new();
-        for said in items(of, "filters") {
-            let kind = text(said, "type");
+        for spec in items(of, "filters") {
+            let kind = text(spec, "type");
             let part = |field: &str| {
-                let part = Some(&said[field]).filter(|it| it.is_object());
+                let part = Some(&spec[field]).filter(|it| it.is_object());
                 part.ok_or_else(|| unsupported("filters", format!("{kind} requires {field}")))
             };
             filters.extend(match kind {
@@ -102,29 +102,29 @@ impl Reader<'_, '_> {
         Ok(Some(filters))
     }
 
-    fn mirror(&mut self, said: &Value) -> Option<Filter> {
-        let fraction = &said["fraction"];
-        let some = number(&fraction["numerator"]).or(number(&said["percent"])).unwrap_or(100);
+    fn mirror(&mut self, spec: &Value) -> Option<Filter> {
+        let fraction = &spec["fraction"];
+        let some = number(&fraction["numerator"]).or(number(&spec["percent"])).unwrap_or(100);
         let of = number(&fraction["denominator"]).unwrap_or(100);
-        Some(Filter::Mirror(self.backend(&said["backendRef"])?, some, of))
+        Some(Filter::Mirror(self.backend(&spec["backendRef"])?, some, of))
     }
 }
 
-fn number<T: TryFrom<u64>>(said: &Value) -> Option<T> {
-    T::try_from(said.as_u64()?).ok()
+fn number<T: TryFrom<u64>>(spec: &Value) -> Option<T> {
+    T::try_from(spec.as_u64()?).ok()
 }
 
 /// Parses a GEP-2257 duration such as `1h30m` or `500ms`. Zero means no timeout.
-fn limit(said: &str) -> Result<Duration, RouteProblem> {
-    let parsed = said.parse::<jiff::SignedDuration>().ok().and_then(|it| it.try_into().ok());
-    let parsed = if said.is_empty() { Some(Duration::ZERO) } else { parsed };
-    parsed.ok_or_else(|| unsupported("timeouts", format!("{said:?} is not a valid duration")))
+fn limit(spec: &str) -> Result<Duration, RouteProblem> {
+    let parsed = spec.parse::<jiff::SignedDuration>().ok().and_then(|it| it.try_into().ok());
+    let parsed = if spec.is_empty() { Some(Duration::ZERO) } else { parsed };
+    parsed.ok_or_else(|| unsupported("timeouts", format!("{spec:?} is not a valid duration")))
 }
 
-fn edits(said: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
+fn edits(spec: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
     let name = |name: &str| {
         let valid = name.parse::<HeaderName>().ok().map(|name| name.to_string());
-        let valid = valid.filter(|name| !names_a_hop(name) && name != "content-length");
+        let valid = valid.filter(|name| !is_hop_by_hop(name) && name != "content-length");
         valid
             .ok_or_else(|| unsupported("filters", format!("the header {name:?} cannot be changed")))
     };
@@ -133,22 +133,22 @@ fn edits(said: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
         value.parse::<HeaderValue>().map_err(|why| unsupported("filters", why))?;
         Ok::<_, RouteProblem>((name(text(it, "name"))?, value.to_owned()))
     };
-    let set = items(said, "set").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Set(n, v)));
-    let add = items(said, "add").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Add(n, v)));
-    let remove = items(said, "remove").iter().filter_map(Value::as_str);
+    let set = items(spec, "set").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Set(n, v)));
+    let add = items(spec, "add").iter().map(|it| pair(it).map(|(n, v)| HeaderEdit::Add(n, v)));
+    let remove = items(spec, "remove").iter().filter_map(Value::as_str);
     set.chain(add).chain(remove.map(|it| name(it).map(HeaderEdit::Remove))).collect()
 }
 
-fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
+fn place(spec: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
     let value = |field: &str| {
-        let path = text(&said["path"], field);
+        let path = text(&spec["path"], field);
         let is_path = path.starts_with('/') && !path.contains(['?', '#']);
         let fits = path.is_empty() || is_path && path.parse::<http::uri::PathAndQuery>().is_ok();
         fits.then(|| path.to_owned())
             .ok_or(unsupported("filters", format!("{path:?} is not a valid path")))
     };
     let is_prefix = |it: &Value| matches!(text(&it["path"], "type"), "" | "PathPrefix");
-    let path = match text(&said["path"], "type") {
+    let path = match text(&spec["path"], "type") {
         "" => None,
         "ReplaceFullPath" => Some(NewPath::Whole(value("replaceFullPath")?)),
         _ if items(rule, "matches").iter().all(is_prefix) => {
@@ -156,18 +156,18 @@ fn place(said: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
         }
         _ => return Err(unsupported("filters", "ReplacePrefixMatch requires PathPrefix matches")),
     };
-    let host = said["hostname"].as_str().map(str::to_owned);
+    let host = spec["hostname"].as_str().map(str::to_owned);
     if host.as_ref().is_some_and(|host| host.starts_with('*')) {
         return Err(unsupported("filters", "hostname must not be a wildcard"));
     }
     Ok(UrlRewrite { host, path })
 }
 
-fn redirect(said: &Value, rule: &Value) -> Result<Redirect, RouteProblem> {
+fn redirect(spec: &Value, rule: &Value) -> Result<Redirect, RouteProblem> {
     Ok(Redirect {
-        status: number(&said["statusCode"]).unwrap_or(302),
-        is_secure: said["scheme"].as_str().map(|scheme| scheme == "https"),
-        port: number(&said["port"]),
-        place: place(said, rule)?,
+        status: number(&spec["statusCode"]).unwrap_or(302),
+        is_secure: spec["scheme"].as_str().map(|scheme| scheme == "https"),
+        port: number(&spec["port"]),
+        place: place(spec, rule)?,
     })
 }

@@ -22,56 +22,59 @@ pub(super) fn read(
     rule: &Value,
     left: &mut usize,
 ) -> Result<Vec<(Vec<Condition>, Specificity)>, RouteProblem> {
-    let said = items(rule, "matches");
-    let all = if said.is_empty() { &[Value::Null] } else { said };
-    let one = |said: &Value| {
-        let mut found = Match { conditions: Vec::new(), precision: Specificity::default(), left };
-        if kind == "GRPCRoute" { found.call(&said["method"]) } else { found.path(said) }?;
-        found.precision.headers = found.named(items(said, "headers"), true)?;
-        found.precision.parameters = found.named(items(said, "queryParams"), false)?;
-        Ok((found.conditions, found.precision))
+    let spec = items(rule, "matches");
+    let all = if spec.is_empty() { &[Value::Null] } else { spec };
+    let one = |spec: &Value| {
+        let mut found = Match { conditions: Vec::new(), specificity: Specificity::default(), left };
+        if kind == "GRPCRoute" { found.grpc_method(&spec["method"]) } else { found.path(spec) }?;
+        found.specificity.headers = found.named(items(spec, "headers"), true)?;
+        found.specificity.parameters = found.named(items(spec, "queryParams"), false)?;
+        Ok((found.conditions, found.specificity))
     };
     all.iter().map(one).collect::<Result<_, String>>().map_err(|why| unsupported("matches", why))
 }
 
 struct Match<'a> {
     conditions: Vec<Condition>,
-    precision: Specificity,
+    specificity: Specificity,
     left: &'a mut usize,
 }
 
 impl Match<'_> {
-    fn path(&mut self, said: &Value) -> Result<(), String> {
-        let value = said["path"]["value"].as_str().unwrap_or("/");
+    fn path(&mut self, spec: &Value) -> Result<(), String> {
+        let value = spec["path"]["value"].as_str().unwrap_or("/");
         let normal = || path::normal(value).ok_or_else(|| format!("{value:?} is not a valid path"));
-        let (kind, condition) = match text(&said["path"], "type") {
-            EXPRESSION => (PathKind::Expression, Condition::Path(self.like(value)?)),
+        let (kind, condition) = match text(&spec["path"], "type") {
+            EXPRESSION => (PathKind::Expression, Condition::Path(self.regex_match(value)?)),
             "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(normal()?.into()))),
             _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
         };
-        (self.precision.path, self.precision.path_bytes) =
+        (self.specificity.path, self.specificity.path_bytes) =
             (kind, value.trim_end_matches('/').len());
         self.conditions.push(condition);
-        if let Some(method) = said["method"].as_str() {
-            self.precision.method_bytes = 1;
+        if let Some(method) = spec["method"].as_str() {
+            self.specificity.method_bytes = 1;
             self.conditions.push(Condition::Method(method.to_owned()));
         }
         Ok(())
     }
 
     /// Translates a gRPC method match into a match on the path `/service/method`.
-    fn call(&mut self, said: &Value) -> Result<(), String> {
-        let (service, method) = (text(said, "service"), text(said, "method"));
-        (self.precision.path_bytes, self.precision.method_bytes) = (service.len(), method.len());
+    fn grpc_method(&mut self, spec: &Value) -> Result<(), String> {
+        let (service, method) = (text(spec, "service"), text(spec, "method"));
+        (self.specificity.path_bytes, self.specificity.method_bytes) =
+            (service.len(), method.len());
         let any = |part: &str| format!("(?:{})", if part.is_empty() { "[^/]+" } else { part });
-        let is_exact = said["type"] != EXPRESSION;
+        let is_exact = spec["type"] != EXPRESSION;
         let path = match (service, method) {
             ("", "") => Condition::Prefix(String::new()),
             (_, "") if is_exact => Condition::Prefix(format!("/{service}")),
             _ if is_exact && !service.is_empty() => {
                 Condition::Path(StringMatch::Exact(format!("/{service}/{method}")))
             }
-            _ => Condition::Path(self.like(&format!("/{}/{}", any(service), any(method)))?),
+            _ => {
+                Condition::Path(self.regex_match(&format!("/{}/{}", any(service), any(method)))?)
+            }
         };
         let is_grpc = StringMatch::Like("application/grpc.*".to_owned());
         self.conditions.extend([path, Condition::Header("content-type".to_owned(), is_grpc)]);
@@ -81,8 +84,8 @@ impl Match<'_> {
     /// Adds header or query parameter matches and returns their count. Only the first match for each name is used.
     fn named(&mut self, all: &[Value], are_headers: bool) -> Result<usize, String> {
         let mut names = BTreeSet::new();
-        for said in all {
-            let (mut name, value) = (text(said, "name").to_owned(), text(said, "value"));
+        for spec in all {
+            let (mut name, value) = (text(spec, "name").to_owned(), text(spec, "value"));
             if are_headers {
                 let valid = name
                     .parse::<HeaderName>()
@@ -90,9 +93,12 @@ impl Match<'_> {
                 name = valid.to_string();
             }
             if names.insert(name.clone()) {
-                let is_like = said["type"] == EXPRESSION;
-                let text =
-                    if is_like { self.like(value)? } else { StringMatch::Exact(value.to_owned()) };
+                let is_like = spec["type"] == EXPRESSION;
+                let text = if is_like {
+                    self.regex_match(value)?
+                } else {
+                    StringMatch::Exact(value.to_owned())
+                };
                 let condition = if are_headers { Condition::Header } else { Condition::Query };
                 self.conditions.push(condition(name, text));
             }
@@ -100,7 +106,7 @@ impl Match<'_> {
         Ok(names.len())
     }
 
-    fn like(&mut self, pattern: &str) -> Result<StringMatch, String> {
+    fn regex_match(&mut self, pattern: &str) -> Result<StringMatch, String> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return Err(format!("a regular expression may have at most {PATTERN_BYTES_MAX} bytes"));
         }

@@ -31,19 +31,19 @@ pub(crate) fn start(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
 ) -> watch::Receiver<BackendStats> {
-    let (name, (seen, told)) = (Arc::<str>::from(name), watch::channel(BackendStats::default()));
+    let (name, (stats, told)) = (Arc::<str>::from(name), watch::channel(BackendStats::default()));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            seen.send_modify(|seen| seen.connections += 1);
+            stats.send_modify(|stats| stats.connections += 1);
             stream.set_nodelay(true).expect("a socket");
-            let (name, seen, tls) = (Arc::clone(&name), seen.clone(), tls.clone());
+            let (name, stats, tls) = (Arc::clone(&name), stats.clone(), tls.clone());
             tokio::spawn(async move {
                 let stream: Box<dyn Stream> = match tls {
                     Some(tls) => Box::new(tls.accept(stream).await.ok()?),
                     None => Box::new(stream),
                 };
                 let service = hyper::service::service_fn(move |it| {
-                    answer(Arc::clone(&name), seen.clone(), it)
+                    respond(Arc::clone(&name), stats.clone(), it)
                 });
                 let builder = auto::Builder::new(TokioExecutor::new());
                 builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await.ok()
@@ -53,9 +53,9 @@ pub(crate) fn start(
     told
 }
 
-async fn answer(
+async fn respond(
     name: Arc<str>,
-    seen: watch::Sender<BackendStats>,
+    stats: watch::Sender<BackendStats>,
     mut request: Request<Incoming>,
 ) -> hyper::Result<Response<BoxBody<Bytes, Infallible>>> {
     let mut response = Response::builder().header("backend", &*name).header("keep-alive", "max=9");
@@ -77,7 +77,7 @@ async fn answer(
         text += &format!("{name}: {}\n", value.to_str().expect("a text"));
     }
     text += &format!("\n{}", String::from_utf8_lossy(&body.collect().await?.to_bytes()));
-    seen.send_modify(|seen| seen.requests.push(text.clone()));
+    stats.send_modify(|stats| stats.requests.push(text.clone()));
     let body = Full::from(text);
     let body = if head.headers.get("content-type").is_some_and(|it| it == "application/grpc") {
         let trailers =

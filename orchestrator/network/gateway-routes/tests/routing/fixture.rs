@@ -186,11 +186,11 @@ impl Fixture {
         let backends = translation.backends.iter();
         let endpoints = backends.map(|(name, port)| (name.clone(), port.endpoints(&self.objects)));
         self.proxy.serve(translation.table.clone(), &endpoints.collect());
-        let plan = translation.findings.plan(&self.objects, jiff::Timestamp::UNIX_EPOCH);
-        self.notices = plan.notices;
+        let plan = translation.statuses.plan(&self.objects, jiff::Timestamp::UNIX_EPOCH);
+        self.notices = plan.events;
         plan.steps.into_iter().for_each(|step| self.objects.take(step));
         let again = translate(&self.objects, &mut self.checked);
-        assert_eq!(again.findings.plan(&self.objects, jiff::Timestamp::MAX).steps, []);
+        assert_eq!(again.statuses.plan(&self.objects, jiff::Timestamp::MAX).steps, []);
         assert_eq!(again.table, translation.table);
     }
 
@@ -199,7 +199,7 @@ impl Fixture {
     }
 
     /// Summarizes a route's conditions for its first parent.
-    pub(crate) fn told(&self, kind: &str, name: &str) -> String {
+    pub(crate) fn route_conditions(&self, kind: &str, name: &str) -> String {
         conditions(&self.status(kind, name)["parents"][0])
     }
 
@@ -246,7 +246,7 @@ impl Fixture {
     pub(crate) async fn expect(&self, lines: &str) {
         for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (request, expected) = line.split_once(" -> ").expect("an arrow");
-            assert_eq!(who(self.ask(request).await), expected, "{request}");
+            assert_eq!(responder(self.ask(request).await), expected, "{request}");
         }
     }
 
@@ -254,14 +254,14 @@ impl Fixture {
     pub(crate) async fn shares(&self, request: &str) -> String {
         let mut counts = BTreeMap::<String, usize>::new();
         for _ in 0..100 {
-            *counts.entry(who(self.ask(request).await)).or_default() += 1;
+            *counts.entry(responder(self.ask(request).await)).or_default() += 1;
         }
         let shares = counts.iter().map(|(who, count)| format!("{who}:{}", (count + 5) / 10 * 10));
         shares.collect::<Vec<_>>().join(" ")
     }
 }
 
-pub(crate) fn who(answer: io::Result<TestResponse>) -> String {
+pub(crate) fn responder(answer: io::Result<TestResponse>) -> String {
     let Ok(TestResponse { status, headers, .. }) = answer else { return "nobody".to_owned() };
     let header = |name| Some(headers.get(name)?.to_str().expect("a text").to_owned());
     let call = || Some(format!("grpc {}", header("grpc-status")?));
@@ -313,11 +313,11 @@ impl Connection {
                 text,
             })
         };
-        within(answered).await.map_err(io::Error::other)
+        with_timeout(answered).await.map_err(io::Error::other)
     }
 }
 
 /// Awaits a future that should finish immediately, with a timeout long enough for a loaded host.
-pub(crate) async fn within<T>(work: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
 }

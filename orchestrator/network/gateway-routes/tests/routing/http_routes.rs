@@ -1,7 +1,7 @@
 //! HTTPRoute tests, named after the Gateway API conformance tests.
 
 use crate::cluster::key;
-use crate::fixture::{Fixture, who, within};
+use crate::fixture::{Fixture, responder, with_timeout};
 
 const KIND: &str = "HTTPRoute";
 const FOREIGN: &str = "backendRefs: [{name: web, namespace: other, port: 8080}]";
@@ -20,7 +20,7 @@ async fn with_filter(prefix: &str, filter: &str) -> Fixture {
 #[tokio::test]
 async fn http_route_simple_same_namespace() {
     let rig = with("{=> v1}").await;
-    assert_eq!(rig.told(KIND, "route"), "fine");
+    assert_eq!(rig.route_conditions(KIND, "route"), "fine");
     rig.expect("http://any.org/ -> v1\n http://192.0.2.1:80/a?b -> v1").await;
 }
 
@@ -34,7 +34,7 @@ async fn http_route_cross_namespace() {
     );
     rig.apply("Namespace", "other", "{metadata: {labels: {team: odd}}}");
     rig.route(KIND, "other/route", "", "rules: [{=> web}]");
-    assert_eq!(rig.told(KIND, "other/route"), "Accepted:NotAllowedByListeners");
+    assert_eq!(rig.route_conditions(KIND, "other/route"), "Accepted:NotAllowedByListeners");
     rig.apply("Namespace", "other", "{metadata: {labels: {team: web}}}");
     rig.expect("http://a.org/ -> other/web").await;
 }
@@ -43,7 +43,7 @@ async fn http_route_cross_namespace() {
 async fn http_route_invalid_cross_namespace_parent_ref() {
     let mut rig = Fixture::with_gateway().await;
     rig.route(KIND, "other/route", "", "rules: [{=> web}]");
-    assert_eq!(rig.told(KIND, "other/route"), "Accepted:NotAllowedByListeners");
+    assert_eq!(rig.route_conditions(KIND, "other/route"), "Accepted:NotAllowedByListeners");
     rig.expect("http://a.org/ -> nobody").await;
 }
 
@@ -52,7 +52,7 @@ async fn http_route_disallowed_kind() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: tls, port: 443, protocol: TLS, tls: {mode: Passthrough}}");
     rig.rules("{=> v1}");
-    assert_eq!(rig.told(KIND, "route"), "Accepted:NotAllowedByListeners");
+    assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NotAllowedByListeners");
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn http_route_invalid_parent_ref_not_matching_section_name() {
     let mut rig = Fixture::with_gateway().await;
     for parent in ["sectionName: odd", "port: 81"] {
         rig.route(KIND, "route", parent, "rules: [{=> v1}]");
-        assert_eq!(rig.told(KIND, "route"), "Accepted:NoMatchingParent");
+        assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NoMatchingParent");
     }
 }
 
@@ -131,7 +131,7 @@ async fn http_route_hostname_intersection() {
     rig.route(KIND, "wider", "", "hostnames: ['*.a.org', odd.org], rules: [{=> v1}]");
     rig.route(KIND, "narrower", "", "hostnames: [b.org, x.b.org, x.y.b.org], rules: [{=> v2}]");
     rig.route(KIND, "apart", "", "hostnames: [b.org, y.a.org], rules: [{=> v3}]");
-    assert_eq!(rig.told(KIND, "apart"), "Accepted:NoMatchingListenerHostname");
+    assert_eq!(rig.route_conditions(KIND, "apart"), "Accepted:NoMatchingListenerHostname");
     let lines = "http://x.a.org/ -> v1\n http://y.a.org/ -> 404\n http://odd.org/ -> 404\n http://x.b.org/ -> v2
         http://x.y.b.org/ -> v2\n http://b.org/ -> 404\n http://y.b.org/ -> 404";
     rig.expect(lines).await;
@@ -161,28 +161,28 @@ async fn http_route_https_listener() {
     rig.route(KIND, "b", "sectionName: b", "rules: [{=> v2}]");
     rig.expect("https://a.org/ -> v1\n https://b.org/ -> v2\n https://c.org/ -> v1\n https://odd.org/ -> 404").await;
     let mut connection = rig.connect("https://a.org/", true).await.expect("connected");
-    assert_eq!(who(connection.ask("https://c.org/", "").await), "v1");
-    assert_eq!(who(connection.ask("https://b.org/", "").await), "421");
+    assert_eq!(responder(connection.ask("https://c.org/", "").await), "v1");
+    assert_eq!(responder(connection.ask("https://b.org/", "").await), "421");
 }
 
 #[tokio::test]
 async fn http_route_invalid_backend_ref_unknown_kind() {
     let rig = with("{backendRefs: [{group: odd.org, kind: Odd, name: v1, port: 8080}]}").await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:InvalidKind");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;
 }
 
 #[tokio::test]
 async fn http_route_invalid_non_existent_backend_ref() {
     let rig = with("{backendRefs: [{name: none, port: 8080}, {name: v1, port: 1}]}").await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:BackendNotFound");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:BackendNotFound");
     rig.expect("http://a/ -> 500\n http://a/ -> 500").await;
 }
 
 #[tokio::test]
 async fn http_route_invalid_cross_namespace_backend_ref() {
     let rig = with(&format!("{{{FOREIGN}}}")).await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:RefNotPermitted");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
     rig.expect("http://a/ -> 500").await;
 }
 
@@ -209,7 +209,7 @@ async fn http_route_reference_grant() {
 #[tokio::test]
 async fn http_route_partially_invalid_via_invalid_reference_grant() {
     let rig = with(&format!("{{matches: [{{path: {{value: /v2}}}}], {FOREIGN}}}, {{=> v1}}")).await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:RefNotPermitted");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
     rig.expect("http://a/v2 -> 500\n http://a/ -> v1").await;
 }
 
@@ -284,7 +284,8 @@ async fn http_route_request_mirror() {
     let mut connection = rig.connect("http://a/", false).await.expect("connected");
     let answer = connection.ask("POST http://a/x", "the body").await.expect("an answer");
     let mut mirror = rig.seen["v2"].clone();
-    let seen = within(mirror.wait_for(|seen| !seen.requests.is_empty())).await.expect("a copy");
+    let seen =
+        with_timeout(mirror.wait_for(|seen| !seen.requests.is_empty())).await.expect("a copy");
     assert!(answer.text.ends_with("the body") && answer.headers["backend"] == "v1");
     assert_eq!(seen.requests, [answer.text]);
 }
@@ -307,7 +308,7 @@ async fn http_route_service_types() {
     rig.settle();
     rig.expect("http://a/ -> 503").await;
     rig.apply("Service", "v1", "{spec: {type: ExternalName, ports: [{name: web, port: 8080}]}}");
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:BackendNotFound");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:BackendNotFound");
 }
 
 #[tokio::test]
@@ -321,7 +322,7 @@ async fn http_route_weight() {
 #[tokio::test]
 async fn unsupported_route_reports_a_condition() {
     let mut rig = with_filter("/", "type: ExtensionRef, extensionRef: {kind: Login}").await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:InvalidKind");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;
     for rule in [
         "filters: [{type: CORS, cors: {}}]",
@@ -331,7 +332,7 @@ async fn unsupported_route_reports_a_condition() {
         "timeouts: {request: soon}",
     ] {
         rig.rules(&format!("{{{rule}, => v1}}"));
-        assert_eq!(rig.told(KIND, "route"), "Accepted:UnsupportedValue", "{rule}");
+        assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:UnsupportedValue", "{rule}");
         assert!(rig.proxy.is_unused());
     }
 }

@@ -31,7 +31,7 @@ fn annotated(ingress: &str, annotation: &str) -> String {
     ingress.replacen('{', &format!("{{metadata: {{annotations: {{{annotation}}}}}, "), 1)
 }
 
-fn told(rig: &Fixture) -> Vec<String> {
+fn event_reasons(rig: &Fixture) -> Vec<String> {
     rig.notices.iter().map(|it| format!("{} {}", it.regarding.key.name, it.reason)).collect()
 }
 
@@ -60,7 +60,7 @@ async fn ingress_routes_by_host_and_path() {
 async fn ingress_serves_tls_once_its_secret_exists() {
     let mut rig = Fixture::new().await;
     rig.apply("Ingress", "one", &ingress("a.org", "v1", TLS));
-    assert_eq!(told(&rig), ["one InvalidCertificateRef"]);
+    assert_eq!(event_reasons(&rig), ["one InvalidCertificateRef"]);
     rig.expect("http://a.org/ -> v1\n https://a.org/ -> nobody").await;
     rig.secret("tls", "a.org");
     rig.apply(
@@ -69,7 +69,7 @@ async fn ingress_serves_tls_once_its_secret_exists() {
         &annotated(&ingress("a.org", "v1", TLS), "gateway.podium.dev/https-only: 'true'"),
     );
     rig.expect("http://a.org/ -> 308\n https://a.org/ -> v1").await;
-    assert!(told(&rig).is_empty());
+    assert!(event_reasons(&rig).is_empty());
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn ingress_of_another_class_is_ignored() {
         "two",
         &annotated(&ingress("b.org", "v1", ""), "nginx.ingress.kubernetes.io/auth-type: basic"),
     );
-    assert_eq!(told(&rig), ["two UnsupportedValue"]);
+    assert_eq!(event_reasons(&rig), ["two UnsupportedValue"]);
     rig.expect("http://b.org/ -> 500").await;
     rig.apply(
         "IngressClass",
@@ -109,12 +109,12 @@ async fn namespace_cannot_take_over_foreign_host_or_certificate() {
     // This Ingress is older, but its claim to the host is newer.
     for host in ["a.org", "x.b.org", "*.org", ""] {
         rig.apply("Ingress", "other/thief", &with_paths(host, &paths, TLS));
-        assert!(told(&rig).contains(&"thief HostnameConflict".to_owned()), "{host}");
+        assert!(event_reasons(&rig).contains(&"thief HostnameConflict".to_owned()), "{host}");
         rig.expect(own).await;
     }
     rig.gateway("other/gate", "{name: http, port: 80, protocol: HTTP}");
     rig.apply("HTTPRoute", "other/thief", "{spec: {parentRefs: [{name: gate}], hostnames: [a.org], rules: [{backendRefs: [{name: web, port: 8080}]}]}}");
-    assert_eq!(rig.told("HTTPRoute", "other/thief"), "Accepted:HostnameConflict");
+    assert_eq!(rig.route_conditions("HTTPRoute", "other/thief"), "Accepted:HostnameConflict");
     rig.expect(own).await;
     rig.delete("Ingress", "owner");
     rig.expect("http://a.org/ -> other/web").await;
@@ -160,6 +160,6 @@ async fn ingress_over_namespace_quota_is_not_served() {
     let rules: Vec<_> = (0..3000).map(|it| json!({"host": format!("h{it}.org")})).collect();
     rig.objects.put(key("Ingress", "other/large"), json!({"spec": {"rules": rules}}));
     rig.settle();
-    assert_eq!(told(&rig), ["large UnsupportedValue"]);
+    assert_eq!(event_reasons(&rig), ["large UnsupportedValue"]);
     rig.expect("http://a.org/ -> v1").await;
 }

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::cluster::key;
-use crate::fixture::{Fixture, who, within};
+use crate::fixture::{Fixture, responder, with_timeout};
 use crate::ingresses::ingress;
 
 async fn served(mut rig: Fixture) -> Fixture {
@@ -29,7 +29,7 @@ async fn send(rig: &Fixture, bytes: &str) -> TcpStream {
 /// Reads until the connection closes.
 async fn rest(mut stream: TcpStream) -> String {
     let mut text = Vec::new();
-    let _ = within(stream.read_to_end(&mut text)).await;
+    let _ = with_timeout(stream.read_to_end(&mut text)).await;
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -50,7 +50,7 @@ async fn certificate_and_table_reload_keeps_connections_open() {
         );
         rig.expect(&format!("https://a.org/ -> {service}")).await;
         for connection in &mut connections {
-            assert_eq!(who(connection.ask("https://a.org/", "").await), service);
+            assert_eq!(responder(connection.ask("https://a.org/", "").await), service);
         }
     }
 }
@@ -138,14 +138,14 @@ async fn websocket_is_bidirectional_and_survives_route_changes() {
             .await;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
-        head.push(within(stream.read_u8()).await.expect("a head"));
+        head.push(with_timeout(stream.read_u8()).await.expect("a head"));
     }
     let head = String::from_utf8_lossy(&head);
     assert!(head.starts_with("HTTP/1.1 101 ") && head.contains("upgrade: websocket"), "{head}");
     rig.delete("Ingress", "web");
     for number in 0..3 {
         stream.write_u64(number).await.expect("sent");
-        assert_eq!(within(stream.read_u64()).await.expect("an echo"), number);
+        assert_eq!(with_timeout(stream.read_u64()).await.expect("an echo"), number);
     }
     assert_eq!(rig.proxy.connections(), 1);
 }
@@ -171,7 +171,7 @@ async fn proxy_retries_refused_connections_and_skips_removed_endpoints() {
         );
     }
     set(&mut rig, &["127.0.0.2"]);
-    assert_eq!(who(connection.ask("http://a.org/", "").await), "502");
+    assert_eq!(responder(connection.ask("http://a.org/", "").await), "502");
     assert_eq!(rig.seen["v1"].borrow().requests.len(), 6);
 }
 
@@ -199,10 +199,10 @@ async fn logs_and_metrics_report_requests_and_port_conflicts() {
     let rig = Fixture::new().await;
     let squatter = std::net::TcpListener::bind((rig.address, 443)).expect("a port");
     let rig = served(rig).await;
-    assert!(rig.proxy.troubles().starts_with("port 443: "));
+    assert!(rig.proxy.listener_errors().starts_with("port 443: "));
     assert!(rig.proxy.metrics().contains("podium_gateway_listening{port=\"443\"} 0\n"));
     drop(squatter);
-    rig.proxy.tend();
+    rig.proxy.maintain();
     rig.expect("https://a.org/x?secret -> v1").await;
     let (log, metrics) = (rig.proxy.log(), rig.proxy.metrics());
     assert!(
@@ -224,11 +224,11 @@ async fn endless_streams_cannot_starve_gateway() {
     let mut crowd = tokio::task::JoinSet::new();
     for _ in 0..5 {
         let mut connection = rig.connect("http://a.org/", true).await.expect("connected");
-        crowd.spawn(async move { who(connection.ask("http://a.org/never", "").await) });
+        crowd.spawn(async move { responder(connection.ask("http://a.org/never", "").await) });
     }
     assert_eq!(crowd.join_next().await.expect("one").expect("its end"), "nobody");
     let mut connection = rig.connect("http://a.org/", true).await.expect("connected");
-    assert_eq!(who(connection.ask("http://a.org/", "").await), "v1");
+    assert_eq!(responder(connection.ask("http://a.org/", "").await), "v1");
     let many = format!("http://a.org/{}", " a=b".repeat(300));
-    assert_eq!(who(connection.ask(&many, "").await), "431");
+    assert_eq!(responder(connection.ask(&many, "").await), "431");
 }

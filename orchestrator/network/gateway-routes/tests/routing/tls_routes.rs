@@ -24,7 +24,7 @@ async fn with(listener: &str, hosts: &str, backend: &str) -> Fixture {
 #[tokio::test]
 async fn tls_route_simple_same_namespace() {
     let rig = with("", "x.a.org", "name: v1").await;
-    assert_eq!(rig.told(KIND, "route"), "fine");
+    assert_eq!(rig.route_conditions(KIND, "route"), "fine");
     let text = rig.ask("https://x.a.org/").await.expect("an answer").text;
     assert_eq!(text, "GET / HTTP/1.1\nhost: x.a.org\n\n", "nothing was read, or added");
     rig.expect("https://y.a.org/ -> nobody").await;
@@ -41,14 +41,14 @@ async fn tls_route_hostname_intersection() {
 #[tokio::test]
 async fn tls_route_invalid_backend_ref_nonexistent() {
     let rig = with("", "x.a.org", "name: none").await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:BackendNotFound");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:BackendNotFound");
     rig.expect("https://x.a.org/ -> nobody").await;
 }
 
 #[tokio::test]
 async fn tls_route_invalid_backend_ref_unknown_kind() {
     let rig = with("", "x.a.org", "name: v1, kind: Odd").await;
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:InvalidKind");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("https://x.a.org/ -> nobody").await;
 }
 
@@ -56,20 +56,20 @@ async fn tls_route_invalid_backend_ref_unknown_kind() {
 async fn tls_route_invalid_reference_grant() {
     let mut rig = with("", "x.a.org", "name: web, namespace: other").await;
     rig.grant("HTTPRoute", "kind: Service");
-    assert_eq!(rig.told(KIND, "route"), "ResolvedRefs:RefNotPermitted");
+    assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
 }
 
 #[tokio::test]
 async fn tls_route_invalid_no_matching_listener_hostname() {
     let rig = with("hostname: b.org", "x.a.org", "name: v1").await;
-    assert_eq!(rig.told(KIND, "route"), "Accepted:NoMatchingListenerHostname");
+    assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NoMatchingListenerHostname");
 }
 
 #[tokio::test]
 async fn tls_route_invalid_no_matching_listener() {
     let mut rig = Fixture::with_gateway().await;
     rig.route(KIND, "route", "", "hostnames: [x.a.org], rules: [{=> v1}]");
-    assert_eq!(rig.told(KIND, "route"), "Accepted:NotAllowedByListeners");
+    assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NotAllowedByListeners");
 }
 
 #[tokio::test]
@@ -97,5 +97,5 @@ async fn tls_termination_and_passthrough_share_a_port() {
     );
     rig.expect("https://x.a.org/ -> v1\n https://b.org/ -> other/web").await;
     let mut connection = rig.connect("https://b.org/", false).await.expect("connected");
-    assert_eq!(crate::fixture::who(connection.ask("https://x.a.org/", "").await), "421");
+    assert_eq!(crate::fixture::responder(connection.ask("https://x.a.org/", "").await), "421");
 }

@@ -35,8 +35,8 @@ fn denied_traffic_never_leaks_during_policy_changes_or_restarts() {
     let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.0.3/32"]}}, {"ipBlock": {"cidr": "fd00::af4:100/120"}}]);
     // Each policy denies the second pod and allows the fourth, by different means.
     let mute = json!({"podSelector": {"matchLabels": {"name": "pod1"}}, "policyTypes": ["Egress"]});
-    let ways = [only_from(&named("pod3")), only_from(&others), mute, only_from(&blocks)];
-    lan.enforce(&ways[0]);
+    let variants = [only_from(&named("pod3")), only_from(&others), mute, only_from(&blocks)];
+    lan.enforce(&variants[0]);
     let (addresses, server) = (lan.pods[0].addresses, listen(&lan.pods[0].namespace, 80));
     let (forbidden, allowed) =
         (listen(&lan.pods[1].namespace, 0), listen(&lan.pods[3].namespace, 0));
@@ -53,7 +53,7 @@ fn denied_traffic_never_leaks_during_policy_changes_or_restarts() {
             if round % 3 == 2 {
                 lan.nodes[0].restart();
             }
-            lan.enforce(&ways[round % ways.len()]);
+            lan.enforce(&variants[round % variants.len()]);
             addresses.into_iter().for_each(|address| send(&allowed, address, 80));
             assert_eq!(lan.arrived(&server), lan.pods[3].addresses, "round {round}");
         }
@@ -106,7 +106,7 @@ fn new_pod_is_blocked_until_known_and_inherits_no_access_by_ip() {
     lan.enforce(&only_from(&named("pod3")));
     let (addresses, server) = (lan.pods[0].addresses, listen(&lan.pods[0].namespace, 80));
     // Use a fixed source port, so that the first pod's connection is still tracked when the second pod sends.
-    let heard = |lan: &Lan| {
+    let received = |lan: &Lan| {
         let client = listen(&lan.pods[3].namespace, 500);
         addresses.into_iter().for_each(|address| send(&client, address, 80));
         lan.arrived(&server).len()
@@ -116,18 +116,18 @@ fn new_pod_is_blocked_until_known_and_inherits_no_access_by_ip() {
             .addresses
             .map(|it| lan.passes(&lan.pods[from].namespace, &lan.pods[to].namespace, it, 81))
     };
-    assert_eq!(heard(&lan), 2);
+    assert_eq!(received(&lan), 2);
     lan.stop(3);
     lan.pods[3] = lan.start(3, "heir");
-    assert_eq!((heard(&lan), open(&lan, 3, 4)), (0, [false; 2]), "no filter knows its link");
+    assert_eq!((received(&lan), open(&lan, 3, 4)), (0, [false; 2]), "no filter knows its link");
     let [_, compiled] = lan.program_nodes();
     assert_eq!(
         compiled.closed.values().collect::<Vec<_>>(),
         [&DenyReason::Inherited(lan.pods[3].addresses[0])]
     );
-    assert_eq!((heard(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [false; 2], [false; 2]));
+    assert_eq!((received(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [false; 2], [false; 2]));
     lan.program();
-    assert_eq!((heard(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [true; 2], [true; 2]));
+    assert_eq!((received(&lan), open(&lan, 3, 4), open(&lan, 4, 3)), (0, [true; 2], [true; 2]));
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn rules_over_limit_are_dropped_without_blocking_other_updates() {
     let ports: Vec<_> =
         (1..=RULES_MAX + 1).map(|port| json!({"protocol": "UDP", "port": port})).collect();
     lan.enforce(&json!({"policyTypes": ["Ingress"], "ingress": [{"ports": ports}]}));
-    assert!(lan.program()[0].cut.contains("one"));
+    assert!(lan.program()[0].truncated.contains("one"));
     let passes = |port: usize| {
         lan.passes(
             &lan.pods[1].namespace,
@@ -199,7 +199,7 @@ fn set_limit_is_enforced_per_namespace() {
     };
     lan.policies = vec![policy("one", 501), policy("two", 500)];
     let [compiled, _] = lan.program();
-    assert_eq!(compiled.cut.iter().collect::<Vec<_>>(), ["one"]);
+    assert_eq!(compiled.truncated.iter().collect::<Vec<_>>(), ["one"]);
     // The first two pods are in the namespace `one` and have different named ports.
     let rules = [0, 1, 2].map(|pod| {
         let guard = &compiled.rules.pods[&lan.pods[pod].addresses[0]];

@@ -31,9 +31,9 @@ use crate::namespace::{LIMIT, Namespace, route_packets};
 
 pub(crate) const GATEWAY_USER: u32 = 65_480;
 pub(crate) const DNS: [u8; 4] = [10, 96, 0, 10];
-pub(crate) const STRANGER: [u8; 4] = [192, 0, 2, 2];
+pub(crate) const EXTERNAL_HOST: [u8; 4] = [192, 0, 2, 2];
 /// The first node's address on the link to the external host.
-pub(crate) const DOOR: [u8; 4] = [192, 0, 2, 1];
+pub(crate) const NODE_EXTERNAL_IP: [u8; 4] = [192, 0, 2, 1];
 pub(crate) const API_PORT: u16 = 6443;
 
 /// Returns an IPv4 address and its derived IPv6 address.
@@ -134,7 +134,7 @@ pub(crate) struct Lan {
     pub(crate) nodes: [Node; 2],
     /// Pods 0 to 2 are on the first node, 3 to 5 on the second.
     pub(crate) pods: Vec<Pod>,
-    pub(crate) stranger: Namespace,
+    pub(crate) external_host: Namespace,
     pub(crate) namespaces: ByName<Labels>,
     pub(crate) policies: Vec<Value>,
     rosters: ByName<PodRoster>,
@@ -147,16 +147,16 @@ impl Lan {
         let mut processors = rustix::thread::CpuSet::new();
         processors.set(rustix::thread::sched_getcpu());
         rustix::thread::sched_setaffinity(None, &processors).expect("one processor");
-        let (nodes, stranger) = ([Node::new(0), Node::new(1)], router());
+        let (nodes, external_host) = ([Node::new(0), Node::new(1)], router());
         let first = &nodes[0].namespace;
         cable("lan", (first, machine(0)), (&nodes[1].namespace, machine(1)));
-        cable("door", (first, DOOR), (&stranger, STRANGER));
+        cable("door", (first, NODE_EXTERNAL_IP), (&external_host, EXTERNAL_HOST));
         let everything = [IpAddr::from([0; 4]), IpAddr::from([0; 16])].map(|it| Cidr::new(it, 0));
         route(first, "lan", ranges([10, 244, 1, 0], 24), machine(1));
-        route(first, "door", everything, STRANGER);
+        route(first, "door", everything, EXTERNAL_HOST);
         route(&nodes[1].namespace, "lan", ranges([10, 244, 0, 0], 24), machine(0));
         route(&nodes[1].namespace, "lan", everything, machine(0));
-        route(&stranger, "door", everything, DOOR);
+        route(&external_host, "door", everything, NODE_EXTERNAL_IP);
         let named = |name: &str| {
             (
                 name.into(),
@@ -167,7 +167,7 @@ impl Lan {
         let mut lan = Self {
             nodes,
             pods: Vec::new(),
-            stranger,
+            external_host,
             namespaces,
             policies: Vec::new(),
             rosters: ByName::new(),
@@ -250,7 +250,10 @@ impl Lan {
             .map(|it| (format!("{}/{}", it.namespace, it.name).into(), Arc::new(it)))
             .collect();
         let machines = Arc::new(
-            [machine(0), machine(1), DOOR].into_iter().flat_map(both).collect::<BTreeSet<_>>(),
+            [machine(0), machine(1), NODE_EXTERNAL_IP]
+                .into_iter()
+                .flat_map(both)
+                .collect::<BTreeSet<_>>(),
         );
         let api = [(machine(1), API_PORT).into()];
         let cluster = Cluster {
@@ -284,7 +287,7 @@ impl Lan {
 
     /// Waits until all earlier packets are delivered or dropped, by sending unfiltered packets on a round trip over the longest path.
     pub(crate) fn settle(&self) {
-        let (near, far) = (listen(&self.stranger, 0), listen(&self.nodes[1].namespace, 0));
+        let (near, far) = (listen(&self.external_host, 0), listen(&self.nodes[1].namespace, 0));
         let port = far.local_addr().expect("its port").port();
         for address in both(machine(1)) {
             send(&near, address, port);
@@ -295,9 +298,9 @@ impl Lan {
     }
 
     /// Adds an address to the external host.
-    pub(crate) fn give_stranger(&self, address: IpAddr) {
-        self.stranger.run(|| configure("door", &[Cidr::new(address, 128)]));
-        self.await_address(&self.stranger, address);
+    pub(crate) fn add_external_address(&self, address: IpAddr) {
+        self.external_host.run(|| configure("door", &[Cidr::new(address, 128)]));
+        self.await_address(&self.external_host, address);
     }
 
     /// Waits until a newly assigned address is reachable. The kernel activates IPv6 addresses asynchronously.

@@ -13,7 +13,7 @@ use podium_network_policy::{ConnectionEnd, Policy, Protocol, judge};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use serde_json::{Value, json};
 
-use crate::lan::{Lan, STRANGER, both, listen, machine, send, senders};
+use crate::lan::{EXTERNAL_HOST, Lan, both, listen, machine, send, senders};
 use crate::model::{PORTS, PROTOCOLS, PolicyModel, namespace_of};
 use crate::namespace::Namespace;
 
@@ -54,7 +54,7 @@ impl Host {
     }
 
     /// Starts a connection. A TCP attempt continues while the returned socket is open. Call inside the host's network namespace.
-    fn knock(&self, (address, protocol, port): Target) -> Option<OwnedFd> {
+    fn probe(&self, (address, protocol, port): Target) -> Option<OwnedFd> {
         match PROTOCOLS[protocol] {
             "TCP" => {
                 let stream = socket(address, SocketType::STREAM, ipproto::TCP);
@@ -139,7 +139,7 @@ fn verdict(
 }
 
 /// Probes all pairs and returns the numbers of allowed and denied connections.
-fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize, usize) {
+fn try_all(lan: &Lan, hosts: &[Host], policy_model: &PolicyModel, seed: u64) -> (usize, usize) {
     let policies: Vec<_> = lan.policies.iter().map(Policy::of).collect();
     let each =
         |address| (0..PROTOCOLS.len()).flat_map(move |it| PORTS.map(|port| (address, it, port)));
@@ -148,13 +148,13 @@ fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize,
     let mut passed = 0;
     for (pod, host) in lan.pods.iter().zip(hosts) {
         let from = |target: &Target| pod.addresses[usize::from(target.0.is_ipv6())];
-        let allowed = |it: &Target| world.allows(from(it), it.0, it.1, it.2);
+        let allowed = |it: &Target| policy_model.allows(from(it), it.0, it.1, it.2);
         let expected: BTreeSet<Target> = targets.iter().copied().filter(allowed).collect();
-        let under_way: Vec<_> =
-            pod.namespace.run(|| targets.iter().map(|it| host.knock(*it)).collect());
+        let in_flight: Vec<_> =
+            pod.namespace.run(|| targets.iter().map(|it| host.probe(*it)).collect());
         // Wait for the three-way handshake.
         (0..3).for_each(|_| lan.settle());
-        drop(under_way);
+        drop(in_flight);
         let reached: BTreeSet<Target> = hosts.iter().flat_map(Host::reached).collect();
         let misjudged =
             targets.iter().filter(|it| verdict(lan, &policies, from(it), **it) != allowed(it));
@@ -167,9 +167,9 @@ fn try_all(lan: &Lan, hosts: &[Host], world: &PolicyModel, seed: u64) -> (usize,
             wrong.iter().all(Vec::is_empty),
             "seed {seed}, from {:?}: forbidden and passed, allowed and dropped, judged otherwise: {wrong:?}\npods {:?}, namespaces {:?}\n{}",
             pod.addresses,
-            world.pods,
-            world.namespaces,
-            Value::from(world.policies()),
+            policy_model.pods,
+            policy_model.namespaces,
+            Value::from(policy_model.policies()),
         );
         passed += expected.len();
     }
@@ -189,27 +189,30 @@ fn pod_connectivity_matches_network_policy_model() {
     };
     let mut lan = Lan::new();
     let pods = lan.pods.iter().map(|pod| Host::new(&pod.namespace, pod.addresses));
-    let others = [(&lan.stranger, STRANGER), (&lan.nodes[0].namespace, machine(0))];
+    let others = [(&lan.external_host, EXTERNAL_HOST), (&lan.nodes[0].namespace, machine(0))];
     let hosts: Vec<Host> =
         pods.chain(others.map(|(at, address)| Host::new(at, both(address)))).collect();
     let addresses: Vec<_> = lan.pods.iter().map(|pod| pod.addresses.to_vec()).collect();
     let (mut passed, mut dropped) = (0, 0);
     for seed in seeds.clone() {
-        let world =
-            PolicyModel::draw(seed, &addresses, [STRANGER, machine(0)].map(both).as_flattened());
-        for (pod, labels) in lan.pods.iter_mut().zip(&world.pods) {
+        let policy_model = PolicyModel::draw(
+            seed,
+            &addresses,
+            [EXTERNAL_HOST, machine(0)].map(both).as_flattened(),
+        );
+        for (pod, labels) in lan.pods.iter_mut().zip(&policy_model.pods) {
             pod.object["metadata"]["labels"] = json!(labels);
         }
-        for (name, labels) in &world.namespaces {
+        for (name, labels) in &policy_model.namespaces {
             let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
             lan.namespaces.insert((*name).into(), Arc::new(labels.collect()));
         }
-        lan.policies = world.policies();
+        lan.policies = policy_model.policies();
         if seed % 5 == 4 {
             lan.nodes[0].restart();
         }
         lan.program();
-        let (yes, no) = try_all(&lan, &hosts, &world, seed);
+        let (yes, no) = try_all(&lan, &hosts, &policy_model, seed);
         (passed, dropped) = (passed + yes, dropped + no);
     }
     println!(

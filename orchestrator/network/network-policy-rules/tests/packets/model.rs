@@ -230,20 +230,20 @@ pub(crate) struct PolicyModel {
 impl PolicyModel {
     /// Generates a model for pods with these addresses. IP blocks are chosen around those addresses and `others`.
     pub(crate) fn draw(seed: u64, addresses: &[Vec<IpAddr>], others: &[IpAddr]) -> Self {
-        let mut dice = Rng(seed);
+        let mut rng = Rng(seed);
         let all = [&addresses.concat(), others].concat();
-        let policy = |dice: &mut Rng| Policy {
-            namespace: namespace_of(dice.below(6)),
-            pods: dice.selector(),
-            types: dice.pick::<&[&str]>(&[&["Ingress"], &["Egress"], &["Ingress", "Egress"]]),
-            ingress: dice.rules(&all),
-            egress: dice.rules(&all),
+        let policy = |rng: &mut Rng| Policy {
+            namespace: namespace_of(rng.below(6)),
+            pods: rng.selector(),
+            types: rng.pick::<&[&str]>(&[&["Ingress"], &["Egress"], &["Ingress", "Egress"]]),
+            ingress: rng.rules(&all),
+            egress: rng.rules(&all),
         };
         Self {
-            namespaces: NAMESPACES.into_iter().map(|name| (name, dice.labels())).collect(),
-            pods: addresses.iter().map(|_| dice.labels()).collect(),
+            namespaces: NAMESPACES.into_iter().map(|name| (name, rng.labels())).collect(),
+            pods: addresses.iter().map(|_| rng.labels()).collect(),
             addresses: addresses.to_vec(),
-            policies: (0..2 + dice.below(5)).map(|_| policy(&mut dice)).collect(),
+            policies: (0..2 + rng.below(5)).map(|_| policy(&mut rng)).collect(),
         }
     }
 

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::changes::{named, only_from};
 use crate::lan::{
-    API_PORT, DNS, DOOR, GATEWAY_USER, Lan, Node, STRANGER, both, configure, listen, machine, send,
+    API_PORT, DNS, EXTERNAL_HOST, GATEWAY_USER, Lan, NODE_EXTERNAL_IP, Node, both, configure,
+    listen, machine, send,
 };
 use crate::namespace::Namespace;
 
@@ -57,20 +58,20 @@ fn egress(rules: &Value) -> Value {
 #[test]
 fn external_host_reaches_published_ports_but_no_pod_or_cluster_ip() {
     let mut lan = Lan::new();
-    publish(&mut lan, &[SERVICE, DOOR]);
+    publish(&mut lan, &[SERVICE, NODE_EXTERNAL_IP]);
     let reaches =
-        |lan: &Lan, address| lan.passes(&lan.stranger, &lan.pods[0].namespace, address, 80);
-    for (family, stranger) in both(STRANGER).into_iter().enumerate() {
+        |lan: &Lan, address| lan.passes(&lan.external_host, &lan.pods[0].namespace, address, 80);
+    for (family, stranger) in both(EXTERNAL_HOST).into_iter().enumerate() {
         for address in [lan.pods[0].addresses[family], both(SERVICE)[family]] {
             assert!(!reaches(&lan, address), "{address}");
             assert!(lan.nodes[0].has_dropped(stranger, address, 80, DropReason::Stranger));
         }
-        assert!(reaches(&lan, both(DOOR)[family]));
+        assert!(reaches(&lan, both(NODE_EXTERNAL_IP)[family]));
     }
-    assert!(!lan.passes(&lan.stranger, &lan.nodes[0].namespace, DNS.into(), 53));
+    assert!(!lan.passes(&lan.external_host, &lan.nodes[0].namespace, DNS.into(), 53));
     // Policies see the original source address of traffic to a published port.
     lan.enforce(&only_from(&json!([{"ipBlock": {"cidr": "192.0.2.0/24"}}])));
-    assert_eq!(both(DOOR).map(|it| reaches(&lan, it)), [true, false]);
+    assert_eq!(both(NODE_EXTERNAL_IP).map(|it| reaches(&lan, it)), [true, false]);
 }
 
 #[test]
@@ -88,14 +89,14 @@ fn policies_apply_to_service_endpoints_and_allow_hairpin_traffic() {
 #[test]
 fn pod_cannot_spoof_its_source_address() {
     let lan = Lan::new();
-    let (liar, server) = (&lan.pods[2].namespace, listen(&lan.pods[0].namespace, 80));
+    let (spoofer, server) = (&lan.pods[2].namespace, listen(&lan.pods[0].namespace, 80));
     for (stolen, to) in [lan.pods[1].addresses, both([198, 51, 100, 1])]
         .concat()
         .into_iter()
         .zip(lan.pods[0].addresses.repeat(2))
     {
-        liar.run(|| configure("eth0", &[Cidr::new(stolen, 128)]));
-        send(&liar.run(|| UdpSocket::bind((stolen, 0))).expect("bind"), to, 80);
+        spoofer.run(|| configure("eth0", &[Cidr::new(stolen, 128)]));
+        send(&spoofer.run(|| UdpSocket::bind((stolen, 0))).expect("bind"), to, 80);
         assert_eq!(lan.arrived(&server), [] as [IpAddr; 0]);
         assert!(lan.nodes[0].has_dropped(stolen, to, 80, DropReason::Source));
     }
@@ -111,7 +112,7 @@ fn vxlan_is_accepted_only_from_nodes_and_pod_traffic_only_via_tunnel() {
         // The last sender's packets would arrive with its node's address.
         let senders = [
             &lan.nodes[1].namespace,
-            &lan.stranger,
+            &lan.external_host,
             &lan.pods[0].namespace,
             &lan.pods[3].namespace,
         ];
@@ -150,9 +151,9 @@ fn cloud_metadata_is_limited_to_nodes_and_labelled_namespaces() {
     let mut lan = Lan::new();
     for service in ["169.254.169.254", "fd00:ec2::254"] {
         let service: IpAddr = service.parse().expect("an address");
-        lan.give_stranger(service);
+        lan.add_external_address(service);
         let asks = |lan: &Lan, from, port| {
-            connects(lan, from, &lan.stranger, SocketAddr::new(service, port))
+            connects(lan, from, &lan.external_host, SocketAddr::new(service, port))
         };
         assert!(asks(&lan, &lan.nodes[0].namespace, 80));
         assert_eq!([80, 53].map(|port| asks(&lan, &lan.pods[0].namespace, port)), [false, true]);
@@ -161,7 +162,12 @@ fn cloud_metadata_is_limited_to_nodes_and_labelled_namespaces() {
         .insert("one".into(), Arc::new(Labels::from([(METADATA_LABEL.into(), "allow".into())])));
     lan.program();
     let asks = |pod: usize| {
-        connects(&lan, &lan.pods[pod].namespace, &lan.stranger, ([169, 254, 169, 254], 80).into())
+        connects(
+            &lan,
+            &lan.pods[pod].namespace,
+            &lan.external_host,
+            ([169, 254, 169, 254], 80).into(),
+        )
     };
     assert_eq!([asks(0), asks(2)], [true, false]);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use podium_dns::{Backend, Port, Service, ServiceKind};
-use podium_uplink::informer::{Id, InformerEvent, with_gone};
+use podium_uplink::informer::{Id, InformerEvent, with_deletions};
 use serde::Deserialize;
 
 #[derive(Default)]
@@ -19,9 +19,9 @@ pub(super) struct DnsIndex {
 
 impl DnsIndex {
     /// Returns the Services whose DNS records may have changed.
-    pub(super) fn take_services(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
+    pub(super) fn take_services(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
-        for (id, service) in with_gone::<StoredService>(news, self.services.keys()) {
+        for (id, service) in with_deletions::<StoredService>(event, self.services.keys()) {
             match service.map(|it| it.spec.read()) {
                 Some(service) => drop(self.services.insert(id.clone(), service)),
                 None => drop(self.services.remove(&id)),
@@ -32,9 +32,9 @@ impl DnsIndex {
     }
 
     /// Returns the Services whose DNS records may have changed.
-    pub(super) fn take_slices(&mut self, news: &InformerEvent) -> BTreeSet<Id> {
+    pub(super) fn take_slices(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
-        for (id, slice) in with_gone::<StoredSlice>(news, self.owners.keys()) {
+        for (id, slice) in with_deletions::<StoredSlice>(event, self.owners.keys()) {
             if let Some(before) = self.owners.remove(&id) {
                 let service = (id.0.clone(), before);
                 self.backends.remove(&(service.clone(), id.1.clone()));

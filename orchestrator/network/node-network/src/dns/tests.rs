@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const ABSENT: &str = "Non-Existent Domain";
 
 struct Node {
@@ -30,7 +30,7 @@ impl Node {
         let store = Arc::new(EphemeralStore::default());
         let names = DnsResolver::new(Zone::new(domain, &[]), Arc::default());
         let pods = "10.244.0.0/16".parse().expect("a range");
-        tokio::spawn(keep(store.clone(), names.clone(), pods, watch::channel(Vec::new()).1));
+        tokio::spawn(sync_zone(store.clone(), names.clone(), pods, watch::channel(Vec::new()).1));
         let address = loop {
             // The same port must be free for UDP and TCP.
             let free = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
@@ -41,7 +41,7 @@ impl Node {
             }
         };
         let ways = [ConnectionConfig::udp(), ConnectionConfig::tcp()];
-        let resolvers = ways.map(|way| resolver(address, way));
+        let resolvers = ways.map(|transport| resolver(address, transport));
         Self { store, writes: AtomicU64::new(1), address, resolvers }
     }
 
@@ -70,7 +70,7 @@ impl Node {
 
     /// Waits until a lookup returns the expected sorted record data or response code.
     async fn finds(&self, name: &str, kind: RecordType, expected: &[&str]) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         for resolver in &self.resolvers {
             loop {
                 let found = look_up(resolver, name, kind).await;
@@ -84,9 +84,9 @@ impl Node {
     }
 }
 
-fn resolver(server: SocketAddr, mut way: ConnectionConfig) -> TokioResolver {
-    way.port = server.port();
-    let server = NameServerConfig::new(server.ip(), true, vec![way]);
+fn resolver(server: SocketAddr, mut transport: ConnectionConfig) -> TokioResolver {
+    transport.port = server.port();
+    let server = NameServerConfig::new(server.ip(), true, vec![transport]);
     let mut config = ResolverConfig::from_name_servers(vec![server]);
     for domain in ["shop.svc.cluster.local.", "svc.cluster.local.", "cluster.local."] {
         config.add_search(domain.parse().expect("a name"));

@@ -35,9 +35,9 @@ pub fn serve() -> ExitCode {
 }
 
 /// Sends a control request to the gateway process. Returns an empty string if it is not running.
-pub async fn ask(order: &ControlRequest) -> io::Result<String> {
+pub async fn ask(request: &ControlRequest) -> io::Result<String> {
     match ControlClient::find(Path::new(SOCKET)).await {
-        Some(mut remote) => remote.ask(order).await,
+        Some(mut remote) => remote.call(request).await,
         None => Ok(String::new()),
     }
 }
@@ -54,14 +54,14 @@ pub struct Process {
     endpoints: Endpoints,
     may_start: Instant,
     /// The last reported error.
-    trouble: String,
+    last_error: String,
 }
 
 impl Process {
     /// Creates the supervisor for the named node.
     pub fn new(node: String, client: SharedClient, clock: Arc<dyn Clock>) -> Self {
-        let (endpoints, may_start, trouble) = (Endpoints::new(), Instant::now(), String::new());
-        Self { node, client, clock, remote: None, table: None, endpoints, may_start, trouble }
+        let (endpoints, may_start, last_error) = (Endpoints::new(), Instant::now(), String::new());
+        Self { node, client, clock, remote: None, table: None, endpoints, may_start, last_error }
     }
 
     /// Adopts a gateway left running by a previous node process.
@@ -72,21 +72,21 @@ impl Process {
     /// Applies a route table and endpoints. On return, no process serves an older configuration.
     pub(super) async fn serve(&mut self, table: Table, endpoints: Endpoints) {
         if self.table.as_ref() == Some(&table) {
-            return self.place(endpoints).await;
+            return self.update_endpoints(endpoints).await;
         }
         (self.table, self.endpoints) = (Some(table.clone()), endpoints.clone());
-        self.tell(ControlRequest::Serve(table, endpoints)).await;
+        self.send(ControlRequest::Serve(table, endpoints)).await;
         if !self.is_wanted() {
             self.remote = None;
         }
     }
 
     /// Updates the endpoints of some backends. On return, no process uses the old ones.
-    pub(super) async fn place(&mut self, mut endpoints: Endpoints) {
+    pub(super) async fn update_endpoints(&mut self, mut endpoints: Endpoints) {
         endpoints.retain(|name, addresses| self.endpoints.get(name) != Some(addresses));
         if !endpoints.is_empty() {
             self.endpoints.extend(endpoints.clone());
-            self.tell(ControlRequest::Place(endpoints)).await;
+            self.send(ControlRequest::Place(endpoints)).await;
         }
     }
 
@@ -98,7 +98,7 @@ impl Process {
     pub(super) async fn is_missing(&mut self) {
         if let Some(remote) = &mut self.remote {
             remote.ended().await;
-            self.give_up("process exited; restarting it".to_owned());
+            self.kill_and_report("process exited; restarting it".to_owned());
         }
         if !self.is_wanted() {
             return std::future::pending().await;
@@ -107,46 +107,45 @@ impl Process {
     }
 
     /// Starts the process and sends it the full configuration.
-    pub(super) async fn revive(&mut self) {
+    pub(super) async fn restart(&mut self) {
         self.may_start = Instant::now().saturating_add(START_PAUSE);
         let started =
             async { ControlClient::start(&std::env::current_exe()?, Path::new(SOCKET)).await };
         match started.await {
             Ok(remote) => self.remote = Some(remote),
-            Err(error) => return self.complain(format!("cannot start process: {error}")),
+            Err(error) => return self.report_error(format!("cannot start process: {error}")),
         }
-        self.tell(ControlRequest::Serve(
+        self.send(ControlRequest::Serve(
             self.table.clone().unwrap_or_default(),
             self.endpoints.clone(),
         ))
         .await;
     }
 
-    async fn tell(&mut self, order: ControlRequest) {
+    async fn send(&mut self, request: ControlRequest) {
         let Some(remote) = &mut self.remote else { return };
-        match remote.ask(&order).await {
-            Ok(troubles) => self.complain(troubles.chars().take(512).collect()),
-            Err(error) => self.give_up(format!("process is not responding: {error}")),
+        match remote.call(&request).await {
+            Ok(errors) => self.report_error(errors.chars().take(512).collect()),
+            Err(error) => self.kill_and_report(format!("process is not responding: {error}")),
         }
     }
 
-    fn give_up(&mut self, why: String) {
+    fn kill_and_report(&mut self, why: String) {
         if let Some(remote) = self.remote.take() {
             remote.kill();
         }
-        self.complain(why);
+        self.report_error(why);
     }
 
     /// Logs an error and records a Node Event, unless it repeats the previous error.
-    fn complain(&mut self, trouble: String) {
-        let is_news = std::mem::replace(&mut self.trouble, trouble) != self.trouble;
-        if is_news && !self.trouble.is_empty() {
-            let message = format!("gateway: {}", self.trouble);
+    fn report_error(&mut self, last_error: String) {
+        let has_changed = std::mem::replace(&mut self.last_error, last_error) != self.last_error;
+        if has_changed && !self.last_error.is_empty() {
+            let message = format!("gateway: {}", self.last_error);
             tracing::warn!("{message}");
-            let notice =
-                events::node_notice(&self.node, Severity::Warning, "GatewayFailed", message);
+            let event = events::node_event(&self.node, Severity::Warning, "GatewayFailed", message);
             let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
-            tokio::spawn(async move { events::record(&client, &*clock, &notice).await });
+            tokio::spawn(async move { events::record(&client, &*clock, &event).await });
         }
     }
 }

@@ -28,7 +28,7 @@ impl Leader {
         Self { plans, failed }
     }
 
-    pub(super) fn carry_out(&self, plan: Plan) {
+    pub(super) fn submit(&self, plan: Plan) {
         self.plans.send_replace(Arc::new(plan));
     }
 
@@ -56,15 +56,15 @@ async fn write(
             }
         }
         let plan = Arc::clone(&plans.borrow_and_update());
-        let made = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
+        let results = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
         // Ignore conflicts: the concurrent change triggers a new plan.
-        let refusal = made.into_iter().filter_map(Result::err).find(|it| it.code != 409);
-        is_behind = refusal.is_some();
-        if let Some(refusal) = refusal.filter(|refusal| refusal.code != 404) {
-            tracing::warn!("gateway cannot update an object's status: {}", refusal.message);
+        let failure = results.into_iter().filter_map(Result::err).find(|it| it.code != 409);
+        is_behind = failure.is_some();
+        if let Some(failure) = failure.filter(|failure| failure.code != 404) {
+            tracing::warn!("gateway cannot update an object's status: {}", failure.message);
         }
-        for notice in plan.notices.iter().filter(|notice| !last.notices.contains(notice)) {
-            events::record(&client, &**pipeline.clock(), notice).await;
+        for event in plan.events.iter().filter(|event| !last.events.contains(event)) {
+            events::record(&client, &**pipeline.clock(), event).await;
         }
         last = plan;
     }

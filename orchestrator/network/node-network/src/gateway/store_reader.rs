@@ -83,9 +83,9 @@ pub(super) struct Slices(BTreeMap<ObjectKey, BTreeSet<Arc<str>>>);
 
 impl Slices {
     /// Updates the index and returns the Services whose EndpointSlices changed. Returns none after a full relist.
-    pub(super) fn observe(&mut self, news: &InformerEvent) -> BTreeSet<ObjectKey> {
+    pub(super) fn observe(&mut self, update: &InformerEvent) -> BTreeSet<ObjectKey> {
         let (prefix, mut touched) = (ObjectKey::prefix(&ENDPOINT_SLICES, None), BTreeSet::new());
-        match news {
+        match update {
             InformerEvent::All(records) => {
                 self.0.clear();
                 for record in records.iter().filter(|it| it.key.starts_with(&prefix)) {

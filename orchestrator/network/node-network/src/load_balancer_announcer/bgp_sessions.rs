@@ -22,7 +22,7 @@ pub(super) struct Routers {
     routes: watch::Sender<Routes>,
     /// Keyed by BGPPeer name.
     speakers: BTreeMap<String, Speaker>,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
 /// A BGP speaker task, which runs until dropped.
@@ -42,8 +42,8 @@ impl Drop for Speaker {
 impl Routers {
     /// Advertises these addresses to all routers. `last_resort` is for a node without quorum contact, which may be cut off from the pods or
     /// be the only node left.
-    pub(super) fn tell(&self, mine: &AssignedAddresses, last_resort: bool) {
-        let routed = mine.iter().filter(|(_, given)| given.announce == AnnounceMode::Bgp);
+    pub(super) fn advertise(&self, assigned: &AssignedAddresses, last_resort: bool) {
+        let routed = assigned.iter().filter(|(_, given)| given.announce == AnnounceMode::Bgp);
         let routes = routed.map(|(address, given)| {
             let communities = given.communities.iter().filter_map(|it| community(it)).collect();
             (*address, PathAttributes { communities, last_resort })
@@ -75,10 +75,10 @@ impl Routers {
         let wanted: BTreeMap<String, Peer> = peers.iter().filter_map(wanted).collect();
         self.speakers.retain(|name, speaker| wanted.get(name) == Some(&speaker.peer));
         for (name, peer) in wanted {
-            let (routes, news) = (&self.routes, &self.news);
+            let (routes, notify) = (&self.routes, &self.notify);
             self.speakers
                 .entry(name)
-                .or_insert_with(|| start(peer, routes.subscribe(), Arc::clone(news)));
+                .or_insert_with(|| start(peer, routes.subscribe(), Arc::clone(notify)));
         }
     }
 
@@ -90,17 +90,17 @@ impl Routers {
 
     /// Waits until [`Routers::sessions`] may have changed. Cancel-safe.
     pub(super) async fn changed(&self) {
-        self.news.notified().await;
+        self.notify.notified().await;
     }
 }
 
-fn start(peer: Peer, routes: watch::Receiver<Routes>, news: Arc<Notify>) -> Speaker {
-    let (say, failure) = watch::channel(Some("connecting".to_owned()));
+fn start(peer: Peer, routes: watch::Receiver<Routes>, notify: Arc<Notify>) -> Speaker {
+    let (failure_sender, failure) = watch::channel(Some("connecting".to_owned()));
     let report = move |failure: Option<String>| {
-        if say.send_replace(failure.clone()) != failure {
+        if failure_sender.send_replace(failure.clone()) != failure {
             let how = failure.as_deref().unwrap_or("established");
             tracing::info!(router = %peer.address, "BGP: {how}");
-            news.notify_one();
+            notify.notify_one();
         }
     };
     Speaker { peer, failure, task: tokio::spawn(speak(peer, routes, report)) }

@@ -43,8 +43,8 @@ struct CachedPod {
 
 impl PolicyCache {
     /// Decodes changed objects and returns the node's pods.
-    pub(super) fn refresh(&mut self, look: &ReconcileInputs) -> Vec<Pod> {
-        let view = &look.view;
+    pub(super) fn refresh(&mut self, inputs: &ReconcileInputs) -> Vec<Pod> {
+        let view = &inputs.view;
         let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
         let of_cluster = |resource| ObjectKey::prefix(&resource, Some(""));
         self.policies.refresh(view, &ObjectKey::prefix(&resources::NETWORK_POLICIES, None), |it| {
@@ -56,22 +56,22 @@ impl PolicyCache {
             serde_json::from_slice(it).ok()
         });
         if self.machines.refresh(view, &of_cluster(resources::MACHINES), machine)
-            || self.own != look.addresses
+            || self.own != inputs.addresses
         {
-            self.own.clone_from(&look.addresses);
+            self.own.clone_from(&inputs.addresses);
             let machines = self.machines.objects.values();
             let all = machines.clone().flat_map(|it| &it.0).chain(&self.own);
             self.addresses = Arc::new(all.copied().collect());
             let voters = machines.filter(|it| it.1).flat_map(|it| &it.0);
-            self.api = voters.map(|address| SocketAddr::new(*address, look.api_port)).collect();
+            self.api = voters.map(|address| SocketAddr::new(*address, inputs.api_port)).collect();
         }
-        self.find(view, &look.name, &look.links);
+        self.find(view, &inputs.name, &inputs.links);
         let pod = |(link, attached): (&String, &AttachedPod)| Pod {
             link: link.clone(),
             addresses: attached.addresses.clone(),
-            identity: self.pods.get(link).and_then(|seen| seen.identity.clone()),
+            identity: self.pods.get(link).and_then(|cached| cached.identity.clone()),
         };
-        look.links.iter().map(pod).collect()
+        inputs.links.iter().map(pod).collect()
     }
 
     pub(super) fn cluster(&self) -> Cluster<'_> {
@@ -85,8 +85,8 @@ impl PolicyCache {
     }
 
     /// Returns whether a pod event may concern a locally attached pod. Voters receive events for all pods.
-    pub(super) fn minds(&self, news: &InformerEvent) -> bool {
-        let InformerEvent::Changes(events) = news else { return true };
+    pub(super) fn is_relevant(&self, update: &InformerEvent) -> bool {
+        let InformerEvent::Changes(events) = update else { return true };
         let keys: BTreeSet<&str> = self.pods.values().filter_map(|it| it.key.as_deref()).collect();
         events.iter().any(|event| keys.contains(&*event.key))
     }
@@ -97,15 +97,15 @@ impl PolicyCache {
             links.iter().any(|(link, it)| it.key.is_none() && !self.pods.contains_key(link));
         let mut found = if is_lost { bound_to(view, node) } else { BTreeMap::new() };
         for (link, attached) in links {
-            let seen = self.pods.entry(link.clone()).or_default();
-            seen.key = attached.key.clone().or(seen.key.take()).or_else(|| found.remove(link));
-            let record = seen.key.as_deref().and_then(|key| view.get(key));
-            if let Some(record) = record.filter(|it| seen.revision != Some(it.mod_revision)) {
-                seen.revision = Some(record.mod_revision);
+            let cached = self.pods.entry(link.clone()).or_default();
+            cached.key = attached.key.clone().or(cached.key.take()).or_else(|| found.remove(link));
+            let record = cached.key.as_deref().and_then(|key| view.get(key));
+            if let Some(record) = record.filter(|it| cached.revision != Some(it.mod_revision)) {
+                cached.revision = Some(record.mod_revision);
                 let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
                 // The name may have been reused by another pod.
                 if link_name(object::uid(&pod)) == *link {
-                    seen.identity = Some(Arc::new(Identity::of(&pod)));
+                    cached.identity = Some(Arc::new(Identity::of(&pod)));
                 }
             }
         }

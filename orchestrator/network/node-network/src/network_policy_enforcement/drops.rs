@@ -30,13 +30,13 @@ fn entry(dropped: &DroppedFlow) -> Value {
 }
 
 /// Writes the drop metric, or omits it if the kernel query fails. Blocks briefly.
-pub fn write(page: &mut Exposition) {
+pub fn write(exposition: &mut Exposition) {
     let Ok(drops) = network_policy::drops() else { return };
-    page.counter(
+    exposition.counter(
         "podium_filter_dropped_packets_total",
         "Packets dropped by the node firewall, by reason.",
     );
     for (reason, packets) in drops.totals {
-        page.count(&[("reason", reason.as_str())], packets);
+        exposition.count(&[("reason", reason.as_str())], packets);
     }
 }

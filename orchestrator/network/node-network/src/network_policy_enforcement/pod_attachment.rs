@@ -16,13 +16,13 @@ use super::{AttachedPod, EnforcementState, Links, PolicyContext};
 
 /// Timeout for admitting a pod. This takes milliseconds, or as long as a leaderless store takes to fail. On timeout the attachment fails
 /// with the reason and is retried.
-const LIMIT: Duration = Duration::from_secs(30);
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pod network whose attachments wait for NetworkPolicy enforcement.
 pub struct PolicyPodNetwork<N> {
     network: N,
     links: watch::Sender<Links>,
-    standing: watch::Receiver<EnforcementState>,
+    state: watch::Receiver<EnforcementState>,
 }
 
 impl<N> PolicyPodNetwork<N> {
@@ -30,15 +30,15 @@ impl<N> PolicyPodNetwork<N> {
     pub fn start(
         network: N,
         attached: BTreeMap<String, Vec<IpAddr>>,
-        following: PolicyContext,
+        context: PolicyContext,
     ) -> Self {
         let found = attached
             .into_iter()
             .map(|(link, addresses)| (link, AttachedPod { key: None, addresses }));
-        let (links, told) = watch::channel(found.collect::<Links>());
-        let (tells, standing) = watch::channel(EnforcementState::new());
-        tokio::spawn(super::run(following, told, tells));
-        Self { network, links, standing }
+        let (links, links_receiver) = watch::channel(found.collect::<Links>());
+        let (state_sender, state) = watch::channel(EnforcementState::new());
+        tokio::spawn(super::run(context, links_receiver, state_sender));
+        Self { network, links, state }
     }
 
     async fn admit(&self, pod: &PodRef, addresses: &[IpAddr]) -> Result<(), NetworkError> {
@@ -47,13 +47,15 @@ impl<N> PolicyPodNetwork<N> {
         self.links.send_modify(|links| {
             links.insert(link.clone(), AttachedPod { key, addresses: addresses.to_vec() });
         });
-        let mut standing = self.standing.clone();
+        let mut state = self.state.clone();
         let is_open = |all: &EnforcementState| matches!(all.get(&link), Some(Ok(open)) if addresses.iter().all(|it| open.contains(it)));
-        if tokio::time::timeout(LIMIT, standing.wait_for(is_open)).await.is_ok_and(|it| it.is_ok())
+        if tokio::time::timeout(ADMIT_TIMEOUT, state.wait_for(is_open))
+            .await
+            .is_ok_and(|it| it.is_ok())
         {
             return Ok(());
         }
-        let why = self.standing.borrow().get(&link).cloned().and_then(Result::err);
+        let why = self.state.borrow().get(&link).cloned().and_then(Result::err);
         let why = why.unwrap_or_else(|| {
             "the node has not synced the cluster's NetworkPolicies yet".to_owned()
         });

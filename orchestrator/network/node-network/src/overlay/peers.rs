@@ -22,7 +22,7 @@ use podium_uplink::informer::InformerEvent;
 use serde::de::DeserializeOwned;
 
 /// Lower bound for a reported path MTU (the IPv6 minimum), since the reporting machine may be compromised.
-const LEAST_LIMIT_BYTES: u32 = 1280;
+const MIN_PATH_MTU: u32 = 1280;
 
 /// The routing-related state of other nodes.
 pub(super) struct Peers {
@@ -48,9 +48,9 @@ struct PeerEndpoint {
     /// Claimed but unverified addresses. They may be used as the tunnel endpoint and for nothing else.
     unproven: Vec<IpAddr>,
     path_mtu: Option<u32>,
-    votes: bool,
+    is_voter: bool,
     /// False if the machine was expelled.
-    belongs: bool,
+    is_member: bool,
 }
 
 /// The pod network fields of a Node.
@@ -68,8 +68,8 @@ impl From<Machine> for PeerEndpoint {
             addresses: addresses(&machine).collect(),
             endpoint: machine.spec.endpoint.and_then(|text| text.parse().ok()),
             path_mtu: machine.spec.path_mtu.and_then(|bytes| u32::try_from(bytes).ok()),
-            votes: machine.status.and_then(|status| status.voter).unwrap_or_default(),
-            belongs: machine.spec.voting != Some(VoterEligibility::Expelled),
+            is_voter: machine.status.and_then(|status| status.voter).unwrap_or_default(),
+            is_member: machine.spec.voting != Some(VoterEligibility::Expelled),
             identity_key: machine.spec.identity_key,
             public_key: machine.spec.public_key,
         }
@@ -109,13 +109,13 @@ impl Peers {
     }
 
     /// Applies a Machine event and returns whether the table may have changed.
-    pub(super) fn machines(&mut self, news: &InformerEvent) -> bool {
-        take::<Machine, _>(&mut self.machines, news)
+    pub(super) fn machines(&mut self, update: &InformerEvent) -> bool {
+        take::<Machine, _>(&mut self.machines, update)
     }
 
     /// Applies a Node event and returns whether the table may have changed.
-    pub(super) fn nodes(&mut self, news: &InformerEvent) -> bool {
-        take::<Node, _>(&mut self.nodes, news)
+    pub(super) fn nodes(&mut self, update: &InformerEvent) -> bool {
+        take::<Node, _>(&mut self.nodes, update)
     }
 
     /// Computes the routing table. Conflicts over a range, key or address go to voters before workers, then to the first name. `own` is
@@ -125,13 +125,13 @@ impl Peers {
         let (mut ranges, mut keys) = (BTreeSet::from([self.node_pods]), BTreeSet::new());
         let mut hosts = BTreeSet::new();
         let mut machines: Vec<_> =
-            self.machines.iter().filter(|(_, machine)| machine.belongs).collect();
-        machines.sort_by_key(|(_, machine)| !machine.votes);
+            self.machines.iter().filter(|(_, machine)| machine.is_member).collect();
+        machines.sort_by_key(|(_, machine)| !machine.is_voter);
         for (name, machine) in machines {
             let Some(node) = self.nodes.get(name).filter(|_| *name != self.own) else { continue };
             let mut pods = Vec::new();
             for &cidr in &node.parts {
-                if !self.is_part(cidr) || overlaps(&ranges, cidr) {
+                if !self.is_pod_subnet(cidr) || overlaps(&ranges, cidr) {
                     table.ignored.push(format!("node {name}: pod CIDR {cidr} overlaps another node's or is not a subnet of the pod network"));
                 } else {
                     ranges.insert(cidr);
@@ -172,15 +172,15 @@ impl Peers {
     /// Returns the underlay settings, with the smallest path MTU that any cluster machine reported.
     fn underlay(&self) -> Underlay {
         let machines = self.machines.iter();
-        let counted = machines.filter(|(name, it)| it.belongs && self.nodes.contains_key(*name));
+        let counted = machines.filter(|(name, it)| it.is_member && self.nodes.contains_key(*name));
         let limits = counted.filter_map(|(_, machine)| machine.path_mtu);
         Underlay {
-            limit_bytes: limits.min().map(|limit| limit.max(LEAST_LIMIT_BYTES)),
+            limit_bytes: limits.min().map(|limit| limit.max(MIN_PATH_MTU)),
             behind_nat: self.nodes.get(&self.own).is_some_and(|own| own.behind_nat),
         }
     }
 
-    fn is_part(&self, cidr: Cidr) -> bool {
+    fn is_pod_subnet(&self, cidr: Cidr) -> bool {
         self.cluster_pods.contains(cidr.address)
             && cidr.prefix_length > self.cluster_pods.prefix_length
     }
@@ -230,7 +230,7 @@ fn addresses(machine: &Machine) -> impl Iterator<Item = IpAddr> {
 /// Applies an event to a map of objects by name and returns whether anything changed. An object that cannot be decoded counts as deleted.
 fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
     known: &mut BTreeMap<String, T>,
-    news: &InformerEvent,
+    update: &InformerEvent,
 ) -> bool {
     let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
         Ok(object) => Some(T::from(object)),
@@ -239,7 +239,7 @@ fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
             None
         }
     };
-    match news {
+    match update {
         InformerEvent::All(records) => {
             let all = records
                 .iter()
@@ -373,8 +373,8 @@ mod tests {
             "spec": {"endpoint": "198.51.100.1:51820"},
             "status": {"addresses": [
                 {"type": "InternalIP", "address": "10.77.0.2"}, {"type": "ExternalIP", "address": "192.0.2.9"}]}});
-        for (votes, own) in [(false, 1), (true, 3)] {
-            machine["status"]["voter"] = votes.into();
+        for (is_voter, own) in [(false, 1), (true, 3)] {
+            machine["status"]["voter"] = is_voter.into();
             peers.machines.insert("n2".to_owned(), parse::<Machine>(machine.clone()).into());
             let addresses = &peers.seen().peers["n2"].addresses;
             assert!(
@@ -448,7 +448,7 @@ mod tests {
         let mut peers = peers();
         peers.add("a-worker", 2, "10.244.1.0/24");
         peers.add("n2", 2, "10.244.1.0/24");
-        peers.machines.get_mut("n2").expect("n2").votes = true;
+        peers.machines.get_mut("n2").expect("n2").is_voter = true;
         assert_eq!(peers.seen().peers.keys().collect::<Vec<_>>(), ["n2"]);
     }
 

@@ -36,9 +36,9 @@ pub struct ThisNode {
     api_port: u16,
     /// Pool addresses that expose the API to all clients on the same port.
     pub(super) api_addresses: BTreeMap<Id, IpAddr>,
-    among_pods: Vec<IpAddr>,
+    pod_network_addresses: Vec<IpAddr>,
     /// The cluster's ranges for pods and Services.
-    inner: Vec<Cidr>,
+    cluster_ranges: Vec<Cidr>,
 }
 
 impl ThisNode {
@@ -48,8 +48,8 @@ impl ThisNode {
     }
 
     pub(super) fn set_ranges(&mut self, families: &ClusterCidrs) {
-        self.among_pods = families.node_pods.iter().copied().map(node_address).collect();
-        self.inner = [&families.cluster_pods[..], &families.services[..]].concat();
+        self.pod_network_addresses = families.node_pods.iter().copied().map(node_address).collect();
+        self.cluster_ranges = [&families.cluster_pods[..], &families.services[..]].concat();
     }
 
     pub(super) fn api_claims(&self) -> Vec<Reservation> {
@@ -59,7 +59,7 @@ impl ThisNode {
                 protocol: Protocol::Tcp,
                 port: self.api_port,
             },
-            way: AddressKind::ClusterIp,
+            kind: AddressKind::ClusterIp,
             since: None,
             row: self.api(address.is_ipv6()),
         };
@@ -67,7 +67,7 @@ impl ThisNode {
     }
 
     fn api(&self, ipv6: bool) -> ServiceRow {
-        let own = self.among_pods.iter().filter(|address| address.is_ipv6() == ipv6);
+        let own = self.pod_network_addresses.iter().filter(|address| address.is_ipv6() == ipv6);
         own.map(|address| Endpoint { address: *address, port: self.api_port }).collect()
     }
 }
@@ -110,7 +110,7 @@ impl ServiceEntries<'_> {
             u16::try_from(self.spec.health_check_node_port?).ok().filter(|port| *port > 0)?;
         let ipv6 = self.cluster_ips().first()?.is_ipv6();
         let ports = self.spec.ports.iter().flatten();
-        let all = ports.flat_map(|port| backends::behind(self.slices.iter(), port, ipv6));
+        let all = ports.flat_map(|port| backends::for_port(self.slices.iter(), port, ipv6));
         let here = all.filter(|it| it.is_ready() && it.is_on(&self.here.name));
         Some(Check { port, endpoints: here.map(|it| it.address).collect::<BTreeSet<_>>().len() })
     }
@@ -133,13 +133,13 @@ impl ServiceEntries<'_> {
             if let Ok(port @ 1..) = u16::try_from(number) {
                 claims.push(Reservation {
                     address: ServiceAddress { address, protocol, port },
-                    way,
+                    kind: way,
                     since,
                     row,
                 });
             }
         };
-        let all = backends::behind(self.slices.iter(), port, ipv6);
+        let all = backends::for_port(self.slices.iter(), port, ipv6);
         claim(
             AddressKind::ClusterIp,
             cluster_ip,
@@ -170,8 +170,8 @@ impl ServiceEntries<'_> {
         if self.id.0 == "default" && self.id.1 == "kubernetes" {
             return self.here.api(ipv6);
         }
-        let place = NodeTopology { node: &self.here.name, zone: self.here.zone.as_deref() };
-        let chosen = backends::chosen(all, policy, place).0.into_iter();
+        let topology = NodeTopology { node: &self.here.name, zone: self.here.zone.as_deref() };
+        let chosen = backends::select(all, policy, topology).0.into_iter();
         let row = chosen.map(|it| Endpoint { address: it.address, port: it.port }).collect();
         ServiceRow { affinity: self.affinity(), ..row }
     }
@@ -202,7 +202,7 @@ impl ServiceEntries<'_> {
 
     /// Rejects addresses and ports needed by pods, other Services or the machines, regardless of who set them.
     fn may_take(&self, address: IpAddr, port: &ServicePort) -> bool {
-        let is_inner = self.here.inner.iter().any(|range| range.contains(address));
+        let is_inner = self.here.cluster_ranges.iter().any(|range| range.contains(address));
         let is_special = special_address(address).is_some() || address.is_multicast();
         let is_machines = podium_pod_lifecycle::is_machine_port(
             port.protocol.as_deref().unwrap_or("TCP"),

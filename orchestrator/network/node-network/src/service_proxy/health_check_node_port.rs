@@ -21,7 +21,7 @@ use super::RETRY;
 /// Connection limits. One load balancer may probe many Services at once, but each probe is brief.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// Connection timeout. Load balancers time out sooner.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request size limit. A probe is only a few lines.
 const REQUEST_BYTES: u64 = 8 * 1024;
 
@@ -56,8 +56,8 @@ impl HealthPorts {
             let open = self.open.remove(&id);
             let Some(check) = check else { continue };
             let open = open.filter(|open| open.borrow().port == check.port).unwrap_or_else(|| {
-                let (open, told) = watch::channel(check);
-                tokio::spawn(keep_open(id.clone(), told, self.clients.clone()));
+                let (open, updates) = watch::channel(check);
+                tokio::spawn(keep_open(id.clone(), updates, self.clients.clone()));
                 open
             });
             open.send_replace(check);
@@ -66,32 +66,37 @@ impl HealthPorts {
     }
 }
 
-async fn keep_open(id: Id, mut told: watch::Receiver<Check>, clients: Clients) {
-    let (port, current) = (told.borrow().port, told.clone());
+async fn keep_open(id: Id, mut updates: watch::Receiver<Check>, clients: Clients) {
+    let (port, current) = (updates.borrow().port, updates.clone());
     tokio::select! {
         () = async { serve(listen(port).await, &id, &current, &clients).await } => {}
-        () = async { while told.changed().await.is_ok() {} } => {}
+        () = async { while updates.changed().await.is_ok() {} } => {}
     }
 }
 
 /// Binds the port, with retries: a hostNetwork pod or the previous Service may still hold it.
 async fn listen(port: u16) -> TcpListener {
-    let mut is_said = false;
+    let mut has_logged = false;
     loop {
         match podium_peer::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))) {
             Ok(listener) => return listener,
-            Err(error) if !is_said => {
+            Err(error) if !has_logged => {
                 tracing::warn!(port, %error, "cannot bind healthCheckNodePort; retrying");
             }
             Err(_) => {}
         }
-        is_said = true;
+        has_logged = true;
         tokio::time::sleep(RETRY).await;
     }
 }
 
 /// Serves until cancelled, which also closes the connections.
-async fn serve(listener: TcpListener, id: &Id, told: &watch::Receiver<Check>, clients: &Clients) {
+async fn serve(
+    listener: TcpListener,
+    id: &Id,
+    updates: &watch::Receiver<Check>,
+    clients: &Clients,
+) {
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -105,29 +110,29 @@ async fn serve(listener: TcpListener, id: &Id, told: &watch::Receiver<Check>, cl
             continue;
         };
         let (closer, displaced) = oneshot::channel();
-        let place = clients.enter(client.ip(), closer);
-        let text = answer(id, told.borrow().endpoints);
+        let slot = clients.enter(client.ip(), closer);
+        let text = response(id, updates.borrow().endpoints);
         connections.spawn(async move {
             tokio::select! {
-                _ = tokio::time::timeout(PATIENCE, tell(stream, text)) => {}
+                _ = tokio::time::timeout(CONNECTION_TIMEOUT, respond(stream, text)) => {}
                 _ = displaced => {}
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
 
 /// Reads the request before responding, because closing with unread data would reset the connection and lose the response.
-async fn tell(mut stream: TcpStream, answer: String) -> std::io::Result<()> {
+async fn respond(mut stream: TcpStream, response: String) -> std::io::Result<()> {
     let mut request = BufReader::with_capacity(512, (&mut stream).take(REQUEST_BYTES));
     let mut line = Vec::new();
     while request.read_until(b'\n', &mut line).await? > b"\r\n".len() {
         line.clear();
     }
-    stream.write_all(answer.as_bytes()).await
+    stream.write_all(response.as_bytes()).await
 }
 
-fn answer((namespace, name): &Id, endpoints: usize) -> String {
+fn response((namespace, name): &Id, endpoints: usize) -> String {
     let status = if endpoints > 0 { "200 OK" } else { "503 Service Unavailable" };
     let body = json!({"service": {"namespace": namespace, "name": name}, "localEndpoints": endpoints, "serviceProxyHealthy": true});
     let body = format!("{body}\n");
@@ -146,26 +151,27 @@ mod tests {
     async fn health_check_reports_current_state_despite_connection_flood() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
-        let (open, told) = watch::channel(Check { port: address.port(), endpoints: 2 });
+        let (open, updates) = watch::channel(Check { port: address.port(), endpoints: 2 });
         let clients = UnauthenticatedPool::new(QuotaLimits { all: 4, each: 4 });
         let id = ("shop".to_owned(), "web".to_owned());
-        let server = tokio::spawn(async move { serve(listener, &id, &told, &clients).await });
+        let server = tokio::spawn(async move { serve(listener, &id, &updates, &clients).await });
         let mut silent = Vec::new();
         for _ in 0..8 {
             silent.push(TcpStream::connect(address).await.expect("connected"));
         }
-        let displaced = tokio::time::timeout(PATIENCE / 2, silent[0].read(&mut [0; 1])).await;
+        let displaced =
+            tokio::time::timeout(CONNECTION_TIMEOUT / 2, silent[0].read(&mut [0; 1])).await;
         assert_eq!(displaced.expect("the oldest makes room").expect("its end"), 0);
         for (endpoints, status) in [(2, "HTTP/1.1 200 "), (0, "HTTP/1.1 503 ")] {
             open.send_modify(|check| check.endpoints = endpoints);
-            let (mut stream, mut answer) =
+            let (mut stream, mut response) =
                 (TcpStream::connect(address).await.expect("connected"), String::new());
             stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: n1\r\n\r\n").await.expect("asked");
-            stream.read_to_string(&mut answer).await.expect("answered");
+            stream.read_to_string(&mut response).await.expect("answered");
             assert!(
-                answer.starts_with(status)
-                    && answer.contains(&format!("\"localEndpoints\":{endpoints}")),
-                "{answer}"
+                response.starts_with(status)
+                    && response.contains(&format!("\"localEndpoints\":{endpoints}")),
+                "{response}"
             );
         }
         server.abort();

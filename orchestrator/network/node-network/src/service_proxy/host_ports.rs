@@ -27,8 +27,8 @@ pub(super) struct HostPorts {
 
 impl HostPorts {
     /// Applies an event from the pod informer.
-    pub(super) fn take(&mut self, node: &str, news: &InformerEvent) {
-        match news {
+    pub(super) fn take(&mut self, node: &str, update: &InformerEvent) {
+        match update {
             InformerEvent::All(records) => {
                 self.touched.extend(std::mem::take(&mut self.forwards).into_keys());
                 for record in records {
@@ -50,7 +50,7 @@ impl HostPorts {
     }
 
     /// Updates the reservations of changed pods. Only the node's own addresses can be reserved.
-    pub(super) fn settle(&mut self, addresses: &[IpAddr], claims: &mut Reservations) {
+    pub(super) fn settle(&mut self, addresses: &[IpAddr], reservations: &mut Reservations) {
         for pod in std::mem::take(&mut self.touched) {
             let mut wanted = Vec::new();
             for (from, to) in self.forwards.get(&pod).into_iter().flatten() {
@@ -61,12 +61,12 @@ impl HostPorts {
                 let meant = own.chain(loopback).filter(|it| it.is_ipv6() == to.address.is_ipv6());
                 wanted.extend(meant.map(|&address| Reservation {
                     address: ServiceAddress { address, ..*from },
-                    way: AddressKind::HostPort,
+                    kind: AddressKind::HostPort,
                     since: None,
                     row: [*to].into_iter().collect(),
                 }));
             }
-            claims.set(Owner::Pod(pod), wanted);
+            reservations.set(Owner::Pod(pod), wanted);
         }
     }
 
@@ -86,8 +86,8 @@ fn forwards(node: &str, pod: &[u8]) -> Option<Vec<Forward>> {
     let text = std::str::from_utf8(pod).ok().filter(|text| text.contains("\"hostPort\""))?;
     let pod: Pod = serde_json::from_str(text).ok()?;
     let (spec, status) = (pod.spec?, pod.status?);
-    let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if spec.node_name? != node || spec.host_network == Some(true) || has_ended {
+    let has_terminated = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    if spec.node_name? != node || spec.host_network == Some(true) || has_terminated {
         return None;
     }
     let addresses = status.pod_ips.iter().flatten().map(|it| &it.ip).chain(&status.pod_ip);
@@ -132,12 +132,12 @@ mod tests {
     }
 
     /// Returns the changes, formatted as `address/protocol pod`.
-    fn changes(ports: &mut HostPorts, claims: &mut Reservations) -> Vec<String> {
+    fn changes(ports: &mut HostPorts, reservations: &mut Reservations) -> Vec<String> {
         ports.settle(
             &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
-            claims,
+            reservations,
         );
-        let rows = claims.changes().into_iter().map(|(from, row)| {
+        let rows = reservations.changes().into_iter().map(|(from, row)| {
             let to = row.and_then(|row| row.endpoints.first().copied());
             assert!(from.port == 8080 && to.is_none_or(|to| to.port == 80));
             let to = to.map_or_else(|| "gone".to_owned(), |to| to.address.to_string());
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn pods_share_a_host_port_by_address_and_protocol() {
-        let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());
+        let (mut ports, mut reservations) = (HostPorts::default(), Reservations::default());
         for (last, host, protocol) in [
             (2, "127.0.0.1", "TCP"),
             (3, "192.0.2.7", "TCP"),
@@ -165,17 +165,17 @@ mod tests {
             "2001:db8::7/17 fd00::4",
             "2001:db8::7/132 fd00::6",
         ];
-        assert_eq!(changes(&mut ports, &mut claims), expected);
+        assert_eq!(changes(&mut ports, &mut reservations), expected);
     }
 
     #[test]
     fn host_port_requires_active_local_pod_without_host_network() {
         let here = pod(2, "0.0.0.0", "TCP");
         let others = [("Running", "Failed"), ("n1", "n2"), ("false", "true"), (here.as_str(), "")];
-        let (mut ports, mut claims) = (HostPorts::default(), Reservations::default());
+        let (mut ports, mut reservations) = (HostPorts::default(), Reservations::default());
         let mut told = |pod: &str| {
             ports.set("n1", "web", pod.as_bytes());
-            changes(&mut ports, &mut claims)
+            changes(&mut ports, &mut reservations)
         };
         for (word, other) in others {
             assert_eq!(told(&here), ["192.0.2.7/6 10.244.0.2"]);

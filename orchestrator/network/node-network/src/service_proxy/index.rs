@@ -13,7 +13,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::core::service::SOURCE_RANGES;
 use podium_types::kinds::podium::announcement::Announcement;
-use podium_uplink::informer::{Id, InformerEvent, with_gone};
+use podium_uplink::informer::{Id, InformerEvent, with_deletions};
 use serde::Deserialize;
 
 use super::entries::{ServiceEntries, ThisNode};
@@ -65,7 +65,7 @@ impl ServiceIndex {
     }
 
     /// Updates the local node's properties. A change invalidates every entry.
-    pub(super) fn change_here(&mut self, change: impl FnOnce(&mut ThisNode)) {
+    pub(super) fn update_local_node(&mut self, change: impl FnOnce(&mut ThisNode)) {
         let before = self.here.clone();
         change(&mut self.here);
         if self.here != before {
@@ -75,36 +75,39 @@ impl ServiceIndex {
         }
     }
 
-    pub(super) fn take_services(&mut self, news: &InformerEvent) {
-        for (id, service) in with_gone(news, self.services.keys()) {
+    pub(super) fn take_services(&mut self, event: &InformerEvent) {
+        for (id, service) in with_deletions(event, self.services.keys()) {
             self.service(id, service);
         }
     }
 
-    pub(super) fn take_slices(&mut self, news: &InformerEvent) {
-        for (id, slice) in with_gone(news, self.owners.keys()) {
+    pub(super) fn take_slices(&mut self, event: &InformerEvent) {
+        for (id, slice) in with_deletions(event, self.owners.keys()) {
             self.slice(id, slice);
         }
     }
 
-    pub(super) fn take_nodes(&mut self, news: &InformerEvent) {
-        for (id, node) in with_gone(news, self.nodes.keys()) {
+    pub(super) fn take_nodes(&mut self, event: &InformerEvent) {
+        for (id, node) in with_deletions(event, self.nodes.keys()) {
             self.node(id, node);
         }
     }
 
-    pub(super) fn take_announcements(&mut self, news: &InformerEvent) {
-        for (id, given) in with_gone::<Announcement>(news, self.here.api_addresses.keys()) {
-            let address = given.filter(|it| it.spec.service.is_none()).and_then(|it| it.address());
-            self.change_here(|here| {
+    pub(super) fn take_announcements(&mut self, event: &InformerEvent) {
+        for (id, announcement) in
+            with_deletions::<Announcement>(event, self.here.api_addresses.keys())
+        {
+            let address =
+                announcement.filter(|it| it.spec.service.is_none()).and_then(|it| it.address());
+            self.update_local_node(|here| {
                 here.api_addresses.remove(&id);
                 here.api_addresses.extend(address.map(|address| (id, address)));
             });
         }
     }
 
-    pub(super) fn take_pods(&mut self, news: &InformerEvent) {
-        self.host_ports.take(&self.here.name, news);
+    pub(super) fn take_pods(&mut self, event: &InformerEvent) {
+        self.host_ports.take(&self.here.name, event);
     }
 
     /// Returns the entries that may have changed since the previous call.
@@ -164,7 +167,7 @@ impl ServiceIndex {
     fn node(&mut self, id: Id, node: Option<Node>) {
         if id.1 == self.here.name {
             let zone = node.as_ref().and_then(|node| node.metadata.labels.get(ZONE_LABEL).cloned());
-            self.change_here(|here| here.zone = zone);
+            self.update_local_node(|here| here.zone = zone);
         }
         let parsed = |node: Node| {
             node.status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect()

@@ -31,7 +31,7 @@ pub(super) enum Owner {
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) address: ServiceAddress,
-    pub(super) way: AddressKind,
+    pub(super) kind: AddressKind,
     /// Among reservations of equal priority, the oldest wins.
     pub(super) since: Option<Timestamp>,
     pub(super) row: ServiceRow,
@@ -48,7 +48,7 @@ pub(super) struct Reservations {
 
 impl Reservations {
     /// Replaces all reservations of an owner.
-    pub(super) fn set(&mut self, owner: Owner, claims: Vec<Reservation>) {
+    pub(super) fn set(&mut self, owner: Owner, reservations: Vec<Reservation>) {
         for address in self.by_owner.remove(&owner).unwrap_or_default() {
             self.touched.insert(address);
             let Some(all) = self.by_address.get_mut(&address) else { continue };
@@ -57,14 +57,15 @@ impl Reservations {
                 self.by_address.remove(&address);
             }
         }
-        let addresses: Vec<_> = claims.iter().map(|claim| claim.address).collect();
-        for claim in claims {
-            let all = self.by_address.entry(claim.address).or_default();
+        let addresses: Vec<_> =
+            reservations.iter().map(|reservation| reservation.address).collect();
+        for reservation in reservations {
+            let all = self.by_address.entry(reservation.address).or_default();
             // Avoid over-allocating: there may be tens of thousands of lists, nearly all with one element.
             all.reserve_exact(1);
-            let rank = (claim.way, claim.since, &owner);
-            let place = all.partition_point(|(of, other)| (other.way, other.since, of) <= rank);
-            all.insert(place, (owner.clone(), claim));
+            let rank = (reservation.kind, reservation.since, &owner);
+            let position = all.partition_point(|(of, other)| (other.kind, other.since, of) <= rank);
+            all.insert(position, (owner.clone(), reservation));
         }
         if !addresses.is_empty() {
             self.touched.extend(&addresses);

@@ -20,12 +20,12 @@ use crate::pod_network::SharedDataplane;
 /// startup.
 pub fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut follower = Informer::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
+        let mut informer = Informer::new(store, ObjectKey::prefix(&resources::SERVICE_CIDRS, None));
         let mut known: BTreeMap<Id, Value> = BTreeMap::new();
         let mut due = false;
         loop {
             tokio::select! {
-                news = follower.next() => take(&mut known, &news, identity),
+                news = informer.next() => take(&mut known, &news, identity),
                 () = tokio::time::sleep(RETRY), if due => {}
             }
             let ranges = known.values().flat_map(service_cidr::ranges);

@@ -6,16 +6,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::deleted_pods::KEPT_FOR;
+use super::deleted_pods::RETENTION;
 use crate::disk_usage::entries;
 
 /// Size budget for retained logs. Small, because they count towards the pod's ephemeral storage limit.
-const ROOM_BYTES: u64 = 1 << 20;
+const BUDGET_BYTES: u64 = 1 << 20;
 /// Minimum size charged per attempt. Caps retention at 32 attempts, which is a few hours of a crash loop.
-const LEAST_BYTES: u64 = 32 << 10;
+const MIN_CHARGE_BYTES: u64 = 32 << 10;
 
 /// Removes the logs of attempts before `keep_from` that are older than a day or exceed the budget. Newer attempts take priority.
-pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
+pub(crate) fn prune(folder: &Path, keep_from: u32, now: SystemTime) {
     let mut attempts = BTreeMap::<u32, Vec<PathBuf>>::new();
     for (name, file) in entries(folder) {
         let attempt = name.split('.').next().and_then(|number| number.parse().ok());
@@ -23,15 +23,18 @@ pub(crate) fn thin_out(folder: &Path, keep_from: u32, now: SystemTime) {
             attempts.entry(attempt).or_default().push(file);
         }
     }
-    let mut room_bytes = ROOM_BYTES;
+    let mut budget_bytes = BUDGET_BYTES;
     for files in attempts.values().rev() {
         let facts: Vec<_> = files.iter().filter_map(|file| file.metadata().ok()).collect();
         let bytes = facts.iter().map(fs::Metadata::len).sum::<u64>();
         let written = facts.iter().filter_map(|it| it.modified().ok()).max();
-        let is_young =
-            written.is_some_and(|at| now.duration_since(at).unwrap_or_default() < KEPT_FOR);
-        match room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| is_young && bytes > 0) {
-            Some(left) => room_bytes = left,
+        let is_recent =
+            written.is_some_and(|at| now.duration_since(at).unwrap_or_default() < RETENTION);
+        match budget_bytes
+            .checked_sub(bytes.max(MIN_CHARGE_BYTES))
+            .filter(|_| is_recent && bytes > 0)
+        {
+            Some(left) => budget_bytes = left,
             // Files that cannot be removed now are removed with the pod.
             None => files.iter().for_each(|file| drop(fs::remove_file(file))),
         }
@@ -49,10 +52,10 @@ mod tests {
         (0..42).for_each(|attempt| fs::write(log(attempt), "words").expect("a log"));
         fs::write(folder.path().join("39.log.1"), vec![0; 1 << 20]).expect("a part");
         let left = |now| {
-            thin_out(folder.path(), 40, now);
+            prune(folder.path(), 40, now);
             (0..42).filter(|attempt| log(*attempt).exists()).collect::<Vec<_>>()
         };
         assert_eq!(left(SystemTime::now()), (7..39).chain([40, 41]).collect::<Vec<_>>());
-        assert_eq!(left(SystemTime::now() + KEPT_FOR), [40, 41]);
+        assert_eq!(left(SystemTime::now() + RETENTION), [40, 41]);
     }
 }

@@ -15,36 +15,37 @@ use crate::disk_usage::{bytes_of, entries};
 use crate::remove_dir;
 
 /// Retention period, long enough to investigate an overnight failure.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Size budget of the archive: about one medium-sized image.
-pub(crate) const MOST_BYTES: u64 = 128 << 20;
+pub(crate) const BUDGET_BYTES: u64 = 128 << 20;
 /// Minimum size charged per pod. Caps the archive at 2,048 pods, enough for one day of a CronJob that runs every minute.
-const LEAST_BYTES: u64 = 64 << 10;
+const MIN_CHARGE_BYTES: u64 = 64 << 10;
 
 /// Moves a pod's logs to the archive unless they are empty. Keeps the two newest files of each log.
-pub(crate) fn keep(logs: &Path, shelf: &Path, now: SystemTime) -> io::Result<()> {
-    let has_words = files_of(logs).any(|file| file.symlink_metadata().is_ok_and(|it| it.len() > 0));
-    let Some(name) = logs.file_name().filter(|_| has_words) else { return Ok(()) };
+pub(crate) fn keep(logs: &Path, archive: &Path, now: SystemTime) -> io::Result<()> {
+    let has_content =
+        files_of(logs).any(|file| file.symlink_metadata().is_ok_and(|it| it.len() > 0));
+    let Some(name) = logs.file_name().filter(|_| has_content) else { return Ok(()) };
     for file in files_of(logs) {
         if file.extension().is_some_and(|part| part != "log" && part != "1") {
             fs::remove_file(file)?;
         }
     }
     File::open(logs)?.set_modified(now)?;
-    fs::create_dir_all(shelf)?;
-    fs::rename(logs, shelf.join(name))
+    fs::create_dir_all(archive)?;
+    fs::rename(logs, archive.join(name))
 }
 
 /// Finds the log of the most recently deleted pod with this name. `container` may be empty if only one container ran.
 pub(crate) fn find(
-    shelf: &Path,
+    archive: &Path,
     (namespace, pod): (&str, &str),
     container: &str,
     options: &LogOptions,
 ) -> Result<Option<PathBuf>, LogError> {
     // Names contain no underscores. Request values are only compared with file names, never used as paths.
     let prefix = format!("{namespace}_{pod}_");
-    let folders = entries(shelf).filter(|(name, _)| name.starts_with(&prefix));
+    let folders = entries(archive).filter(|(name, _)| name.starts_with(&prefix));
     let last = folders.map(|(_, it)| (time_of(&it), it)).max();
     let since = options.since.map(SystemTime::from);
     let Some((_, folder)) = last.filter(|(time, _)| Some(*time) >= since) else { return Ok(None) };
@@ -66,20 +67,20 @@ pub(crate) struct Inventory(BTreeMap<PathBuf, (SystemTime, u64)>);
 
 impl Inventory {
     /// Removes expired logs and those that exceed the size budget. Newer logs take priority.
-    pub(crate) fn sweep(&mut self, shelf: &Path, now: SystemTime, mut room_bytes: u64) {
+    pub(crate) fn sweep(&mut self, archive: &Path, now: SystemTime, mut budget_bytes: u64) {
         let mut known = std::mem::take(&mut self.0);
         let measured = |(_, it): (String, PathBuf)| {
             (known.remove(&it).unwrap_or_else(|| (time_of(&it), bytes_of(&it))), it)
         };
-        let mut all: Vec<_> = entries(shelf).map(measured).collect();
+        let mut all: Vec<_> = entries(archive).map(measured).collect();
         all.sort_by_key(|((time, _), _)| Reverse(*time));
         for ((time, bytes), folder) in all {
             // A future mtime means that the clock was set back.
             let age = now.duration_since(time).unwrap_or_else(|ahead| ahead.duration());
             if let Some(left) =
-                room_bytes.checked_sub(bytes.max(LEAST_BYTES)).filter(|_| age < KEPT_FOR)
+                budget_bytes.checked_sub(bytes.max(MIN_CHARGE_BYTES)).filter(|_| age < RETENTION)
             {
-                room_bytes = left;
+                budget_bytes = left;
                 self.0.insert(folder, (time, bytes));
             } else if let Err(error) = remove_dir::remove(&folder, &[]) {
                 tracing::warn!(%error, "cannot remove the logs of a deleted pod; will retry");
@@ -105,7 +106,7 @@ mod tests {
     }
 
     /// Creates an archive of pods deleted at hours 1, 2 and so on, each with these logs.
-    fn shelf(root: &Path, pods: &[&str], logs: &[&str]) -> PathBuf {
+    fn archive(root: &Path, pods: &[&str], logs: &[&str]) -> PathBuf {
         for (at, pod) in (1..).zip(pods) {
             for log in logs.iter().map(|log| root.join(pod).join(log)) {
                 fs::create_dir_all(log.parent().expect("a folder")).expect("a folder");
@@ -120,7 +121,7 @@ mod tests {
     fn lookup_finds_only_the_latest_deleted_pod_with_the_name() {
         let root = tempfile::tempdir().expect("a folder");
         let pods = ["a_p_z", "a_p_y", "b_p_x", "a_p2_w"];
-        let shelf = shelf(root.path(), &pods, &["c/9.log", "c/10.log", "c/10.log.2"]);
+        let shelf = archive(root.path(), &pods, &["c/9.log", "c/10.log", "c/10.log.2"]);
         let mut options = LogOptions::default();
         let found =
             |container, options: &LogOptions| find(&shelf, ("a", "p"), container, options).ok();
@@ -136,15 +137,15 @@ mod tests {
     #[test]
     fn deleted_pod_logs_are_limited_by_age_and_size() {
         let root = tempfile::tempdir().expect("a folder");
-        let shelf = shelf(root.path(), &["c", "b", "a"], &["c/0.log"]);
+        let shelf = archive(root.path(), &["c", "b", "a"], &["c/0.log"]);
         let mut inventory = Inventory::default();
-        let mut left = |at, room_bytes| {
-            inventory.sweep(&shelf, hour(at), room_bytes);
+        let mut left = |at, budget_bytes| {
+            inventory.sweep(&shelf, hour(at), budget_bytes);
             ["c", "b", "a"].map(|pod| shelf.join(pod).exists())
         };
-        assert_eq!(left(24, MOST_BYTES), [true, true, true]);
-        assert_eq!(left(25, MOST_BYTES), [false, true, true]);
-        assert_eq!(left(25, LEAST_BYTES), [false, false, true]);
+        assert_eq!(left(24, BUDGET_BYTES), [true, true, true]);
+        assert_eq!(left(25, BUDGET_BYTES), [false, true, true]);
+        assert_eq!(left(25, MIN_CHARGE_BYTES), [false, false, true]);
         assert_eq!(left(25, 0), [false; 3]);
     }
 }

@@ -30,16 +30,16 @@ pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosit
     let Some(mut left) = tail else {
         return Ok(parts.into_iter().next().map(|path| LogPosition { path, offset: 0 }));
     };
-    let mut place = None;
+    let mut start_position = None;
     for path in parts.into_iter().rev() {
         let (offset, found) = tail_offset(&path, left)?;
-        place = Some(LogPosition { path, offset });
+        start_position = Some(LogPosition { path, offset });
         left = left.saturating_sub(found);
         if left == 0 {
             break;
         }
     }
-    Ok(place)
+    Ok(start_position)
 }
 
 /// Returns the file that follows the open one, which may have been renamed. If the open file was deleted, it is older than all remaining

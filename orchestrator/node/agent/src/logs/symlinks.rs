@@ -8,17 +8,17 @@ use podium_types::names::derived::digest;
 
 use crate::interface::PodRef;
 
-fn folder(logs: &Path) -> PathBuf {
+fn link_dir(logs: &Path) -> PathBuf {
     logs.with_file_name("containers")
 }
 
 /// Creates the symlink for an existing log under `logs`.
-pub(crate) fn make(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -> io::Result<()> {
+pub(crate) fn create(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -> io::Result<()> {
     // Log shippers' patterns expect a 64-character container ID.
     let id = digest(&[&pod.uid]) + &digest(&[&instance.id()]);
     let name = format!("{}_{}_{}-{id}.log", pod.name, pod.namespace, instance.container);
-    fs::create_dir_all(folder(logs))?;
-    match std::os::unix::fs::symlink(log, folder(logs).join(name)) {
+    fs::create_dir_all(link_dir(logs))?;
+    match std::os::unix::fs::symlink(log, link_dir(logs).join(name)) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made,
     }
@@ -26,7 +26,7 @@ pub(crate) fn make(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -
 
 /// Removes dangling symlinks. The next sweep retries failures.
 pub(crate) fn sweep(logs: &Path) {
-    for link in fs::read_dir(folder(logs)).into_iter().flatten().flatten().map(|it| it.path()) {
+    for link in fs::read_dir(link_dir(logs)).into_iter().flatten().flatten().map(|it| it.path()) {
         if fs::read_link(&link).is_ok_and(|log| !log.exists() && !is_rotating(&log)) {
             let _ = fs::remove_file(link);
         }
@@ -35,9 +35,9 @@ pub(crate) fn sweep(logs: &Path) {
 
 /// Whether a log is in mid-rotation, when briefly only its rotated files exist.
 fn is_rotating(log: &Path) -> bool {
-    let mut beside =
+    let mut siblings =
         log.parent().and_then(|it| fs::read_dir(it).ok()).into_iter().flatten().flatten();
-    beside.any(|it| {
+    siblings.any(|it| {
         it.path().as_os_str().as_encoded_bytes().starts_with(log.as_os_str().as_encoded_bytes())
     })
 }
@@ -52,8 +52,8 @@ mod tests {
         let [logs, log, older] = ["pods", "0.log", "0.log.1"].map(|it| top.path().join(it));
         let [namespace, name, uid, container] = ["ns", "p", "u", "c"].map(str::to_owned);
         fs::write(&log, "said")?;
-        make(&logs, &PodRef { namespace, name, uid }, &Instance { container, attempt: 0 }, &log)?;
-        let link = fs::read_dir(folder(&logs))?.next().expect("a link")?;
+        create(&logs, &PodRef { namespace, name, uid }, &Instance { container, attempt: 0 }, &log)?;
+        let link = fs::read_dir(link_dir(&logs))?.next().expect("a link")?;
         assert_eq!(
             link.file_name().to_string_lossy().strip_prefix("p_ns_c-").map(str::len),
             Some(68)

@@ -90,10 +90,14 @@ impl PodRuntime {
     /// The primary pod IP.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         let given = self.known(|known| known.running.addresses.first().copied())?;
-        if self.is_on_host() { self.host.addresses.borrow().first().copied() } else { Some(given) }
+        if self.is_host_network() {
+            self.host.addresses.borrow().first().copied()
+        } else {
+            Some(given)
+        }
     }
 
-    fn is_on_host(&self) -> bool {
+    fn is_host_network(&self) -> bool {
         self.pod().spec.as_ref().and_then(|spec| spec.host_network) == Some(true)
     }
 
@@ -103,11 +107,11 @@ impl PodRuntime {
     }
 
     /// Executes a command that needs only the pod's runtime state.
-    pub(super) async fn carry_out(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
+    pub(super) async fn execute(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
                 Ok(()) => PodEvent::VolumesReady,
-                Err(BlockReason::Failed(message) | BlockReason::Unanswered(message)) => {
+                Err(BlockReason::Failed(message) | BlockReason::InProgress(message)) => {
                     PodEvent::VolumesFailed { message }
                 }
                 Err(BlockReason::Unattached(message) | BlockReason::AttachFailed(message)) => {
@@ -138,20 +142,20 @@ impl PodRuntime {
             PodCommand::RunProbe { instance, probe } => Some(self.run_probe(instance, probe).await),
             PodCommand::WithdrawEndpoint => {
                 // Continue after the timeout even if draining has not finished.
-                let limit = self.host.config.withdraw_limit;
+                let limit = self.host.config.drain_timeout;
                 let withdrawn = self.host.env.network.withdrawn(&self.name);
                 let _late = tokio::time::timeout(limit, withdrawn).await;
                 Some(PodEvent::EndpointWithdrawn)
             }
             silent => {
-                self.carry_out_silently(silent).await;
+                self.execute_without_event(silent).await;
                 None
             }
         }
     }
 
     /// Executes a command that produces no event.
-    async fn carry_out_silently(self: &Arc<Self>, command: PodCommand) {
+    async fn execute_without_event(self: &Arc<Self>, command: PodCommand) {
         match command {
             PodCommand::RefreshVolumes => self.refresh_volumes().await,
             PodCommand::RemoveInstance(instance) => self.remove_instance(&instance).await,
@@ -176,8 +180,8 @@ impl PodRuntime {
                     .map_err(|error| format!("cannot write the pod's /etc files: {error}"))?;
                 let facts = runtime
                     .host
-                    .field_facts(runtime.known(|known| known.running.addresses.clone()));
-                runtime.host.volumes.set_up(&pod, &runtime.volume_folders(), &facts)
+                    .field_inputs(runtime.known(|known| known.running.addresses.clone()));
+                runtime.host.volumes.set_up(&pod, &runtime.volume_dirs(), &facts)
             })
             .await?;
         // Store these volumes now, so that they are refreshed even if the PVC volumes fail.
@@ -202,9 +206,9 @@ impl PodRuntime {
                 }
                 let facts = runtime
                     .host
-                    .field_facts(runtime.known(|known| known.running.addresses.clone()));
+                    .field_inputs(runtime.known(|known| known.running.addresses.clone()));
                 let refreshed =
-                    runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_folders(), &facts);
+                    runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_dirs(), &facts);
                 refreshed.map_err(|error| error.to_string())
             })
             .await;
@@ -251,7 +255,7 @@ impl PodRuntime {
     }
 
     async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, String> {
-        let addresses = if self.is_on_host() {
+        let addresses = if self.is_host_network() {
             self.host.addresses.borrow().clone()
         } else {
             let pid = self.known(|known| known.running.shim_pid).ok_or("the pod has no sandbox")?;
@@ -272,7 +276,7 @@ impl PodRuntime {
     }
 
     pub(crate) async fn stop_sandbox(&self) -> Result<(), String> {
-        sandbox::end(&self.dir(), &self.group()).await?;
+        sandbox::terminate(&self.dir(), &self.group()).await?;
         self.known(|known| known.running.shim_pid = None);
         Ok(())
     }
@@ -290,8 +294,9 @@ impl PodRuntime {
     /// Removes the pod's remaining files, and retries in the background on failure.
     pub(crate) async fn forget(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
-        let forgotten =
-            self.blocking(move || pod_cleanup::remove_traces(&runtime.host, &runtime.name)).await;
+        let forgotten = self
+            .blocking(move || pod_cleanup::remove_logs_and_record(&runtime.host, &runtime.name))
+            .await;
         if let Err(error) = forgotten {
             tracing::warn!(pod = %self.name, error, "cannot remove the pod's remaining files; will retry");
             pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
@@ -313,7 +318,7 @@ impl PodRuntime {
         fs::write(etc.join("resolv.conf"), resolver)
     }
 
-    fn volume_folders(&self) -> VolumeDirs {
+    fn volume_dirs(&self) -> VolumeDirs {
         VolumeDirs::of(&self.host.config, &self.name.uid)
     }
 

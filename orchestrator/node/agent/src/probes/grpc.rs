@@ -13,7 +13,7 @@ use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
 use crate::http::dial_error;
 
 /// Response size limit. A valid response has seven bytes, and the pod is untrusted.
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 
 pub(super) async fn check(
     action: &GRPCAction,
@@ -24,7 +24,7 @@ pub(super) async fn check(
         return ProbeOutcome::Unknown("cannot resolve the probe's address or port".to_owned());
     };
     let service = action.service.as_deref().unwrap_or_default();
-    match tokio::time::timeout(limit, ask(address, service)).await {
+    match tokio::time::timeout(limit, call_health(address, service)).await {
         Ok(Ok(())) => ProbeOutcome::Success,
         Ok(Err(error)) => ProbeOutcome::Failure(error.to_string()),
         Err(_) => {
@@ -33,12 +33,15 @@ pub(super) async fn check(
     }
 }
 
-async fn ask(address: SocketAddr, service: &str) -> Result<(), Box<dyn Error + Send + Sync>> {
+async fn call_health(
+    address: SocketAddr,
+    service: &str,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(address).await.map_err(|error| dial_error(address, &error))?;
-    let mut question = Message::default();
-    question.bytes(1, service.as_bytes());
+    let mut check_request = Message::default();
+    check_request.bytes(1, service.as_bytes());
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
-    let answer = match grpc::call(stream, &url, question, ANSWER_BYTES_MAX).await {
+    let answer = match grpc::call(stream, &url, check_request, RESPONSE_BYTES_MAX).await {
         Err(GrpcError::Status { code: UNIMPLEMENTED, .. }) => {
             return Err("this server does not implement the grpc health protocol".into());
         }

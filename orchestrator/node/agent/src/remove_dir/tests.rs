@@ -11,7 +11,7 @@ use rustix::mount::{
 };
 
 use super::{RemovalError, remove};
-use crate::mounts::{self, testing::in_own_mounts};
+use crate::mounts::{self, testing::in_mount_namespace};
 
 /// Creates a directory to remove and a sibling that must survive.
 fn folders() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) {
@@ -51,7 +51,7 @@ fn removal_deletes_symlinks_but_not_their_targets() {
 
 #[test]
 fn same_device_bind_mount_is_kept_and_reported() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let (_dir, doomed, disk) = folders();
         let point = doomed.join("a/b");
         mount_bind(&disk, &point).expect("a bind mount");
@@ -67,7 +67,7 @@ fn same_device_bind_mount_is_kept_and_reported() {
 
 #[test]
 fn mounted_file_and_mounted_root_are_kept() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let (_dir, doomed, disk) = folders();
         let file = doomed.join("a/file");
         mount_bind(disk.join("kept"), &file).expect("a bind mount");
@@ -82,7 +82,7 @@ fn mounted_file_and_mounted_root_are_kept() {
 
 #[test]
 fn recorded_mount_is_unmounted_unless_it_has_foreign_submounts() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let (_dir, doomed, disk) = folders();
         let ours = doomed.join("a/b");
         let tmpfs = |path: &Path, source: &str| {
@@ -109,7 +109,7 @@ fn recorded_mount_is_unmounted_unless_it_has_foreign_submounts() {
 
 #[test]
 fn unmounting_bind_mount_does_not_propagate_to_source() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let (_dir, doomed, disk) = folders();
         let below = disk.join("below");
         fs::create_dir(&below).expect("a folder");
@@ -145,7 +145,7 @@ fn removal_handles_nesting_deeper_than_path_max() {
 #[test]
 fn removal_handles_more_subdirectories_than_one_batch() {
     let (_dir, doomed, _) = folders();
-    for number in 0..=super::FOLDERS_AT_ONCE {
+    for number in 0..=super::DIR_BATCH_SIZE {
         fs::create_dir(doomed.join(number.to_string())).expect("a folder");
     }
     remove(&doomed, &[]).expect("removal");

@@ -33,7 +33,7 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
 }
 
 /// A cgroup's unreclaimable memory: usage minus caches.
-pub(crate) fn held_bytes(group: &Path) -> u64 {
+pub(crate) fn unreclaimable_bytes(group: &Path) -> u64 {
     let (all, of) = memory_of(group);
     all.saturating_sub(
         of("active_file")
@@ -104,10 +104,10 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let child = root.path().join("child");
         std::fs::create_dir(&child).expect("a child");
-        assert_eq!(held_bytes(root.path()), 0);
+        assert_eq!(unreclaimable_bytes(root.path()), 0);
         std::fs::write(child.join("cgroup.procs"), std::process::id().to_string()).expect("a file");
         let _resident = std::hint::black_box(vec![1_u8; 8 << 20]);
-        assert!(held_bytes(root.path()) >= 4 << 20);
+        assert!(unreclaimable_bytes(root.path()) >= 4 << 20);
     }
 
     #[test]

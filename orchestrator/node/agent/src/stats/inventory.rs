@@ -36,11 +36,14 @@ impl PendingSince {
     }
 
     /// Records the start latency once. Rejected pods never start and are not counted.
-    pub(crate) fn see(&self, status: &PodStatus, host: &Host) {
+    pub(crate) fn observe(&self, status: &PodStatus, host: &Host) {
         let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let since = since.take_if(|_| !is_pending(status));
         if let Some(since) = since.filter(|_| status.phase.as_deref() != Some("Failed")) {
-            host.pod_starts.lock().unwrap_or_else(PoisonError::into_inner).note(since.elapsed(), 1);
+            host.pod_starts
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .observe(since.elapsed(), 1);
         }
     }
 }
@@ -50,7 +53,7 @@ fn is_pending(status: &PodStatus) -> bool {
 }
 
 impl StatsCollector {
-    pub(crate) fn census(&self) -> PodInventory {
+    pub(crate) fn inventory(&self) -> PodInventory {
         let running = self.residents().into_iter().filter(|it| !it.instances.is_empty());
         let groups = running.flat_map(|resident| groups(&resident)).collect();
         let pod_starts = *self.host.pod_starts.lock().unwrap_or_else(PoisonError::into_inner);

@@ -128,7 +128,7 @@ pub(super) fn usage(target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mounts::testing::in_own_mounts;
+    use crate::mounts::testing::in_mount_namespace;
 
     #[test]
     fn mount_options_split_into_flags_and_data_and_last_wins() {
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn read_only_bind_mount_is_idempotent_and_keeps_source_flags() {
-        in_own_mounts(|| {
+        in_mount_namespace(|| {
             let dir = tempfile::tempdir().expect("a folder");
             let (from, to) = (dir.path().join("from"), dir.path().join("to"));
             fs::create_dir(&from).expect("a folder");

@@ -24,9 +24,9 @@ use crate::grpc;
 pub(super) use registry::{Registry, SOCKETS, watch};
 
 /// Call timeout. Matches the kubelet's, which drivers are designed for.
-const CALL_LIMIT: Duration = Duration::from_secs(120);
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Response size limit, far above any real node service response.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// `NodeServiceCapability.RPC.Type`
 const STAGE_UNSTAGE_VOLUME: u64 = 1;
@@ -45,9 +45,10 @@ pub(super) struct Plugin {
 
 impl Plugin {
     /// Queries a driver's capabilities and node info.
-    async fn meet(name: String, endpoint: PathBuf) -> Result<Self, DriverError> {
-        let ask = |method| call(&endpoint, "csi.v1.Node", method, Message::default());
-        let (info, capabilities) = (ask("NodeGetInfo").await?, ask("NodeGetCapabilities").await?);
+    async fn probe(name: String, endpoint: PathBuf) -> Result<Self, DriverError> {
+        let invoke = |method| call(&endpoint, "csi.v1.Node", method, Message::default());
+        let (info, capabilities) =
+            (invoke("NodeGetInfo").await?, invoke("NodeGetCapabilities").await?);
         let segments = parts(&info, 3).flat_map(|topology| parts(topology, 1));
         let node = NodeInfo {
             id: text(&info, 1),
@@ -62,18 +63,18 @@ impl Plugin {
         Ok(Self { name, endpoint, capabilities, node })
     }
 
-    fn can(&self, capability: u64) -> bool {
+    fn supports(&self, capability: u64) -> bool {
         self.capabilities.contains(&capability)
     }
 
     /// Calls a node service method. Blocks.
-    fn ask(&self, method: &str, request: Request) -> Result<Bytes, DriverError> {
+    fn invoke(&self, method: &str, request: Request) -> Result<Bytes, DriverError> {
         Handle::current().block_on(call(&self.endpoint, "csi.v1.Node", method, request.0))
     }
 
     /// The staging path. Empty if the driver does not support staging.
-    fn staging<'a>(&self, place: &'a VolumeLocation) -> &'a Path {
-        if self.can(STAGE_UNSTAGE_VOLUME) { &place.staging } else { Path::new("") }
+    fn staging<'a>(&self, location: &'a VolumeLocation) -> &'a Path {
+        if self.supports(STAGE_UNSTAGE_VOLUME) { &location.staging } else { Path::new("") }
     }
 
     /// `VolumeCapability`
@@ -88,7 +89,7 @@ impl Plugin {
             capability.message(2, &mount.text(3, &group.unwrap_or_default()).0);
         }
         let mut access = Message::default();
-        access.number(1, access_mode(volume.access, self.can(SINGLE_NODE_MULTI_WRITER)));
+        access.number(1, access_mode(volume.access, self.supports(SINGLE_NODE_MULTI_WRITER)));
         capability.message(3, &access);
         capability
     }
@@ -107,79 +108,80 @@ fn access_mode(access: AccessMode, counts_pods: bool) -> u64 {
 
 impl VolumeDriver for Plugin {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        if !self.can(STAGE_UNSTAGE_VOLUME) {
+        if !self.supports(STAGE_UNSTAGE_VOLUME) {
             return Ok(());
         }
-        let request = Request::about(&volume.place)
+        let request = Request::for_volume(&volume.location)
             .map(2, &volume.attachment)
-            .path(3, &volume.place.staging)
+            .path(3, &volume.location.staging)
             .message(4, &self.capability(volume))
             .map(5, &volume.secrets)
             .map(6, &volume.attributes);
-        self.ask("NodeStageVolume", request).map(drop)
+        self.invoke("NodeStageVolume", request).map(drop)
     }
 
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         // Pod info from the node overrides attributes that the pod supplied.
         let mut context = volume.attributes.clone();
         context.extend(to.context.clone());
-        let mut request = Request::about(&volume.place)
+        let mut request = Request::for_volume(&volume.location)
             .map(2, &volume.attachment)
-            .path(3, self.staging(&volume.place))
+            .path(3, self.staging(&volume.location))
             .path(4, &to.target)
             .message(5, &self.capability(volume))
             .map(7, &volume.secrets)
             .map(8, &context);
         request.0.number(6, to.read_only.into());
-        self.ask("NodePublishVolume", request).map(drop)
+        self.invoke("NodePublishVolume", request).map(drop)
     }
 
     fn applies_group(&self) -> bool {
-        self.can(VOLUME_MOUNT_GROUP)
+        self.supports(VOLUME_MOUNT_GROUP)
     }
 
-    fn grow(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError> {
-        if !self.can(EXPAND_VOLUME) {
+    fn expand(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError> {
+        if !self.supports(EXPAND_VOLUME) {
             return Ok(());
         }
         let mut range = Message::default();
         range.number(1, volume.capacity_bytes);
-        let request = Request::about(&volume.place)
+        let request = Request::for_volume(&volume.location)
             .path(2, target)
             .message(3, &range)
-            .path(4, self.staging(&volume.place))
+            .path(4, self.staging(&volume.location))
             .message(5, &self.capability(volume))
             .map(6, &volume.secrets);
-        self.ask("NodeExpandVolume", request).map(drop)
+        self.invoke("NodeExpandVolume", request).map(drop)
     }
 
     fn usage(
         &self,
-        place: &VolumeLocation,
+        location: &VolumeLocation,
         target: &Path,
     ) -> Result<Option<VolumeUsage>, DriverError> {
-        if !self.can(GET_VOLUME_STATS) {
+        if !self.supports(GET_VOLUME_STATS) {
             return Ok(None);
         }
-        let request = Request::about(place).path(2, target).path(3, self.staging(place));
-        let answer = self.ask("NodeGetVolumeStats", request)?;
+        let request = Request::for_volume(location).path(2, target).path(3, self.staging(location));
+        let response = self.invoke("NodeGetVolumeStats", request)?;
         let in_unit = |unit| {
-            let usage = parts(&answer, 1).find(|usage| number(usage, 4) == unit)?;
+            let usage = parts(&response, 1).find(|usage| number(usage, 4) == unit)?;
             let [available, total, used] = [1, 2, 3].map(|field| number(usage, field));
             Some(UsageAmounts { total, used, available })
         };
         Ok(in_unit(1).map(|bytes| VolumeUsage { bytes, inodes: in_unit(2).unwrap_or_default() }))
     }
 
-    fn unpublish(&self, place: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
-        self.ask("NodeUnpublishVolume", Request::about(place).path(2, target)).map(drop)
+    fn unpublish(&self, location: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
+        self.invoke("NodeUnpublishVolume", Request::for_volume(location).path(2, target)).map(drop)
     }
 
-    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
-        if !self.can(STAGE_UNSTAGE_VOLUME) {
+    fn unstage(&self, location: &VolumeLocation) -> Result<(), DriverError> {
+        if !self.supports(STAGE_UNSTAGE_VOLUME) {
             return Ok(());
         }
-        self.ask("NodeUnstageVolume", Request::about(place).path(2, &place.staging)).map(drop)
+        self.invoke("NodeUnstageVolume", Request::for_volume(location).path(2, &location.staging))
+            .map(drop)
     }
 }
 
@@ -189,8 +191,8 @@ struct Request(Message);
 
 impl Request {
     /// Starts a request with the volume ID, which is always field 1.
-    fn about(place: &VolumeLocation) -> Self {
-        Self::default().text(1, &place.handle)
+    fn for_volume(location: &VolumeLocation) -> Self {
+        Self::default().text(1, &location.handle)
     }
 
     fn text(self, field: u32, text: &str) -> Self {
@@ -244,9 +246,9 @@ async fn call(
     let asked = async {
         let stream = UnixStream::connect(socket).await.map_err(DriverError::of("reach", socket))?;
         let url = format!("http://localhost/{service}/{method}");
-        let answer = grpc::call(stream, &url, request, ANSWER_BYTES_MAX).await;
-        answer.map_err(|error| DriverError(format!("{method}: {error}")))
+        let response = grpc::call(stream, &url, request, RESPONSE_BYTES_MAX).await;
+        response.map_err(|error| DriverError(format!("{method}: {error}")))
     };
-    let late = |_| Err(DriverError(format!("{method}: timed out after {CALL_LIMIT:?}")));
-    tokio::time::timeout(CALL_LIMIT, asked).await.unwrap_or_else(late)
+    let late = |_| Err(DriverError(format!("{method}: timed out after {CALL_TIMEOUT:?}")));
+    tokio::time::timeout(CALL_TIMEOUT, asked).await.unwrap_or_else(late)
 }

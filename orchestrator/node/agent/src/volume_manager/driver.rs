@@ -41,8 +41,8 @@ pub trait VolumeDriver: Send + Sync + 'static {
     /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default bind-mounts the staged
     /// volume.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        let place = &volume.place;
-        let staged = if volume.block { place.staged_device() } else { place.staging.clone() };
+        let location = &volume.location;
+        let staged = if volume.block { location.staged_device() } else { location.staging.clone() };
         bind_mount::bind_mount(&staged, &to.target, to.read_only)
     }
 
@@ -53,7 +53,7 @@ pub trait VolumeDriver: Send + Sync + 'static {
 
     /// Expands the volume online to [`NodeVolume::capacity_bytes`]. `target` is one of its publish paths. Called when the
     /// PersistentVolume's capacity exceeds that in the PVC status, which is updated afterwards.
-    fn grow(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError>;
+    fn expand(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError>;
 
     /// Returns the volume's usage, or `None` if unknown. The default queries the file system.
     fn usage(&self, _: &VolumeLocation, target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
@@ -66,7 +66,7 @@ pub trait VolumeDriver: Send + Sync + 'static {
     }
 
     /// Unstages a volume that no pod uses, keeping its data. After success, another node may open the volume.
-    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError>;
+    fn unstage(&self, location: &VolumeLocation) -> Result<(), DriverError>;
 }
 
 /// A volume's handle and staging path. Teardown has only this information, because the API objects may be gone.
@@ -89,7 +89,7 @@ impl VolumeLocation {
 /// A volume as described by its PersistentVolume or inline in a pod.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct NodeVolume {
-    pub place: VolumeLocation,
+    pub location: VolumeLocation,
     /// `volumeMode: Block`: pods get a device, and no file system is made or mounted.
     pub block: bool,
     /// `spec.csi.fsType`; empty leaves it to the driver.

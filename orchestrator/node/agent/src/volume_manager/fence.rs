@@ -15,17 +15,17 @@ impl VolumeManager {
     ) -> Result<(), DriverError> {
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
         let recorded = || self.records.scan().into_iter().map(|it| it.0).find(|it| it.id == id);
-        let known = self.table().volumes.get(&id).map(|it| it.standing.record.clone());
+        let known = self.table().volumes.get(&id).map(|it| it.volume_state.record.clone());
         // Only the on-disk record exists until the first pod list arrives, which never happens on a partitioned node.
         let Some(record) = known.or_else(recorded) else { return Ok(()) };
         record.users.keys().try_for_each(|uid| end(uid))?;
         let mut table = self.table();
         if let Some(entry) = table.volumes.get_mut(&id) {
-            record.users.keys().for_each(|uid| entry.standing.release(uid));
+            record.users.keys().for_each(|uid| entry.volume_state.release(uid));
             entry.wake.notify_one();
             return Ok(());
         }
-        self.records.write_done(&id, &MountProgress::default())?;
+        self.records.write_progress(&id, &MountProgress::default())?;
         record.users.values().try_for_each(|user| unmount_all(&user.target))
     }
 }

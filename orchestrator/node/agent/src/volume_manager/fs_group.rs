@@ -21,15 +21,15 @@ const DEPTH_MAX: usize = 256;
 /// Owner and group may read and write.
 const FILE_BITS: u32 = 0o660;
 /// Directories also get search permission and setgid, so that new files inherit the group.
-const FOLDER_BITS: u32 = 0o2770;
+const DIR_BITS: u32 = 0o2770;
 
 /// Applies a group to a volume. With `OnRootMismatch`, a matching root skips the walk, which is safe because the root is changed last.
-pub(super) fn give(volume: &Path, group: u32, trusts_root: bool) -> Result<(), DriverError> {
+pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result<(), DriverError> {
     let given = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|top| {
-        if trusts_root && missing(&fstat(&top)?, group).is_none() {
+        if on_root_mismatch && required_mode(&fstat(&top)?, group).is_none() {
             return Ok(());
         }
-        give_below(&top, group)?;
+        apply_recursively(&top, group)?;
         change(&top, group)
     });
     given.map_err(|error| match error {
@@ -40,7 +40,7 @@ pub(super) fn give(volume: &Path, group: u32, trusts_root: bool) -> Result<(), D
     })
 }
 
-fn give_below(top: &OwnedFd, group: u32) -> Result<(), Errno> {
+fn apply_recursively(top: &OwnedFd, group: u32) -> Result<(), Errno> {
     let mut open: Vec<Dir> = list(top)?.into_iter().collect();
     while let Some(here) = open.last_mut() {
         let Some(entry) = here.read().transpose()? else {
@@ -78,9 +78,9 @@ fn list(file: &OwnedFd) -> Result<Option<Dir>, Errno> {
 }
 
 /// The mode to set, or `None` if the file needs no change.
-fn missing(stat: &Stat, group: u32) -> Option<u32> {
+fn required_mode(stat: &Stat, group: u32) -> Option<u32> {
     let bits = match FileType::from_raw_mode(stat.st_mode) {
-        FileType::Directory => FOLDER_BITS,
+        FileType::Directory => DIR_BITS,
         // A symlink's mode is ignored, and chmod would follow the link.
         FileType::Symlink => return None,
         _ => FILE_BITS,
@@ -89,7 +89,7 @@ fn missing(stat: &Stat, group: u32) -> Option<u32> {
 }
 
 fn change(file: &OwnedFd, group: u32) -> Result<(), Errno> {
-    let Some(mode) = missing(&fstat(file)?, group) else { return Ok(()) };
+    let Some(mode) = required_mode(&fstat(file)?, group) else { return Ok(()) };
     chownat(file, c"", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
     // fchmod does not work on an `O_PATH` descriptor.
     chmod(format!("/proc/self/fd/{}", file.as_raw_fd()), Mode::from_raw_mode(mode))
@@ -100,7 +100,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 
-    use super::give;
+    use super::apply;
 
     #[test]
     fn fs_group_applies_recursively_without_following_symlinks() {
@@ -118,15 +118,15 @@ mod tests {
         symlink(path("outside"), path("volume/folder")).expect("a link");
         symlink(path("outside/file"), path("volume/file")).expect("a link");
         let outside = (of("outside"), of("outside/file"));
-        give(&path("volume"), 77, true).expect("given");
+        apply(&path("volume"), 77, true).expect("given");
         assert_eq!((of("volume"), of("volume/deep")), (Some((77, 0o2660)), Some((77, 0o2660))));
         assert_eq!(of("volume/deep/file"), Some((77, 0o660)));
         assert_eq!((of("outside"), of("outside/file")), outside);
 
         file("volume/later");
-        give(&path("volume"), 77, true).expect("trusted");
+        apply(&path("volume"), 77, true).expect("trusted");
         assert_eq!(of("volume/later"), Some((77, 0o400)));
-        give(&path("volume"), 77, false).expect("given");
+        apply(&path("volume"), 77, false).expect("given");
         assert_eq!(of("volume/later"), Some((77, 0o660)));
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct PathDriver;
 
 impl VolumeDriver for PathDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        let (path, staging) = (path_of(volume), &volume.place.staging);
+        let (path, staging) = (path_of(volume), &volume.location.staging);
         // Only `hostPath` volumes have a type, which may be empty.
         if let Some(kind) = volume.attributes.get("type") {
             host_path::provide(path, kind).map_err(|error| DriverError(error.to_string()))?;
@@ -41,12 +41,12 @@ impl VolumeDriver for PathDriver {
     }
 
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        let staging = volume.place.staging.as_path();
+        let staging = volume.location.staging.as_path();
         let from = if is_mount_point(staging)? { staging } else { path_of(volume) };
         bind_mount(from, &to.target, to.read_only)
     }
 
-    fn grow(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+    fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         // The capacity is only declared by an administrator, so there is nothing to expand.
         Ok(())
     }

@@ -20,7 +20,7 @@ use super::storage_api::{self, StorageError};
 use super::{Entry, VolumeManager};
 
 pub(super) struct VolumeReconciler {
-    claims: Arc<VolumeManager>,
+    manager: Arc<VolumeManager>,
     id: VolumeId,
     /// The last record that this task wrote to disk.
     written: Option<Record>,
@@ -39,24 +39,24 @@ impl From<StorageError> for BlockReason {
 }
 
 impl VolumeReconciler {
-    pub(super) fn new(claims: Arc<VolumeManager>, id: VolumeId) -> Self {
-        Self { claims, id, written: None }
+    pub(super) fn new(manager: Arc<VolumeManager>, id: VolumeId) -> Self {
+        Self { manager, id, written: None }
     }
 
     pub(super) async fn run(mut self, wake: Arc<Notify>) {
         loop {
-            let step = match self.standing(|it| it.next(Instant::now())) {
+            let step = match self.with_state(|it| it.next(Instant::now())) {
                 NextAction::Do(step) => step,
-                NextAction::Rest(Some(until)) => {
+                NextAction::Sleep(Some(until)) => {
                     let _due = tokio::time::timeout_at(until, wake.notified()).await;
                     continue;
                 }
-                NextAction::Rest(None) => {
+                NextAction::Sleep(None) => {
                     wake.notified().await;
                     continue;
                 }
             };
-            let outcome = self.carry_out(&step).await;
+            let outcome = self.execute(&step).await;
             if let Err(obstacle) = &outcome {
                 tracing::info!(
                     volume = self.id.handle,
@@ -68,22 +68,22 @@ impl VolumeReconciler {
             if step == Step::Close && outcome.is_ok() && self.retire() {
                 return;
             }
-            self.standing(|it| it.finish(step, outcome, Instant::now()));
-            self.claims.progress.send_modify(|_| {});
+            self.with_state(|it| it.finish(step, outcome, Instant::now()));
+            self.manager.progress.send_modify(|_| {});
         }
     }
 
-    async fn carry_out(&mut self, step: &Step) -> Outcome {
-        let asker = |uid| self.standing(|it| it.wanted.get(uid).cloned());
+    async fn execute(&mut self, step: &Step) -> Outcome {
+        let requester = |uid| self.with_state(|it| it.wanted.get(uid).cloned());
         match step {
             Step::Unpublish(uid) => self.unpublish(uid).await.map(|()| None),
             Step::Close => self.close().await.map(|()| None),
-            Step::Publish(uid) => match asker(uid) {
-                Some(asker) => self.publish(&asker).await.map(|()| None),
+            Step::Publish(uid) => match requester(uid) {
+                Some(requester) => self.publish(&requester).await.map(|()| None),
                 None => Ok(None),
             },
-            Step::Tend(uid) => match asker(uid) {
-                Some(asker) => self.tend(&asker).await,
+            Step::Maintain(uid) => match requester(uid) {
+                Some(requester) => self.maintain(&requester).await,
                 None => Ok(None),
             },
         }
@@ -94,107 +94,110 @@ impl VolumeReconciler {
         let Some(target) = record.users.get(uid).map(|user| user.target.clone()) else {
             return Ok(());
         };
-        let (driver, root) = (self.driver()?, self.claims.root.clone());
-        self.note_done(|done| done.published.retain(|it| it != uid)).await?;
-        self.apart(move || {
+        let (driver, root) = (self.driver()?, self.manager.root.clone());
+        self.update_progress(|done| done.published.retain(|it| it != uid)).await?;
+        self.run_on_thread(move || {
             driver.unpublish(&record.place(), &target)?;
             clear(&target, &root)
         })
         .await?;
-        self.note(|record| drop(record.users.remove(uid))).await
+        self.update_record(|record| drop(record.users.remove(uid))).await
     }
 
     async fn close(&mut self) -> Result<(), BlockReason> {
         let record = self.record();
         if record.staged {
-            let (driver, place, root) = (self.driver()?, record.place(), self.claims.root.clone());
-            self.note_done(|done| done.staged = false).await?;
-            self.apart(move || {
+            let (driver, place, root) = (self.driver()?, record.place(), self.manager.root.clone());
+            self.update_progress(|done| done.staged = false).await?;
+            self.run_on_thread(move || {
                 driver.unstage(&place)?;
                 clear(&place.staging, &root)
             })
             .await?;
-            self.standing(|it| it.record.staged = false);
+            self.with_state(|it| it.record.staged = false);
         }
         if let Some(name) = &record.listed_as {
-            storage_api::set_in_use(&*self.claims.env.storage, &self.claims.node, name, false)
+            storage_api::set_in_use(&*self.manager.env.storage, &self.manager.node, name, false)
                 .await?;
         }
         self.written = None;
-        let records = self.claims.records.clone();
-        self.apart(move || records.delete(&record.id)).await
+        let records = self.manager.records.clone();
+        self.run_on_thread(move || records.delete(&record.id)).await
     }
 
     /// Removes the volume's entry, unless a pod requested the volume during teardown.
     fn retire(&self) -> bool {
-        let mut table = self.claims.table();
-        let is_deserted = table.volumes.get(&self.id).is_none_or(|it| it.standing.is_deserted());
-        if is_deserted {
+        let mut table = self.manager.table();
+        let is_unused = table.volumes.get(&self.id).is_none_or(|it| it.volume_state.is_unused());
+        if is_unused {
             table.volumes.remove(&self.id);
         }
-        is_deserted
+        is_unused
     }
 
     fn driver(&self) -> Result<Arc<dyn VolumeDriver>, BlockReason> {
         let name = &self.id.driver;
         let why = || format!("driver name {name} not found in the list of registered CSI drivers");
-        Ok(self.claims.driver(name).ok_or_else(why)?)
+        Ok(self.manager.driver(name).ok_or_else(why)?)
     }
 
     /// Reads an object from the node's cache, and reconciles again when it changes.
     fn get(&self, key: &ObjectKey) -> Option<Value> {
         self.follow(key);
-        self.claims.env.storage.view(key)
+        self.manager.env.storage.view(key)
     }
 
     /// Subscribes to an object. Call before reading it, so that no change is missed.
     fn follow(&self, key: &ObjectKey) {
-        self.entry(|entry| entry.looked_at.insert(key.clone()));
+        self.entry(|entry| entry.dependencies.insert(key.clone()));
     }
 
     /// Updates the record and waits until it is on disk.
-    async fn note(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), BlockReason> {
-        self.standing(|it| change(&mut it.record));
+    async fn update_record(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), BlockReason> {
+        self.with_state(|it| change(&mut it.record));
         let record = self.record();
         if self.written.as_ref() != Some(&record) {
-            let (records, copy) = (self.claims.records.clone(), record.clone());
+            let (records, copy) = (self.manager.records.clone(), record.clone());
             self.written = None;
-            self.apart(move || records.write(copy)).await?;
+            self.run_on_thread(move || records.write(copy)).await?;
             self.written = Some(record);
         }
         Ok(())
     }
 
     /// Updates the mount progress. It is written first, so that no pod starts on state that a process restart would lose.
-    async fn note_done(&self, change: impl FnOnce(&mut MountProgress)) -> Result<(), BlockReason> {
-        let mut done = self.standing(|it| it.done.clone());
+    async fn update_progress(
+        &self,
+        change: impl FnOnce(&mut MountProgress),
+    ) -> Result<(), BlockReason> {
+        let mut done = self.with_state(|it| it.done.clone());
         change(&mut done);
-        let (records, id, copy) = (self.claims.records.clone(), self.id.clone(), done.clone());
-        self.apart(move || records.write_done(&id, &copy)).await?;
-        self.standing(|it| it.done = done);
+        let (records, id, copy) = (self.manager.records.clone(), self.id.clone(), done.clone());
+        self.run_on_thread(move || records.write_progress(&id, &copy)).await?;
+        self.with_state(|it| it.done = done);
         Ok(())
     }
 
     /// Runs work that may block indefinitely on a dedicated thread.
-    async fn apart(
+    async fn run_on_thread(
         &self,
         work: impl FnOnce() -> Result<(), DriverError> + Send + 'static,
     ) -> Result<(), BlockReason> {
-        let (tell, told) = oneshot::channel();
-        self.claims.on_thread(move || drop(tell.send(work())))?;
-        Ok(told.await.map_err(|_| "the volume driver panicked".to_owned())??)
+        let (sender, receiver) = oneshot::channel();
+        self.manager.on_thread(move || drop(sender.send(work())))?;
+        Ok(receiver.await.map_err(|_| "the volume driver panicked".to_owned())??)
     }
 
     fn record(&self) -> Record {
-        self.standing(|it| it.record.clone())
+        self.with_state(|it| it.record.clone())
     }
 
-    fn standing<T>(&self, use_it: impl FnOnce(&mut VolumeState) -> T) -> T {
-        self.entry(|entry| use_it(&mut entry.standing))
+    fn with_state<T>(&self, use_it: impl FnOnce(&mut VolumeState) -> T) -> T {
+        self.entry(|entry| use_it(&mut entry.volume_state))
     }
 
     fn entry<T>(&self, use_it: impl FnOnce(&mut Entry) -> T) -> T {
-        use_it(self.claims.table().volumes.get_mut(&self.id).expect("only its keeper removes it"))
+        use_it(self.manager.table().volumes.get_mut(&self.id).expect("only its keeper removes it"))
     }
 }
 

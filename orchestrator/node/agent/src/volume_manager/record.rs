@@ -117,7 +117,7 @@ impl Records {
         write(&self.disk, &file_name(&known.id), &VersionedRecord::V1(known))
     }
 
-    pub(super) fn write_done(
+    pub(super) fn write_progress(
         &self,
         id: &VolumeId,
         done: &MountProgress,

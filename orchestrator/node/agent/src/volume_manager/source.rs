@@ -30,7 +30,7 @@ pub(super) struct PodContext {
     /// `fsGroup`.
     pub(super) group: Option<u32>,
     /// `fsGroupChangePolicy: OnRootMismatch`.
-    pub(super) trusts_root: bool,
+    pub(super) on_root_mismatch: bool,
     /// Entries of the pod's `spec.volumes`.
     pub(super) volumes: Vec<Value>,
 }
@@ -46,7 +46,7 @@ impl PodContext {
             pod: PodRef::of(pod),
             account: spec.service_account_name.clone().unwrap_or_default(),
             group: context.and_then(|it| u32::try_from(it.fs_group?).ok()),
-            trusts_root: policy == Some("OnRootMismatch"),
+            on_root_mismatch: policy == Some("OnRootMismatch"),
             volumes: volumes.filter_map(|volume| object::to_value(volume).ok()).collect(),
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn is_read_only(volume: &Value) -> bool {
 }
 
 /// Converts a JSON object to a string map.
-pub(super) fn texts(map: &Value) -> BTreeMap<String, String> {
+pub(super) fn string_map(map: &Value) -> BTreeMap<String, String> {
     let entries = map.as_object().into_iter().flatten();
     entries.filter_map(|(key, text)| Some((key.clone(), text.as_str()?.to_owned()))).collect()
 }
@@ -79,7 +79,7 @@ pub(super) struct Source {
 /// Resolves a pod volume to its source.
 pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Source, String> {
     let Some(name) = storage::claim_name(&pod.name, volume) else {
-        return Source::of(direct(pod, volume), None);
+        return Source::of(inline_volume(pod, volume), None);
     };
     let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, &pod.namespace, &name);
     let claim = get(&key).ok_or_else(|| format!("persistentvolumeclaim \"{name}\" not found"))?;
@@ -92,7 +92,7 @@ pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Sour
 }
 
 /// Converts an inline volume to a PersistentVolume that is private to the pod.
-fn direct(pod: &PodRef, volume: &Value) -> Value {
+fn inline_volume(pod: &PodRef, volume: &Value) -> Value {
     let name = name_of(volume);
     let handle = format!("csi-{}", digest(&format!("{}{name}", pod.uid)));
     let mut spec = volume.clone();
@@ -147,8 +147,8 @@ impl Source {
     }
 
     /// Builds a pod's mount of the volume.
-    pub(super) fn user(&self, asker: &PodContext, root: &Path) -> PodMount {
-        let (name, uid) = (object::name(&self.volume), &asker.pod.uid);
+    pub(super) fn user(&self, requester: &PodContext, root: &Path) -> PodMount {
+        let (name, uid) = (object::name(&self.volume), &requester.pod.uid);
         // An inline volume may share a PersistentVolume's name. Names are lowercase, so the prefix prevents collisions.
         let folder = if self.claim.is_some() { name.to_owned() } else { format!("Inline-{name}") };
         let target: PathBuf = match storage::is_block(&self.volume) {
@@ -157,27 +157,27 @@ impl Source {
         };
         PodMount {
             target: root.join(target),
-            read_only: self.is_read_only() || asker.volumes.iter().all(is_read_only),
-            names: asker.volumes.iter().map(|volume| name_of(volume).to_owned()).collect(),
+            read_only: self.is_read_only() || requester.volumes.iter().all(is_read_only),
+            names: requester.volumes.iter().map(|volume| name_of(volume).to_owned()).collect(),
         }
     }
 
     /// Describes the volume for its driver, without attachment metadata and Secrets.
-    pub(super) fn describe(&self, record: &Record, asker: &PodContext) -> NodeVolume {
+    pub(super) fn describe(&self, record: &Record, requester: &PodContext) -> NodeVolume {
         let spec = &self.volume["spec"];
         let (nfs, text) = (&spec["nfs"], |it: &Value| it.as_str().map(str::to_owned));
         let attributes = match (self.is_csi(), nfs.is_object()) {
-            (true, _) => texts(at(spec, &["csi", "volumeAttributes"])),
-            (_, true) => texts(&json!({"server": nfs["server"], "share": nfs["path"]})),
-            _ if spec["local"].is_object() => texts(&spec["local"]),
+            (true, _) => string_map(at(spec, &["csi", "volumeAttributes"])),
+            (_, true) => string_map(&json!({"server": nfs["server"], "share": nfs["path"]})),
+            _ if spec["local"].is_object() => string_map(&spec["local"]),
             _ => {
                 let (path, kind) = (&spec["hostPath"]["path"], text(&spec["hostPath"]["type"]));
-                texts(&json!({"path": path, "type": kind.unwrap_or_default()}))
+                string_map(&json!({"path": path, "type": kind.unwrap_or_default()}))
             }
         };
         let file_system = ["csi", "local"].iter().find_map(|it| text(&spec[it]["fsType"]));
         NodeVolume {
-            place: record.place(),
+            location: record.place(),
             block: record.block,
             file_system: file_system.unwrap_or_default(),
             mount_options: list_at(spec, &["mountOptions"]).iter().filter_map(text).collect(),
@@ -185,17 +185,17 @@ impl Source {
             read_only: self.is_read_only(),
             capacity_bytes: self.capacity_bytes(),
             attributes,
-            group: asker.group,
+            group: requester.group,
             ..NodeVolume::default()
         }
     }
 
     /// Whether no pod may write: the source is read-only, or the PVC is `ReadOnlyMany` and may be attached to many nodes.
     fn is_read_only(&self) -> bool {
-        is_read_only(&self.volume["spec"]) || self.is_for_readers()
+        is_read_only(&self.volume["spec"]) || self.is_read_only_many()
     }
 
-    fn is_for_readers(&self) -> bool {
+    fn is_read_only_many(&self) -> bool {
         let modes = self.claim.as_ref().map(|claim| &claim["spec"]["accessModes"]);
         modes == Some(&json!(["ReadOnlyMany"]))
     }
@@ -207,7 +207,7 @@ impl Source {
     pub(super) fn access(&self) -> AccessMode {
         match self.volume["spec"]["accessModes"][0].as_str() {
             // The volume may be on many nodes. Given a single-node mode, the driver would mount it writable on each.
-            _ if self.is_for_readers() => AccessMode::ManyRead,
+            _ if self.is_read_only_many() => AccessMode::ManyRead,
             Some("ReadWriteOncePod") => AccessMode::OnePod,
             Some("ReadOnlyMany") => AccessMode::ManyRead,
             Some("ReadWriteMany") => AccessMode::ManyWrite,
@@ -216,7 +216,7 @@ impl Source {
     }
 
     /// Whether a Node matches the volume's `nodeAffinity`. Numeric comparisons are left to the scheduler.
-    pub(super) fn is_within_reach(&self, node: &Value) -> bool {
+    pub(super) fn matches_node_affinity(&self, node: &Value) -> bool {
         let terms =
             list_at(&self.volume, &["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
         let names = |field: &Value| {
@@ -232,9 +232,9 @@ impl Source {
 
     /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can create a pod controls
     /// their attributes.
-    pub(super) fn check_served(&self, rules: &Value) -> Result<(), String> {
+    pub(super) fn check_lifecycle_mode(&self, csi_driver: &Value) -> Result<(), String> {
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
-        let served = match list_at(rules, &["spec", "volumeLifecycleModes"]) {
+        let served = match list_at(csi_driver, &["spec", "volumeLifecycleModes"]) {
             _ if !self.is_csi() => true,
             [] => !self.is_inline(),
             modes => modes.iter().any(|it| it == mode),
@@ -247,10 +247,10 @@ impl Source {
     }
 
     /// Whether `fsGroup` applies to a writable mount, according to the CSIDriver.
-    pub(super) fn takes_group(&self, rules: &Value) -> bool {
+    pub(super) fn supports_fs_group(&self, csi_driver: &Value) -> bool {
         let spec = &self.volume["spec"];
         let has_type = str_at(spec, &["csi", "fsType"]).is_some_and(|it| !it.is_empty());
-        match str_at(rules, &["spec", "fsGroupPolicy"]) {
+        match str_at(csi_driver, &["spec", "fsGroupPolicy"]) {
             _ if storage::is_block(&self.volume) => false,
             _ if !self.is_csi() => spec["local"].is_object(),
             Some("File") => true,
@@ -313,11 +313,11 @@ mod tests {
         assert_eq!(key.namespace, "ns");
         let record = source.record(Path::new("/k"));
         assert_eq!((record.staging, record.listed_as), (None, None));
-        assert!(source.check_served(&Value::Null).is_err());
-        let rules = json!({"spec": {"volumeLifecycleModes": ["Ephemeral"]}});
-        assert_eq!(source.check_served(&rules), Ok(()));
+        assert!(source.check_lifecycle_mode(&Value::Null).is_err());
+        let csi_driver = json!({"spec": {"volumeLifecycleModes": ["Ephemeral"]}});
+        assert_eq!(source.check_lifecycle_mode(&csi_driver), Ok(()));
         let persistent = claimed(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
-        assert!(persistent.check_served(&rules).is_err());
+        assert!(persistent.check_lifecycle_mode(&csi_driver).is_err());
     }
 
     #[test]
@@ -328,7 +328,9 @@ mod tests {
             json!({"local": {}, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}),
         );
         let reaches = |name, rack| {
-            source.is_within_reach(&json!({"metadata": {"name": name, "labels": {"rack": rack}}}))
+            source.matches_node_affinity(
+                &json!({"metadata": {"name": name, "labels": {"rack": rack}}}),
+            )
         };
         assert!(reaches("n1", "a") && reaches("n2", "b") && !reaches("n1", "b"));
     }
@@ -347,8 +349,12 @@ mod tests {
             (json!({"local": {}}), "", true),
             (json!({"local": {}, "volumeMode": "Block"}), "", false),
         ] {
-            let rules = json!({"spec": {"fsGroupPolicy": policy}});
-            assert_eq!(claimed(spec.clone()).takes_group(&rules), given, "{spec} {policy}");
+            let csi_driver = json!({"spec": {"fsGroupPolicy": policy}});
+            assert_eq!(
+                claimed(spec.clone()).supports_fs_group(&csi_driver),
+                given,
+                "{spec} {policy}"
+            );
         }
     }
 }

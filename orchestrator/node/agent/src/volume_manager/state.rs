@@ -13,8 +13,8 @@ use super::record::{MountProgress, Record};
 use super::source::PodContext;
 
 /// Initial and maximum retry backoff. Starts short because a driver may be starting. Object changes trigger an immediate retry.
-const AGAIN_FIRST: Duration = Duration::from_millis(500);
-const AGAIN_LONGEST: Duration = Duration::from_secs(30);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// A volume operation, usually for the pod with a given UID. Due steps run in variant order, so that a terminating pod frees the volume for
 /// a new one.
@@ -27,14 +27,14 @@ pub(super) enum Step {
     /// Stage the volume if needed and publish it to the pod.
     Publish(String),
     /// Handle changes while the pod has the volume mounted.
-    Tend(String),
+    Maintain(String),
 }
 
 /// The reason why a step is incomplete, with a message for pod Events. Later variants take precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BlockReason {
     /// The step is in progress.
-    Unanswered(String),
+    InProgress(String),
     /// The volume is not attached to the node yet.
     Unattached(String),
     /// Attaching has failed.
@@ -50,28 +50,29 @@ impl BlockReason {
     }
 
     pub(super) fn into_message(self) -> String {
-        let (Self::Unanswered(words)
-        | Self::Unattached(words)
-        | Self::AttachFailed(words)
-        | Self::Failed(words)) = self;
-        words
+        let (Self::InProgress(message)
+        | Self::Unattached(message)
+        | Self::AttachFailed(message)
+        | Self::Failed(message)) = self;
+        message
     }
 
     /// Prefixes the message with the operation and volume, in the kubelet's format.
     pub(super) fn during(self, operation: &str, volume: &str) -> Self {
-        let of = |operation, words| format!("{operation} failed for volume \"{volume}\" : {words}");
+        let of =
+            |operation, message| format!("{operation} failed for volume \"{volume}\" : {message}");
         match self {
-            Self::Unanswered(words) => Self::Unanswered(of(operation, words)),
-            Self::Unattached(words) => Self::Unattached(of("MountVolume.WaitForAttach", words)),
-            Self::AttachFailed(words) => Self::AttachFailed(of("AttachVolume.Attach", words)),
-            Self::Failed(words) => Self::Failed(of(operation, words)),
+            Self::InProgress(message) => Self::InProgress(of(operation, message)),
+            Self::Unattached(message) => Self::Unattached(of("MountVolume.WaitForAttach", message)),
+            Self::AttachFailed(message) => Self::AttachFailed(of("AttachVolume.Attach", message)),
+            Self::Failed(message) => Self::Failed(of(operation, message)),
         }
     }
 }
 
 impl From<String> for BlockReason {
-    fn from(words: String) -> Self {
-        Self::Failed(words)
+    fn from(message: String) -> Self {
+        Self::Failed(message)
     }
 }
 
@@ -80,7 +81,7 @@ impl From<String> for BlockReason {
 pub(super) enum NextAction {
     Do(Step),
     /// Sleep until the given time or until woken.
-    Rest(Option<Instant>),
+    Sleep(Option<Instant>),
 }
 
 /// The result of a step, with the delay after which to repeat it, if any.
@@ -94,7 +95,7 @@ pub(super) struct VolumeState {
     pub(super) wanted: BTreeMap<String, Arc<PodContext>>,
     /// Recorded pods that have released the volume. A pod in neither set has made no request since this process started.
     leaving: BTreeSet<String>,
-    appointments: BTreeMap<Step, ScheduledRetry>,
+    retries: BTreeMap<Step, ScheduledRetry>,
     /// True if a dependency changed during the current step.
     outdated: bool,
 }
@@ -102,21 +103,22 @@ pub(super) struct VolumeState {
 struct ScheduledRetry {
     at: Instant,
     /// The last attempt's error and the backoff that followed it.
-    setback: Option<(BlockReason, Duration)>,
+    last_failure: Option<(BlockReason, Duration)>,
 }
 
 impl VolumeState {
     pub(super) fn new(record: Record, done: MountProgress) -> Self {
-        let (wanted, leaving, appointments) = Default::default();
-        Self { record, done, wanted, leaving, appointments, outdated: false }
+        let (wanted, leaving, retries) = Default::default();
+        Self { record, done, wanted, leaving, retries, outdated: false }
     }
 
     /// Registers a pod's request for the volume. Idempotent.
-    pub(super) fn want(&mut self, asker: PodContext, now: Instant) {
-        let uid = asker.pod.uid.clone();
+    pub(super) fn want(&mut self, requester: PodContext, now: Instant) {
+        let uid = requester.pod.uid.clone();
         self.leaving.remove(&uid);
-        if self.wanted.insert(uid.clone(), Arc::new(asker)).is_none() {
-            self.appointments.insert(Step::Tend(uid), ScheduledRetry { at: now, setback: None });
+        if self.wanted.insert(uid.clone(), Arc::new(requester)).is_none() {
+            self.retries
+                .insert(Step::Maintain(uid), ScheduledRetry { at: now, last_failure: None });
         }
     }
 
@@ -129,26 +131,26 @@ impl VolumeState {
     }
 
     /// Handles a change to an object that the steps depend on.
-    pub(super) fn notice(&mut self, now: Instant) {
+    pub(super) fn dependency_changed(&mut self, now: Instant) {
         self.outdated = true;
         for uid in self.wanted.keys() {
-            let step = Step::Tend(uid.clone());
-            self.appointments.entry(step).or_insert(ScheduledRetry { at: now, setback: None });
+            let step = Step::Maintain(uid.clone());
+            self.retries.entry(step).or_insert(ScheduledRetry { at: now, last_failure: None });
         }
-        self.appointments.values_mut().for_each(|it| it.at = it.at.min(now));
+        self.retries.values_mut().for_each(|it| it.at = it.at.min(now));
     }
 
     /// Whether no pod uses or requests the volume.
-    pub(super) fn is_deserted(&self) -> bool {
+    pub(super) fn is_unused(&self) -> bool {
         self.wanted.is_empty() && self.record.users.is_empty()
     }
 
     /// Returns the next action. A returned step must be completed with [`Self::finish`].
     pub(super) fn next(&mut self, now: Instant) -> NextAction {
         let steps = self.steps();
-        let at = |step: &Step| self.appointments.get(step).map_or(now, |it| it.at);
+        let at = |step: &Step| self.retries.get(step).map_or(now, |it| it.at);
         let Some(step) = steps.iter().find(|step| at(step) <= now) else {
-            return NextAction::Rest(steps.iter().map(at).min());
+            return NextAction::Sleep(steps.iter().map(at).min());
         };
         self.outdated = false;
         NextAction::Do(step.clone())
@@ -156,41 +158,41 @@ impl VolumeState {
 
     /// Records the result of a step.
     pub(super) fn finish(&mut self, step: Step, outcome: Outcome, now: Instant) {
-        let before = self.appointments.remove(&step).and_then(|it| it.setback);
-        let (wait, setback) = match outcome {
+        let before = self.retries.remove(&step).and_then(|it| it.last_failure);
+        let (wait, last_failure) = match outcome {
             Ok(wait) => (wait, None),
-            Err(obstacle) => {
+            Err(block_reason) => {
                 let wait = before
-                    .map_or(AGAIN_FIRST, |(_, wait)| AGAIN_LONGEST.min(wait.saturating_mul(2)));
-                (Some(wait), Some((obstacle, wait)))
+                    .map_or(BACKOFF_INITIAL, |(_, wait)| BACKOFF_MAX.min(wait.saturating_mul(2)));
+                (Some(wait), Some((block_reason, wait)))
             }
         };
-        let is_repeated = setback.is_some() || matches!(step, Step::Tend(_));
+        let is_repeated = last_failure.is_some() || matches!(step, Step::Maintain(_));
         let wait = if self.outdated && is_repeated { Some(Duration::ZERO) } else { wait };
-        self.appointments.extend(
-            wait.map(|wait| (step, ScheduledRetry { at: now.saturating_add(wait), setback })),
+        self.retries.extend(
+            wait.map(|wait| (step, ScheduledRetry { at: now.saturating_add(wait), last_failure })),
         );
         self.leaving.retain(|uid| self.record.users.contains_key(uid));
-        let is_deserted = self.is_deserted();
-        self.appointments.retain(|step, _| match step {
+        let is_unused = self.is_unused();
+        self.retries.retain(|step, _| match step {
             Step::Unpublish(uid) => self.leaving.contains(uid),
-            Step::Close => is_deserted,
-            Step::Publish(uid) | Step::Tend(uid) => self.wanted.contains_key(uid),
+            Step::Close => is_unused,
+            Step::Publish(uid) | Step::Maintain(uid) => self.wanted.contains_key(uid),
         });
     }
 
     /// The reason why a required step is incomplete. `None` if the step is not required.
-    pub(super) fn obstacle(&self, step: &Step) -> Option<BlockReason> {
+    pub(super) fn block_reason(&self, step: &Step) -> Option<BlockReason> {
         self.steps().contains(step).then(|| {
-            let setback = self.appointments.get(step).and_then(|it| it.setback.clone());
+            let last_failure = self.retries.get(step).and_then(|it| it.last_failure.clone());
             let silence = format!("driver {} has not responded yet", self.record.id.driver);
-            let obstacle =
-                setback.map_or(BlockReason::Unanswered(silence), |(obstacle, _)| obstacle);
+            let block_reason = last_failure
+                .map_or(BlockReason::InProgress(silence), |(block_reason, _)| block_reason);
             let operation = match step {
-                Step::Publish(_) | Step::Tend(_) => "MountVolume.SetUp",
+                Step::Publish(_) | Step::Maintain(_) => "MountVolume.SetUp",
                 Step::Unpublish(_) | Step::Close => "UnmountVolume.TearDown",
             };
-            obstacle.during(operation, &self.record.name)
+            block_reason.during(operation, &self.record.name)
         })
     }
 
@@ -198,12 +200,12 @@ impl VolumeState {
     fn steps(&self) -> BTreeSet<Step> {
         let leaving = self.leaving.iter().filter(|uid| self.record.users.contains_key(*uid));
         let mut steps: BTreeSet<Step> = leaving.cloned().map(Step::Unpublish).collect();
-        steps.extend(self.is_deserted().then_some(Step::Close));
+        steps.extend(self.is_unused().then_some(Step::Close));
         for uid in self.wanted.keys() {
-            let tend = Step::Tend(uid.clone());
+            let tend = Step::Maintain(uid.clone());
             if !self.done.published.contains(uid) {
                 steps.insert(Step::Publish(uid.clone()));
-            } else if self.appointments.contains_key(&tend) {
+            } else if self.retries.contains_key(&tend) {
                 steps.insert(tend);
             }
         }
@@ -217,7 +219,7 @@ mod tests {
     use super::*;
     use crate::interface::PodRef;
 
-    fn asker(uid: &str) -> PodContext {
+    fn requester(uid: &str) -> PodContext {
         PodContext {
             pod: PodRef { uid: uid.to_owned(), ..PodRef::default() },
             ..PodContext::default()
@@ -237,47 +239,43 @@ mod tests {
 
     #[test]
     fn recovered_pod_keeps_its_volume_until_released() {
-        let (mut standing, now) = (found(), Instant::now());
-        assert_eq!(standing.next(now), NextAction::Rest(None));
-        standing.want(asker("a"), now);
-        assert_eq!(standing.obstacle(&Step::Publish("a".into())), None);
-        assert_eq!(standing.next(now), NextAction::Do(Step::Tend("a".into())));
-        standing.finish(Step::Tend("a".into()), Ok(None), now);
-        assert_eq!(standing.next(now), NextAction::Rest(None));
+        let (mut state, now) = (found(), Instant::now());
+        assert_eq!(state.next(now), NextAction::Sleep(None));
+        state.want(requester("a"), now);
+        assert_eq!(state.block_reason(&Step::Publish("a".into())), None);
+        assert_eq!(state.next(now), NextAction::Do(Step::Maintain("a".into())));
+        state.finish(Step::Maintain("a".into()), Ok(None), now);
+        assert_eq!(state.next(now), NextAction::Sleep(None));
     }
 
     #[test]
     fn unpublish_runs_first_and_failure_does_not_block_other_pods() {
-        let (mut standing, now) = (found(), Instant::now());
-        standing.want(asker("b"), now);
-        standing.release("a");
-        assert_eq!(standing.next(now), NextAction::Do(Step::Unpublish("a".into())));
-        standing.finish(Step::Unpublish("a".into()), failure(), now);
-        assert_eq!(standing.next(now), NextAction::Do(Step::Publish("b".into())));
-        standing.release("b");
-        assert_eq!(standing.next(now), NextAction::Rest(Some(now + AGAIN_FIRST)));
-        standing.record.users.clear();
-        assert_eq!(standing.next(now), NextAction::Do(Step::Close));
+        let (mut state, now) = (found(), Instant::now());
+        state.want(requester("b"), now);
+        state.release("a");
+        assert_eq!(state.next(now), NextAction::Do(Step::Unpublish("a".into())));
+        state.finish(Step::Unpublish("a".into()), failure(), now);
+        assert_eq!(state.next(now), NextAction::Do(Step::Publish("b".into())));
+        state.release("b");
+        assert_eq!(state.next(now), NextAction::Sleep(Some(now + BACKOFF_INITIAL)));
+        state.record.users.clear();
+        assert_eq!(state.next(now), NextAction::Do(Step::Close));
     }
 
     #[test]
     fn failed_step_backs_off_and_retries_immediately_on_change() {
-        let mut standing = VolumeState::new(Record::default(), MountProgress::default());
+        let mut state = VolumeState::new(Record::default(), MountProgress::default());
         let (step, mut now) = (Step::Publish("a".into()), Instant::now());
-        standing.want(asker("a"), now);
-        for wait in [AGAIN_FIRST, AGAIN_FIRST * 2, AGAIN_FIRST * 4] {
-            assert_eq!(standing.next(now), NextAction::Do(step.clone()));
-            standing.finish(step.clone(), failure(), now);
-            assert_eq!(standing.next(now), NextAction::Rest(Some(now + wait)));
+        state.want(requester("a"), now);
+        for wait in [BACKOFF_INITIAL, BACKOFF_INITIAL * 2, BACKOFF_INITIAL * 4] {
+            assert_eq!(state.next(now), NextAction::Do(step.clone()));
+            state.finish(step.clone(), failure(), now);
+            assert_eq!(state.next(now), NextAction::Sleep(Some(now + wait)));
             now += wait;
         }
-        assert_eq!(standing.next(now), NextAction::Do(step.clone()));
-        standing.notice(now);
-        standing.finish(step.clone(), failure(), now);
-        assert_eq!(
-            standing.next(now),
-            NextAction::Do(step),
-            "the news came while it was under way"
-        );
+        assert_eq!(state.next(now), NextAction::Do(step.clone()));
+        state.dependency_changed(now);
+        state.finish(step.clone(), failure(), now);
+        assert_eq!(state.next(now), NextAction::Do(step), "the news came while it was under way");
     }
 }

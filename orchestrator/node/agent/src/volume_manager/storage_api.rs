@@ -14,7 +14,7 @@ use crate::interface::BoxFuture;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// PVC conditions that are removed after node expansion.
-const GROWING: [&str; 3] = ["Resizing", "FileSystemResizePending", "NodeResizeError"];
+const RESIZE_CONDITIONS: [&str; 3] = ["Resizing", "FileSystemResizePending", "NodeResizeError"];
 
 /// Maximum update attempts on conflict.
 const ATTEMPTS: usize = 8;
@@ -94,7 +94,7 @@ pub(super) async fn set_in_use(
 }
 
 /// Whether a volume needs node expansion. An external resizer marks the PVC; for a `built_in` driver the sizes are compared.
-pub(super) fn is_to_grow(claim: &Value, volume: &Value, built_in: bool) -> bool {
+pub(super) fn needs_expansion(claim: &Value, volume: &Value, built_in: bool) -> bool {
     let mut conditions = list_at(claim, &["status", "conditions"]).iter();
     let step = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
     let size = quantity::of(at(claim, &["status", "capacity", "storage"]));
@@ -105,7 +105,7 @@ pub(super) fn is_to_grow(claim: &Value, volume: &Value, built_in: bool) -> bool 
 }
 
 /// Sets the status capacity of the PVC version that was read to the size of its volume.
-pub(super) async fn grown(
+pub(super) async fn mark_expanded(
     api: &dyn StorageApi,
     mut claim: Value,
     volume: &Value,
@@ -116,7 +116,7 @@ pub(super) async fn grown(
     child_mut(status, "capacity").insert("storage".to_owned(), size);
     status.remove("allocatedResourceStatuses");
     if let Some(Value::Array(conditions)) = status.get_mut("conditions") {
-        conditions.retain(|it| !GROWING.iter().any(|kind| it["type"] == *kind));
+        conditions.retain(|it| !RESIZE_CONDITIONS.iter().any(|kind| it["type"] == *kind));
     }
     api.write(Step::Update { key, subresource: Some("status"), object: claim }).await
 }
@@ -128,7 +128,8 @@ pub(super) async fn set_driver(
     driver: &str,
     info: Option<&NodeInfo>,
 ) -> Result<(), StorageError> {
-    let owner = edit(api, &node_key(node), None, &|node| mark(node, driver, info)).await?;
+    let owner =
+        edit(api, &node_key(node), None, &|node| update_node_metadata(node, driver, info)).await?;
     let key = ObjectKey::new(resources::CSI_NODES, "", node);
     let wanted = info.map(|info| entry(driver, info));
     if api.read(&key).await?.is_none() {
@@ -166,7 +167,11 @@ fn entry(driver: &str, info: &NodeInfo) -> Value {
 }
 
 /// Updates a driver's labels and node ID annotation on a Node.
-fn mark(node: &mut Value, driver: &str, info: Option<&NodeInfo>) -> Result<(), StorageError> {
+fn update_node_metadata(
+    node: &mut Value,
+    driver: &str,
+    info: Option<&NodeInfo>,
+) -> Result<(), StorageError> {
     for (label, value) in info.iter().flat_map(|info| &info.topology) {
         if let Some(other) = object::label(node, label).filter(|it| it != value) {
             let why = format!(

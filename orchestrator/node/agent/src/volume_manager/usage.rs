@@ -10,9 +10,9 @@ use super::{Entry, VolumeManager, source};
 use crate::interface::PodRef;
 
 /// Cache lifetime of a sample, so that the endpoints of one scrape share it.
-const FRESH: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 /// Timeout for driver responses. A late response is cached for the next caller.
-const PATIENCE: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Usage of one pod volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(super) struct UsageCache(Mutex<UsageSample>);
 struct UsageSample {
     usage: Option<VolumeUsage>,
     taken_at: Option<Instant>,
-    is_under_way: bool,
+    in_flight: bool,
 }
 
 impl UsageCache {
@@ -45,41 +45,42 @@ impl UsageCache {
 }
 
 impl VolumeManager {
-    /// Returns the usage of all published volumes. Blocks for at most [`PATIENCE`].
+    /// Returns the usage of all published volumes. Blocks for at most [`WAIT_TIMEOUT`].
     pub(crate) fn usage(&self) -> Vec<PodVolumeUsage> {
-        let (asking, all_ended) = mpsc::channel();
-        self.table().volumes.values().for_each(|entry| self.measure(entry, asking.clone()));
-        drop(asking);
-        let _late = all_ended.recv_timeout(PATIENCE);
+        let (pending, all_ended) = mpsc::channel();
+        self.table().volumes.values().for_each(|entry| self.measure(entry, pending.clone()));
+        drop(pending);
+        let _late = all_ended.recv_timeout(QUERY_TIMEOUT);
         self.table().volumes.values().flat_map(readings).collect()
     }
 
     /// Queries a volume's driver if the sample is stale, and drops the sender when it responds.
-    fn measure(&self, entry: &Entry, asking: mpsc::Sender<()>) {
-        let (record, done) = (&entry.standing.record, &entry.standing.done);
+    fn measure(&self, entry: &Entry, pending: mpsc::Sender<()>) {
+        let (record, done) = (&entry.volume_state.record, &entry.volume_state.done);
         let user = done.published.iter().find_map(|uid| record.users.get(uid));
         let (Some(user), Some(driver)) = (user, self.driver(&record.id.driver)) else { return };
-        let mut reading = entry.gauge.reading();
-        if reading.is_under_way || reading.taken_at.is_some_and(|at| at.elapsed() < FRESH) {
+        let mut reading = entry.usage_cache.reading();
+        if reading.in_flight || reading.taken_at.is_some_and(|at| at.elapsed() < CACHE_TTL) {
             return;
         }
         let (gauge, place, target) =
-            (Arc::clone(&entry.gauge), record.place(), user.target.clone());
+            (Arc::clone(&entry.usage_cache), record.place(), user.target.clone());
         let asked = self.on_thread(move || {
             let usage = driver.usage(&place, &target).ok().flatten();
             *gauge.reading() =
-                UsageSample { usage, taken_at: Some(Instant::now()), is_under_way: false };
-            drop(asking);
+                UsageSample { usage, taken_at: Some(Instant::now()), in_flight: false };
+            drop(pending);
         });
-        reading.is_under_way = asked.is_ok();
+        reading.in_flight = asked.is_ok();
     }
 }
 
 fn readings(entry: &Entry) -> Vec<PodVolumeUsage> {
-    let Some(usage) = entry.gauge.reading().usage else { return Vec::new() };
-    let standing = &entry.standing;
-    let askers = standing.done.published.iter().filter_map(|uid| standing.wanted.get(uid));
-    let volumes = askers.flat_map(|asker| asker.volumes.iter().map(|it| (&asker.pod, it)));
+    let Some(usage) = entry.usage_cache.reading().usage else { return Vec::new() };
+    let state = &entry.volume_state;
+    let requesters = state.done.published.iter().filter_map(|uid| state.wanted.get(uid));
+    let volumes =
+        requesters.flat_map(|requester| requester.volumes.iter().map(|it| (&requester.pod, it)));
     let one = |(pod, volume): (&PodRef, _)| PodVolumeUsage {
         pod: pod.clone(),
         volume: source::name_of(volume).to_owned(),

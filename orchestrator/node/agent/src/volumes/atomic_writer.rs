@@ -47,7 +47,7 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
     let folder = volume.join(&name);
     fill(&folder, files, group)?;
     let link = volume.join(NEW_DATA);
-    remove_if_there(&link)?;
+    remove_if_exists(&link)?;
     symlink(&name, &link).map_err(failed("link", &link))?;
     fs::rename(&link, &data).map_err(failed("replace", &data))?;
     link_names(volume, files)?;
@@ -79,7 +79,7 @@ fn move_mount_points(old: &Path, new: &Path) -> io::Result<()> {
 }
 
 /// Reads the current content of a file in the volume.
-pub(crate) fn present(volume: &Path, path: &str) -> Option<String> {
+pub(crate) fn read_current(volume: &Path, path: &str) -> Option<String> {
     fs::read_to_string(volume.join(DATA).join(path)).ok()
 }
 
@@ -127,7 +127,7 @@ fn link_names(volume: &Path, files: &Files) -> Result<(), VolumeError> {
         let entry = entry.map_err(failed("list", volume))?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with("..") && !wanted.contains(&name) && entry.path().is_symlink() {
-            remove_if_there(&entry.path())?;
+            remove_if_exists(&entry.path())?;
         }
     }
     Ok(())
@@ -175,7 +175,7 @@ fn fresh_name(volume: &Path) -> String {
         .unwrap_or_default()
 }
 
-fn remove_if_there(path: &Path) -> Result<(), VolumeError> {
+fn remove_if_exists(path: &Path) -> Result<(), VolumeError> {
     fs::remove_file(path).or_else(ignore_absence).map_err(failed("remove", path))
 }
 

@@ -36,7 +36,7 @@ impl Driver for EmptyDirDriver {
     ) -> Result<(), VolumeError> {
         let source = Request::source(request.volume.empty_dir.as_ref())?;
         match source.medium.as_deref().unwrap_or_default() {
-            "" => make_folder(&local.on_disk(), request.fs_group()),
+            "" => create_volume_dir(&local.on_disk(), request.fs_group()),
             "Memory" => mount_tmpfs(source, request, local),
             other => Err(VolumeError::Invalid(format!("emptyDir medium {other} is not supported"))),
         }
@@ -60,7 +60,7 @@ impl Driver for EmptyDirDriver {
 }
 
 /// Creates the directory once. Containers may change its owner and mode afterwards.
-fn make_folder(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
+fn create_volume_dir(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
     if path.is_dir() {
         return Ok(());
     }

@@ -39,13 +39,13 @@ impl Driver for HostPathDriver {
 
 /// Ensures that the path exists and matches the hostPath `type`.
 pub(crate) fn provide(path: &Path, kind: &str) -> Result<(), VolumeError> {
-    make(path, kind)?;
+    create_if_missing(path, kind)?;
     check(path, kind)
 }
 
 /// Creates a missing path if the type is empty or requests creation. Other processes may modify the parent, so existing entries are not
 /// changed and the path is not resolved again.
-fn make(path: &Path, kind: &str) -> Result<(), VolumeError> {
+fn create_if_missing(path: &Path, kind: &str) -> Result<(), VolumeError> {
     let made = match kind {
         "" | "DirectoryOrCreate" => fs::DirBuilder::new().recursive(true).mode(0o755).create(path),
         "FileOrCreate" => {

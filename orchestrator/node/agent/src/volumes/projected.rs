@@ -74,13 +74,13 @@ impl ProjectedDriver {
         mode: Option<i32>,
         volume: &Path,
     ) -> Result<File, VolumeError> {
-        let wish = PodTokenRequest {
+        let params = PodTokenRequest {
             account: account_of(request),
             audience: part.audience.clone().unwrap_or_default(),
             seconds: part.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
         };
-        let present = || atomic_writer::present(volume, &part.path);
-        let token = self.tokens.get(&PodRef::of(request.pod), &wish, present);
+        let present = || atomic_writer::read_current(volume, &part.path);
+        let token = self.tokens.get(&PodRef::of(request.pod), &params, present);
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
         Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
@@ -94,18 +94,18 @@ impl ProjectedDriver {
         part: &PodCertificateProjection,
         volume: &Path,
     ) -> Result<Vec<(String, String)>, VolumeError> {
-        let wish = PodCertificateParams { account: account_of(request), source: part.clone() };
-        let place = (request.volume.name.clone(), index);
+        let params = PodCertificateParams { account: account_of(request), source: part.clone() };
+        let source_key = (request.volume.name.clone(), index);
         let paths = [&part.credential_bundle_path, &part.key_path, &part.certificate_chain_path];
         let paths = paths.map(|path| path.clone().filter(|path| !path.is_empty())).into_iter();
-        match self.certificates.get(&PodRef::of(request.pod), place, wish) {
+        match self.certificates.get(&PodRef::of(request.pod), source_key, params) {
             Ok(Credential { key, chain }) => {
                 let texts = [format!("{key}{chain}"), key, chain];
                 Ok(paths.zip(texts).filter_map(|(path, text)| Some((path?, text))).collect())
             }
             Err(why) => {
                 let present =
-                    |path: String| atomic_writer::present(volume, &path).map(|it| (path, it));
+                    |path: String| atomic_writer::read_current(volume, &path).map(|it| (path, it));
                 paths.flatten().map(present).collect::<Option<_>>().ok_or_else(|| {
                     let signer = &part.signer_name;
                     VolumeError::Missing(format!(

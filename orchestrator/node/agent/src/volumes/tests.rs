@@ -16,7 +16,7 @@ use crate::interface::{
     BoxFuture, ObjectReader, PodRef, PodToken, PodTokenRequest, ServiceAddress, TokenError,
     TokenSource,
 };
-use crate::mounts::{self, testing::in_own_mounts};
+use crate::mounts::{self, testing::in_mount_namespace};
 use crate::tokens::Tokens;
 
 #[derive(Default)]
@@ -99,7 +99,7 @@ impl Node {
     }
 
     fn take_down(&self) -> Result<(), VolumeError> {
-        self.volumes.take_down(&self.folders)
+        self.volumes.tear_down(&self.folders)
     }
 
     fn refresh(&self, pod: &Pod) {
@@ -269,7 +269,7 @@ fn empty_dir_is_world_writable_and_setup_is_idempotent() {
 
 #[test]
 fn tmpfs_is_recorded_before_mount_and_torn_down_from_record() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let node = Node::with(json!({}));
         let mut pod =
             pod(json!([{"name": "v", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}}]));
@@ -301,7 +301,7 @@ fn tmpfs_is_recorded_before_mount_and_torn_down_from_record() {
 
 #[test]
 fn tmpfs_size_is_capped_by_pod_memory_limit() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let node = Node::with(json!({}));
         let mut pod = pod(json!([
             {"name": "v", "emptyDir": {"medium": "Memory"}},
@@ -322,7 +322,7 @@ fn tmpfs_size_is_capped_by_pod_memory_limit() {
 
 #[test]
 fn foreign_mount_survives_volume_teardown() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let node = Node::with(json!({"a": "1"}));
         let pod = pod(json!([
             {"name": "v", "emptyDir": {}}, {"name": "w", "emptyDir": {}}, {"name": "c", "configMap": {"name": "conf"}}

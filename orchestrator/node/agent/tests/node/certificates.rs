@@ -20,8 +20,8 @@ fn file(machine: &Machine, name: &str) -> String {
     fs::read_to_string(machine.shim_dir("u").join("volumes/v").join(name)).unwrap_or_default()
 }
 
-fn has_told(known: &FakeState, reason: &str, words: &str) -> bool {
-    known.events.iter().any(|event| event.starts_with(reason) && event.contains(words))
+fn has_event(known: &FakeState, reason: &str, text: &str) -> bool {
+    known.events.iter().any(|event| event.starts_with(reason) && event.contains(text))
 }
 
 #[tokio::test]
@@ -30,7 +30,7 @@ async fn pod_waits_for_its_trust_bundle_and_sees_it_change() {
     let agent = machine.agent().await;
     let source = json!({"clusterTrustBundle": {"name": "roots", "path": "roots.pem"}});
     agent.take(Change::Pod(machine.create("u", projecting(source)))).await;
-    machine.wait("an event", |known| has_told(known, "FailedMount", "\"roots\" not found")).await;
+    machine.wait("an event", |known| has_event(known, "FailedMount", "\"roots\" not found")).await;
     for anchor in [1, 2] {
         let text = pem::write([vec![anchor]]);
         machine.known(|known| known.roots = Some(text.clone()));
@@ -58,7 +58,7 @@ async fn pod_waits_for_certificate_and_renewal_uses_a_new_key() {
     let machine = Machine::new();
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", certified()))).await;
-    machine.wait("an event", |known| has_told(known, "FailedMount", "not responded yet")).await;
+    machine.wait("an event", |known| has_event(known, "FailedMount", "not responded yet")).await;
     issue(&machine, "first\n", Duration::ZERO);
     machine.wait_running("u", "c", 0).await;
     let files = || ["both", "key", "chain"].map(|name| file(&machine, name));
@@ -77,7 +77,7 @@ async fn denied_certificate_request_records_an_event() {
     let agent = machine.agent().await;
     agent.take(Change::Pod(machine.create("u", certified()))).await;
     let told =
-        |known: &FakeState| ["Denied", "FailedMount"].map(|it| has_told(known, it, "not you"));
+        |known: &FakeState| ["Denied", "FailedMount"].map(|it| has_event(known, it, "not you"));
     machine.wait("both events", |known| told(known) == [true; 2]).await;
     assert_eq!(machine.known(|known| (known.requests, known.attached.len())), (1, 0));
 }

@@ -22,7 +22,7 @@ use serde_json::json;
 use tokio::net::UnixListener;
 
 use super::fixture::Machine;
-use super::pvcs::{claiming, delete, run, says, start};
+use super::pvcs::{claiming, delete, run, start, waiting_message_contains};
 
 const NAME: &str = "csi.test";
 const SOCKET: &str = "kubelet/plugins_registry/test-reg.sock";
@@ -122,7 +122,7 @@ impl Driver {
     }
 
     /// The last request to a method.
-    fn asked(&self, method: &str) -> Option<String> {
+    fn last_request(&self, method: &str) -> Option<String> {
         let calls = self.calls.lock().expect("a lock");
         calls.iter().rev().find_map(|it| Some(it.split_once(&format!("/{method} "))?.1.to_owned()))
     }
@@ -150,8 +150,8 @@ fn csi_driver_registers_topology_and_deregisters_with_socket() {
     let (runtime, _agent) = start(&machine);
     runtime.block_on(async {
         let driver = Driver::start(&machine, &[]);
-        machine.wait("the word", |_| driver.asked("NotifyRegistrationStatus").is_some()).await;
-        assert_eq!(driver.asked("NotifyRegistrationStatus").as_deref(), Some("1=1"));
+        machine.wait("the word", |_| driver.last_request("NotifyRegistrationStatus").is_some()).await;
+        assert_eq!(driver.last_request("NotifyRegistrationStatus").as_deref(), Some("1=1"));
         let drivers = || machine.storage.get(resources::CSI_NODES, "n1")["spec"]["drivers"].take();
         let entry = json!({"name": NAME, "nodeID": "machine-1", "topologyKeys": ["csi.test/rack"], "allocatable": {"count": 9}});
         assert_eq!(drivers(), json!([entry]));
@@ -174,20 +174,28 @@ fn csi_volume_lifecycle_follows_the_specification() {
         let mut spec = claiming("pv");
         spec["securityContext"] = json!({"fsGroup": 77});
         agent.take(Change::Pod(machine.create("a", spec))).await;
-        machine.wait("no driver", |it| says(it, "a", "list of registered CSI drivers")).await;
+        machine
+            .wait("no driver", |it| {
+                waiting_message_contains(it, "a", "list of registered CSI drivers")
+            })
+            .await;
         let driver = Driver::start(&machine, &[1, 2, 3, 5, 6]);
         *driver.broken.lock().expect("a lock") = "/csi.v1.Node/NodeStageVolume";
         machine
             .wait("no slot", |it| {
-                says(it, "a", "AttachVolume.Attach failed for volume \"pv\" : no slot")
+                waiting_message_contains(
+                    it,
+                    "a",
+                    "AttachVolume.Attach failed for volume \"pv\" : no slot",
+                )
             })
             .await;
         machine.storage.change(resources::VOLUME_ATTACHMENTS, &attachment, |it| {
             it["status"] = json!({"attached": true, "attachmentMetadata": {"slot": "3"}});
         });
-        machine.storage.give(NAME, &["abc"]);
+        machine.storage.set_attached(NAME, &["abc"]);
         let fire = "NodeStageVolume: rpc error: code = Internal desc = the disk is on fire!";
-        machine.wait("the fire", |it| says(it, "a", fire)).await;
+        machine.wait("the fire", |it| waiting_message_contains(it, "a", fire)).await;
         *driver.broken.lock().expect("a lock") = "";
         machine.wait_running("a", "c", 0).await;
         let is_measured = || agent.census().volumes.iter().any(|it| it.usage.bytes.used == 30);
@@ -226,7 +234,7 @@ fn csi_volume_lifecycle_follows_the_specification() {
             ("NodeUnpublishVolume", format!("1:abc 2:{target}")),
             ("NodeUnstageVolume", format!("1:abc 2:{STAGING}")),
         ] {
-            assert_eq!(driver.asked(method), Some(request), "{method}");
+            assert_eq!(driver.last_request(method), Some(request), "{method}");
         }
     });
     runtime.shutdown_background();
@@ -248,7 +256,7 @@ fn inline_csi_volume_gets_pod_info_and_is_republished() {
         (spec["volumes"], spec["serviceAccountName"]) =
             (json!([{"name": "v", "csi": csi}]), json!("robot"));
         run(&machine, &agent, "a", spec).await;
-        let request = || driver.asked("NodePublishVolume").unwrap_or_default();
+        let request = || driver.last_request("NodePublishVolume").unwrap_or_default();
         machine
             .wait("another token", |_| {
                 request().contains("token") && !request().contains("\"1 of robot")
@@ -266,8 +274,8 @@ fn inline_csi_volume_gets_pod_info_and_is_republished() {
         }
         delete(&machine, &agent, "a").await;
         assert!(
-            driver.asked("NodeUnpublishVolume").is_some()
-                && driver.asked("NodeStageVolume").is_none()
+            driver.last_request("NodeUnpublishVolume").is_some()
+                && driver.last_request("NodeStageVolume").is_none()
         );
     });
     runtime.shutdown_background();

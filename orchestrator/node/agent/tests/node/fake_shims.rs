@@ -231,7 +231,7 @@ impl Shim {
         fs::write(log, format!("2026-11-21T10:00:00Z stdout F hello from {}\n", config.id))
             .expect("a log");
         let mut state = self.state.lock().expect("a lock");
-        tell(&mut state, &status);
+        notify_subscribers(&mut state, &status);
         state.containers.push((config, status));
         Reply::Created { pid: 7 }
     }
@@ -265,7 +265,7 @@ impl Shim {
         };
         status.state = to;
         let status = status.clone();
-        tell(&mut state, &status);
+        notify_subscribers(&mut state, &status);
     }
 
     /// Runs the command on the test host with the passed descriptors.
@@ -347,7 +347,7 @@ impl Shim {
     }
 }
 
-fn tell(state: &mut State, status: &ContainerStatus) {
+fn notify_subscribers(state: &mut State, status: &ContainerStatus) {
     state.subscribers.retain(|subscriber| {
         try_send(subscriber, &Reply::Event(Event::Changed(status.clone()))).is_ok()
     });

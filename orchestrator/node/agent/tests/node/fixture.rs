@@ -76,7 +76,7 @@ impl Machine {
     /// Starts an agent on this node and sends it the pod list.
     pub(crate) async fn agent(&self) -> Agent {
         let host: IpAddr = "10.0.2.15".parse().expect("an address");
-        let mut config = AgentConfig::shipped("n1".to_owned(), vec![host], Vec::new());
+        let mut config = AgentConfig::production("n1".to_owned(), vec![host], Vec::new());
         config.run_dir = self.path("run");
         config.state_dir = self.path("state");
         config.kubelet_dir = self.path("kubelet");
@@ -267,7 +267,7 @@ impl TokenSource for Machine {
             known.tokens += 1;
             let text = format!("{} of {} for {}", known.tokens, wish.account, pod.uid);
             let life = known.token_life.unwrap_or(Duration::from_secs(3600));
-            Ok(PodToken { text, life })
+            Ok(PodToken { text, lifetime: life })
         });
         Box::pin(std::future::ready(token))
     }
@@ -286,7 +286,7 @@ impl CertificateSource for Machine {
         Box::pin(std::future::ready(Ok(SubmittedRequest { name: "r".to_owned(), key })))
     }
 
-    fn answer<'a>(
+    fn response<'a>(
         &'a self,
         _pod: &'a PodRef,
         _name: &'a str,

@@ -13,7 +13,7 @@ use super::fixture::Machine;
 use super::pods::killable;
 
 /// Runs `work` on a thread with a private mount namespace, which its child threads inherit.
-pub(crate) fn in_own_mounts(work: impl FnOnce() + Send) {
+pub(crate) fn in_mount_namespace(work: impl FnOnce() + Send) {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root is needed");
@@ -55,7 +55,7 @@ pub(crate) fn mounts_below(folder: &Path) -> usize {
 
 #[test]
 fn foreign_mounts_survive_pod_removal_and_agent_restart() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
         let (first, agent) = killable(&machine, Some("u"));
@@ -90,7 +90,7 @@ fn foreign_mounts_survive_pod_removal_and_agent_restart() {
 
 #[test]
 fn deleted_pod_is_cleaned_up_once_foreign_mounts_are_gone() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
         killable(&machine, Some("u")).0.shutdown_background();
@@ -114,7 +114,7 @@ fn deleted_pod_is_cleaned_up_once_foreign_mounts_are_gone() {
 
 #[test]
 fn recorded_mounts_are_torn_down_after_agent_restart() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let machine = Machine::new();
         let spec = json!({
             "containers": [{"name": "redis", "image": "redis:1", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
@@ -133,7 +133,7 @@ fn recorded_mounts_are_torn_down_after_agent_restart() {
 
 #[test]
 fn host_directory_mounted_by_killed_shim_survives_pod_removal() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let machine = Machine::new();
         let disk = disk(&machine);
         let mount = json!({"name": "v", "mountPath": "/v", "mountPropagation": "Bidirectional"});

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::fixture::{FakeState, Machine};
-use super::mounts::{in_own_mounts, mounts_below};
+use super::mounts::{in_mount_namespace, mounts_below};
 use super::pods::killable;
 use super::storage::Storage;
 
@@ -32,7 +32,7 @@ struct Disks {
 }
 
 impl Disks {
-    fn note(&self, what: &str, place: &VolumeLocation) -> Result<(), DriverError> {
+    fn record_call(&self, what: &str, place: &VolumeLocation) -> Result<(), DriverError> {
         let is_in_use = self.storage.in_use().contains(&place.handle);
         let call = format!("{what} {}{}", place.handle, if is_in_use { "" } else { " unlisted" });
         self.calls.lock().expect("a lock").push(call.clone());
@@ -53,24 +53,24 @@ impl Disks {
 
 impl VolumeDriver for Disks {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        self.note("stage", &volume.place)
+        self.record_call("stage", &volume.location)
     }
 
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         fs::create_dir_all(&to.target).expect("a folder");
-        self.note("publish", &volume.place)
+        self.record_call("publish", &volume.location)
     }
 
-    fn grow(&self, volume: &NodeVolume, _: &Path) -> Result<(), DriverError> {
-        self.note(&format!("grow to {}", volume.capacity_bytes >> 30), &volume.place)
+    fn expand(&self, volume: &NodeVolume, _: &Path) -> Result<(), DriverError> {
+        self.record_call(&format!("grow to {}", volume.capacity_bytes >> 30), &volume.location)
     }
 
     fn unpublish(&self, place: &VolumeLocation, _: &Path) -> Result<(), DriverError> {
-        self.note("unpublish", place)
+        self.record_call("unpublish", place)
     }
 
     fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
-        self.note("unstage", place)
+        self.record_call("unstage", place)
     }
 }
 
@@ -83,14 +83,14 @@ fn node(mut spec: Value) -> (Machine, Arc<Disks>) {
         spec["csi"] = json!({"driver": DRIVER, "volumeHandle": name, "fsType": "ext4"});
         machine.storage.bind(name, spec.clone());
     }
-    machine.storage.give(DRIVER, &["x", "y"]);
+    machine.storage.set_attached(DRIVER, &["x", "y"]);
     (machine, disks)
 }
 
 /// Starts a killable agent that receives storage changes.
 pub(crate) fn start(machine: &Machine) -> (Runtime, Agent) {
     let (runtime, agent) = killable(machine, None);
-    runtime.block_on(async { machine.storage.tell(&agent) });
+    runtime.block_on(async { machine.storage.subscribe(&agent) });
     (runtime, agent)
 }
 
@@ -112,9 +112,9 @@ pub(crate) async fn delete(machine: &Machine, agent: &Agent, uid: &str) {
 }
 
 /// Whether the waiting message of the pod's container contains the text.
-pub(crate) fn says(known: &FakeState, uid: &str, words: &str) -> bool {
+pub(crate) fn waiting_message_contains(known: &FakeState, uid: &str, text: &str) -> bool {
     let waiting = known.container(uid, "c").and_then(|it| it.state?.waiting?.message);
-    waiting.is_some_and(|message| message.contains(words))
+    waiting.is_some_and(|message| message.contains(text))
 }
 
 fn is_empty(folder: &Path) -> bool {
@@ -124,7 +124,7 @@ fn is_empty(folder: &Path) -> bool {
 #[test]
 fn volume_is_staged_once_and_only_while_in_use_and_attached() {
     let (machine, disks) = node(json!({}));
-    machine.storage.give(DRIVER, &[]);
+    machine.storage.set_attached(DRIVER, &[]);
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
         let mut spec = claiming("x");
@@ -132,11 +132,11 @@ fn volume_is_staged_once_and_only_while_in_use_and_attached() {
         agent.take(Change::Pod(machine.create("a", spec))).await;
         machine.wait("the listing", |_| machine.storage.in_use() == ["x"]).await;
         let why = "is not attached to this node";
-        machine.wait("the reason", |known| says(known, "a", why)).await;
+        machine.wait("the reason", |known| waiting_message_contains(known, "a", why)).await;
         let is_told = |it: &String| it.starts_with("FailedAttachVolume") && it.contains(why);
         assert!(machine.known(|known| known.events.iter().any(is_told)));
         assert_eq!(disks.calls(), [""; 0]);
-        machine.storage.give(DRIVER, &["x"]);
+        machine.storage.set_attached(DRIVER, &["x"]);
         machine.wait_running("a", "c", 0).await;
         let mut spec = claiming("x");
         spec["volumes"][0]["persistentVolumeClaim"]["readOnly"] = json!(true);
@@ -162,13 +162,17 @@ fn pod_waits_for_its_pvc_and_for_read_write_once_pod_holder() {
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
         agent.take(Change::Pod(machine.create("a", claiming("late")))).await;
-        machine.wait("the reason", |it| says(it, "a", "claim \"late\" not found")).await;
+        machine
+            .wait("the reason", |it| waiting_message_contains(it, "a", "claim \"late\" not found"))
+            .await;
         machine
             .storage
             .bind("late", machine.storage.get(resources::PERSISTENT_VOLUMES, "x")["spec"].take());
         machine.wait_running("a", "c", 0).await;
         agent.take(Change::Pod(machine.create("b", claiming("late")))).await;
-        machine.wait("the reason", |it| says(it, "b", "ReadWriteOncePod")).await;
+        machine
+            .wait("the reason", |it| waiting_message_contains(it, "b", "ReadWriteOncePod"))
+            .await;
         delete(&machine, &agent, "a").await;
         machine.wait_running("b", "c", 0).await;
     });
@@ -260,7 +264,9 @@ fn block_volume_appears_as_device_and_expands_online() {
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
         agent.take(Change::Pod(machine.create("wrong", claiming("y")))).await;
-        machine.wait("the refusal", |it| says(it, "wrong", "has volumeMode Block")).await;
+        machine
+            .wait("the refusal", |it| waiting_message_contains(it, "wrong", "has volumeMode Block"))
+            .await;
         let mut spec = claiming("x");
         let devices = json!([{"name": "v", "devicePath": "/dev/data"}]);
         spec["containers"] = json!([{"name": "c", "image": "redis:1", "volumeDevices": devices}]);
@@ -279,7 +285,7 @@ fn block_volume_appears_as_device_and_expands_online() {
 
 #[test]
 fn host_path_pv_is_mounted_measured_and_keeps_its_files() {
-    in_own_mounts(|| {
+    in_mount_namespace(|| {
         let machine = Machine::new();
         let source = json!({"path": machine.path("disk"), "type": "DirectoryOrCreate"});
         machine.storage.bind("x", json!({"hostPath": source}));
@@ -344,7 +350,9 @@ fn volume_under_a_restore_hold_is_not_staged() {
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
         agent.take(Change::Pod(machine.create("a", claiming("x")))).await;
-        machine.wait("the reason", |it| says(it, "a", "podium backup take-over")).await;
+        machine
+            .wait("the reason", |it| waiting_message_contains(it, "a", "podium backup take-over"))
+            .await;
         assert_eq!(disks.calls(), [""; 0]);
         machine.storage.change(volumes.clone(), "x", |it| restore_hold::release(&volumes, it));
         machine.wait_running("a", "c", 0).await;

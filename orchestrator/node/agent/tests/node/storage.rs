@@ -28,7 +28,7 @@ fn key(resource: GroupResource, name: &str) -> ObjectKey {
 
 impl Storage {
     /// Subscribes the agent to changes, and registers its Node if missing.
-    pub(crate) fn tell(&self, agent: &Agent) {
+    pub(crate) fn subscribe(&self, agent: &Agent) {
         let ((listener, mut keys), agent) = (mpsc::unbounded_channel(), agent.clone());
         self.inner().listener = Some(listener);
         tokio::spawn(async move {
@@ -68,7 +68,7 @@ impl Storage {
     }
 
     /// Sets the Node's `volumesAttached` to exactly these volumes.
-    pub(crate) fn give(&self, driver: &str, handles: &[&str]) {
+    pub(crate) fn set_attached(&self, driver: &str, handles: &[&str]) {
         let entry = |handle| json!({"name": format!("kubernetes.io/csi/{driver}^{handle}")});
         let attached = handles.iter().map(entry).collect();
         self.change(resources::NODES, "n1", |node| node["status"]["volumesAttached"] = attached);

@@ -14,7 +14,7 @@ use crate::machine_api::local::BackupSessionFn;
 
 impl NodeContext {
     /// Starts this machine's backup agent. A stored state copy is served even if no voter is reachable.
-    pub(super) fn start_holder(&self) -> Box<BackupSessionFn> {
+    pub(super) fn start_backup_agent(&self) -> Box<BackupSessionFn> {
         let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
         let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), spare });
         Box::new(move || holder.connect())
@@ -44,7 +44,7 @@ impl NodeContext {
             snapshots: tokio::sync::Mutex::default(),
             beginning: tokio::sync::Mutex::default(),
         });
-        server.back_up_by(Arc::new(BackupHandler(Arc::clone(&backups))));
+        server.set_backups(Arc::new(BackupHandler(Arc::clone(&backups))));
         tokio::spawn(backups.run());
     }
 }

@@ -34,7 +34,7 @@ impl Ranges {
             (first(node_pods, "the node's pod CIDR")?, first(services, "cluster.serviceCIDR")?);
         Ok(Self {
             node_pods,
-            cluster_pods: around(config.cluster.pod_cidr, node_pods),
+            cluster_pods: covering_cidr(config.cluster.pod_cidr, node_pods),
             services,
             node: Ipv4Addr::from(pods_first.saturating_add(1)),
             kubernetes: Ipv4Addr::from(services_first.saturating_add(1)),
@@ -50,7 +50,7 @@ impl Ranges {
 }
 
 /// The smallest network that contains both the configured CIDR and the node's CIDR, which may come from an expanded range.
-fn around(first: Cidr, part: Cidr) -> Cidr {
+fn covering_cidr(first: Cidr, part: Cidr) -> Cidr {
     let lengths = (0..=first.prefix_length).rev();
     let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());
     larger.find(|network| network.contains(part.address)).unwrap_or(first)

@@ -16,39 +16,39 @@ pub(super) struct ReportedState {
     /// The node name, once known.
     pub(super) name: watch::Sender<String>,
     /// The reason why the node has not joined its cluster, if any.
-    pub(super) no_place: watch::Sender<Option<String>>,
+    pub(super) join_problem: watch::Sender<Option<String>>,
     /// The reason why the cluster is unavailable, if any.
-    pub(super) trouble: watch::Sender<Option<String>>,
+    pub(super) cluster_problem: watch::Sender<Option<String>>,
     /// A message if no voter is reachable.
     pub(super) cut_off: watch::Sender<Option<String>>,
     /// Whether the Node object is registered.
     pub(super) registered: watch::Sender<bool>,
     /// The components' health check.
-    pub(super) checkup: Arc<HealthCheck>,
+    pub(super) health_check: Arc<HealthCheck>,
 }
 
 impl ReportedState {
     /// Starts reporting to PID 1. Must be called early, because PID 1 treats a silent node as hung.
     pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
-        let (checkup, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
-        let (look, health) = watch::channel(Health::default());
-        tokio::spawn(self_check::run(Arc::clone(&checkup), slots, factor, look));
+        let (health_check, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
+        let (health_tx, health) = watch::channel(Health::default());
+        tokio::spawn(self_check::run(Arc::clone(&health_check), slots, factor, health_tx));
         let (name, named) = watch::channel(name);
-        let (no_place, without_place) = watch::channel(None);
-        let (trouble, troubles) = watch::channel(None);
+        let (join_problem, without_place) = watch::channel(None);
+        let (cluster_problem, problems) = watch::channel(None);
         let (cut_off, alone) = watch::channel(None);
         let (registered, is_registered) = watch::channel(false);
         let reporter = Reporter {
             name: named,
             addresses: machine.addresses.clone(),
-            troubles: [without_place, troubles, alone],
+            problems: [without_place, problems, alone],
             is_registered,
             health,
-            checkup: Arc::clone(&checkup),
+            health_check: Arc::clone(&health_check),
             started,
         };
         tokio::spawn(reporter.run());
-        Self { name, no_place, trouble, cut_off, registered, checkup }
+        Self { name, join_problem, cluster_problem, cut_off, registered, health_check }
     }
 }
 
@@ -57,11 +57,11 @@ struct Reporter {
     name: watch::Receiver<String>,
     addresses: watch::Receiver<Vec<IpAddr>>,
     /// Problem messages, most significant first.
-    troubles: [watch::Receiver<Option<String>>; 3],
+    problems: [watch::Receiver<Option<String>>; 3],
     is_registered: watch::Receiver<bool>,
     /// Updated on every health check, so that missing reports indicate a hang.
     health: watch::Receiver<Health>,
-    checkup: Arc<HealthCheck>,
+    health_check: Arc<HealthCheck>,
     started: Instant,
 }
 
@@ -70,25 +70,26 @@ impl Reporter {
     async fn run(mut self) {
         let mut was_ready = false;
         loop {
-            let mut trouble = None;
-            for said in &mut self.troubles {
-                let said = said.borrow_and_update().clone();
-                trouble = trouble.or(said);
+            let mut cluster_problem = None;
+            for problem in &mut self.problems {
+                let problem = problem.borrow_and_update().clone();
+                cluster_problem = cluster_problem.or(problem);
             }
             let registered = *self.is_registered.borrow_and_update();
-            let ready = registered && trouble.is_none();
+            let ready = registered && cluster_problem.is_none();
             if ready && !was_ready {
                 tracing::info!(milliseconds = self.started.elapsed().as_millis(), "ready");
                 was_ready = true;
             }
             let address = self.addresses.borrow().first().copied();
             let url = address.map(|it| format!("https://{}", SocketAddr::new(it, API_PORT)));
-            let message = trouble.or(url.filter(|_| ready)).unwrap_or_else(|| "starting".into());
+            let message =
+                cluster_problem.or(url.filter(|_| ready)).unwrap_or_else(|| "starting".into());
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
-            let (role, missing) = standing(&self.checkup).unwrap_or_default();
+            let (role, missing) = role_and_missing_voters(&self.health_check).unwrap_or_default();
             init_client::report(NodeReport { ready, name, message, health, role, missing }).await;
-            let [one, two, three] = &mut self.troubles;
+            let [one, two, three] = &mut self.problems;
             tokio::select! {
                 Ok(()) = one.changed() => {}
                 Ok(()) = two.changed() => {}
@@ -102,16 +103,17 @@ impl Reporter {
 }
 
 /// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is essential.
-fn standing(checkup: &HealthCheck) -> Option<(String, Vec<String>)> {
-    let (parts, directory) = (checkup.parts.get()?, checkup.directory.get()?.borrow());
+fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<String>)> {
+    let (parts, directory) = (health_check.parts.get()?, health_check.directory.get()?.borrow());
     let view = parts.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
-    let board = checkup.board.get()?;
+    let board = health_check.heartbeats.get()?;
     // A worker does not receive other nodes' conditions, but it exchanges heartbeats with every voter.
-    let is_there = |name: &str| match parts.mirror {
-        Some(_) => board.silence_of(name) < board.timings().silence,
+    let is_available = |name: &str| match parts.mirror {
+        Some(_) => board.time_since_contact(name) < board.timings().silence,
         None => podium_node_common::readiness::is_ready(&view, name),
     };
-    let missing = voters.filter(|name| **name != parts.name && !is_there(name)).cloned().collect();
+    let missing =
+        voters.filter(|name| **name != parts.name && !is_available(name)).cloned().collect();
     Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
 }

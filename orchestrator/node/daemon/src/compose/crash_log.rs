@@ -26,11 +26,11 @@ impl NodeContext {
     ) -> (Arc<PeerLogs>, Arc<dyn MachineStreams>) {
         let (name, machines) = (self.name.clone(), self.directory.clone());
         let peers = Arc::clone(&self.cluster.peers);
-        let last_words =
+        let replicator =
             CrashLogReplicator { name: name.clone(), peers, machines: machines.clone() };
-        tokio::spawn(last_words.run(self.machine_status.clone()));
+        tokio::spawn(replicator.run(self.machine_status.clone()));
         let folder = Path::new(FOLDER);
-        let copies = PeerLogs { name: name.clone(), folder: folder.join(COPIES), machines };
+        let copies = PeerLogs { name: name.clone(), directory: folder.join(COPIES), machines };
         let take_image: Box<TakeImage> = Box::new(move |image, bytes, body| {
             let os = Arc::clone(&os);
             Box::pin(async move { os.take(&image, bytes, body).await })
@@ -41,8 +41,16 @@ impl NodeContext {
             let agent = agent.clone();
             Box::pin(async move { agent.usage(depth).await })
         });
-        let (recorder, hold) = (folder.to_owned(), self.start_holder());
-        let machine = ThisMachine { name, recorder, take_image, images, measure, metrics, hold };
+        let (recorder, hold) = (folder.to_owned(), self.start_backup_agent());
+        let machine = ThisMachine {
+            name,
+            recorder,
+            take_image,
+            images,
+            measure,
+            metrics,
+            backup_session: hold,
+        };
         (Arc::new(copies), Arc::new(machine))
     }
 

@@ -8,7 +8,7 @@ use podium_pki::ca::ServerNames;
 use podium_uplink::heartbeat::HeartbeatTable;
 use tokio::sync::watch;
 
-use super::{CLOSING, NodeContext};
+use super::{NodeContext, SHUTDOWN_TIMEOUT};
 
 impl NodeContext {
     /// Announces the addresses assigned to this node. The returned future waits at shutdown until other nodes take them over.
@@ -20,16 +20,17 @@ impl NodeContext {
         let announcer = Announcer {
             store: Arc::clone(&self.state),
             client: Arc::clone(&self.client),
-            board,
+            heartbeats: board,
             directory: self.directory.clone(),
             addresses: self.machine.addresses.clone(),
-            ending: self.machine.ending.clone(),
+            shutdown: self.machine.shutdown.clone(),
             chosen,
         };
         tokio::spawn(announcer.run());
         async move {
             // After a timeout, other nodes take over once they detect that this machine is down.
-            let _ = tokio::time::timeout(CLOSING, is_chosen.wait_for(|chosen| !chosen)).await;
+            let _ =
+                tokio::time::timeout(SHUTDOWN_TIMEOUT, is_chosen.wait_for(|chosen| !chosen)).await;
         }
     }
 

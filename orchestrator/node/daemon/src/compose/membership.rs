@@ -34,7 +34,7 @@ use super::{RestartSender, STATE};
 pub(super) struct Membership {
     pub(super) state: Arc<dyn StoreHandle>,
     /// On a worker, the watch cache that backs `state`.
-    pub(super) mirror: Option<WatchCache>,
+    pub(super) watch_cache: Option<WatchCache>,
     pub(super) client: SharedClient,
     /// The public keys that verify API servers and tokens.
     pub(super) published: watch::Receiver<PublishedKeys>,
@@ -52,13 +52,13 @@ pub(super) struct VoterParts {
     pub(super) authority: Arc<CertificateAuthority>,
     pub(super) aggregator: Arc<Aggregator>,
     pub(super) metrics: Arc<VoterMetrics>,
-    pub(super) anew: RestartSender,
+    pub(super) restart: RestartSender,
 }
 
 impl VoterParts {
     /// Enables API aggregation for APIServices. Call once pods are reachable.
     pub(super) fn aggregate(&self, server: &Server) {
-        server.aggregate_by(Arc::clone(&self.aggregator));
+        server.set_aggregator(Arc::clone(&self.aggregator));
         let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
         tokio::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
     }
@@ -77,12 +77,12 @@ pub(super) async fn voter(
     name: &str,
     cluster: &Cluster,
     clock: &Arc<dyn Clock>,
-    (no_place, anew): (&watch::Sender<Option<String>>, RestartSender),
+    (join_problem, restart): (&watch::Sender<Option<String>>, RestartSender),
 ) -> anyhow::Result<Membership> {
     let store = Arc::clone(&cluster.store);
     let state: Arc<dyn StoreHandle> = store.clone();
-    let own_authorities = config.machine.certificates.clone().unwrap_or_default();
-    let https = Arc::new(HttpsClient::new(Arc::clone(&state)).trusting(own_authorities));
+    let extra_cas = config.machine.certificates.clone().unwrap_or_default();
+    let https = Arc::new(HttpsClient::new(Arc::clone(&state)).trusting(extra_cas));
     let expressions = podium_cel::Pool::new(
         &[podium_cel::ROLE],
         podium_cel::Limits::within(podium_upgrade::free_memory_bytes()),
@@ -100,7 +100,7 @@ pub(super) async fn voter(
     let authority = Arc::new(CertificateAuthority::obtain(&*state).await?);
     tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
     service_account_tokens::prepare(Arc::clone(&state)).await;
-    let node_pods = join_client::enrol(&enrolment, &client, || state.local(), no_place).await;
+    let node_pods = join_client::enrol(&enrolment, &client, || state.local(), join_problem).await;
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     tokio::spawn(join_server::found_token(pipeline.clone()));
     tokio::spawn(address_verification::prove(
@@ -117,7 +117,7 @@ pub(super) async fn voter(
     };
     // Only set here, so this cannot fail.
     let _ = cluster.former.join_handler.set(Arc::new(admission));
-    let place = JoinResponse {
+    let join_response = JoinResponse {
         cluster: cluster.id,
         authority_pem: authority.pem(),
         pods: node_pods.to_string(),
@@ -125,15 +125,16 @@ pub(super) async fn voter(
     };
     let (seating, member, others) =
         (Arc::clone(&cluster.seating), Arc::clone(&store), any_voter(cluster));
-    let held = anew.clone();
+    let held = restart.clone();
     tokio::spawn(async move {
-        held.send_replace(Some(seating.hold(&member, &others, place).await));
+        held.send_replace(Some(seating.await_demotion(&member, &others, join_response).await));
     });
-    let published = PublishedKeys::at_first(&authority.pem()).follow(Arc::clone(&state));
+    let published = PublishedKeys::initial(&authority.pem()).follow(Arc::clone(&state));
     let aggregator = Aggregator::new(pipeline.clone());
     let metrics = VoterMetrics::start(Arc::clone(&state));
-    let voter = Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, anew });
-    Ok(Membership { state, mirror: None, client, published, directory, voter, node_pods })
+    let voter =
+        Some(VoterParts { store, pipeline, https, aggregator, authority, metrics, restart });
+    Ok(Membership { state, watch_cache: None, client, published, directory, voter, node_pods })
 }
 
 /// Sets up a worker, which uses any voter for its node-scoped watch and API calls.
@@ -141,33 +142,33 @@ pub(super) fn worker(
     name: &str,
     cluster: &Cluster,
     joined: &JoinResponse,
-    anew: RestartSender,
+    restart: RestartSender,
 ) -> anyhow::Result<Membership> {
-    let mirror = WatchCache::new(cluster.identity.member, HistoryLimits::default());
-    let state: Arc<dyn StoreHandle> = Arc::new(mirror.clone());
+    let watch_cache = WatchCache::new(cluster.identity.member, HistoryLimits::default());
+    let state: Arc<dyn StoreHandle> = Arc::new(watch_cache.clone());
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     let dial = Arc::new(any_voter(cluster));
     let client: SharedClient = Arc::new(RemoteClient::new(dial.clone()));
-    let at_first = PublishedKeys::at_first(&joined.authority_pem);
+    let at_first = PublishedKeys::initial(&joined.authority_pem);
     let published = at_first.clone().follow(Arc::clone(&state));
-    tokio::spawn(keep_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
+    tokio::spawn(renew_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
     let mut hearsay =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
     let (members, told) = watch::channel(MemberList::default());
     let former = Arc::clone(&cluster.former);
     let hear = move |list: MemberList| {
-        former.told_term.fetch_max(list.at.term, Ordering::Relaxed);
-        hearsay.told(list.voters());
+        former.reported_term.fetch_max(list.at.term, Ordering::Relaxed);
+        hearsay.update(list.voters());
         members.send_replace(list);
     };
-    let followed = mirror.clone();
+    let followed = watch_cache.clone();
     tokio::spawn(async move { worker::follow(dial, followed, hear).await });
     let seating = Arc::clone(&cluster.seating);
-    tokio::spawn(async move { anew.send_replace(Some(seating.take(told).await)) });
+    tokio::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
     let pods: Cidr = joined.pods.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(Membership {
         state,
-        mirror: Some(mirror),
+        watch_cache: Some(watch_cache),
         client,
         published,
         directory,
@@ -177,13 +178,13 @@ pub(super) fn worker(
 }
 
 /// Runs credential renewal after the initial sync, because the CA may have rotated since this machine joined.
-async fn keep_credential(
+async fn renew_credential(
     name: String,
     at_first: PublishedKeys,
     state: Arc<dyn StoreHandle>,
     dial: Arc<dyn worker::Dial>,
 ) {
-    podium_uplink::informer::first_known(&*state).await;
+    podium_uplink::informer::wait_for_sync(&*state).await;
     let identity = Path::new(STATE).join("identity");
     CredentialRenewer::new(&identity, &name, at_first.follow(state), dial)
         .run(watch::Sender::new(None))

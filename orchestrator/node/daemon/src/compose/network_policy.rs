@@ -10,7 +10,7 @@ use super::{API_PORT, NodeContext};
 
 impl NodeContext {
     /// Starts NetworkPolicy enforcement. Pods must attach through the returned network.
-    pub(super) fn start_filter(
+    pub(super) fn start_network_policy(
         &self,
         network: Network,
     ) -> anyhow::Result<PolicyPodNetwork<Network>> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use podium_api::authentication::client_certificate::AdminKey;
-use podium_api::http::{Server, tls_config_on_record};
+use podium_api::http::{Server, tls_config_from_store};
 use podium_leader::ControllerManager;
 use podium_pki::ca::{RotationController, RotationHandler, ServingCertificate};
 use tokio_rustls::TlsAcceptor;
@@ -39,16 +39,20 @@ impl NodeContext {
     }
 
     /// Builds the API server's TLS acceptor and enables its key rotation handler.
-    pub(super) fn secure(
+    pub(super) fn tls_acceptor(
         &self,
         voter: &VoterParts,
         server: &Server,
-        shown: ServingCertificate,
+        certificate: ServingCertificate,
         admin: &AdminKey,
     ) -> anyhow::Result<TlsAcceptor> {
         let (store, authority) = (Arc::clone(&self.state), Arc::clone(&voter.authority));
-        let tls = tls_config_on_record(Arc::clone(&store), Arc::new(shown), admin.clone())?;
-        server.rotate_by(Arc::new(RotationHandler { store, authority, configured: admin.clone() }));
+        let tls = tls_config_from_store(Arc::clone(&store), Arc::new(certificate), admin.clone())?;
+        server.set_rotation(Arc::new(RotationHandler {
+            store,
+            authority,
+            configured: admin.clone(),
+        }));
         Ok(TlsAcceptor::from(Arc::new(tls)))
     }
 }

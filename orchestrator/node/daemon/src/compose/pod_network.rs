@@ -26,18 +26,18 @@ pub(super) fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::R
 }
 
 /// The host IPs reported to pods: the first address of each family.
-pub(super) fn for_pods(all: &[IpAddr]) -> Vec<IpAddr> {
+pub(super) fn host_ips(all: &[IpAddr]) -> Vec<IpAddr> {
     let first = |ipv4: bool| all.iter().copied().find(|address| address.is_ipv4() == ipv4);
     [true, false].into_iter().filter_map(first).collect()
 }
 
 impl NodeContext {
     /// Starts the overlay and keeps the pods' host IPs current. The receiver reports whether the overlay is set up in the kernel.
-    pub(super) fn start_paths(&self, agent: Agent) -> watch::Receiver<bool> {
+    pub(super) fn start_overlay(&self, agent: Agent) -> watch::Receiver<bool> {
         let mut addresses = self.machine.addresses.clone();
         tokio::spawn(async move {
             loop {
-                let now = for_pods(&addresses.borrow_and_update());
+                let now = host_ips(&addresses.borrow_and_update());
                 // Keep the last address between DHCP leases.
                 if !now.is_empty() {
                     agent.move_to(now);

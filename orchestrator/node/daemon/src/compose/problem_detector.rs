@@ -14,7 +14,7 @@ use super::{NodeContext, STATE};
 
 impl NodeContext {
     /// Starts the problem detector. The receivers report the current problems and, during an MTU problem, the path MTU.
-    pub(super) fn start_symptoms(
+    pub(super) fn start_problem_detector(
         &self,
         agent: Agent,
     ) -> (watch::Receiver<Vec<NodeProblem>>, watch::Receiver<Option<u16>>) {
@@ -24,7 +24,7 @@ impl NodeContext {
             // The node does not start unless STATE is mounted.
             _ => String::new(),
         };
-        let symptoms = ProblemDetector {
+        let detector = ProblemDetector {
             factor,
             neighbours: ProbePeers::new(
                 self.name.clone(),
@@ -41,11 +41,11 @@ impl NodeContext {
         };
         // Include a recorded disk failure in the first report, or the machine could briefly look healthy and become a voter.
         let now = Instant::now();
-        let noted = DiskFailureState::open(failing_disk::NOTE.into(), now).see(None, now);
+        let noted = DiskFailureState::open(failing_disk::STATE_FILE.into(), now).observe(None, now);
         let (found, findings) = watch::channel(Vec::from_iter(noted));
-        let limit = symptoms.neighbours.limit();
-        self.step_back_when_failing(findings.clone());
-        tokio::spawn(symptoms.run(found));
+        let limit = detector.neighbours.limit();
+        self.step_down_on_disk_failure(findings.clone());
+        tokio::spawn(detector.run(found));
         (findings, limit)
     }
 }

@@ -6,7 +6,8 @@ use podium_agent::{Agent, BuiltInDrivers, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
-    AllotmentReconciler, FOLDER, LocalDriver, NfsDriver, Reachability, ReplicatedDriver, Replicator,
+    AllotmentReconciler, LocalDriver, NfsDriver, Reachability, ReplicatedDriver, Replicator,
+    VOLUMES_DIR,
 };
 use podium_replicated_volumes::{Identity, Timings};
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
@@ -19,7 +20,7 @@ pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
     Arc::new(Disks::new(Layout {
         run: "/run/podium/mirrors".into(),
-        state: FOLDER.into(),
+        state: VOLUMES_DIR.into(),
         others: Storage::FOLDER.into(),
         given: given.map(|disk| disk.name.clone()).collect(),
         templates: podium_init::ext4::TEMPLATES.into(),
@@ -41,7 +42,7 @@ impl NodeContext {
             (NFS_DRIVER.into(), Arc::clone(&nfs) as Arc<dyn VolumeDriver>),
             (REPLICATED_DRIVER.into(), replicated as Arc<dyn VolumeDriver>),
         ]);
-        let keeper = Arc::new(AllotmentReconciler {
+        let reconciler = Arc::new(AllotmentReconciler {
             node: self.name.clone(),
             state: Arc::clone(&self.state),
             client: Arc::clone(&self.client),
@@ -49,7 +50,7 @@ impl NodeContext {
             nfs: Arc::clone(&nfs),
         });
         (drivers, move |agent: &Agent| {
-            tokio::spawn(keeper.run());
+            tokio::spawn(reconciler.run());
             tokio::spawn(nfs.release_overdue(agent.clone()));
             replicator.agent.get_or_init(|| agent.clone());
             tokio::spawn(replicator.run());
@@ -59,13 +60,13 @@ impl NodeContext {
     fn replicator(&self, disks: Arc<Disks>) -> Replicator {
         let (address, client) = (self.ranges.node, Arc::clone(&self.client));
         let (node, boot) = (self.name.clone(), self.machine_status.boot_id.clone());
-        let (directory, board) = (self.directory.clone(), Arc::clone(&self.board));
+        let (directory, board) = (self.directory.clone(), Arc::clone(&self.heartbeats));
         Replicator {
             own: Identity { node, boot, address: address.to_string() },
             address,
             timings: Timings::default().scaled(self.config.timings.factor.max(1)),
             state: Arc::clone(&self.state),
-            absence: Arc::new(Reachability::new(
+            reachability: Arc::new(Reachability::new(
                 Arc::clone(&self.state),
                 Arc::clone(&client),
                 directory,

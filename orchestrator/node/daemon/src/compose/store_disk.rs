@@ -18,7 +18,7 @@ use super::{NodeContext, hand_over};
 use crate::store_key_rotation::StoreKeyRotator;
 
 /// Timeout for notifying another voter. Allows for a leader election first.
-const TELLING: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 
 impl NodeContext {
@@ -28,36 +28,39 @@ impl NodeContext {
         let rotator = StoreKeyRotator {
             name: self.name.clone(),
             store: Arc::clone(&voter.store),
-            shelf: os.shelf(),
+            slot_inventory: os.inventory(),
             sealed: matches!(
                 self.machine_status.state,
                 StateStatus::Mounted { encrypted: true, .. }
             ),
         };
-        let (tell, told) = watch::channel(rotator.status());
-        tokio::spawn(rotator.run(tell));
+        let (report, told) = watch::channel(rotator.status());
+        tokio::spawn(rotator.run(report));
         told
     }
 
     /// Transfers leadership and reports through other voters when the disk is failing, including just before exit if the store has stopped.
     /// A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
-    pub(super) fn step_back_when_failing(&self, mut findings: watch::Receiver<Vec<NodeProblem>>) {
+    pub(super) fn step_down_on_disk_failure(
+        &self,
+        mut findings: watch::Receiver<Vec<NodeProblem>>,
+    ) {
         let Some(voter) = &self.voter else { return };
         let others = Arc::new(OtherVoters {
             client: RemoteClient::new(Arc::new(any_voter(&self.cluster))),
             name: self.name.clone(),
-            patience: TELLING.saturating_mul(self.config.timings.factor.max(1)),
+            report_timeout: REPORT_TIMEOUT.saturating_mul(self.config.timings.factor.max(1)),
         });
         let (store, told) = (Arc::clone(&voter.store), Arc::clone(&others));
         // Only set here, so this cannot fail.
-        let _ = self.cluster.farewell.set(Box::new(move || {
+        let _ = self.cluster.shutdown_hook.set(Box::new(move || {
             let (others, finding) = (Arc::clone(&told), store.disk_failure());
             let is_alone = store.status().membership.members.len() < 2;
             Box::pin(async move {
                 let Some(finding) = finding.as_deref().map(failing_disk::of_error) else { return };
                 let now = Instant::now();
-                DiskFailureState::open(failing_disk::NOTE.into(), now)
-                    .see(Some(finding.clone()), now);
+                DiskFailureState::open(failing_disk::STATE_FILE.into(), now)
+                    .observe(Some(finding.clone()), now);
                 if !is_alone {
                     others.tell(&finding).await;
                 }
@@ -69,8 +72,8 @@ impl NodeContext {
             // Also handle a failure that an earlier process recorded.
             findings.mark_changed();
             while findings.changed().await.is_ok() {
-                let is_it = |it: &&NodeProblem| it.condition == failing_disk::CONDITION;
-                let finding = findings.borrow().iter().find(is_it).cloned();
+                let is_disk_failure = |it: &&NodeProblem| it.condition == failing_disk::CONDITION;
+                let finding = findings.borrow().iter().find(is_disk_failure).cloned();
                 let begins = !std::mem::replace(&mut was_failing, finding.is_some());
                 if let Some(finding) = finding.filter(|_| begins) {
                     hand_over(&store).await;
@@ -86,17 +89,17 @@ struct OtherVoters {
     client: RemoteClient,
     /// This machine's name.
     name: String,
-    patience: Duration,
+    report_timeout: Duration,
 }
 
 impl OtherVoters {
     async fn tell(&self, finding: &NodeProblem) {
         let told = async {
-            while failing_disk::tell(&self.client, &self.name, finding).await.is_err() {
+            while failing_disk::add_condition(&self.client, &self.name, finding).await.is_err() {
                 sleep(RETRY).await;
             }
         };
-        if timeout(self.patience, told).await.is_err() {
+        if timeout(self.report_timeout, told).await.is_err() {
             tracing::warn!(
                 "no other voter could be notified of the disk failure: {}",
                 finding.message

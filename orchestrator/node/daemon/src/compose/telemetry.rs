@@ -23,16 +23,16 @@ impl NodeContext {
         let config = agent.config();
         let shipper = Arc::new(Exporter {
             node: self.name.clone(),
-            folders: LogDirs {
+            dirs: LogDirs {
                 pods: config.log_dir.clone(),
                 deleted_pods: config.kept_log_dir(),
                 recorder: flight_recorder::FOLDER.into(),
                 bookmarks: Path::new(STATE).join("bookmarks"),
             },
-            own_authorities: self.config.machine.certificates.clone().unwrap_or_default(),
+            extra_cas: self.config.machine.certificates.clone().unwrap_or_default(),
             cluster: Arc::new(ClusterView(Arc::clone(&self.state))),
             spans: Arc::clone(&self.spans),
-            tallies: StatsByReceiver::default(),
+            stats: StatsByReceiver::default(),
         });
         tokio::spawn(export::run(Arc::clone(&shipper), ClusterView(Arc::clone(&self.state))));
         let (state, client) = (Arc::clone(&self.state), Arc::clone(&self.client));
@@ -40,11 +40,11 @@ impl NodeContext {
         let census = Box::new(move || agent.census());
         let programmed = Box::new(move || progress.own());
         Arc::new(MetricsEndpoints {
-            census,
+            inventory: census,
             dns: Arc::clone(&self.dns),
-            shipper,
+            exporter: shipper,
             programmed,
-            turn: Arc::default(),
+            scrape_lock: Arc::default(),
         })
     }
 }

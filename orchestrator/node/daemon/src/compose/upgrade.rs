@@ -15,7 +15,7 @@ use super::{API_PORT, NodeContext, STATE};
 
 impl NodeContext {
     /// The inputs of the node's self-check.
-    pub(super) fn to_look_at(
+    pub(super) fn health_sources(
         &self,
         progress: &Arc<DrainProgress>,
         overlay: watch::Receiver<bool>,
@@ -24,17 +24,17 @@ impl NodeContext {
         self_check::HealthSources {
             name: self.name.clone(),
             state: Arc::clone(&self.state),
-            mirror: self.mirror.clone(),
+            mirror: self.watch_cache.clone(),
             client: Arc::clone(&self.client),
             progress: Arc::clone(progress),
             overlay,
             api: ApiProbe::new(self.published.clone(), addresses, API_PORT),
-            names: SocketAddr::from((self.ranges.dns, 53)),
+            dns: SocketAddr::from((self.ranges.dns, 53)),
         }
     }
 
     /// Starts reconciling this machine's desired OS version. A voter also polls the release channel.
-    pub(super) fn start_os(
+    pub(super) fn start_upgrader(
         &self,
         images: Images,
         registered: watch::Receiver<bool>,
@@ -63,7 +63,7 @@ impl NodeContext {
             keys,
             config: self.config.level,
             member: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
-            note: Path::new(STATE).join("os").join("tried"),
+            attempt_file: Path::new(STATE).join("os").join("tried"),
         });
         tokio::spawn(Arc::clone(&os).run(registered));
         os

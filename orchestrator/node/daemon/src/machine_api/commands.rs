@@ -9,24 +9,24 @@ use anyhow::{Context as _, bail};
 use podium_api::machines::MachineCommand;
 use podium_init::protocol::{Client, Request, ShutdownKind, WipeScope};
 use podium_node_common::atomic_file;
-use podium_node_common::init_client::{self, ask};
+use podium_node_common::init_client::{self, query};
 use serde_json::{Value, json};
 
 use super::connectivity;
 
 /// Marker file with the ID of the boot in which an image wipe was requested. Running pods use the images, so the wipe happens on the next
 /// boot.
-const FORGET_IMAGES: &str = "/var/lib/podium/machine/forget-images";
+const WIPE_IMAGES_MARKER: &str = "/var/lib/podium/machine/forget-images";
 /// The pods' grace period before a reboot or shutdown.
 const GRACE: Duration = Duration::from_secs(90);
 
 /// Executes a command and returns the API response body.
-pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
-    let request = match order {
+pub(super) async fn execute(command: MachineCommand) -> anyhow::Result<Value> {
+    let request = match command {
         MachineCommand::ShowConfig => return show().await,
         MachineCommand::TryConfig { text, seconds, dry_run } => {
             let limit = Duration::from_secs(seconds.into());
-            return Ok(json!(ask(move |init| init.configure(text, limit, dry_run)).await?));
+            return Ok(json!(query(move |init| init.configure(text, limit, dry_run)).await?));
         }
         MachineCommand::ShowImages | MachineCommand::UnloadImage { .. } => {
             bail!("image commands are not handled by PID 1")
@@ -37,9 +37,9 @@ pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
             "state" => Request::Reset(WipeScope::State),
             "all" => Request::Reset(WipeScope::All),
             "images" => {
-                let boot = ask(Client::status).await?.boot_id;
-                atomic_file::replace(Path::new(FORGET_IMAGES), boot.as_bytes())
-                    .context(FORGET_IMAGES)?;
+                let boot = query(Client::status).await?.boot_id;
+                atomic_file::replace(Path::new(WIPE_IMAGES_MARKER), boot.as_bytes())
+                    .context(WIPE_IMAGES_MARKER)?;
                 let reason = "its images are reset".to_owned();
                 Request::Shutdown { kind: ShutdownKind::Reboot, reason, grace: GRACE }
             }
@@ -48,7 +48,7 @@ pub(super) async fn carry_out(order: MachineCommand) -> anyhow::Result<Value> {
             other => bail!("what: must be images, state, all, reboot or shutdown, found {other:?}"),
         },
     };
-    ask(move |init| init.call(&request)).await?;
+    query(move |init| init.call(&request)).await?;
     Ok(json!({}))
 }
 
@@ -58,9 +58,9 @@ fn shutdown(kind: ShutdownKind) -> Request {
 
 /// Returns the config and its connectivity check results. The node process restarts whenever the active config changes.
 async fn show() -> anyhow::Result<Value> {
-    let (config, status) = init_client::introduce().await?;
-    let text = ask(Client::config_text).await?;
-    let mut lacks = connectivity::lacks(&config, &status.network).await;
+    let (config, status) = init_client::fetch_config_and_status().await?;
+    let text = query(Client::config_text).await?;
+    let mut lacks = connectivity::failed_checks(&config, &status.network).await;
     match status.node.report {
         Some(report) if report.ready => {}
         report => drop(lacks.insert("cluster".to_owned(), report.unwrap_or_default().message)),
@@ -75,13 +75,15 @@ async fn show() -> anyhow::Result<Value> {
 }
 
 /// Removes the image directory if a wipe was requested in an earlier boot.
-pub(crate) fn forget_images(folder: &Path, boot: &str) -> io::Result<()> {
-    if atomic_file::read(Path::new(FORGET_IMAGES))?.is_none_or(|asked| asked == boot.as_bytes()) {
+pub(crate) fn wipe_images_if_requested(folder: &Path, boot: &str) -> io::Result<()> {
+    if atomic_file::read(Path::new(WIPE_IMAGES_MARKER))?
+        .is_none_or(|asked| asked == boot.as_bytes())
+    {
         return Ok(());
     }
     if folder.exists() {
         std::fs::remove_dir_all(folder)?;
     }
     tracing::info!("the images are forgotten");
-    std::fs::remove_file(FORGET_IMAGES)
+    std::fs::remove_file(WIPE_IMAGES_MARKER)
 }

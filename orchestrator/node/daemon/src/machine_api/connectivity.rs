@@ -16,36 +16,36 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{sleep, timeout};
 
 /// Timeout per check, sufficient even under emulation.
-const PATIENCE: Duration = Duration::from_secs(4);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// A DNS query for the root NS records (RFC 1035, 4.1). Any response proves reachability.
-const QUESTION: [u8; 17] = [0x50, 0x6f, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+const DNS_QUERY: [u8; 17] = [0x50, 0x6f, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 
 /// Returns the errors of failed checks, keyed by check name. Names do not depend on the config, so results can be compared across configs.
-pub(super) async fn lacks(
+pub(super) async fn failed_checks(
     config: &MachineConfig,
     network: &NetworkStatus,
 ) -> BTreeMap<String, String> {
-    let mut looks: Vec<(String, BoxFuture<'_, anyhow::Result<()>>)> = vec![
+    let mut checks: Vec<(String, BoxFuture<'_, anyhow::Result<()>>)> = vec![
         ("router".to_owned(), router(network.gateways.first().copied()).boxed()),
         ("resolver".to_owned(), resolver(&network.nameservers).boxed()),
     ];
-    looks.extend(config.machine.proxy.as_ref().map(|it| ("proxy".to_owned(), proxy(it).boxed())));
+    checks.extend(config.machine.proxy.as_ref().map(|it| ("proxy".to_owned(), proxy(it).boxed())));
     for mirror in config.registries.iter().flat_map(|registry| &registry.mirrors) {
         let own = config.machine.certificates.as_deref();
-        looks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
+        checks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
     }
-    let looks = looks.into_iter().map(|(name, look)| async {
-        let seen = timeout(PATIENCE, look).await.context("timed out").flatten();
+    let checks = checks.into_iter().map(|(name, check)| async {
+        let seen = timeout(CHECK_TIMEOUT, check).await.context("timed out").flatten();
         seen.err().map(|error| (name, format!("{error:#}")))
     });
-    join_all(looks).await.into_iter().flatten().collect()
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Checks the router with ARP, the only protocol that it must answer. IPv6 neighbour state is not checked.
 async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
     let address = address.context("there is no default route")?;
     // Send to the discard port to trigger address resolution.
-    to(address, 9).await?.send(&[]).await?;
+    connect_udp(address, 9).await?.send(&[]).await?;
     let is_known = |line: &str| {
         let mut words = line.split_whitespace();
         words.next() == Some(&address.to_string()) && words.nth(1) != Some("0x0")
@@ -59,8 +59,8 @@ async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
 async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
     ensure!(!servers.is_empty(), "no nameserver is configured");
     let ask = async |server: IpAddr| {
-        let socket = to(server, 53).await?;
-        socket.send(&QUESTION).await?;
+        let socket = connect_udp(server, 53).await?;
+        socket.send(&DNS_QUERY).await?;
         socket.recv(&mut [0; 512]).await
     };
     futures::future::select_ok(servers.iter().map(|server| Box::pin(ask(*server)))).await?;
@@ -69,9 +69,9 @@ async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
 
 async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
     let url: reqwest::Url = proxy.url.parse()?;
-    let place =
+    let host_port =
         url.host_str().zip(url.port_or_known_default()).context("the proxy URL has no host")?;
-    TcpStream::connect(format!("{}:{}", place.0, place.1)).await?;
+    TcpStream::connect(format!("{}:{}", host_port.0, host_port.1)).await?;
     Ok(())
 }
 
@@ -89,7 +89,7 @@ async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result
     Ok(())
 }
 
-async fn to(address: IpAddr, port: u16) -> std::io::Result<UdpSocket> {
+async fn connect_udp(address: IpAddr, port: u16) -> std::io::Result<UdpSocket> {
     let any: IpAddr = if address.is_ipv4() { [0; 4].into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect((address, port)).await?;

@@ -18,7 +18,7 @@ pub(super) async fn load(
         // Truncate the message: it may quote the archive and must fit in a frame.
         refusal => Status::bad_request(format!("{:.1000}", refusal.to_string())),
     })?;
-    let loaded: Vec<LoadedImage> = loaded.iter().map(told).collect();
+    let loaded: Vec<LoadedImage> = loaded.iter().map(to_api_image).collect();
     for image in &loaded {
         tracing::info!(name = image.name, digest = image.digest, "image loaded");
     }
@@ -27,7 +27,8 @@ pub(super) async fn load(
 
 pub(super) async fn show(images: Images) -> Result<Value, Status> {
     let loaded = spawn_blocking(move || images.loaded()).await.map_err(Status::internal)?;
-    let loaded: Vec<LoadedImage> = loaded.map_err(Status::internal)?.iter().map(told).collect();
+    let loaded: Vec<LoadedImage> =
+        loaded.map_err(Status::internal)?.iter().map(to_api_image).collect();
     Ok(json!({"images": loaded}))
 }
 
@@ -41,7 +42,7 @@ fn parse(name: &str) -> Result<Reference, Status> {
     name.parse::<Reference>().map_err(|error| Status::bad_request(error.to_string()))
 }
 
-fn told(image: &ContainerImage) -> LoadedImage {
+fn to_api_image(image: &ContainerImage) -> LoadedImage {
     let (name, digest) = (image.reference.to_string(), image.digest.to_string());
     LoadedImage { name, digest, bytes: image.size_bytes }
 }

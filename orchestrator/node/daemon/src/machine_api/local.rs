@@ -28,7 +28,7 @@ use tokio::task::spawn_blocking;
 use super::{commands, image_import};
 
 /// The audit log directory of a voter. The files remain after the voter is demoted.
-pub(crate) const AUDIT_FOLDER: &str = "/var/lib/podium/audit";
+pub(crate) const AUDIT_DIR: &str = "/var/lib/podium/audit";
 
 /// Writes an OS image of the given size to the inactive slot, or returns the failed checks.
 pub(crate) type TakeImage =
@@ -58,7 +58,7 @@ pub(crate) struct ThisMachine {
     pub(crate) measure: Box<StatsFn>,
     pub(crate) metrics: Box<Metrics>,
     /// Opens a session with this machine's backup agent.
-    pub(crate) hold: Box<BackupSessionFn>,
+    pub(crate) backup_session: Box<BackupSessionFn>,
 }
 
 impl MachineStreams for ThisMachine {
@@ -85,7 +85,7 @@ impl MachineStreams for ThisMachine {
         &'a self,
         _: &'a str,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
-        Box::pin(async { audit::files::read(AUDIT_FOLDER.into()).await.map_err(Status::internal) })
+        Box::pin(async { audit::files::read(AUDIT_DIR.into()).await.map_err(Status::internal) })
     }
 
     fn report<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
@@ -110,7 +110,7 @@ impl MachineStreams for ThisMachine {
                 MachineCommand::UnloadImage { name } => {
                     image_import::unload(self.images.clone(), &name).await
                 }
-                order => commands::carry_out(order)
+                order => commands::execute(order)
                     .await
                     .map_err(|error| Status::bad_request(format!("{error:#}"))),
             }
@@ -118,7 +118,7 @@ impl MachineStreams for ThisMachine {
     }
 
     fn backups<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
-        Box::pin(ready(Ok((self.hold)())))
+        Box::pin(ready(Ok((self.backup_session)())))
     }
 
     fn usage<'a>(

@@ -4,7 +4,7 @@
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_init::hardware::firmware_says;
+use podium_init::hardware::dmi_attribute;
 use podium_node_common::http_client;
 
 /// The metadata address of all supported clouds.
@@ -16,10 +16,10 @@ const BYTES_MAX: usize = 512 << 10;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Service {
     /// The DMI field and the substring that identify the cloud.
-    known_by: (&'static str, &'static str),
+    dmi_match: (&'static str, &'static str),
     path: &'static str,
     /// The service's protection against request forgery.
-    proof: AuthMethod,
+    auth: AuthMethod,
     is_base64: bool,
 }
 
@@ -32,11 +32,11 @@ enum AuthMethod {
 }
 
 const fn plain(
-    known_by: (&'static str, &'static str),
+    dmi_match: (&'static str, &'static str),
     path: &'static str,
-    proof: AuthMethod,
+    auth: AuthMethod,
 ) -> Service {
-    Service { known_by, path, proof, is_base64: false }
+    Service { dmi_match, path, auth, is_base64: false }
 }
 
 const SERVICES: [Service; 8] = [
@@ -50,15 +50,15 @@ const SERVICES: [Service; 8] = [
     ),
     Service {
         // Azure. Other Hyper-V hosts use a different asset tag.
-        known_by: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
+        dmi_match: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
         path: "/metadata/instance/compute/userData?api-version=2021-01-01&format=text",
-        proof: AuthMethod::Header("Metadata", "true"),
+        auth: AuthMethod::Header("Metadata", "true"),
         is_base64: true,
     },
     Service {
-        known_by: ("chassis_asset_tag", "OracleCloud.com"),
+        dmi_match: ("chassis_asset_tag", "OracleCloud.com"),
         path: "/opc/v2/instance/metadata/user_data",
-        proof: AuthMethod::Header("Authorization", "Bearer Oracle"),
+        auth: AuthMethod::Header("Authorization", "Bearer Oracle"),
         is_base64: true,
     },
     plain(("product_name", "OpenStack"), "/openstack/latest/user_data", AuthMethod::None),
@@ -67,8 +67,8 @@ const SERVICES: [Service; 8] = [
 ];
 
 /// Detects the metadata service of this machine's cloud.
-pub(super) fn of_this_machine() -> Option<Service> {
-    SERVICES.into_iter().find(|it| firmware_says(it.known_by.0).contains(it.known_by.1))
+pub(super) fn detect() -> Option<Service> {
+    SERVICES.into_iter().find(|it| dmi_attribute(it.dmi_match.0).contains(it.dmi_match.1))
 }
 
 impl Service {
@@ -79,13 +79,14 @@ impl Service {
         address: &str,
     ) -> anyhow::Result<Option<String>> {
         let request = client.get(format!("{address}{}", self.path));
-        let request = match self.proof {
+        let request = match self.auth {
             AuthMethod::None => request,
             AuthMethod::Header(name, value) => request.header(name, value),
             AuthMethod::Token => {
-                let asked = client.put(format!("{address}/latest/api/token"));
-                let asked = asked.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
-                let token = http_client::body(asked, BYTES_MAX)
+                let token_request = client.put(format!("{address}/latest/api/token"));
+                let token_request =
+                    token_request.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
+                let token = http_client::body(token_request, BYTES_MAX)
                     .await?
                     .context("the metadata service returned no IMDSv2 token")?;
                 request.header("X-aws-ec2-metadata-token", token)
@@ -111,10 +112,15 @@ mod tests {
         match request.split(" HTTP").next().unwrap_or_default() {
             "PUT /latest/api/token" if has("x-aws-ec2-metadata-token-ttl-seconds:") => (200, "t0"),
             "GET /latest/user-data" if has("x-aws-ec2-metadata-token: t0") => (200, "a: b"),
-            asked if asked.contains("/computeMetadata/") && has("metadata-flavor: google") => {
+            token_request
+                if token_request.contains("/computeMetadata/")
+                    && has("metadata-flavor: google") =>
+            {
                 (404, "no")
             }
-            asked if asked.contains("/userData?") && has("metadata: true") => (200, "YTogYg==\n"),
+            token_request if token_request.contains("/userData?") && has("metadata: true") => {
+                (200, "YTogYg==\n")
+            }
             "GET /hetzner/v1/userdata" => (200, ""),
             _ => (401, ""),
         }

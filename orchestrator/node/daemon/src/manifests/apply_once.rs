@@ -14,16 +14,16 @@ pub(super) struct CreateOnceStore {
     store: Arc<dyn StoreHandle>,
     key: Arc<str>,
     /// Set once the object is created. Later writes, such as quota usage, pass through unchanged.
-    made: AtomicBool,
+    created: AtomicBool,
 }
 
 impl CreateOnceStore {
     pub(super) fn new(store: Arc<dyn StoreHandle>, key: Arc<str>) -> Self {
-        Self { store, key, made: AtomicBool::new(false) }
+        Self { store, key, created: AtomicBool::new(false) }
     }
 
     fn with_key(&self, mut transaction: Transaction) -> Transaction {
-        if !self.made.load(Ordering::Relaxed) {
+        if !self.created.load(Ordering::Relaxed) {
             // The size limit must remain the last guard.
             transaction.guards.insert(0, Guard::Exists(Arc::clone(&self.key)));
             transaction.operations.push(Operation::Delete { key: Arc::clone(&self.key) });
@@ -31,9 +31,9 @@ impl CreateOnceStore {
         transaction
     }
 
-    fn note(&self, outcome: &Result<Outcome, StoreError>) {
+    fn record_outcome(&self, outcome: &Result<Outcome, StoreError>) {
         if matches!(outcome, Ok(Outcome::Committed { .. })) {
-            self.made.store(true, Ordering::Relaxed);
+            self.created.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -41,12 +41,12 @@ impl CreateOnceStore {
 impl StoreHandle for CreateOnceStore {
     fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         let transaction = self.with_key(transaction);
-        self.store.transact(transaction).inspect(|outcome| self.note(outcome)).boxed()
+        self.store.transact(transaction).inspect(|outcome| self.record_outcome(outcome)).boxed()
     }
 
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         let transaction = self.with_key(transaction);
-        self.store.submit(transaction).inspect(|outcome| self.note(outcome)).boxed()
+        self.store.submit(transaction).inspect(|outcome| self.record_outcome(outcome)).boxed()
     }
 
     fn transact_in(
@@ -55,7 +55,10 @@ impl StoreHandle for CreateOnceStore {
         transaction: Transaction,
     ) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         let transaction = self.with_key(transaction);
-        self.store.transact_in(term, transaction).inspect(|outcome| self.note(outcome)).boxed()
+        self.store
+            .transact_in(term, transaction)
+            .inspect(|outcome| self.record_outcome(outcome))
+            .boxed()
     }
 
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>> {

@@ -24,12 +24,12 @@ pub(super) fn default_class<'a>(
 pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
     let [driver, class, snapshots] = on_disks(LOCAL, LOCAL_DRIVER, default);
     let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
-    beside(config, vec![driver, nfs, class, snapshots])
+    without_overridden(config, vec![driver, nfs, class, snapshots])
 }
 
 /// The objects for the `replicated` class. The config's manifests take precedence.
 pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
-    beside(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
+    without_overridden(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
 }
 
 /// The CSIDriver, StorageClass and VolumeSnapshotClass for a driver that stores volumes as files on node disks.
@@ -58,7 +58,7 @@ fn csi_driver(name: &str, spec: &Value) -> Value {
 }
 
 /// Removes the objects that the config overrides by kind and name.
-fn beside(config: &[Value], mut ours: Vec<Value>) -> Vec<Value> {
+fn without_overridden(config: &[Value], mut ours: Vec<Value>) -> Vec<Value> {
     let same = |one: &Value, other: &Value| {
         one["kind"] == other["kind"] && object::name(one) == object::name(other)
     };
@@ -88,8 +88,10 @@ mod tests {
         let metadata = json!({"name": "fast", "annotations": {storage::DEFAULT_CLASS: "true"}});
         let fast = json!({"kind": "StorageClass", "metadata": metadata});
         assert_eq!(default_class(3, [&fast].into_iter()), None);
-        let beside = documents(&[fast], None);
-        assert!(beside.len() == 4 && !beside.iter().any(storage::is_default));
+        let without_overridden = documents(&[fast], None);
+        assert!(
+            without_overridden.len() == 4 && !without_overridden.iter().any(storage::is_default)
+        );
         let own = json!({"kind": "StorageClass", "metadata": {"name": LOCAL}});
         assert_eq!(documents(&[own], Some(LOCAL)).len(), 3);
     }

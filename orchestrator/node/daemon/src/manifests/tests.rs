@@ -65,7 +65,7 @@ async fn formed(store: &EphemeralStore) -> ManifestInstaller {
 async fn rounds(leader: &ManifestInstaller, count: u32) -> usize {
     let mut left = 0;
     for attempt in 0..count {
-        left = leader.round_of(MARK, attempt).await.expect("a round");
+        left = leader.round_of(MARKER, attempt).await.expect("a round");
     }
     left
 }
@@ -112,7 +112,7 @@ async fn object_creation_and_dequeue_are_atomic() {
     let mut seen = 0;
     for revision in (1..=last.0).map(Revision) {
         let view = store.view_at(revision).expect("the history");
-        if view.get(MARK).is_none() {
+        if view.get(MARKER).is_none() {
             continue;
         }
         let waits = view.get("/podium/manifests/0002").is_some();
@@ -144,7 +144,7 @@ dat: {}
     let first = leader(&store, text);
     assert_eq!(rounds(&first, 1).await, 0);
     let view = store.local();
-    assert_eq!(view.range(&format!("{MARK}/")).count(), 0);
+    assert_eq!(view.range(&format!("{MARKER}/")).count(), 0);
     let prefix = ObjectKey::prefix(&resources::EVENTS, Some("default"));
     let events = view.range(&prefix);
     let events: Vec<Value> =

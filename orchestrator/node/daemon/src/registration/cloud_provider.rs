@@ -14,13 +14,13 @@ const PROVIDED_ADDRESS: &str = "alpha.kubernetes.io/provided-node-ip";
 const ROUTES_CONDITION: &str = "NetworkUnavailable";
 
 /// Annotates a Node with the machine's preferred address. Returns whether the Node changed.
-pub(super) fn provide(node: &mut Value, addresses: &[IpAddr]) -> bool {
+pub(super) fn set_provided_ip(node: &mut Value, addresses: &[IpAddr]) -> bool {
     let first = addresses.first().map(ToString::to_string);
-    let is_news = first.is_some() && object::annotation(node, PROVIDED_ADDRESS) != first.as_deref();
-    if is_news {
+    let changed = first.is_some() && object::annotation(node, PROVIDED_ADDRESS) != first.as_deref();
+    if changed {
         object::set_annotation(node, PROVIDED_ADDRESS, first.as_deref());
     }
-    is_news
+    changed
 }
 
 /// Copies the cloud-owned fields into the status that the node is about to write.
@@ -53,7 +53,7 @@ mod tests {
         let mut node =
             json!({"spec": JoinRequest::node_spec("n1", true), "status": {"addresses": [{}]}});
         let addresses = [IpAddr::from([10, 0, 0, 5])];
-        assert!(provide(&mut node, &addresses) && !provide(&mut node, &addresses));
+        assert!(set_provided_ip(&mut node, &addresses) && !set_provided_ip(&mut node, &addresses));
         assert_eq!(
             written(&node),
             own,

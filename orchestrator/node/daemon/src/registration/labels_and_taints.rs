@@ -25,7 +25,7 @@ impl LabelsAndTaints {
     }
 
     /// Applies the labels and taints. Returns whether the Node changed.
-    pub(super) fn put_on(&self, node: &mut Value) -> bool {
+    pub(super) fn apply(&self, node: &mut Value) -> bool {
         let before = node.clone();
         let had = object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
         let labels = object::map_of(&mut node["metadata"]["labels"]);
@@ -56,8 +56,8 @@ mod tests {
         let labels = |name: &str| [(name.to_owned(), "1".to_owned())].into();
         let taint = Taint { key: "db".into(), value: "1".into(), effect: "NoSchedule".into() };
         let first = LabelsAndTaints { labels: labels("rack"), taints: vec![taint] };
-        assert!(first.put_on(&mut node) && !first.put_on(&mut node));
-        assert!(LabelsAndTaints { labels: labels("room"), taints: Vec::new() }.put_on(&mut node));
+        assert!(first.apply(&mut node) && !first.apply(&mut node));
+        assert!(LabelsAndTaints { labels: labels("room"), taints: Vec::new() }.apply(&mut node));
         assert_eq!(node["metadata"]["labels"], json!({"theirs": "x", "room": "1"}));
         let own = json!({"key": "db", "value": "1", "effect": "NoSchedule"});
         assert_eq!(node["spec"]["taints"], json!([theirs, own]));

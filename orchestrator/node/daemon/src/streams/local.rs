@@ -57,7 +57,7 @@ impl PodStreams for Streams {
             let started =
                 self.0.exec(namespace, name, &request.container, request.command, options).await;
             match started {
-                Ok(session) => Ok(joined(session)),
+                Ok(session) => Ok(to_api_session(session)),
                 Err(StreamError::CannotExecute { code, message }) => Ok(failed(code, message)),
                 Err(error) => Err(stream_status(&error)),
             }
@@ -73,7 +73,7 @@ impl PodStreams for Streams {
             let (namespace, name, options) =
                 (object::namespace(pod), object::name(pod), options(&request));
             let joined_to = self.0.attach(namespace, name, &request.container, options).await;
-            joined_to.map(joined).map_err(|error| stream_status(&error))
+            joined_to.map(to_api_session).map_err(|error| stream_status(&error))
         })
     }
 
@@ -110,7 +110,7 @@ fn options(request: &ExecRequest) -> ExecOptions {
     }
 }
 
-fn joined(session: podium_agent::ExecSession) -> ExecSession {
+fn to_api_session(session: podium_agent::ExecSession) -> ExecSession {
     let resize = session.resizer.map(|resizer| {
         let (sizes, mut wanted) = mpsc::unbounded_channel::<TerminalSize>();
         tokio::spawn(async move {
@@ -138,11 +138,11 @@ fn joined(session: podium_agent::ExecSession) -> ExecSession {
 
 /// Builds a session for a command that could not be executed. The client sees the message and the exit code.
 fn failed(code: i32, message: String) -> ExecSession {
-    let said = std::io::Cursor::new(format!("{message}\n").into_bytes());
+    let error_output = std::io::Cursor::new(format!("{message}\n").into_bytes());
     ExecSession {
         stdin: None,
         stdout: None,
-        stderr: Some(Box::pin(said)),
+        stderr: Some(Box::pin(error_output)),
         resize: None,
         exit: Box::pin(std::future::ready(ExecExit::Code(code))),
     }

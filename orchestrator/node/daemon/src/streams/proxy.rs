@@ -30,7 +30,7 @@ pub(crate) struct PodStreamProxy {
 
 impl PodStreamProxy {
     /// The pod's node if it is remote. `None` for a local pod and for an unscheduled pod, which the agent rejects.
-    fn elsewhere<'a>(&self, pod: &'a Value) -> Option<&'a str> {
+    fn remote_node<'a>(&self, pod: &'a Value) -> Option<&'a str> {
         let node = pod.pointer("/spec/nodeName").and_then(Value::as_str)?;
         (!node.is_empty() && node != self.name).then_some(node)
     }
@@ -72,7 +72,7 @@ impl PodStreams for PodStreamProxy {
         options: LogOptions,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
         Box::pin(async move {
-            match self.elsewhere(pod) {
+            match self.remote_node(pod) {
                 Some(node) => remote::logs(self.open(node).await?, pod, options).await,
                 None => self.local.logs(pod, options).await,
             }
@@ -85,7 +85,7 @@ impl PodStreams for PodStreamProxy {
         request: ExecRequest,
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
-            match self.elsewhere(pod) {
+            match self.remote_node(pod) {
                 Some(node) => {
                     remote::exec(self.open_exec(node, &request).await?, pod, request).await
                 }
@@ -100,7 +100,7 @@ impl PodStreams for PodStreamProxy {
         request: ExecRequest,
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
-            match self.elsewhere(pod) {
+            match self.remote_node(pod) {
                 Some(node) => {
                     remote::attach(self.open_exec(node, &request).await?, pod, request).await
                 }
@@ -115,7 +115,7 @@ impl PodStreams for PodStreamProxy {
         port: u16,
     ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
-            match self.elsewhere(pod) {
+            match self.remote_node(pod) {
                 Some(node) => remote::connect(self.open(node).await?, pod, port).await,
                 None => self.local.connect(pod, port).await,
             }
@@ -124,7 +124,7 @@ impl PodStreams for PodStreamProxy {
 
     fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
-            match self.elsewhere(pod) {
+            match self.remote_node(pod) {
                 Some(node) => remote::reach(self.open(node).await?, pod, port).await,
                 None => self.local.reach(pod, port).await,
             }

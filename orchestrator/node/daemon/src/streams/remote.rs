@@ -21,7 +21,7 @@ use tokio::io::{
 use tokio::sync::{mpsc, oneshot};
 
 use super::wire::{
-    BACKPRESSURE_LIMIT, ClientFrame, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, ServerFrame,
+    BACKPRESSURE_LIMIT, CHUNK_BYTES, ClientFrame, FRAME_BYTES, FRAME_TIMEOUT, Pod, ServerFrame,
     StreamExit, StreamRequest, StreamResponse,
 };
 
@@ -44,8 +44,8 @@ pub(crate) async fn logs(
         ));
     };
     let errors = output == LogOutput::Stderr;
-    let ask = StreamRequest::LogsOf { pod: name(pod), options: options.into(), errors };
-    Ok(parts(open_newer(session, ask).await?))
+    let stream_request = StreamRequest::LogsOf { pod: name(pod), options: options.into(), errors };
+    Ok(parts(open_newer(session, stream_request).await?))
 }
 
 /// Streams the log of `machine` as stored on the remote machine.
@@ -54,8 +54,8 @@ pub(crate) async fn machine_log(
     machine: &str,
     options: BootLog,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    let ask = StreamRequest::MachineLog { machine: machine.to_owned(), options };
-    Ok(parts(open_newer(session, ask).await?))
+    let stream_request = StreamRequest::MachineLog { machine: machine.to_owned(), options };
+    Ok(parts(open_newer(session, stream_request).await?))
 }
 
 /// Streams the remote machine's audit log.
@@ -82,12 +82,12 @@ pub(crate) async fn machine_metrics(
 
 /// Fetches the remote machine's status report.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
-    let ask = StreamRequest::MachineReport { machine: machine.to_owned() };
-    document(session, ask, REPORT_PARTS_MAX).await
+    let stream_request = StreamRequest::MachineReport { machine: machine.to_owned() };
+    document(session, stream_request, REPORT_PARTS_MAX).await
 }
 
 /// Sends an administrative command to the remote machine and returns the response.
-pub(crate) async fn machine_order(
+pub(crate) async fn machine_command(
     session: impl Session,
     machine: &str,
     order: MachineCommand,
@@ -116,10 +116,10 @@ pub(crate) async fn machine_usage(
 
 async fn document<T: DeserializeOwned>(
     session: impl Session,
-    ask: StreamRequest,
+    stream_request: StreamRequest,
     parts_max: usize,
 ) -> Result<T, Status> {
-    let text = parts(open_newer(session, ask).await?).take(parts_max);
+    let text = parts(open_newer(session, stream_request).await?).take(parts_max);
     let text: Vec<Bytes> = text.try_collect().await.map_err(Status::internal)?;
     // Limit amplification: two bytes of JSON can decode to half a KiB.
     if text.iter().flatten().filter(|byte| b"{[".contains(byte)).count() > OBJECTS_MAX {
@@ -136,8 +136,8 @@ pub(crate) async fn machine_image(
     bytes: u64,
     body: ImageBody,
 ) -> Result<(), Status> {
-    let ask = StreamRequest::MachineImage { machine: machine.to_owned(), image, bytes };
-    hand_over(session, ask, body).await?.accepted()
+    let stream_request = StreamRequest::MachineImage { machine: machine.to_owned(), image, bytes };
+    upload(session, stream_request, body).await?.accepted()
 }
 
 /// Uploads a container image archive to the remote machine.
@@ -147,8 +147,8 @@ pub(crate) async fn machine_archive(
     archive: ImageArchive,
     body: ImageBody,
 ) -> Result<Vec<LoadedImage>, Status> {
-    let ask = StreamRequest::MachineArchive { machine: machine.to_owned(), archive };
-    match hand_over(session, ask, body).await? {
+    let stream_request = StreamRequest::MachineArchive { machine: machine.to_owned(), archive };
+    match upload(session, stream_request, body).await? {
         StreamResponse::Loaded(images) => Ok(images),
         other => other
             .accepted()
@@ -157,13 +157,13 @@ pub(crate) async fn machine_archive(
 }
 
 /// Uploads a file if the server requests it, and returns the final response.
-async fn hand_over(
+async fn upload(
     mut session: impl Session,
-    ask: StreamRequest,
+    stream_request: StreamRequest,
     mut body: ImageBody,
 ) -> Result<StreamResponse, Status> {
-    frame::say(&mut session, &ask, PATIENCE).await.map_err(newer)?;
-    match patient_answer(&mut session).await? {
+    frame::send(&mut session, &stream_request, FRAME_TIMEOUT).await.map_err(newer)?;
+    match await_response(&mut session).await? {
         StreamResponse::Open => {}
         answer => return Ok(answer),
     }
@@ -183,15 +183,15 @@ async fn hand_over(
         std::future::pending().await
     };
     tokio::select! {
-        answer = patient_answer(&mut incoming) => answer,
+        answer = await_response(&mut incoming) => answer,
         error = send => Err(Status::bad_request(format!("the image upload is incomplete: {error}"))),
     }
 }
 
 /// Waits for a response without a timeout: another upload may be ahead, and a slow disk takes minutes.
-async fn patient_answer(incoming: &mut (impl AsyncRead + Unpin)) -> Result<StreamResponse, Status> {
-    let answer = frame::read(incoming, FRAME_BYTES).await.map_err(newer)?;
-    postcard::from_bytes(&answer).map_err(|error| newer(error.into()))
+async fn await_response(incoming: &mut (impl AsyncRead + Unpin)) -> Result<StreamResponse, Status> {
+    let response = frame::read(incoming, FRAME_BYTES).await.map_err(newer)?;
+    postcard::from_bytes(&response).map_err(|error| newer(error.into()))
 }
 
 /// Streams the output frames that follow the response to a log request.
@@ -226,8 +226,8 @@ pub(crate) async fn exec(
     pod: &Value,
     request: ExecRequest,
 ) -> Result<ExecSession, Status> {
-    let ask = StreamRequest::Exec { pod: name(pod), program: request.clone().into() };
-    Ok(carried(open(session, ask).await?, &request))
+    let stream_request = StreamRequest::Exec { pod: name(pod), program: request.clone().into() };
+    Ok(exec_session(open(session, stream_request).await?, &request))
 }
 
 /// Attaches to a container on the remote node.
@@ -236,8 +236,8 @@ pub(crate) async fn attach(
     pod: &Value,
     request: ExecRequest,
 ) -> Result<ExecSession, Status> {
-    let ask = StreamRequest::Attach { pod: name(pod), program: request.clone().into() };
-    Ok(carried(open(session, ask).await?, &request))
+    let stream_request = StreamRequest::Attach { pod: name(pod), program: request.clone().into() };
+    Ok(exec_session(open(session, stream_request).await?, &request))
 }
 
 /// Connects to a pod's port on the remote node. The session then carries the raw connection.
@@ -267,8 +267,8 @@ pub(crate) async fn machine_backups(
     session: impl Session,
     machine: &str,
 ) -> Result<Connection, Status> {
-    let ask = StreamRequest::MachineBackups { machine: machine.to_owned() };
-    let (reader, writer) = split(open_newer(session, ask).await?);
+    let stream_request = StreamRequest::MachineBackups { machine: machine.to_owned() };
+    let (reader, writer) = split(open_newer(session, stream_request).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
@@ -280,24 +280,27 @@ fn name(pod: &Value) -> Pod {
     }
 }
 
-async fn open<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Status> {
-    let answer = asked(&mut session, &ask).await.map_err(|error| {
+async fn open<S: Session>(mut session: S, stream_request: StreamRequest) -> Result<S, Status> {
+    let response = round_trip(&mut session, &stream_request).await.map_err(|error| {
         Status::service_unavailable(format!("the pod's node does not answer: {error}"))
     })?;
-    answer.accepted().map(|()| session)
+    response.accepted().map(|()| session)
 }
 
 /// Opens a stream with a request that older Podium versions do not support.
-async fn open_newer<S: Session>(mut session: S, ask: StreamRequest) -> Result<S, Status> {
-    asked(&mut session, &ask).await.map_err(newer)?.accepted().map(|()| session)
+async fn open_newer<S: Session>(
+    mut session: S,
+    stream_request: StreamRequest,
+) -> Result<S, Status> {
+    round_trip(&mut session, &stream_request).await.map_err(newer)?.accepted().map(|()| session)
 }
 
-async fn asked(
+async fn round_trip(
     session: &mut impl Session,
-    ask: &StreamRequest,
+    stream_request: &StreamRequest,
 ) -> Result<StreamResponse, FrameError> {
-    frame::say(session, ask, PATIENCE).await?;
-    frame::hear(session, FRAME_BYTES, PATIENCE).await
+    frame::send(session, stream_request, FRAME_TIMEOUT).await?;
+    frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await
 }
 
 fn newer(error: FrameError) -> Status {
@@ -324,14 +327,14 @@ struct StreamPipes {
 }
 
 /// Exposes the session as stdio streams. A task relays data until either side closes.
-fn carried(session: impl Session, request: &ExecRequest) -> ExecSession {
-    let pipe = |wanted: bool| wanted.then(|| duplex(PART_BYTES)).unzip();
+fn exec_session(session: impl Session, request: &ExecRequest) -> ExecSession {
+    let pipe = |wanted: bool| wanted.then(|| duplex(CHUNK_BYTES)).unzip();
     let (stdin, input) = pipe(request.stdin);
     let (stdout, output) = pipe(request.stdout);
     let (stderr, errors) = pipe(request.stderr && !request.tty);
     let (resize, sizes) = mpsc::unbounded_channel();
     let (exit, exited) = oneshot::channel();
-    tokio::spawn(carry(session, StreamPipes { input, output, errors, sizes, exit }));
+    tokio::spawn(relay(session, StreamPipes { input, output, errors, sizes, exit }));
     ExecSession {
         stdin: stdin.map(|stdin| Box::pin(stdin) as _),
         stdout: stdout.map(|stdout| Box::pin(stdout) as _),
@@ -344,7 +347,7 @@ fn carried(session: impl Session, request: &ExecRequest) -> ExecSession {
     }
 }
 
-async fn carry(session: impl Session, ends: StreamPipes) {
+async fn relay(session: impl Session, ends: StreamPipes) {
     let StreamPipes { input, mut output, mut errors, sizes, mut exit } = ends;
     let (mut incoming, mut outgoing) = split(session);
     let hear = async {
@@ -364,11 +367,11 @@ async fn carry(session: impl Session, ends: StreamPipes) {
     };
     // All output is in the pipes. Close them before reporting the exit.
     drop((output, errors));
-    let told = heard.map_or_else(
+    let exit_status = heard.map_or_else(
         |error| ExecExit::Failed(format!("the connection to the pod's node broke: {error}")),
         ExecExit::from,
     );
-    let _ = exit.send(told);
+    let _ = exit.send(exit_status);
 }
 
 /// Writes a chunk to the client, and discards further output once the client closes the pipe.
@@ -405,14 +408,14 @@ async fn say(
             },
             else => return std::future::pending().await,
         };
-        if let Err(error) = frame::say(outgoing, &up, BACKPRESSURE_LIMIT).await {
+        if let Err(error) = frame::send(outgoing, &up, BACKPRESSURE_LIMIT).await {
             return error;
         }
     }
 }
 
 async fn next(input: &mut Option<DuplexStream>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(PART_BYTES);
+    let mut bytes = Vec::with_capacity(CHUNK_BYTES);
     let read = input.as_mut()?.read_buf(&mut bytes).await;
     read.is_ok_and(|count| count > 0).then_some(bytes)
 }

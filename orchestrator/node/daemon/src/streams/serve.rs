@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 use tokio::sync::{mpsc, oneshot};
 
 use super::wire::{
-    BACKPRESSURE_LIMIT, ClientFrame, FRAME_BYTES, PART_BYTES, PATIENCE, Pod, ServerFrame,
+    BACKPRESSURE_LIMIT, CHUNK_BYTES, ClientFrame, FRAME_BYTES, FRAME_TIMEOUT, Pod, ServerFrame,
     StreamExit, StreamRequest, StreamResponse,
 };
 
@@ -33,16 +33,16 @@ pub(crate) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let opened = match frame::hear(&mut stream, FRAME_BYTES, PATIENCE).await? {
+    let opened = match frame::receive(&mut stream, FRAME_BYTES, FRAME_TIMEOUT).await? {
         StreamRequest::Logs { pod, options } => {
             let log = streams.logs(&object(&pod), options.into()).await;
-            return give_log(stream, log).await;
+            return respond_with_log(stream, log).await;
         }
         StreamRequest::LogsOf { pod, options, errors } => {
             let output = if errors { LogOutput::Stderr } else { LogOutput::Stdout };
             let options = LogOptions { output: Some(output), ..options.into() };
             let log = streams.logs(&object(&pod), options).await;
-            return give_log(stream, log).await;
+            return respond_with_log(stream, log).await;
         }
         StreamRequest::Connect { pod, port } => {
             let connection = streams.connect(&object(&pod), port).await;
@@ -54,36 +54,38 @@ where
         }
         StreamRequest::MachineLog { machine: name, options } => {
             let log = machine.log(&name, options).await;
-            return give_log(stream, log).await;
+            return respond_with_log(stream, log).await;
         }
         StreamRequest::MachineAudit { machine: name } => {
-            return give_log(stream, machine.audit(&name).await).await;
+            return respond_with_log(stream, machine.audit(&name).await).await;
         }
         StreamRequest::MachineMetrics { machine: name, page } => {
-            return give_log(stream, machine.metrics(&name, page).await).await;
+            return respond_with_log(stream, machine.metrics(&name, page).await).await;
         }
         StreamRequest::MachineBackups { machine: name } => {
             return join(stream, machine.backups(&name).await).await;
         }
         StreamRequest::MachineReport { machine: name } => {
-            return give_log(stream, machine.report(&name).await.map(document)).await;
+            return respond_with_log(stream, machine.report(&name).await.map(document)).await;
         }
         StreamRequest::MachineUsage { machine: name, depth } => {
-            return give_log(stream, machine.usage(&name, depth).await.map(document)).await;
+            return respond_with_log(stream, machine.usage(&name, depth).await.map(document)).await;
         }
         StreamRequest::MachineOrder { machine: name, order } => {
-            return give_log(stream, machine.order(&name, order).await.map(document)).await;
+            return respond_with_log(stream, machine.order(&name, order).await.map(document)).await;
         }
         StreamRequest::MachineImage { machine: name, image, bytes } => {
             let take = |body| machine.take_image(&name, image, bytes, body);
-            return take_file(stream, bytes, |body| take(body).map_ok(|()| StreamResponse::Taken))
-                .await;
+            return receive_file(stream, bytes, |body| {
+                take(body).map_ok(|()| StreamResponse::Taken)
+            })
+            .await;
         }
         StreamRequest::MachineArchive { machine: name, archive } => {
             let bytes = archive.bytes;
             let load =
                 |body| machine.load_images(&name, archive, body).map_ok(StreamResponse::Loaded);
-            return take_file(stream, bytes, load).await;
+            return receive_file(stream, bytes, load).await;
         }
         StreamRequest::Exec { pod, program } => streams.exec(&object(&pod), program.into()).await,
         StreamRequest::Attach { pod, program } => {
@@ -92,10 +94,10 @@ where
     };
     match opened {
         Ok(session) => {
-            frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
-            converse(stream, session).await
+            frame::send(&mut stream, &StreamResponse::Open, FRAME_TIMEOUT).await?;
+            serve_exec(stream, session).await
         }
-        Err(status) => refuse(&mut stream, status).await,
+        Err(status) => reject(&mut stream, status).await,
     }
 }
 
@@ -104,8 +106,8 @@ fn object(pod: &Pod) -> Value {
     json!({"metadata": {"namespace": pod.namespace, "name": pod.name, "uid": pod.uid}})
 }
 
-async fn refuse<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result<(), FrameError> {
-    frame::say(stream, &StreamResponse::from(status), PATIENCE).await
+async fn reject<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result<(), FrameError> {
+    frame::send(stream, &StreamResponse::from(status), FRAME_TIMEOUT).await
 }
 
 /// Relays raw bytes between the session and the connection.
@@ -115,14 +117,14 @@ where
 {
     let connection = match connection {
         Ok(connection) => connection,
-        Err(status) => return refuse(&mut stream, status).await,
+        Err(status) => return reject(&mut stream, status).await,
     };
-    frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
+    frame::send(&mut stream, &StreamResponse::Open, FRAME_TIMEOUT).await?;
     let mut connection = tokio::io::join(connection.reader, connection.writer);
     Ok(tokio::io::copy_bidirectional(&mut stream, &mut connection).await.map(drop)?)
 }
 
-async fn give_log<S>(
+async fn respond_with_log<S>(
     mut stream: S,
     log: Result<BoxStream<'static, io::Result<Bytes>>, Status>,
 ) -> Result<(), FrameError>
@@ -131,10 +133,10 @@ where
 {
     match log {
         Ok(log) => {
-            frame::say(&mut stream, &StreamResponse::Open, PATIENCE).await?;
+            frame::send(&mut stream, &StreamResponse::Open, FRAME_TIMEOUT).await?;
             send_log(stream, log).await
         }
-        Err(status) => refuse(&mut stream, status).await,
+        Err(status) => reject(&mut stream, status).await,
     }
 }
 
@@ -150,15 +152,19 @@ where
                 Ok(part) => part,
                 Err(error) => {
                     let end = ServerFrame::Ended(StreamExit::Failed(error.to_string()));
-                    return frame::say(&mut outgoing, &end, BACKPRESSURE_LIMIT).await;
+                    return frame::send(&mut outgoing, &end, BACKPRESSURE_LIMIT).await;
                 }
             };
-            for chunk in part.chunks(PART_BYTES) {
-                frame::say(&mut outgoing, &ServerFrame::Output(chunk.to_vec()), BACKPRESSURE_LIMIT)
-                    .await?;
+            for chunk in part.chunks(CHUNK_BYTES) {
+                frame::send(
+                    &mut outgoing,
+                    &ServerFrame::Output(chunk.to_vec()),
+                    BACKPRESSURE_LIMIT,
+                )
+                .await?;
             }
         }
-        frame::say(&mut outgoing, &ServerFrame::Ended(StreamExit::Complete), BACKPRESSURE_LIMIT)
+        frame::send(&mut outgoing, &ServerFrame::Ended(StreamExit::Complete), BACKPRESSURE_LIMIT)
             .await
     };
     tokio::select! {
@@ -175,7 +181,7 @@ fn document(value: impl serde::Serialize) -> stream::BoxStream<'static, std::io:
 }
 
 /// Receives a file, requesting it only when `take` starts reading. It may be rejected before it is complete.
-async fn take_file<S, F>(
+async fn receive_file<S, F>(
     session: S,
     bytes: u64,
     take: impl FnOnce(ImageBody) -> F,
@@ -195,7 +201,7 @@ where
     });
     let pass_on = async {
         if wanted.await.is_ok() {
-            let asked = frame::say(&mut outgoing, &StreamResponse::Open, PATIENCE).await;
+            let asked = frame::send(&mut outgoing, &StreamResponse::Open, FRAME_TIMEOUT).await;
             // Expect no bytes if the session has failed.
             receive(&mut incoming, asked.map_or(0, |()| bytes), parts).await;
         }
@@ -205,11 +211,11 @@ where
         taken = take(body.boxed()) => taken.unwrap_or_else(StreamResponse::from),
         never = pass_on => match never {},
     };
-    frame::say(&mut outgoing, &answer, PATIENCE).await?;
+    frame::send(&mut outgoing, &answer, FRAME_TIMEOUT).await?;
     // Drain the input: closing with unread bytes would reset the connection and lose the response.
     let mut nowhere = tokio::io::sink();
     let rest = tokio::io::copy(&mut incoming, &mut nowhere);
-    let _ = tokio::time::timeout(PATIENCE, rest).await;
+    let _ = tokio::time::timeout(FRAME_TIMEOUT, rest).await;
     Ok(())
 }
 
@@ -221,7 +227,7 @@ async fn receive(
 ) {
     let mut incoming = incoming.take(bytes);
     while incoming.limit() > 0 {
-        let mut part = Vec::with_capacity(PART_BYTES);
+        let mut part = Vec::with_capacity(CHUNK_BYTES);
         let part = match incoming.read_buf(&mut part).await {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(_) => Ok(Bytes::from(part)),
@@ -234,7 +240,7 @@ async fn receive(
     }
 }
 
-async fn converse<S>(stream: S, session: ExecSession) -> Result<(), FrameError>
+async fn serve_exec<S>(stream: S, session: ExecSession) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -243,7 +249,7 @@ where
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let say = async {
         while let Some(part) = waiting.recv().await {
-            frame::say(&mut outgoing, &part, BACKPRESSURE_LIMIT).await?;
+            frame::send(&mut outgoing, &part, BACKPRESSURE_LIMIT).await?;
             if matches!(part, ServerFrame::Ended(_)) {
                 return Ok(());
             }
@@ -282,8 +288,8 @@ async fn forward(
 ) {
     let Some(mut from) = from else { return };
     loop {
-        let mut bytes = Vec::with_capacity(PART_BYTES);
-        match (&mut from).take(PART_BYTES as u64).read_buf(&mut bytes).await {
+        let mut bytes = Vec::with_capacity(CHUNK_BYTES);
+        match (&mut from).take(CHUNK_BYTES as u64).read_buf(&mut bytes).await {
             Ok(0) | Err(_) => return,
             Ok(_) if parts.send(part(bytes)).await.is_err() => return,
             Ok(_) => {}

@@ -14,14 +14,14 @@ use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::StatsDetail;
 use serde::{Deserialize, Serialize};
 
-use crate::machine_api::unfit;
+use crate::machine_api::image_rejected;
 
 /// Maximum frame size. A frame holds one stream chunk at most; the remainder is for names and arguments.
 pub(super) const FRAME_BYTES: usize = 256 * 1024;
 /// The read size for streams.
-pub(super) const PART_BYTES: usize = 32 * 1024;
+pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 /// Timeout for sending a frame or receiving an expected one.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the other end may take to accept input or output, which a user's process consumes at its own pace. The kubelet's idle
 /// timeout for streams.
 pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
@@ -188,7 +188,7 @@ impl StreamResponse {
             Self::Open | Self::Taken | Self::Loaded(_) => Ok(()),
             Self::Refused { code: 400, message } => Err(Status::bad_request(message)),
             Self::Refused { code: 503, message } => Err(Status::service_unavailable(message)),
-            Self::Unfit { message, causes } => Err(unfit(message, causes)),
+            Self::Unfit { message, causes } => Err(image_rejected(message, causes)),
             Self::Refused { message, .. } => Err(Status::internal(message)),
         }
     }

@@ -7,9 +7,9 @@ use super::NodeProblem;
 /// Hardware clocks count whole seconds, so machines that have just booted differ by up to one.
 const SKEWED_MILLISECONDS: u64 = 2000;
 /// The condition clears below this offset.
-const RIGHT_MILLISECONDS: u64 = 1000;
+const CLEAR_MILLISECONDS: u64 = 1000;
 /// Consecutive checks needed to change state. Machines step their clocks at different moments, and a single response may be delayed.
-const LOOKS: u32 = 3;
+const DEBOUNCE_CHECKS: u32 = 3;
 
 /// The offset of the local clock from one peer's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,31 +25,31 @@ pub(super) struct ClockSample {
 #[derive(Debug, Default)]
 pub(super) struct Skew {
     /// The reported problem and the offset when it was reported.
-    told: Option<(i64, NodeProblem)>,
+    reported: Option<(i64, NodeProblem)>,
     /// Consecutive checks that disagreed with the reported state.
     against: u32,
 }
 
 impl Skew {
     /// Processes the samples from the peers that responded.
-    pub(super) fn learn(&mut self, readings: &[ClockSample]) {
-        let limit = if self.told.is_some() { RIGHT_MILLISECONDS } else { SKEWED_MILLISECONDS };
+    pub(super) fn observe(&mut self, readings: &[ClockSample]) {
+        let limit = if self.reported.is_some() { CLEAR_MILLISECONDS } else { SKEWED_MILLISECONDS };
         let seen = skew(readings, limit);
-        let is_news = match (&self.told, &seen) {
+        let changed = match (&self.reported, &seen) {
             (None, None) => false,
-            (Some((told, _)), Some((now, _))) => {
-                told.abs_diff(*now) > SKEWED_MILLISECONDS.max(told.unsigned_abs() / 4)
+            (Some((reported, _)), Some((now, _))) => {
+                reported.abs_diff(*now) > SKEWED_MILLISECONDS.max(reported.unsigned_abs() / 4)
             }
             (Some(_), None) | (None, Some(_)) => true,
         };
-        self.against = if is_news { self.against.saturating_add(1) } else { 0 };
-        if self.against == LOOKS {
-            (self.told, self.against) = (seen, 0);
+        self.against = if changed { self.against.saturating_add(1) } else { 0 };
+        if self.against == DEBOUNCE_CHECKS {
+            (self.reported, self.against) = (seen, 0);
         }
     }
 
     pub(super) fn finding(&self) -> Option<NodeProblem> {
-        self.told.as_ref().map(|(_, finding)| finding.clone())
+        self.reported.as_ref().map(|(_, finding)| finding.clone())
     }
 }
 
@@ -77,20 +77,20 @@ mod tests {
     use super::*;
 
     /// The message after the given number of checks against n1, n2…
-    fn after(skew: &mut Skew, looks: u32, ahead: &[i64], error: u64) -> Option<String> {
+    fn after(skew: &mut Skew, checks: u32, ahead: &[i64], error: u64) -> Option<String> {
         let reading = |(ahead, number): (&i64, u32)| ClockSample {
             peer: format!("n{number}"),
             ahead_milliseconds: *ahead,
             error_milliseconds: error,
         };
         let readings: Vec<ClockSample> = ahead.iter().zip(1..).map(reading).collect();
-        (0..looks).for_each(|_| skew.learn(&readings));
+        (0..checks).for_each(|_| skew.observe(&readings));
         skew.finding().map(|it| it.message)
     }
 
     #[test]
     fn only_a_clock_that_differs_from_the_majority_is_skewed() {
-        for (ahead, error, said) in [
+        for (ahead, error, expected) in [
             (&[299_990, 300_020][..], 5, Some("its clock is 300 s ahead of that of n1 and n2")),
             (&[-9000, 3, -9000], 5, Some("its clock is 9 s behind that of n1 and n3")),
             (&[i64::MIN], 5, Some("its clock is 9223372036854776 s behind that of n1")),
@@ -100,22 +100,22 @@ mod tests {
             (&[3000, 3000], 1200, None),
             (&[], 5, None),
         ] {
-            let found = after(&mut Skew::default(), LOOKS, ahead, error);
-            assert_eq!(found.as_deref(), said, "{ahead:?}");
+            let found = after(&mut Skew::default(), DEBOUNCE_CHECKS, ahead, error);
+            assert_eq!(found.as_deref(), expected, "{ahead:?}");
         }
     }
 
     #[test]
     fn clock_skew_is_debounced_and_its_message_is_stable() {
         let skew = &mut Skew::default();
-        assert_eq!(after(skew, LOOKS - 1, &[3000], 0), None);
+        assert_eq!(after(skew, DEBOUNCE_CHECKS - 1, &[3000], 0), None);
         assert_eq!(after(skew, 1, &[0], 0), None);
-        assert_eq!(after(skew, LOOKS - 1, &[3000], 0), None);
-        let said = after(skew, 1, &[3000], 0);
-        assert!(said.is_some());
-        assert_eq!(after(skew, 20, &[1500], 0), said);
-        assert!(after(skew, LOOKS, &[60_000], 0).is_some_and(|it| it.contains("60 s")));
-        assert!(after(skew, LOOKS - 1, &[900], 0).is_some());
+        assert_eq!(after(skew, DEBOUNCE_CHECKS - 1, &[3000], 0), None);
+        let expected = after(skew, 1, &[3000], 0);
+        assert!(expected.is_some());
+        assert_eq!(after(skew, 20, &[1500], 0), expected);
+        assert!(after(skew, DEBOUNCE_CHECKS, &[60_000], 0).is_some_and(|it| it.contains("60 s")));
+        assert!(after(skew, DEBOUNCE_CHECKS - 1, &[900], 0).is_some());
         assert_eq!(after(skew, 1, &[900], 0), None);
     }
 }

@@ -9,7 +9,7 @@ use super::NodeProblem;
 /// Maximum items listed in a message.
 const NAMED_MAX: usize = 4;
 /// Maximum message length, because field names come from the config.
-const LETTERS_MAX: usize = 600;
+const MESSAGE_CHARS_MAX: usize = 600;
 
 /// The problem for upstream nameservers that do not respond to queries.
 pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
@@ -36,11 +36,11 @@ pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
 
 /// The problem for a rejected or rolled-back config. Reports only field locations, because validation errors may quote secrets.
 pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
-    let place = |problem: &Problem| {
+    let location = |problem: &Problem| {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };
         problem.line.map_or_else(|| field.to_owned(), |line| format!("{field} (line {line})"))
     };
-    let places: Vec<String> = status.problems.iter().take(NAMED_MAX).map(place).collect();
+    let places: Vec<String> = status.problems.iter().take(NAMED_MAX).map(location).collect();
     let (reason, message) = match &status.undone {
         Some(undone) => ("ConfigUndone", undone.clone()),
         None if places.is_empty() => return None,
@@ -49,7 +49,7 @@ pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
             ("ConfigInvalid", format!("the machine config found at boot has errors in {places}"))
         }
     };
-    let message = message.chars().take(LETTERS_MAX).collect();
+    let message = message.chars().take(MESSAGE_CHARS_MAX).collect();
     Some(NodeProblem { condition: "ConfigRefused", reason, message })
 }
 
@@ -64,7 +64,7 @@ mod tests {
         let upstream = |last: u8, domain: &str, silent: bool| Upstream {
             address: ([10, 0, 0, last], 53).into(),
             domains: vec![domain.to_owned()],
-            asked: 1,
+            sent: 1,
             unanswered: silent.into(),
             silent_since: silent.then(Instant::now),
             loops: false,

@@ -22,13 +22,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::path_mtu::SMALL_BYTES;
 
-const WORDS_BYTES: usize = 16;
-const SEALED_BYTES: usize = WORDS_BYTES + 32;
+const HEADER_BYTES: usize = 16;
+const SEALED_BYTES: usize = HEADER_BYTES + 32;
 /// IP and UDP header sizes. With IPv6, the smallest packet exceeds its nominal size by the difference.
 const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
 const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
-const QUESTION: u8 = 1;
-const ANSWER: u8 = 2;
+const REQUEST: u8 = 1;
+const REPLY: u8 = 2;
 /// Reply queue length, larger than one round needs.
 const WAITING_MAX: usize = 64;
 
@@ -36,7 +36,7 @@ const WAITING_MAX: usize = 64;
 struct EchoHeader {
     kind: u8,
     round: u32,
-    place: u8,
+    peer_index: u8,
     size: u16,
     time_milliseconds: i64,
 }
@@ -89,47 +89,48 @@ impl Echo {
 
     /// Sends each peer packets of its sizes. Waits up to the timeout for every peer's reply to its last packet, then a fifth of the timeout
     /// for reordered replies.
-    pub(super) async fn ask(
+    pub(super) async fn probe(
         &mut self,
-        asked: &[(SocketAddr, Vec<u16>)],
-        patience: Duration,
+        targets: &[(SocketAddr, Vec<u16>)],
+        reply_timeout: Duration,
     ) -> Vec<ProbeResults> {
         self.round = self.round.wrapping_add(1);
         while self.arrivals.try_recv().is_ok() {}
         let began = Instant::now();
-        for ((address, sizes), place) in asked.iter().zip(0..=u8::MAX) {
+        for ((address, sizes), peer_index) in targets.iter().zip(0..=u8::MAX) {
             let headers_bytes =
                 if address.is_ipv4() { IPV4_HEADERS_BYTES } else { IPV6_HEADERS_BYTES };
             for &size in sizes {
-                let words = EchoHeader {
-                    kind: QUESTION,
+                let header = EchoHeader {
+                    kind: REQUEST,
                     round: self.round,
-                    place,
+                    peer_index,
                     size,
                     time_milliseconds: 0,
                 };
-                let mut bytes = seal(words, &self.key);
+                let mut bytes = seal(header, &self.key);
                 bytes.resize(usize::from(size).saturating_sub(headers_bytes).max(SEALED_BYTES), 0);
                 // Linux accepts a plain IPv4 address on a dual-stack socket.
                 send(&self.socket, &bytes, *address);
             }
         }
-        let mut all = vec![ProbeResults::default(); asked.len()];
-        let mut missing: usize = asked.iter().map(|(_, sizes)| sizes.len()).sum();
-        let mut until = began.saturating_add(patience);
+        let mut all = vec![ProbeResults::default(); targets.len()];
+        let mut missing: usize = targets.iter().map(|(_, sizes)| sizes.len()).sum();
+        let mut until = began.saturating_add(reply_timeout);
         while missing > 0
-            && let Ok(Some((words, at, own))) = timeout_at(until, self.arrivals.recv()).await
+            && let Ok(Some((header, at, own))) = timeout_at(until, self.arrivals.recv()).await
         {
-            let is_new = |it: &&mut ProbeResults| !it.sizes.contains(&words.size);
-            let answers = all.get_mut(usize::from(words.place)).filter(is_new);
-            let Some(answers) = answers.filter(|_| words.round == self.round) else { continue };
+            let is_new = |it: &&mut ProbeResults| !it.sizes.contains(&header.size);
+            let results = all.get_mut(usize::from(header.peer_index)).filter(is_new);
+            let Some(results) = results.filter(|_| header.round == self.round) else { continue };
             missing -= 1;
-            answers.sizes.push(words.size);
+            results.sizes.push(header.size);
             let half = i64::try_from(at.duration_since(began).as_millis() / 2).unwrap_or(i64::MAX);
-            let ahead = own.saturating_sub(half).saturating_sub(words.time_milliseconds);
-            answers.clock.get_or_insert((ahead, half.unsigned_abs()));
+            let ahead = own.saturating_sub(half).saturating_sub(header.time_milliseconds);
+            results.clock.get_or_insert((ahead, half.unsigned_abs()));
             if all.iter().all(|it| it.sizes.contains(&SMALL_BYTES)) {
-                until = until.min(at.saturating_add(patience.checked_div(5).unwrap_or_default()));
+                until =
+                    until.min(at.saturating_add(reply_timeout.checked_div(5).unwrap_or_default()));
             }
         }
         all
@@ -146,15 +147,15 @@ async fn listen(socket: Arc<UdpSocket>, key: hmac::Key, arrived: mpsc::Sender<Ec
             () = arrived.closed() => return,
         };
         let Ok((SEALED_BYTES, from)) = received else { continue };
-        let Some(words) = open(&bytes, &key) else { continue };
+        let Some(header) = open(&bytes, &key) else { continue };
         let time_milliseconds = Timestamp::now().as_millisecond();
-        match words.kind {
-            QUESTION => {
-                let answer = EchoHeader { kind: ANSWER, time_milliseconds, ..words };
+        match header.kind {
+            REQUEST => {
+                let answer = EchoHeader { kind: REPLY, time_milliseconds, ..header };
                 send(&socket, &seal(answer, &key), from);
             }
             // Only duplicates can overflow the queue.
-            ANSWER => drop(arrived.try_send((words, Instant::now(), time_milliseconds))),
+            REPLY => drop(arrived.try_send((header, Instant::now(), time_milliseconds))),
             _ => {}
         }
     }
@@ -165,25 +166,25 @@ fn send(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
     let _ = SockRef::from(socket).send_to(bytes, &to.into());
 }
 
-fn seal(words: EchoHeader, key: &hmac::Key) -> Vec<u8> {
-    let mut bytes = vec![words.kind];
-    bytes.extend(words.round.to_be_bytes());
-    bytes.push(words.place);
-    bytes.extend(words.size.to_be_bytes());
-    bytes.extend(words.time_milliseconds.to_be_bytes());
+fn seal(header: EchoHeader, key: &hmac::Key) -> Vec<u8> {
+    let mut bytes = vec![header.kind];
+    bytes.extend(header.round.to_be_bytes());
+    bytes.push(header.peer_index);
+    bytes.extend(header.size.to_be_bytes());
+    bytes.extend(header.time_milliseconds.to_be_bytes());
     let seal = hmac::sign(key, &bytes);
     bytes.extend(seal.as_ref());
     bytes
 }
 
 fn open(bytes: &[u8], key: &hmac::Key) -> Option<EchoHeader> {
-    let (words, seal) = bytes.split_first_chunk::<WORDS_BYTES>()?;
-    hmac::verify(key, words, seal).ok()?;
-    let [kind, a, b, c, d, place, high, low, time @ ..] = *words;
+    let (header, seal) = bytes.split_first_chunk::<HEADER_BYTES>()?;
+    hmac::verify(key, header, seal).ok()?;
+    let [kind, a, b, c, d, peer_index, high, low, time @ ..] = *header;
     Some(EchoHeader {
         kind,
         round: u32::from_be_bytes([a, b, c, d]),
-        place,
+        peer_index,
         size: u16::from_be_bytes([high, low]),
         time_milliseconds: i64::from_be_bytes(time),
     })
@@ -204,11 +205,11 @@ mod tests {
     #[test]
     fn echo_encoding_is_stable_and_tamper_proof() {
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
-        let words =
-            EchoHeader { kind: ANSWER, round: 3, place: 4, size: 1500, time_milliseconds: 7 };
-        let sealed = seal(words, &key);
-        assert_eq!(sealed[..WORDS_BYTES], [2, 0, 0, 0, 3, 4, 5, 220, 0, 0, 0, 0, 0, 0, 0, 7]);
-        assert_eq!((sealed.len(), open(&sealed, &key)), (SEALED_BYTES, Some(words)));
+        let header =
+            EchoHeader { kind: REPLY, round: 3, peer_index: 4, size: 1500, time_milliseconds: 7 };
+        let sealed = seal(header, &key);
+        assert_eq!(sealed[..HEADER_BYTES], [2, 0, 0, 0, 3, 4, 5, 220, 0, 0, 0, 0, 0, 0, 0, 7]);
+        assert_eq!((sealed.len(), open(&sealed, &key)), (SEALED_BYTES, Some(header)));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
@@ -218,19 +219,19 @@ mod tests {
 
     #[tokio::test]
     async fn only_peers_with_the_token_reply_to_all_sizes() {
-        let [mut asker, peer, stranger] =
+        let [mut prober, peer, stranger] =
             [b"ours", b"ours", b"else"].map(|token| Echo::open(ANY, token).expect("a port"));
         let sizes = vec![1500, SMALL_BYTES];
-        let asked = [(address(&peer.socket), sizes.clone())];
-        let answers = asker.ask(&asked, Duration::from_secs(60)).await;
-        assert_eq!(answers[0].sizes, sizes);
-        let (ahead, error) = answers[0].clock.expect("its time");
+        let targets = [(address(&peer.socket), sizes.clone())];
+        let results = prober.probe(&targets, Duration::from_secs(60)).await;
+        assert_eq!(results[0].sizes, sizes);
+        let (ahead, error) = results[0].clock.expect("its time");
         assert!(
             ahead.unsigned_abs() <= error + 1000,
             "one clock: {ahead} ms, give or take {error}"
         );
-        let asked = [(address(&stranger.socket), sizes)];
-        assert!(asker.ask(&asked, Duration::from_millis(100)).await[0].sizes.is_empty());
+        let targets = [(address(&stranger.socket), sizes)];
+        assert!(prober.probe(&targets, Duration::from_millis(100)).await[0].sizes.is_empty());
     }
 
     #[tokio::test]
@@ -240,27 +241,27 @@ mod tests {
     }
 
     async fn ask_and_compare(at: IpAddr, headers_bytes: usize) {
-        let mut asker = Echo::open(ANY, b"ours").expect("a port");
-        let (peer, key) = (UdpSocket::bind((at, ANY)).await.expect("a port"), asker.key.clone());
-        let asked = [(peer.local_addr().expect("an address"), vec![1500])];
+        let mut prober = Echo::open(ANY, b"ours").expect("a port");
+        let (peer, key) = (UdpSocket::bind((at, ANY)).await.expect("a port"), prober.key.clone());
+        let targets = [(peer.local_addr().expect("an address"), vec![1500])];
         let answer = async {
             let mut bytes = [0; 2000];
             let (length, from) = peer.recv_from(&mut bytes).await.expect("a question");
             assert_eq!(length, 1500 - headers_bytes);
             let question = open(&bytes[..SEALED_BYTES], &key).expect("sealed");
             let time_milliseconds = Timestamp::now().as_millisecond() - 3_600_000;
-            let answer = EchoHeader { kind: ANSWER, time_milliseconds, ..question };
+            let answer = EchoHeader { kind: REPLY, time_milliseconds, ..question };
             let old = EchoHeader {
                 round: question.round.wrapping_sub(1),
                 time_milliseconds: 0,
                 ..answer
             };
-            for words in [old, answer] {
-                peer.send_to(&seal(words, &key), from).await.expect("sent");
+            for header in [old, answer] {
+                peer.send_to(&seal(header, &key), from).await.expect("sent");
             }
         };
-        let (answers, ()) = tokio::join!(asker.ask(&asked, Duration::from_secs(60)), answer);
-        let (ahead, error) = answers[0].clock.expect("its time");
+        let (results, ()) = tokio::join!(prober.probe(&targets, Duration::from_secs(60)), answer);
+        let (ahead, error) = results[0].clock.expect("its time");
         assert!(ahead.abs_diff(3_600_000) <= error + 1000, "{ahead} ms, give or take {error}");
     }
 
@@ -268,11 +269,14 @@ mod tests {
     fn peer_echo_format_matches_its_fixtures() {
         let key = hmac::Key::new(hmac::HMAC_SHA256, b"key");
         let datagram = |kind| {
-            seal(EchoHeader { kind, round: 3, place: 4, size: 1400, time_milliseconds: 5 }, &key)
+            seal(
+                EchoHeader { kind, round: 3, peer_index: 4, size: 1400, time_milliseconds: 5 },
+                &key,
+            )
         };
         podium_formats::Format::new("peer-echo", 1)
-            .bytes("request", datagram(QUESTION))
-            .bytes("response", datagram(ANSWER))
+            .bytes("request", datagram(REQUEST))
+            .bytes("response", datagram(REPLY))
             .check();
     }
 }

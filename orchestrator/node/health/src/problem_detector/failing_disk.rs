@@ -19,9 +19,9 @@ use super::NodeProblem;
 /// The type of the Node's condition.
 pub const CONDITION: &str = "DiskFailing";
 /// The state file, on tmpfs.
-pub const NOTE: &str = "/run/podium/disk-failing";
+pub const STATE_FILE: &str = "/run/podium/disk-failing";
 /// Hold time of the condition. Limits voter changes per disk, and lets a temporarily busy disk recover.
-const LASTS: Duration = Duration::from_secs(3600);
+const HOLD_TIME: Duration = Duration::from_secs(3600);
 const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";
 
@@ -38,32 +38,32 @@ pub(super) fn stays_slow(message: String) -> NodeProblem {
 /// The current disk failure and when it was last observed.
 #[derive(Debug)]
 pub struct DiskFailureState {
-    note: PathBuf,
+    state_file: PathBuf,
     held: Option<(NodeProblem, Instant)>,
 }
 
 impl DiskFailureState {
     /// Loads the state saved by an earlier process.
-    pub fn open(note: PathBuf, now: Instant) -> Self {
-        let text = fs::read_to_string(&note).unwrap_or_default();
+    pub fn open(state_file: PathBuf, now: Instant) -> Self {
+        let text = fs::read_to_string(&state_file).unwrap_or_default();
         let held = text.split_once(' ').map(|(reason, message)| {
             let reason = if reason == ERRORS { ERRORS } else { STAYS_SLOW };
             (NodeProblem { condition: CONDITION, reason, message: message.to_owned() }, now)
         });
-        Self { note, held }
+        Self { state_file, held }
     }
 
     /// Processes an observation and returns the problem to report.
-    pub fn see(&mut self, seen: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
+    pub fn observe(&mut self, seen: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
         // File errors are ignored: they only make the condition clear earlier or later.
         match (seen, &mut self.held) {
             (Some(_), Some((_, last))) => *last = now,
             (Some(seen), None) => {
-                let _ = fs::write(&self.note, format!("{} {}", seen.reason, seen.message));
+                let _ = fs::write(&self.state_file, format!("{} {}", seen.reason, seen.message));
                 self.held = Some((seen, now));
             }
-            (None, Some((_, last))) if now.saturating_duration_since(*last) >= LASTS => {
-                let _ = fs::remove_file(&self.note);
+            (None, Some((_, last))) if now.saturating_duration_since(*last) >= HOLD_TIME => {
+                let _ = fs::remove_file(&self.state_file);
                 self.held = None;
             }
             (None, _) => {}
@@ -73,7 +73,11 @@ impl DiskFailureState {
 }
 
 /// Adds the condition to a Node if missing. Used by a voter that cannot rely on its own store.
-pub async fn tell(client: &dyn Client, node: &str, finding: &NodeProblem) -> Result<(), ApiError> {
+pub async fn add_condition(
+    client: &dyn Client,
+    node: &str,
+    finding: &NodeProblem,
+) -> Result<(), ApiError> {
     let key = ObjectKey::new(resources::NODES, "", node);
     let Some(mut object) = client.get(&key).await? else { return Ok(()) };
     let all = object.pointer_mut("/status/conditions").and_then(|it| it.as_array_mut());
@@ -93,15 +97,15 @@ mod tests {
     #[test]
     fn disk_failure_survives_restart_and_clears_after_an_hour() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (note, began) = (folder.path().join("note"), Instant::now());
+        let (state_file, began) = (folder.path().join("note"), Instant::now());
         let first = Some(of_error("Input/output error"));
-        let mut suspicion = DiskFailureState::open(note.clone(), began);
-        assert_eq!(suspicion.see(None, began), None);
-        assert_eq!(suspicion.see(first.clone(), began), first);
-        let mut suspicion = DiskFailureState::open(note.clone(), began);
-        assert_eq!(suspicion.see(Some(stays_slow("slow".into())), began + LASTS), first);
-        assert_eq!(suspicion.see(None, began + LASTS * 3 / 2), first);
-        assert_eq!(suspicion.see(None, began + LASTS * 2), None);
-        assert_eq!(DiskFailureState::open(note, began).see(None, began), None);
+        let mut suspicion = DiskFailureState::open(state_file.clone(), began);
+        assert_eq!(suspicion.observe(None, began), None);
+        assert_eq!(suspicion.observe(first.clone(), began), first);
+        let mut suspicion = DiskFailureState::open(state_file.clone(), began);
+        assert_eq!(suspicion.observe(Some(stays_slow("slow".into())), began + HOLD_TIME), first);
+        assert_eq!(suspicion.observe(None, began + HOLD_TIME * 3 / 2), first);
+        assert_eq!(suspicion.observe(None, began + HOLD_TIME * 2), None);
+        assert_eq!(DiskFailureState::open(state_file, began).observe(None, began), None);
     }
 }

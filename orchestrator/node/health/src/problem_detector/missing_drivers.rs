@@ -20,7 +20,7 @@ pub(super) struct Device {
     /// Vendor and device ID, such as `8086:10d3`.
     id: String,
     /// PCI address, such as `0000:03:00.0`.
-    place: String,
+    address: String,
 }
 
 /// PCI bus scanner. Each device's identity is read once.
@@ -42,7 +42,7 @@ impl Bus {
             let device = before.remove(&entry.file_name()).unwrap_or_else(|| read(&entry.path()));
             self.known.insert(entry.file_name(), device);
         }
-        let lacks = |it: &&Device| !self.folder.join(&it.place).join("driver").exists();
+        let lacks = |it: &&Device| !self.folder.join(&it.address).join("driver").exists();
         self.known.values().flatten().filter(lacks).cloned().collect()
     }
 }
@@ -59,13 +59,13 @@ fn read(folder: &Path) -> Option<Device> {
         _ => return None,
     };
     let id = format!("{:04x}:{:04x}", number("vendor")?, number("device")?);
-    let place = folder.file_name()?.to_string_lossy().into_owned();
-    (!folder.join("physfn").exists()).then_some(Device { kind, id, place })
+    let address = folder.file_name()?.to_string_lossy().into_owned();
+    (!folder.join("physfn").exists()).then_some(Device { kind, id, address })
 }
 
 /// The problem for devices without a driver.
-pub(super) fn judge(devices: &[Device]) -> Option<NodeProblem> {
-    let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.place);
+pub(super) fn to_problem(devices: &[Device]) -> Option<NodeProblem> {
+    let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.address);
     let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();
     if devices.len() > NAMED_MAX {
         names.push(format!("{} more", devices.len() - NAMED_MAX));
@@ -84,19 +84,20 @@ mod tests {
     #[test]
     fn device_is_reported_until_it_has_a_driver_or_is_removed() {
         let sys = tempfile::tempdir().expect("a folder");
-        let at = |place: &str| sys.path().join("bus/pci/devices").join(place);
-        let plug = |place: &str, class: &str, more: &str| {
-            fs::create_dir_all(at(place).join(more)).expect("made");
+        let at = |address: &str| sys.path().join("bus/pci/devices").join(address);
+        let plug = |address: &str, class: &str, more: &str| {
+            fs::create_dir_all(at(address).join(more)).expect("made");
             for (file, text) in [("class", class), ("vendor", "0x10ec"), ("device", "0x0139")] {
-                fs::write(at(place).join(file), format!("{text}\n")).expect("written");
+                fs::write(at(address).join(file), format!("{text}\n")).expect("written");
             }
         };
         let mut bus = Bus::new(sys.path());
-        let mut said = || judge(&bus.without_driver()).map(|it| it.message);
+        let mut said = || to_problem(&bus.without_driver()).map(|it| it.message);
         plug("0000:00:01.0", "0x020000", "driver");
         plug("0000:00:01.1", "0x020000", "physfn");
-        for (place, class) in [("a", "0x010180"), ("b", "0x028000"), ("c", "0x030000"), ("d", "")] {
-            plug(place, class, "power");
+        for (address, class) in [("a", "0x010180"), ("b", "0x028000"), ("c", "0x030000"), ("d", "")]
+        {
+            plug(address, class, "power");
         }
         assert_eq!(said(), None);
         plug("0000:01:00.0", "0x020000", "power");

@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 /// The smallest probe: headers plus the [`super::echo`] payload.
 pub(super) const SMALL_BYTES: u16 = 76;
 /// Sizes probed per round. The exact MTU takes four rounds, or five with jumbo frames.
-const RUNGS: u32 = 8;
+const SEARCH_STEPS: u32 = 8;
 /// Consecutive misses that confirm a limit. At 20% loss in each direction, this happens by chance once in 200,000 times.
 const MISSES: u32 = 12;
 /// Rounds without any reply after which a peer's state is reset.
@@ -20,7 +20,7 @@ const SILENCES: u32 = 10;
 /// The path MTU search state for one peer.
 #[derive(Debug)]
 pub(super) struct PathMtu {
-    claimed: u16,
+    link_mtu: u16,
     /// The largest size that got a reply since the full-size probe began failing.
     passes: u16,
     /// The smallest size above `passes` that got no reply in the last round.
@@ -33,9 +33,9 @@ pub(super) struct PathMtu {
 
 impl PathMtu {
     /// Starts from the interface MTU.
-    pub(super) fn new(claimed: u16) -> Self {
-        let claimed = claimed.max(SMALL_BYTES);
-        Self { claimed, passes: SMALL_BYTES, fails: claimed, misses: 0, silences: 0, limit: None }
+    pub(super) fn new(link_mtu: u16) -> Self {
+        let link_mtu = link_mtu.max(SMALL_BYTES);
+        Self { link_mtu, passes: SMALL_BYTES, fails: link_mtu, misses: 0, silences: 0, limit: None }
     }
 
     /// The sizes to send in the next round, in order.
@@ -44,11 +44,11 @@ impl PathMtu {
         reason = "16-bit sizes, of which `passes` is the smaller"
     )]
     pub(super) fn sizes(&self) -> Vec<u16> {
-        let mut sizes = vec![self.claimed];
+        let mut sizes = vec![self.link_mtu];
         if self.misses > 0 {
             let span = u32::from(self.fails - self.passes);
-            let rung = |step: u32| self.passes + (span * step / (RUNGS + 1)) as u16;
-            sizes.extend((0..=RUNGS + 1).map(rung).chain(self.limit));
+            let rung = |step: u32| self.passes + (span * step / (SEARCH_STEPS + 1)) as u16;
+            sizes.extend((0..=SEARCH_STEPS + 1).map(rung).chain(self.limit));
         }
         sizes.push(SMALL_BYTES);
         sizes.sort_unstable_by_key(|size| Reverse(*size));
@@ -57,16 +57,16 @@ impl PathMtu {
     }
 
     /// Records which of [`PathMtu::sizes`] got a reply.
-    pub(super) fn learn(&mut self, answered: &[u16]) {
+    pub(super) fn observe(&mut self, answered: &[u16]) {
         let Some(largest) = answered.iter().copied().max() else {
             self.silences = self.silences.saturating_add(1);
             if self.silences == SILENCES {
-                *self = Self::new(self.claimed);
+                *self = Self::new(self.link_mtu);
             }
             return;
         };
-        if largest >= self.claimed {
-            *self = Self::new(self.claimed);
+        if largest >= self.link_mtu {
+            *self = Self::new(self.link_mtu);
             return;
         }
         let sent = self.sizes();
@@ -75,7 +75,7 @@ impl PathMtu {
             (self.passes, self.misses) = (largest, 0);
         }
         self.passes = self.passes.max(largest);
-        self.fails = sent.into_iter().filter(|it| *it > self.passes).min().unwrap_or(self.claimed);
+        self.fails = sent.into_iter().filter(|it| *it > self.passes).min().unwrap_or(self.link_mtu);
         (self.misses, self.silences) = (self.misses.saturating_add(1), 0);
         if self.misses >= MISSES {
             self.limit = Some(self.passes);
@@ -98,13 +98,13 @@ mod tests {
     use super::*;
 
     /// Runs one check, including any search rounds. Returns the number of packets sent.
-    fn look(way: &mut PathMtu, mut arrives: impl FnMut(u16) -> bool) -> usize {
+    fn check(path: &mut PathMtu, mut arrives: impl FnMut(u16) -> bool) -> usize {
         let mut packets = 0;
         loop {
-            let sizes = way.sizes();
+            let sizes = path.sizes();
             packets += sizes.len();
-            way.learn(&sizes.into_iter().filter(|size| arrives(*size)).collect::<Vec<_>>());
-            if !way.is_searching() {
+            path.observe(&sizes.into_iter().filter(|size| arrives(*size)).collect::<Vec<_>>());
+            if !path.is_searching() {
                 return packets;
             }
         }
@@ -112,32 +112,32 @@ mod tests {
 
     #[test]
     fn exact_path_mtu_is_found_in_one_check() {
-        for (claimed, limit) in [(1500, 1400), (1500, 1499), (1500, 576), (9000, 1500), (9216, 76)]
+        for (link_mtu, limit) in [(1500, 1400), (1500, 1499), (1500, 576), (9000, 1500), (9216, 76)]
         {
-            let mut way = PathMtu::new(claimed);
-            assert_eq!(look(&mut way, |_| true), 2, "a good way costs two packets");
-            assert_eq!(way.limit(), None);
-            look(&mut way, |size| size <= limit);
-            assert_eq!(way.limit(), Some(limit));
-            assert!(look(&mut way, |size| size <= limit) <= 4, "and a bad one four");
+            let mut path = PathMtu::new(link_mtu);
+            assert_eq!(check(&mut path, |_| true), 2, "a good way costs two packets");
+            assert_eq!(path.limit(), None);
+            check(&mut path, |size| size <= limit);
+            assert_eq!(path.limit(), Some(limit));
+            assert!(check(&mut path, |size| size <= limit) <= 4, "and a bad one four");
         }
     }
 
     #[test]
     fn path_mtu_is_tracked_until_limit_or_peer_disappears() {
-        let mut way = PathMtu::new(1500);
+        let mut path = PathMtu::new(1500);
         for limit in [1400, 1280, 1450] {
-            look(&mut way, |size| size <= limit);
-            assert_eq!(way.limit(), Some(limit));
+            check(&mut path, |size| size <= limit);
+            assert_eq!(path.limit(), Some(limit));
         }
-        look(&mut way, |_| true);
-        assert_eq!(way.limit(), None);
-        look(&mut way, |size| size <= 1400);
+        check(&mut path, |_| true);
+        assert_eq!(path.limit(), None);
+        check(&mut path, |size| size <= 1400);
         for _ in 0..SILENCES {
-            assert_eq!(way.limit(), Some(1400));
-            look(&mut way, |_| false);
+            assert_eq!(path.limit(), Some(1400));
+            check(&mut path, |_| false);
         }
-        assert_eq!(way.limit(), None);
+        assert_eq!(path.limit(), None);
     }
 
     #[test]
@@ -148,10 +148,10 @@ mod tests {
             !(dice >> 33).is_multiple_of(5)
         };
         let (mut good, mut bad) = (PathMtu::new(1500), PathMtu::new(1500));
-        look(&mut bad, |size| size <= 1400);
+        check(&mut bad, |size| size <= 1400);
         for _ in 0..1000 {
-            look(&mut good, |_| arrives());
-            look(&mut bad, |size| size <= 1400 && arrives());
+            check(&mut good, |_| arrives());
+            check(&mut bad, |size| size <= 1400 && arrives());
             assert_eq!((good.limit(), bad.limit()), (None, Some(1400)));
         }
     }

@@ -15,9 +15,9 @@ use super::echo::Echo;
 use super::path_mtu::PathMtu;
 
 /// Peers probed from each group: voters, which every node must reach, and successors by name, so that every node is probed.
-const OF_EACH: usize = 2;
+const PEERS_PER_GROUP: usize = 2;
 /// Reply timeout, longer than a round trip around the world.
-const PATIENCE: Duration = Duration::from_millis(500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Probes peers for clock skew and path MTU.
 pub struct ProbePeers {
@@ -25,9 +25,9 @@ pub struct ProbePeers {
     directory: watch::Receiver<MachineDirectory>,
     /// The MTU of this machine's interface.
     mtu_bytes: watch::Receiver<u32>,
-    patience: Duration,
+    reply_timeout: Duration,
     echo: Option<Echo>,
-    ways: BTreeMap<(String, IpAddr), PathMtu>,
+    paths: BTreeMap<(String, IpAddr), PathMtu>,
     limit: watch::Sender<Option<u16>>,
     skew: Skew,
 }
@@ -45,20 +45,20 @@ impl ProbePeers {
             .inspect_err(|error| tracing::warn!(%error, "cannot open the echo socket; clock skew and MTU checks are disabled"))
             .ok();
         directory.mark_changed();
-        let (ways, limit, skew) = Default::default();
-        let patience = PATIENCE.saturating_mul(factor);
-        Self { name, directory, mtu_bytes, patience, echo, ways, limit, skew }
+        let (paths, limit, skew) = Default::default();
+        let reply_timeout = REPLY_TIMEOUT.saturating_mul(factor);
+        Self { name, directory, mtu_bytes, reply_timeout, echo, paths, limit, skew }
     }
 
     /// Probes all selected peers once, then searches the path MTU where the large packet was lost.
-    pub(super) async fn look(&mut self) {
-        self.choose_anew();
+    pub(super) async fn probe(&mut self) {
+        self.reselect_peers();
         let readings = self.round(|_| true).await;
-        self.skew.learn(&readings);
-        while self.ways.values().any(PathMtu::is_searching) {
+        self.skew.observe(&readings);
+        while self.paths.values().any(PathMtu::is_searching) {
             self.round(PathMtu::is_searching).await;
         }
-        let least = self.ways.values().filter_map(PathMtu::limit).min();
+        let least = self.paths.values().filter_map(PathMtu::limit).min();
         self.limit.send_if_modified(|known| std::mem::replace(known, least) != least);
     }
 
@@ -74,35 +74,36 @@ impl ProbePeers {
 
     /// The MTU problem, if any.
     pub(super) fn packets(&self) -> Option<NodeProblem> {
-        let limits = self.ways.iter().filter_map(|((peer, _), way)| Some((&**peer, way.limit()?)));
-        vanishing(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
+        let limits =
+            self.paths.iter().filter_map(|((peer, _), path)| Some((&**peer, path.limit()?)));
+        mtu_problem(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
     }
 
-    fn choose_anew(&mut self) {
+    fn reselect_peers(&mut self) {
         let another_link = self.mtu_bytes.has_changed().unwrap_or(false);
         if !another_link && !self.directory.has_changed().unwrap_or(false) {
             return;
         }
         let claimed = u16::try_from(*self.mtu_bytes.borrow_and_update()).unwrap_or(u16::MAX);
-        let mut before = std::mem::take(&mut self.ways);
+        let mut before = std::mem::take(&mut self.paths);
         for peer in choose(&self.directory.borrow_and_update(), &self.name) {
             let known = before.remove(&peer).filter(|_| !another_link);
-            self.ways.insert(peer, known.unwrap_or_else(|| PathMtu::new(claimed)));
+            self.paths.insert(peer, known.unwrap_or_else(|| PathMtu::new(claimed)));
         }
     }
 
     async fn round(&mut self, takes_part: fn(&PathMtu) -> bool) -> Vec<ClockSample> {
         let Some(echo) = &mut self.echo else { return Vec::new() };
-        let ways: Vec<_> = self.ways.iter_mut().filter(|(_, way)| takes_part(way)).collect();
-        let asked: Vec<_> = ways
+        let paths: Vec<_> = self.paths.iter_mut().filter(|(_, path)| takes_part(path)).collect();
+        let targets: Vec<_> = paths
             .iter()
-            .map(|((_, address), way)| (SocketAddr::new(*address, PEER_PORT), way.sizes()))
+            .map(|((_, address), path)| (SocketAddr::new(*address, PEER_PORT), path.sizes()))
             .collect();
-        let answers = echo.ask(&asked, self.patience).await;
+        let results = echo.probe(&targets, self.reply_timeout).await;
         let mut readings = Vec::new();
-        for (((peer, _), way), answers) in ways.into_iter().zip(answers) {
-            way.learn(&answers.sizes);
-            if let Some((ahead_milliseconds, error_milliseconds)) = answers.clock {
+        for (((peer, _), path), results) in paths.into_iter().zip(results) {
+            path.observe(&results.sizes);
+            if let Some((ahead_milliseconds, error_milliseconds)) = results.clock {
                 readings.push(ClockSample {
                     peer: peer.clone(),
                     ahead_milliseconds,
@@ -125,14 +126,16 @@ fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
         let address = entry.addresses.iter().min_by_key(is_foreign)?;
         (!entry.key.is_empty()).then(|| (name.clone(), *address))
     };
-    let voters = ring.clone().filter(|(_, entry)| entry.voter).filter_map(reachable).take(OF_EACH);
-    let mut chosen: Vec<_> = voters.chain(ring.filter_map(reachable).take(OF_EACH)).collect();
+    let voters =
+        ring.clone().filter(|(_, entry)| entry.voter).filter_map(reachable).take(PEERS_PER_GROUP);
+    let mut chosen: Vec<_> =
+        voters.chain(ring.filter_map(reachable).take(PEERS_PER_GROUP)).collect();
     chosen.sort();
     chosen.dedup();
     chosen
 }
 
-fn vanishing(claimed: u32, limits: &[(&str, u16)]) -> Option<NodeProblem> {
+fn mtu_problem(claimed: u32, limits: &[(&str, u16)]) -> Option<NodeProblem> {
     let least = limits.iter().map(|(_, limit)| *limit).min()?;
     let peers: Vec<&str> = limits.iter().map(|(peer, _)| *peer).collect();
     let message = format!(
@@ -171,9 +174,9 @@ mod tests {
 
     #[test]
     fn mtu_problem_lists_peers_and_lowest_path_mtu() {
-        assert_eq!(vanishing(1500, &[]), None);
+        assert_eq!(mtu_problem(1500, &[]), None);
         assert_eq!(
-            vanishing(9000, &[("n1", 1500), ("n3", 1400)]).expect("a finding").message,
+            mtu_problem(9000, &[("n1", 1500), ("n3", 1400)]).expect("a finding").message,
             "its link claims an MTU of 9000, but packets of more than 1400 bytes vanish on the way to n1 and n3"
         );
     }

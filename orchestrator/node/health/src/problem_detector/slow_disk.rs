@@ -16,15 +16,15 @@ use super::{NodeProblem, failing_disk};
 /// Per-request threshold for a slow disk, cleared at half this value. A hard disk takes 5 to 20 ms to seek and flush.
 const SLOW: Duration = Duration::from_millis(50);
 /// Busy time with only slow requests before the disk is reported. Longer than a cache flush.
-const LASTS: Duration = Duration::from_secs(3);
+const SLOW_DURATION: Duration = Duration::from_secs(3);
 /// Per-request threshold for a failing disk. No healthy disk is this slow, even under emulation.
 const DYING: Duration = Duration::from_millis(250);
 /// Busy time without a faster request before the disk counts as failing. Occasional two-second stalls do not qualify.
-const DYING_LASTS: Duration = Duration::from_secs(20);
+const FAILING_DURATION: Duration = Duration::from_secs(20);
 /// Every 256 KiB counts as one more request, which corresponds to a threshold of 5 MB/s.
 const SECTORS_A_REQUEST: u64 = 512;
 /// Number of fast checks that clear the problem, and of idle checks before a probe write.
-const LOOKS: u32 = 3;
+const CHECKS: u32 = 3;
 
 /// Block device counters since boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,13 +56,13 @@ struct SlowDiskDetector {
     slow: (Duration, u64),
     /// Busy time since the disk was last faster than [`DYING`].
     dying: Duration,
-    quick_looks: u32,
-    idle_looks: u32,
-    told: Option<NodeProblem>,
+    fast_checks: u32,
+    idle_checks: u32,
+    reported: Option<NodeProblem>,
 }
 
 impl SlowDiskDetector {
-    fn learn(&mut self, before: Counts, now: Counts, between: Duration) {
+    fn observe(&mut self, before: Counts, now: Counts, between: Duration) {
         let finished = now.finished.saturating_sub(before.finished);
         let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
         let counted = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
@@ -71,7 +71,8 @@ impl SlowDiskDetector {
             finished.saturating_add(now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST);
         let each = busy.checked_div(u32::try_from(work).unwrap_or(u32::MAX)).unwrap_or(busy);
         let limit = SLOW.saturating_mul(self.factor);
-        self.idle_looks = if finished == 0 && !hangs { self.idle_looks.wrapping_add(1) } else { 0 };
+        self.idle_checks =
+            if finished == 0 && !hangs { self.idle_checks.wrapping_add(1) } else { 0 };
         if each >= DYING.max(limit) {
             self.dying = self.dying.saturating_add(busy);
         } else if finished > 0 {
@@ -79,16 +80,18 @@ impl SlowDiskDetector {
         }
         if each >= limit {
             self.slow = (self.slow.0.saturating_add(busy), self.slow.1.saturating_add(finished));
-            self.quick_looks = 0;
+            self.fast_checks = 0;
         } else if finished > 0 {
             self.slow = (Duration::ZERO, 0);
             let is_quick = each < limit.checked_div(2).unwrap_or_default();
-            self.quick_looks = if is_quick { self.quick_looks.saturating_add(1) } else { 0 };
+            self.fast_checks = if is_quick { self.fast_checks.saturating_add(1) } else { 0 };
         }
-        if self.quick_looks >= LOOKS {
-            self.told = None;
-        } else if self.told.is_none() && self.slow.0 >= LASTS.saturating_mul(self.factor) {
-            self.told = Some(self.finding());
+        if self.fast_checks >= CHECKS {
+            self.reported = None;
+        } else if self.reported.is_none()
+            && self.slow.0 >= SLOW_DURATION.saturating_mul(self.factor)
+        {
+            self.reported = Some(self.finding());
         }
     }
 
@@ -107,15 +110,15 @@ impl SlowDiskDetector {
     }
 
     fn dying(&self) -> Option<NodeProblem> {
-        let NodeProblem { message, .. } = self.told.as_ref()?;
-        let lasts = DYING_LASTS.saturating_mul(self.factor);
+        let NodeProblem { message, .. } = self.reported.as_ref()?;
+        let lasts = FAILING_DURATION.saturating_mul(self.factor);
         let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
         (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
     }
 
     /// Whether a probe write is needed to detect recovery.
-    fn wants_a_write(&self) -> bool {
-        self.told.is_some() && (self.quick_looks > 0 || self.idle_looks % LOOKS == LOOKS - 1)
+    fn needs_probe_write(&self) -> bool {
+        self.reported.is_some() && (self.fast_checks > 0 || self.idle_checks % CHECKS == CHECKS - 1)
     }
 }
 
@@ -124,7 +127,7 @@ pub(super) struct DiskStatsReader {
     stat: PathBuf,
     scratch: PathBuf,
     last: Option<(Counts, Instant)>,
-    pace: SlowDiskDetector,
+    detector: SlowDiskDetector,
     writing: Option<JoinHandle<()>>,
 }
 
@@ -137,28 +140,30 @@ impl DiskStatsReader {
             folder.pop();
         }
         let disk = format!("/dev/{}", folder.file_name()?.display());
-        let pace = SlowDiskDetector { disk, factor, ..SlowDiskDetector::default() };
-        Some(Self { stat: folder.join("stat"), scratch, last: None, pace, writing: None })
+        let detector = SlowDiskDetector { disk, factor, ..SlowDiskDetector::default() };
+        Some(Self { stat: folder.join("stat"), scratch, last: None, detector, writing: None })
     }
 
     /// Runs one check without waiting for the disk.
-    pub(super) fn look(&mut self, now: Instant) -> Option<NodeProblem> {
+    pub(super) fn check(&mut self, now: Instant) -> Option<NodeProblem> {
         let counts = Counts::parse(&fs::read_to_string(&self.stat).ok()?)?;
         if let Some((before, then)) = self.last.replace((counts, now)) {
-            self.pace.learn(before, counts, now.saturating_duration_since(then));
+            self.detector.observe(before, counts, now.saturating_duration_since(then));
         }
-        if self.pace.wants_a_write() && self.writing.as_ref().is_none_or(JoinHandle::is_finished) {
+        if self.detector.needs_probe_write()
+            && self.writing.as_ref().is_none_or(JoinHandle::is_finished)
+        {
             let scratch = self.scratch.clone();
             // The result shows up in the counters.
             self.writing =
                 Some(spawn_blocking(move || drop(atomic_file::replace(&scratch, b"\n"))));
         }
-        self.pace.told.clone()
+        self.detector.reported.clone()
     }
 
     /// The problem to report if the last check found the disk slow for long enough to count as failing.
     pub(super) fn dying(&self) -> Option<NodeProblem> {
-        self.pace.dying()
+        self.detector.dying()
     }
 }
 
@@ -168,25 +173,29 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn pace(factor: u32) -> SlowDiskDetector {
+    fn detector(factor: u32) -> SlowDiskDetector {
         SlowDiskDetector { disk: "/dev/sda".to_owned(), factor, ..SlowDiskDetector::default() }
     }
 
     /// The message after `seconds`, with the given I/O counts in each second.
-    fn after(pace: &mut SlowDiskDetector, seconds: u32, each: (u64, u64, u64)) -> Option<String> {
+    fn after(
+        detector: &mut SlowDiskDetector,
+        seconds: u32,
+        each: (u64, u64, u64),
+    ) -> Option<String> {
         let (finished, sectors, busy_milliseconds) = each;
         let now = Counts { finished, sectors, busy_milliseconds, in_flight: 0 };
-        (0..seconds).for_each(|_| pace.learn(Counts::default(), now, SECOND));
-        pace.told.as_ref().map(|it| it.message.clone())
+        (0..seconds).for_each(|_| detector.observe(Counts::default(), now, SECOND));
+        detector.reported.as_ref().map(|it| it.message.clone())
     }
 
     #[test]
     fn busy_healthy_disk_is_not_slow() {
         for each in [(0, 0, 0), (80, 640, 1000), (16, 40_000, 1000), (2, 16, 30)] {
-            assert_eq!(after(&mut pace(1), 100, each), None, "{each:?}");
+            assert_eq!(after(&mut detector(1), 100, each), None, "{each:?}");
         }
-        assert_eq!(after(&mut pace(5), 100, (5, 40, 1000)), None, "an emulated one");
-        let stumbling = &mut pace(1);
+        assert_eq!(after(&mut detector(5), 100, (5, 40, 1000)), None, "an emulated one");
+        let stumbling = &mut detector(1);
         for _ in 0..10 {
             assert_eq!(after(stumbling, 2, (1, 8, 1000)), None);
             assert_eq!(after(stumbling, 1, (50, 400, 100)), None);
@@ -195,22 +204,22 @@ mod tests {
 
     #[test]
     fn slow_disk_message_is_stable_until_recovery() {
-        let pace = &mut pace(1);
+        let pace = &mut detector(1);
         let said = after(pace, 3, (2, 16, 1000));
         assert_eq!(said.as_deref(), Some("its disk /dev/sda takes 500 ms for each read or write"));
         assert_eq!(after(pace, 10, (1, 8, 900)), said);
         assert_eq!(after(pace, 10, (10, 80, 400)), said);
-        assert!(!pace.wants_a_write());
-        assert_eq!(after(pace, LOOKS - 1, (0, 0, 0)), said);
-        assert!(pace.wants_a_write());
-        assert_eq!(after(pace, LOOKS - 1, (3, 24, 6)), said);
+        assert!(!pace.needs_probe_write());
+        assert_eq!(after(pace, CHECKS - 1, (0, 0, 0)), said);
+        assert!(pace.needs_probe_write());
+        assert_eq!(after(pace, CHECKS - 1, (3, 24, 6)), said);
         assert_eq!(after(pace, 1, (3, 24, 6)), None);
-        assert!(!pace.wants_a_write());
+        assert!(!pace.needs_probe_write());
     }
 
     #[test]
     fn disk_is_failing_only_if_persistently_very_slow() {
-        let pace = &mut pace(1);
+        let pace = &mut detector(1);
         assert!(after(pace, 100, (10, 80, 1000)).is_some());
         for _ in 0..50 {
             after(pace, 2, (1, 8, 1000));
@@ -240,7 +249,7 @@ mod tests {
         assert!(DiskStatsReader::open(sys, "/dev/sdb1", PathBuf::new(), 1).is_none());
         let mut gauge = DiskStatsReader::open(sys, "/dev/vda2", PathBuf::new(), 1).expect("a disk");
         let began = Instant::now();
-        let said = [0, 1, 2, 3].map(|at| gauge.look(began + SECOND * at).map(|it| it.message));
+        let said = [0, 1, 2, 3].map(|at| gauge.check(began + SECOND * at).map(|it| it.message));
         let hangs = "its disk /dev/vda has finished nothing in 3 s".to_owned();
         assert_eq!(said, [None, None, None, Some(hangs)]);
     }

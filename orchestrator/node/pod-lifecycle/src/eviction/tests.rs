@@ -85,9 +85,12 @@ fn eviction_ranks_by_request_excess_then_priority() {
         (&large, wrote(20 * MIB)),
     ];
     for expected in ["large", "small", "important", "modest"] {
-        let told = decide(&mut Evictions::default(), 0, disk(9), &pods);
-        assert_eq!(told.len(), 1);
-        assert!(told.iter().all(|told| told.starts_with(expected)), "{expected}: {told:?}");
+        let evicted = decide(&mut Evictions::default(), 0, disk(9), &pods);
+        assert_eq!(evicted.len(), 1);
+        assert!(
+            evicted.iter().all(|evicted| evicted.starts_with(expected)),
+            "{expected}: {evicted:?}"
+        );
         pods.retain(|(pod, _)| pod.metadata.uid.as_deref() != Some(expected));
     }
 }
@@ -113,8 +116,8 @@ fn eviction_message_matches_kubelet() {
 #[test]
 fn pod_with_negligible_usage_is_not_evicted() {
     let pod = plain("u", 0, "0");
-    let told = decide(&mut Evictions::default(), 0, disk(9), &[(&pod, wrote(9 * MIB))]);
-    assert_eq!(told, Vec::<String>::new());
+    let evicted = decide(&mut Evictions::default(), 0, disk(9), &[(&pod, wrote(9 * MIB))]);
+    assert_eq!(evicted, Vec::<String>::new());
 }
 
 #[test]
@@ -126,7 +129,7 @@ fn next_eviction_waits_for_cleanup_or_timeout() {
     assert_eq!(decide(&mut evictions, 110, disk(9), &both), Vec::<String>::new());
     let mut stuck = evictions.clone();
     assert!(decide(&mut stuck, 131, disk(9), &both).iter().all(|told| told.starts_with("second")));
-    assert_eq!(stuck.leaving.len(), 2);
+    assert_eq!(stuck.evicting.len(), 2);
     // The first pod is gone, and the disk is still under pressure.
     assert_eq!(decide(&mut evictions, 111, disk(9), &both[1..]).len(), 1);
 }
@@ -134,7 +137,8 @@ fn next_eviction_waits_for_cleanup_or_timeout() {
 #[test]
 fn disk_pressure_persists_for_the_transition_period() {
     let mut evictions = Evictions::default();
-    let is_pressed = |evictions: &Evictions, at| evictions.is_pressed(Duration::from_secs(at));
+    let is_pressed =
+        |evictions: &Evictions, at| evictions.in_transition_period(Duration::from_secs(at));
     decide(&mut evictions, 10, disk(9), &[]);
     assert!(!is_pressed(&evictions, 10), "room that came back by itself is there for pods");
     let pod = plain("u", 0, "0");
@@ -149,7 +153,7 @@ fn unmeasurable_pod_is_evicted_first_and_critical_pod_never() {
     let system = plain("system", 2_000_001_000, "0");
     let hidden = DiskUsage { uncounted: true, ..wrote(0) };
     let pods = [(&system, wrote(900 * MIB)), (&large, wrote(500 * MIB)), (&hiding, hidden)];
-    let told = decide(&mut Evictions::default(), 0, disk(9), &pods);
-    assert!(told.iter().all(|told| told.starts_with("hiding")), "{told:?}");
+    let evicted = decide(&mut Evictions::default(), 0, disk(9), &pods);
+    assert!(evicted.iter().all(|evicted| evicted.starts_with("hiding")), "{evicted:?}");
     assert_eq!(decide(&mut Evictions::default(), 0, disk(9), &pods[..1]), Vec::<String>::new());
 }

@@ -17,7 +17,7 @@ use podium_types::panic_containment::{
 use podium_types::{Now, Severity};
 
 use super::{
-    CommandResult, Entry, NodeCommand, NodePods, RecoveredState, hand_out, references_of, uid_of,
+    CommandResult, Entry, NodeCommand, NodePods, RecoveredState, emit, references_of, uid_of,
 };
 use crate::teardown::TeardownStep;
 use crate::{Intent, LifecycleEvent, Phase, PodCommand, PodEvent, PodLifecycle, Rejection, Stage};
@@ -32,7 +32,7 @@ pub(super) struct Quarantine {
     pod: Arc<Pod>,
     /// The lifecycle could not be created, and the entry holds a placeholder.
     is_new: bool,
-    remains: Option<RecoveredState>,
+    recovered: Option<RecoveredState>,
     events: Vec<PodEvent>,
     /// Commands that panicked. The queue still counts them as running.
     commands: Vec<PodCommand>,
@@ -61,10 +61,15 @@ impl Quarantine {
 
     /// Holds an event. Of the kinds that repeat without a command only the last is kept, which bounds the list.
     fn hold(&mut self, event: PodEvent) {
-        use PodEvent::{Desired, Evicted, NodeMoved, ReferencesChanged, Removed, Tick};
+        use PodEvent::{Desired, Evicted, NodeAddressesChanged, ReferencesChanged, Removed, Tick};
         if matches!(
             event,
-            Desired(_) | Evicted(_) | NodeMoved { .. } | ReferencesChanged | Removed | Tick
+            Desired(_)
+                | Evicted(_)
+                | NodeAddressesChanged { .. }
+                | ReferencesChanged
+                | Removed
+                | Tick
         ) {
             self.events.retain(|held| discriminant(held) != discriminant(&event));
         }
@@ -83,13 +88,13 @@ impl NodePods {
     pub(super) fn begin_suspended(
         &mut self,
         now: Now,
-        (pod, remains): (Arc<Pod>, Option<RecoveredState>),
+        (pod, recovered): (Arc<Pod>, Option<RecoveredState>),
         panic: &Panic,
         out: &mut Vec<NodeCommand>,
     ) {
         let mut entry = Entry::new(PodLifecycle::blank(identity(&pod), self.settings.clone(), now));
         let held = entry.suspend(now, panic, out);
-        (held.pod, held.remains, held.is_new) = (pod, remains, true);
+        (held.pod, held.recovered, held.is_new) = (pod, recovered, true);
         entry.abandon_if_ending(now, out);
         self.insert(entry, Vec::new(), out);
     }
@@ -106,7 +111,7 @@ impl NodePods {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         if entry.is_abandoned && !matches!(command, StopSandbox | DetachNetwork | RemoveVolumes) {
             // Nothing but the teardown is worth a retry.
-            return self.hear(now, uid, CommandResult::Done(command.dispatch()), out);
+            return self.handle_result(now, uid, CommandResult::Done(command.dispatch()), out);
         }
         entry.suspend(now, &panic, out).commands.push(command);
         entry.abandon_if_ending(now, out);
@@ -117,7 +122,7 @@ impl NodePods {
         // Taken out, so that admission does not count the pod against itself.
         let Some(mut entry) = self.pods.remove(uid) else { return };
         let new = entry.quarantine.as_ref().filter(|held| held.is_new);
-        match new.map(|held| self.create(now, &held.pod, held.remains.as_ref())) {
+        match new.map(|held| self.create(now, &held.pod, held.recovered.as_ref())) {
             Some(Err(panic)) => _ = entry.suspend(now, &panic, out),
             Some(Ok((created, commands))) => {
                 entry = Entry { quarantine: entry.quarantine, ..created };
@@ -203,7 +208,7 @@ impl Entry {
             again.commands = held.commands;
         } else {
             self.record(Severity::Normal, RESUMED, RESUMED_MESSAGE.to_owned(), out);
-            hand_out(&self.uid(), held.commands, out);
+            emit(&self.uid(), held.commands, out);
         }
     }
 

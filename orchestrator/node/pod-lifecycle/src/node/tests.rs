@@ -19,7 +19,7 @@ fn pod(uid: &str, name: &str, spec: Value) -> Arc<Pod> {
 }
 
 /// A pod spec that requests this many millicores.
-fn asks(cpu_milli: u32) -> Value {
+fn requesting(cpu_milli: u32) -> Value {
     let requests = json!({"cpu": format!("{cpu_milli}m")});
     json!({"containers": [{"name": "c", "image": "i:1", "resources": {"requests": requests}}]})
 }
@@ -42,7 +42,7 @@ impl Node {
         let offers = [("cpu", "1"), ("pods", "10")];
         let offers = offers.map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
         let allocatable = Resources::from(&BTreeMap::from(offers));
-        let pods = NodePods::new(Settings::shipped(Vec::new()), allocatable);
+        let pods = NodePods::new(Settings::production(Vec::new()), allocatable);
         Self { pods, now: Duration::from_secs(1), commands: Vec::new() }
     }
 
@@ -70,7 +70,7 @@ impl Node {
         }));
         let answers = event.into_iter().map(CommandResult::Event);
         for answer in answers.chain([CommandResult::Done(known.command.dispatch())]) {
-            self.decide(|node, now, out| node.hear(now, uid, answer, out));
+            self.decide(|node, now, out| node.handle_result(now, uid, answer, out));
         }
     }
 
@@ -123,7 +123,7 @@ fn forgets(command: &PodCommand) -> bool {
 #[test]
 fn pod_removed_during_setup_is_torn_down_afterwards() {
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     node.decide(|node, now, out| node.remove(now, "ns", "p", out));
     assert!(matches!(node.builds("u")[..], [PodCommand::PrepareVolumes]));
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
@@ -136,9 +136,9 @@ fn pod_removed_during_setup_is_torn_down_afterwards() {
 #[test]
 fn new_pod_replaces_old_pod_with_the_same_name() {
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
-    node.desire(&pod("v", "p", asks(100)));
+    node.desire(&pod("v", "p", requesting(100)));
     node.answer("u", starts, Some(PodEvent::SandboxStarted));
     node.take_down("u");
     node.answer("u", forgets, None);
@@ -149,7 +149,7 @@ fn new_pod_replaces_old_pod_with_the_same_name() {
 #[test]
 fn admission_accounts_for_recovered_pods() {
     let mut node = Node::new();
-    let (new, here) = (pod("a", "new", asks(600)), pod("b", "here", asks(600)));
+    let (new, here) = (pod("a", "new", requesting(600)), pod("b", "here", requesting(600)));
     node.list(&[&new, &here], &[left("b", "here")]);
     assert_eq!((node.refusal("a"), node.refusal("b")), (Some("OutOfcpu"), None));
 }
@@ -157,8 +157,8 @@ fn admission_accounts_for_recovered_pods() {
 #[test]
 fn rejected_pod_holds_no_resources() {
     let mut node = Node::new();
-    node.desire(&pod("a", "a", asks(1100)));
-    node.desire(&pod("b", "b", asks(1000)));
+    node.desire(&pod("a", "a", requesting(1100)));
+    node.desire(&pod("b", "b", requesting(1000)));
     assert_eq!((node.refusal("a"), node.refusal("b")), (Some("OutOfcpu"), None));
 }
 
@@ -168,7 +168,7 @@ fn orphaned_pod_is_torn_down() {
     assert!(!node.pods.is_complete());
     node.list(&[], &[left("u", "p")]);
     assert!(node.pods.is_complete());
-    node.desire(&pod("v", "v", asks(1000)));
+    node.desire(&pod("v", "v", requesting(1000)));
     assert_eq!(node.refusal("v"), None, "what is left takes no room");
     node.take_down("u");
     node.answer("u", forgets, None);
@@ -184,9 +184,9 @@ fn orphaned_pod_is_torn_down() {
 fn pod_missing_from_stale_first_list_returns_unless_deleted() {
     let mut node = Node::new();
     node.list(&[], &[left("u", "p"), left("v", "q")]);
-    let wanted = pod("u", "p", asks(100));
+    let wanted = pod("u", "p", requesting(100));
     node.desire(&wanted);
-    node.desire(&pod("v", "q", asks(100)));
+    node.desire(&pod("v", "q", requesting(100)));
     node.decide(|node, now, out| node.remove(now, "ns", "q", out));
     assert!(node.pods.returned().is_empty(), "what is left of it is in the way");
     for uid in ["u", "v"] {
@@ -199,7 +199,7 @@ fn pod_missing_from_stale_first_list_returns_unless_deleted() {
 #[test]
 fn pod_that_is_not_in_a_later_list_is_removed() {
     let mut node = Node::new();
-    node.list(&[&pod("u", "p", asks(100))], &[]);
+    node.list(&[&pod("u", "p", requesting(100))], &[]);
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
     node.list(&[], &[]);
     node.answer("u", starts, Some(PodEvent::SandboxStarted));
@@ -209,21 +209,21 @@ fn pod_that_is_not_in_a_later_list_is_removed() {
 #[test]
 fn stopping_node_accepts_no_pods_and_waits_for_record_writes() {
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
-    node.desire(&pod("v", "v", asks(100)));
+    node.desire(&pod("v", "v", requesting(100)));
     assert!(node.pods.get("v").is_none());
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
     node.end_sandbox("u");
-    assert_eq!(node.pods.restless().count(), 1, "its record is being written");
+    assert_eq!(node.pods.unstopped().count(), 1, "its record is being written");
     node.answer("u", persists, None);
-    assert_eq!(node.pods.restless().count(), 0);
+    assert_eq!(node.pods.unstopped().count(), 0);
 }
 
 #[test]
 fn failed_record_write_is_retried() {
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
     node.end_sandbox("u");
@@ -237,10 +237,10 @@ fn failed_record_write_is_retried() {
 #[test]
 fn only_referencing_pods_are_notified_of_object_changes() {
     let mut node = Node::new();
-    let mut refers = asks(100);
+    let mut refers = requesting(100);
     refers["volumes"] = json!([{"name": "v", "configMap": {"name": "files"}}]);
     node.desire(&pod("u", "p", refers));
-    node.desire(&pod("v", "q", asks(100)));
+    node.desire(&pod("v", "q", requesting(100)));
     for (namespace, name) in [("ns", "files"), ("ns", "other"), ("other", "files")] {
         node.decide(|node, now, out| {
             node.refresh(now, namespace, |known| known.config_maps.contains(name), out);
@@ -260,23 +260,23 @@ fn resize_stays_pending_with_reason_until_capacity_is_free() {
         let status = node.pods.get("a")?.reported.clone()?;
         status.conditions?.into_iter().find(|it| it.type_ == "PodResizePending")?.reason
     };
-    node.list(&[&pod("a", "a", asks(300)), &pod("b", "b", asks(600))], &[]);
+    node.list(&[&pod("a", "a", requesting(300)), &pod("b", "b", requesting(600))], &[]);
     for (uid, milli, reason, used) in [
         ("a", 1001, Some("Infeasible"), 900),
         ("a", 500, Some("Deferred"), 900),
         ("b", 500, None, 1000),
         ("a", 800, Some("Deferred"), 1000),
     ] {
-        node.desire(&pod(uid, uid, asks(milli)));
+        node.desire(&pod(uid, uid, requesting(milli)));
         assert_eq!(
-            (pending(&node).as_deref(), node.pods.room().used.requests.cpu_milli()),
+            (pending(&node).as_deref(), node.pods.capacity().used.requests.cpu_milli()),
             (reason, used)
         );
     }
     node.decide(|node, now, out| node.remove(now, "ns", "b", out));
     node.answer("b", prepares, Some(PodEvent::VolumesReady));
     node.take_down("b");
-    assert_eq!((pending(&node), node.pods.room().used.requests.cpu_milli()), (None, 800));
+    assert_eq!((pending(&node), node.pods.capacity().used.requests.cpu_milli()), (None, 800));
 }
 
 fn injected_panic() -> Panic {
@@ -287,7 +287,7 @@ fn injected_panic() -> Panic {
 fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
     panic_containment::enable();
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     node.answer("u", prepares, None);
     node.decide(|node, now, out| {
         node.pods.get_mut("u").expect("the pod").take_with(
@@ -309,27 +309,27 @@ fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
 
 #[test]
 fn pod_whose_admission_panicked_is_retried_when_it_changes() {
-    let (mut node, first) = (Node::new(), pod("u", "p", asks(100)));
+    let (mut node, first) = (Node::new(), pod("u", "p", requesting(100)));
     node.decide(|node, now, out| {
         node.begin_suspended(now, (first.clone(), None), &injected_panic(), out);
     });
     node.desire(&first);
     assert!(node.builds("u").is_empty());
-    node.desire(&pod("u", "p", asks(200)));
+    node.desire(&pod("u", "p", requesting(200)));
     assert!(matches!(node.builds("u")[..], [PodCommand::PrepareVolumes]));
 }
 
 #[test]
 fn evicted_pod_that_panics_fails_only_after_its_teardown() {
     let mut node = Node::new();
-    node.desire(&pod("u", "p", asks(100)));
+    node.desire(&pod("u", "p", requesting(100)));
     let eviction = crate::Rejection { reason: "Evicted".to_owned(), message: String::new() };
     node.decide(|node, now, out| {
-        node.hear(now, "u", CommandResult::Event(PodEvent::Evicted(eviction)), out);
+        node.handle_result(now, "u", CommandResult::Event(PodEvent::Evicted(eviction)), out);
     });
     node.commands.clear();
     let panicked = CommandResult::Panicked(Box::new(PodCommand::PrepareVolumes), injected_panic());
-    node.decide(|node, now, out| node.hear(now, "u", panicked, out));
+    node.decide(|node, now, out| node.handle_result(now, "u", panicked, out));
     assert_eq!(node.refusal("u"), None);
     node.take_down("u");
     node.answer("u", persists, None);

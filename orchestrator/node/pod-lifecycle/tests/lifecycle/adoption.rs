@@ -57,7 +57,7 @@ fn adoption_at_any_point_reaches_the_same_outcome() {
         for _ in 0..at {
             node.advance(limit);
         }
-        node.restart_program();
+        node.restart_agent();
         while node.advance(limit) {}
         assert_eq!(end(&node), expected, "adopted after step {at}");
     }
@@ -73,7 +73,7 @@ fn repeated_agent_crashes_reach_the_same_outcome() {
     while node.advance(limit) {
         alive += 1;
         if alive % 12 == 0 {
-            node.restart_program();
+            node.restart_agent();
         }
         assert!(alive < 10_000, "no end in sight");
     }
@@ -92,7 +92,7 @@ fn exit_while_agent_is_down_is_reported_exactly() {
     node.run_until("running", |node| node.is_running("c"));
     node.machine = None;
     node.run_for(seconds(30));
-    node.restart_program();
+    node.restart_agent();
     let ended = node.container("c").state.and_then(|state| state.terminated).expect("an end");
     assert_eq!((ended.exit_code, node.phase()), (42, Phase::Failed));
     let ran = |time: &Option<podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time>| {
@@ -113,7 +113,7 @@ fn ready_pod_stays_ready_across_agent_restart() {
         !node.statuses.is_empty() && node.condition("Ready").0 == "True"
     });
     let before = node.statuses.len();
-    node.restart_program();
+    node.restart_agent();
     node.run_for(seconds(30));
     for status in node.statuses.iter().skip(before) {
         let ready = status
@@ -139,7 +139,7 @@ fn crash_backoff_resumes_after_agent_restart() {
     node.run_until("the loop", |node| {
         node.waiting_reason("c").as_deref() == Some("CrashLoopBackOff")
     });
-    node.restart_program();
+    node.restart_agent();
     node.run_until("five instances", |node| node.start_times.len() == 5);
     let times: Vec<_> = node.start_times.values().map(Duration::as_secs).collect();
     assert_eq!(
@@ -182,7 +182,7 @@ fn agent_crash_after_container_exit_does_not_delay_restart() {
         !node.statuses.is_empty()
             && node.container("c").state.is_some_and(|state| state.terminated.is_some())
     });
-    node.restart_program();
+    node.restart_agent();
     let began = node.elapsed();
     node.run_until("the second instance", |node| {
         node.is_running("c") && node.container("c").restart_count == 1

@@ -21,7 +21,7 @@ fn first_start_pulls_creates_and_starts() {
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("redis"));
     assert_eq!(
-        node.story(),
+        node.event_lines(),
         [
             "Normal Pulling: Pulling image \"img:1\"",
             "Normal Pulled: Successfully pulled image \"img:1\" in 1.2s (1.2s including waiting). Image size: 4096 bytes.",
@@ -63,7 +63,7 @@ fn present_image_is_not_pulled() {
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("c"));
     assert_eq!(
-        node.story().first().map(String::as_str),
+        node.event_lines().first().map(String::as_str),
         Some(
             "Normal Pulled: Container image \"img:1\" already present on machine and can be accessed by the pod"
         )
@@ -88,7 +88,7 @@ fn failed_pull_shows_error_then_backoff_and_retries() {
     node.run_until("running", |node| node.is_running("c"));
     assert_eq!(node.elapsed(), seconds(10));
     assert_eq!(
-        node.story().get(..6).expect("six events"),
+        node.event_lines().get(..6).expect("six events"),
         [
             "Normal Pulling: Pulling image \"img:1\"",
             "Warning Failed: Failed to pull image \"img:1\": not found",
@@ -133,7 +133,7 @@ fn crashing_container_backs_off() {
     assert_eq!((last.exit_code, last.reason.as_deref()), (3, Some("Error")));
     assert_eq!(last.container_id.as_deref(), Some("podium://u.c.1"));
     assert_eq!(
-        node.story().last().map(String::as_str),
+        node.event_lines().last().map(String::as_str),
         Some("Warning BackOff: Back-off restarting failed container c in pod p_ns(u)")
     );
     assert_eq!(node.phase(), Phase::Running);
@@ -182,7 +182,7 @@ fn liveness_probe_kills_and_restarts() {
     node.bind(Ok(()));
     node.run_until("the restart", |node| node.start_times.len() == 2);
     assert_eq!(
-        node.story().get(4..7).expect("events"),
+        node.event_lines().get(4..7).expect("events"),
         [
             "Warning Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 500",
             "Warning Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 500",
@@ -251,7 +251,7 @@ fn deleted_pod_is_stopped_with_its_signal_first() {
     node.delete(30);
     node.run_until("gone", |node| node.forgotten);
     assert_eq!(
-        node.story().last().map(String::as_str),
+        node.event_lines().last().map(String::as_str),
         Some("Normal Killing: Stopping container c")
     );
     assert_eq!(node.signals.len(), 1);
@@ -350,7 +350,7 @@ fn failed_post_start_hook_restarts_the_container() {
     node.bind(Ok(()));
     node.run_until("the restart", |node| node.start_times.len() == 2);
     assert_eq!(
-        node.story().get(4..6).expect("events"),
+        node.event_lines().get(4..6).expect("events"),
         [
             "Warning FailedPostStartHook: PostStartHook failed",
             "Normal Killing: FailedPostStartHook"
@@ -375,7 +375,7 @@ fn missing_config_map_records_event_and_retries_on_creation() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
     node.bind(Ok(()));
     node.run_for(Duration::from_millis(100));
-    assert_eq!(node.story(), [format!("Warning FailedMount: {text}")]);
+    assert_eq!(node.event_lines(), [format!("Warning FailedMount: {text}")]);
     assert_eq!(node.waiting_reason("c").as_deref(), Some("ContainerCreating"));
     node.feed(PodEvent::ReferencesChanged);
     node.feed(PodEvent::ReferencesChanged);
@@ -421,7 +421,7 @@ fn rejected_pod_fails_without_starting() {
         (Some("Failed"), Some("OutOfcpu"))
     );
     assert_eq!(status.message, Some(format!("Pod was rejected: {message}")));
-    assert_eq!(node.story(), [format!("Warning OutOfcpu: {message}")]);
+    assert_eq!(node.event_lines(), [format!("Warning OutOfcpu: {message}")]);
     assert!(node.start_times.is_empty());
     node.delete(30);
     node.run_until("gone", |node| node.forgotten);
@@ -436,7 +436,7 @@ fn lost_shim_means_a_new_sandbox_and_one_restart() {
     node.run_for(seconds(60));
     node.kill_shim();
     node.run_until("again", |node| node.is_running("c") && node.container("c").restart_count == 1);
-    assert!(node.story().contains(
+    assert!(node.event_lines().contains(
         &"Normal SandboxChanged: Pod sandbox changed, it will be killed and re-created.".to_owned()
     ));
     assert_eq!(
@@ -461,7 +461,7 @@ fn new_image_in_the_spec_restarts_the_container() {
         node.container("c").image.ends_with("img:2") && node.is_running("c")
     });
     assert!(
-        node.story().contains(
+        node.event_lines().contains(
             &"Normal Killing: Container c definition changed, will be restarted".to_owned()
         )
     );
@@ -497,6 +497,7 @@ fn evicted_pod_fails_with_the_reason_and_leaves_nothing_on_the_disk() {
         (status.reason.as_deref(), status.message.as_deref()),
         (Some("Evicted"), Some("too much"))
     );
-    let told = node.story().iter().filter(|line| *line == "Warning Evicted: too much").count();
+    let told =
+        node.event_lines().iter().filter(|line| *line == "Warning Evicted: too much").count();
     assert_eq!((told, node.live_count(), node.deletions), (1, 0, 0));
 }

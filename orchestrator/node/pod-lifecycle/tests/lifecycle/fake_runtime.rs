@@ -64,7 +64,7 @@ pub(crate) struct Script {
     /// Images that are on the node.
     pub(crate) present: BTreeSet<String>,
     /// Scripted resize failures: rejection by the node, and an error from the kernel.
-    pub(crate) no_room: Option<Rejection>,
+    pub(crate) resize_rejection: Option<Rejection>,
     pub(crate) resize_fails: Option<String>,
     /// How long each effect takes.
     pub(crate) effect_takes: Duration,
@@ -145,7 +145,7 @@ impl Node {
 
     fn settings() -> Settings {
         let host = "10.0.2.15".parse().expect("an address");
-        Settings::shipped(vec![host])
+        Settings::production(vec![host])
     }
 
     /// Binds the pod to the node.
@@ -159,11 +159,11 @@ impl Node {
             &mut out,
         );
         self.machine = Some(machine);
-        self.carry_out(out);
+        self.execute(out);
     }
 
     /// Restarts the node process. In-flight commands are lost, and containers keep running.
-    pub(crate) fn restart_program(&mut self) {
+    pub(crate) fn restart_agent(&mut self) {
         self.restart(true);
     }
 
@@ -200,7 +200,7 @@ impl Node {
                 &mut out,
             ),
         });
-        self.carry_out(out);
+        self.execute(out);
     }
 
     /// Kills the shim and all of the pod's processes.
@@ -255,7 +255,7 @@ impl Node {
     }
 
     /// The conditions in the API beyond those that every pod has, as `type reason`.
-    pub(crate) fn remarks(&self) -> Vec<String> {
+    pub(crate) fn extra_conditions(&self) -> Vec<String> {
         let all = self.pod.status.iter().flat_map(|it| it.conditions.iter().flatten()).skip(4);
         all.map(|it| format!("{} {}", it.type_, it.reason.as_deref().unwrap_or("-"))).collect()
     }
@@ -272,7 +272,7 @@ impl Node {
         if let Some(machine) = &mut self.machine {
             machine.step(now, event, &mut out);
         }
-        self.carry_out(out);
+        self.execute(out);
     }
 
     /// Lets time pass until nothing is due before the limit.
@@ -399,14 +399,14 @@ impl Node {
         self.pending.push((self.now + delay, self.order, event));
     }
 
-    fn carry_out(&mut self, commands: Vec<PodCommand>) {
+    fn execute(&mut self, commands: Vec<PodCommand>) {
         for command in commands {
             self.perform(command);
         }
         let (now, mut out) = (self.clock(), Vec::new());
-        if let Some(machine) = self.machine.as_mut().filter(|it| it.wish().is_some()) {
-            let word = self.script.no_room.clone().map_or(Ok(()), Err);
-            machine.step(now, PodEvent::SizeJudged(word), &mut out);
+        if let Some(machine) = self.machine.as_mut().filter(|it| it.requested_resize().is_some()) {
+            let word = self.script.resize_rejection.clone().map_or(Ok(()), Err);
+            machine.step(now, PodEvent::ResizeAdmission(word), &mut out);
         }
         out.into_iter().for_each(|command| self.perform(command));
     }
@@ -610,7 +610,7 @@ impl Node {
     }
 
     /// The recorded Events, as `kubectl describe` lists them.
-    pub(crate) fn story(&self) -> Vec<String> {
+    pub(crate) fn event_lines(&self) -> Vec<String> {
         let line = |occurrence: &LifecycleEvent| {
             format!("{:?} {}: {}", occurrence.severity, occurrence.reason, occurrence.message)
         };

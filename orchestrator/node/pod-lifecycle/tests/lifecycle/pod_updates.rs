@@ -24,7 +24,7 @@ fn ephemeral_containers_run_once_and_do_not_affect_the_pod() {
     node.bind(Ok(()));
     debug(&mut node, &["d1"]);
     debug(&mut node, &["d1", "d2"]);
-    node.restart_program();
+    node.restart_agent();
     node.run_for(A_WHILE);
     assert_eq!(["c", "d1", "d2"].map(|it| node.is_running(it)), [true, false, true]);
     assert_eq!(node.condition("Ready").0, "True");
@@ -75,27 +75,32 @@ fn resize_restarts_container_only_as_resize_policy_requires() {
     {
         resize(&mut node, name, amount);
         assert_eq!(size(&node, name), json!([amount, amount, restarts]));
-        assert!(node.is_running("c") && node.remarks().is_empty(), "{:?}", node.remarks());
+        assert!(
+            node.is_running("c") && node.extra_conditions().is_empty(),
+            "{:?}",
+            node.extra_conditions()
+        );
     }
 }
 
 #[test]
 fn deferred_resize_is_not_applied_after_crash_or_reboot() {
     let mut node = sized();
-    node.script.no_room = Some(Rejection { reason: "Deferred".to_owned(), message: String::new() });
+    node.script.resize_rejection =
+        Some(Rejection { reason: "Deferred".to_owned(), message: String::new() });
     resize(&mut node, "cpu", "8");
     node.kill_container("c");
     node.run_for(A_WHILE);
     node.reboot();
     node.run_for(A_WHILE);
     assert_eq!(size(&node, "cpu"), json!(["1", "1", 2]));
-    assert_eq!(node.remarks(), ["PodResizePending Deferred"]);
+    assert_eq!(node.extra_conditions(), ["PodResizePending Deferred"]);
     resize(&mut node, "cpu", "1");
-    assert!(node.remarks().is_empty());
+    assert!(node.extra_conditions().is_empty());
     resize(&mut node, "cpu", "8");
-    node.feed(PodEvent::SizeJudged(Ok(())));
+    node.feed(PodEvent::ResizeAdmission(Ok(())));
     node.run_for(A_WHILE);
-    assert_eq!((size(&node, "cpu"), node.remarks()), (json!(["8", "8", 2]), Vec::new()));
+    assert_eq!((size(&node, "cpu"), node.extra_conditions()), (json!(["8", "8", 2]), Vec::new()));
 }
 
 #[test]
@@ -103,11 +108,11 @@ fn failed_resize_is_reported_and_retried() {
     let mut node = sized();
     node.script.resize_fails = Some("no".to_owned());
     resize(&mut node, "cpu", "2");
-    node.restart_program();
+    node.restart_agent();
     node.run_for(A_WHILE);
     assert_eq!(size(&node, "cpu"), json!(["2", "1", 0]));
-    assert_eq!(node.remarks(), ["PodResizeInProgress Error"]);
+    assert_eq!(node.extra_conditions(), ["PodResizeInProgress Error"]);
     node.script.resize_fails = None;
     node.run_for(A_WHILE);
-    assert_eq!((size(&node, "cpu"), node.remarks()), (json!(["2", "2", 0]), Vec::new()));
+    assert_eq!((size(&node, "cpu"), node.extra_conditions()), (json!(["2", "2", 0]), Vec::new()));
 }

@@ -181,8 +181,8 @@ enum Disruption {
     Debug,
 }
 
-fn blow() -> impl Strategy<Value = (u64, Disruption)> {
-    let blows = vec![
+fn disruption() -> impl Strategy<Value = (u64, Disruption)> {
+    let disruptions = vec![
         Disruption::RestartProgram,
         Disruption::Reboot,
         Disruption::KillShim,
@@ -193,12 +193,12 @@ fn blow() -> impl Strategy<Value = (u64, Disruption)> {
         Disruption::Resize,
         Disruption::Debug,
     ];
-    (0_u64..15_000, prop::sample::select(blows))
+    (0_u64..15_000, prop::sample::select(disruptions))
 }
 
-fn strike(node: &mut Node, blow: &Disruption) {
-    match blow {
-        Disruption::RestartProgram => node.restart_program(),
+fn disrupt(node: &mut Node, disruption: &Disruption) {
+    match disruption {
+        Disruption::RestartProgram => node.restart_agent(),
         Disruption::Reboot => node.reboot(),
         Disruption::KillShim => node.kill_shim(),
         Disruption::KillBoth => node.kill_both(),
@@ -238,8 +238,8 @@ proptest! {
         main in prop::collection::vec(behaviour(), 1..4),
         pulls in prop::collection::vec(prop::bool::ANY, 0..4),
         takes in 0_u64..700,
-        blows in prop::collection::vec(blow(), 0..8),
-        after in prop::collection::vec(blow(), 0..4),
+        blows in prop::collection::vec(disruption(), 0..8),
+        after in prop::collection::vec(disruption(), 0..4),
         grace in 0_i64..40,
         force in prop::bool::weighted(0.2),
         sidecar in prop::bool::ANY,
@@ -260,7 +260,7 @@ proptest! {
         node.bind(Ok(()));
         for (wait, blow) in &blows {
             node.run_for(Duration::from_millis(*wait));
-            strike(&mut node, blow);
+            disrupt(&mut node, blow);
         }
         node.delete(grace);
         for (wait, blow) in &after {
@@ -269,7 +269,7 @@ proptest! {
             }
             node.run_for(Duration::from_millis(*wait));
             if !node.forgotten {
-                strike(&mut node, blow);
+                disrupt(&mut node, blow);
             }
         }
         if force && !node.forgotten {
@@ -288,7 +288,7 @@ proptest! {
     fn pod_with_exiting_containers_reaches_terminal_phase(
         code_a in 0_i32..3,
         code_b in 0_i32..3,
-        blows in prop::collection::vec(blow(), 0..6),
+        blows in prop::collection::vec(disruption(), 0..6),
     ) {
         let runs = |code| vec![Behaviour::exit(3, code)];
         let script = Script {
@@ -300,7 +300,7 @@ proptest! {
         node.bind(Ok(()));
         for (wait, blow) in &blows {
             node.run_for(Duration::from_millis(*wait));
-            strike(&mut node, blow);
+            disrupt(&mut node, blow);
         }
         node.run_until("the end", |node| node.phase().is_terminal());
         if node.status().reason.as_deref() == Some("Terminated") {

@@ -26,7 +26,7 @@ fn waits(annotations: Value, runs: &[u64]) -> Vec<u64> {
     let mut node = running(pod(&[], &["c"], "Always"), crashes);
     node.edit(|pod| pod["metadata"]["annotations"] = annotations);
     node.run_until("a crash loop", |node| node.waiting_reason("c").is_some());
-    node.restart_program();
+    node.restart_agent();
     node.run_until("all runs", |node| node.start_times.len() > runs.len());
     let times: Vec<_> = node.start_times.values().map(Duration::as_secs).collect();
     times.windows(2).zip(runs).map(|(pair, ran)| pair[1] - pair[0] - ran).collect()
@@ -60,12 +60,12 @@ fn restart_rules_override_container_and_pod_policy() {
 }
 
 /// Terminates a pod whose container exits with 0, then reboots. The flag selects whether the API received the status.
-fn ended_by(event: PodEvent, policy: &str, is_heard: bool) -> Node {
+fn ended_by(event: PodEvent, policy: &str, is_reported: bool) -> Node {
     let mut node = running(pod(&[], &["c"], policy), Vec::new());
     let before = Arc::clone(&node.pod);
     node.feed(event);
     node.run_for(A_WHILE);
-    if !is_heard {
+    if !is_reported {
         node.pod = before;
         node.statuses.clear();
     }
@@ -76,26 +76,26 @@ fn ended_by(event: PodEvent, policy: &str, is_heard: bool) -> Node {
 
 #[test]
 fn pod_interrupted_by_shutdown_restarts_or_fails_as_disrupted() {
-    for is_heard in [true, false] {
+    for is_reported in [true, false] {
         let shutdown = PodEvent::NodeStopping { limit: A_WHILE };
-        let node = ended_by(shutdown.clone(), "OnFailure", is_heard);
-        assert!(node.is_running("c") && node.remarks().is_empty());
-        let node = ended_by(shutdown, "Never", is_heard);
+        let node = ended_by(shutdown.clone(), "OnFailure", is_reported);
+        assert!(node.is_running("c") && node.extra_conditions().is_empty());
+        let node = ended_by(shutdown, "Never", is_reported);
         assert_eq!((node.phase(), node.start_times.len()), (Phase::Failed, 1));
-        assert_eq!(node.remarks(), [DISRUPTED]);
+        assert_eq!(node.extra_conditions(), [DISRUPTED]);
     }
 }
 
 #[test]
 fn evicted_pod_fails_and_is_disrupted_unless_it_broke_its_own_limit() {
-    let evicted = |message: &str, is_heard| {
+    let evicted = |message: &str, is_reported| {
         let verdict = Rejection { reason: "Evicted".to_owned(), message: message.to_owned() };
-        let node = ended_by(PodEvent::Evicted(verdict), "Never", is_heard);
+        let node = ended_by(PodEvent::Evicted(verdict), "Never", is_reported);
         assert_eq!(node.phase(), Phase::Failed);
-        node.remarks()
+        node.extra_conditions()
     };
     assert_eq!(evicted("The node was low on resource: inodes.", true), [DISRUPTED]);
-    for is_heard in [true, false] {
-        assert!(evicted("Container c exceeded its limit", is_heard).is_empty());
+    for is_reported in [true, false] {
+        assert!(evicted("Container c exceeded its limit", is_reported).is_empty());
     }
 }

@@ -27,7 +27,7 @@ fn starts(node: &Node, attempt: u32) -> Vec<(&str, u64)> {
     starts.map(|(instance, at)| (&*instance.container, at.as_secs())).collect()
 }
 
-fn told_to_stop(node: &Node) -> Vec<(&str, u64)> {
+fn stop_signals(node: &Node) -> Vec<(&str, u64)> {
     let gentle = node.signals.iter().filter(|(_, _, force)| !force);
     gentle.map(|(at, instance, _)| (&*instance.container, at.as_secs())).collect()
 }
@@ -40,7 +40,7 @@ fn stops_after(seconds: Option<u64>) -> Behaviour {
 fn sidecars_start_in_order_even_after_reboot() {
     let mut node = started("Always", &[]);
     assert_eq!(starts(&node, 0), [("logs", 7), ("main", 7), ("proxy", 0), ("setup", 5)]);
-    node.restart_program();
+    node.restart_agent();
     assert_eq!([node.condition("Initialized").0, node.condition("Ready").0], ["True", "True"]);
     node.reboot();
     node.run_for(Duration::from_secs(60));
@@ -53,7 +53,7 @@ fn sidecars_stop_last_in_reverse_order() {
         started("Always", &[("main", stops_after(Some(3))), ("logs", stops_after(Some(1)))]);
     node.delete(30);
     node.run_until("gone", |node| node.forgotten);
-    assert_eq!(told_to_stop(&node), [("main", 7), ("logs", 10), ("proxy", 11)]);
+    assert_eq!(stop_signals(&node), [("main", 7), ("logs", 10), ("proxy", 11)]);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn sidecars_get_stop_signal_even_after_grace_period_expires() {
     let mut node = started("Always", &[("main", stops_after(None))]);
     node.delete(10);
     node.run_until("gone", |node| node.forgotten);
-    assert_eq!(told_to_stop(&node), [("main", 7), ("proxy", 17), ("logs", 17)]);
+    assert_eq!(stop_signals(&node), [("main", 7), ("proxy", 17), ("logs", 17)]);
     assert_eq!(node.signals.iter().filter(|(_, _, force)| *force).count(), 1);
 }
 

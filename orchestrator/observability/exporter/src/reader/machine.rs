@@ -51,33 +51,40 @@ impl Checkpoint {
             let origin = Duration::from_secs(boot.about.began);
             *self = Self { boot: boot.about.boot.clone(), origin, ..Self::default() };
         }
-        if let Some(origin) = this_origin().filter(|_| self.boot == flight_recorder::this_boot()) {
+        if let Some(origin) =
+            current_boot_time().filter(|_| self.boot == flight_recorder::current_boot_id())
+        {
             self.origin = origin;
         }
-        let said = boot.lines();
-        let mut same = said.iter().enumerate().filter(|(_, line)| line.at == self.at);
+        let recorded = boot.lines();
+        let mut same = recorded.iter().enumerate().filter(|(_, line)| line.at == self.at);
         let next = match self.count.checked_sub(1).map(|last| same.nth(last)) {
             None => 0,
             Some(Some((last, _))) => last + 1,
             // The checkpointed line has been rotated out.
-            Some(None) => said.iter().position(|line| line.at > self.at).unwrap_or(said.len()),
+            Some(None) => {
+                recorded.iter().position(|line| line.at > self.at).unwrap_or(recorded.len())
+            }
         };
         let mut end = next;
-        while end < said.len() && batch.lines < BATCH_LINES / 2 && batch.bytes < BATCH_BYTES / 2 {
-            let (program, line) = self.line(&said[end]);
+        while end < recorded.len() && batch.lines < BATCH_LINES / 2 && batch.bytes < BATCH_BYTES / 2
+        {
+            let (program, line) = self.line(&recorded[end]);
             batch.add(Source::Machine(program), vec![line]);
             end += 1;
         }
-        if let Some(last) = said[next..end].last() {
+        if let Some(last) = recorded[next..end].last() {
             self.at = last.at;
-            self.count = said[..end].iter().filter(|line| line.at == last.at).count();
+            self.count = recorded[..end].iter().filter(|line| line.at == last.at).count();
         }
-        end == said.len()
+        end == recorded.len()
     }
 
-    fn line(&self, said: &KmsgLine) -> (&'static str, Line) {
-        let of = |program| Some((program, said.text.strip_prefix(program)?.strip_prefix(": ")?));
-        let (program, text) = of("init").or_else(|| of("node")).unwrap_or(("kernel", &said.text));
+    fn line(&self, recorded: &KmsgLine) -> (&'static str, Line) {
+        let of =
+            |program| Some((program, recorded.text.strip_prefix(program)?.strip_prefix(": ")?));
+        let (program, text) =
+            of("init").or_else(|| of("node")).unwrap_or(("kernel", &recorded.text));
         let kind = match text.split(' ').next().filter(|_| program == "node") {
             Some("ERROR") => Kind::Error,
             Some("WARN") => Kind::Warning,
@@ -85,13 +92,13 @@ impl Checkpoint {
             Some("DEBUG" | "TRACE") => Kind::Debug,
             Some(_) | None => Kind::Unknown,
         };
-        let time = Timestamp::UNIX_EPOCH.checked_add(self.origin.saturating_add(said.at));
+        let time = Timestamp::UNIX_EPOCH.checked_add(self.origin.saturating_add(recorded.at));
         (program, Line { time: time.unwrap_or_default(), kind, text: text.to_owned() })
     }
 }
 
 /// Returns the boot time according to the current clock, which may have been adjusted since boot.
-fn this_origin() -> Option<Duration> {
+fn current_boot_time() -> Option<Duration> {
     let uptime = fs::read_to_string("/proc/uptime").ok()?.split(' ').next()?.parse().ok()?;
     SystemTime::UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::try_from_secs_f64(uptime).ok()?)
 }

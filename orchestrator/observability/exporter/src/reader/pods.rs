@@ -31,14 +31,14 @@ impl PodCheckpoints {
     /// Adds new lines until the batch is full. Returns whether a deleted pod's logs were finished.
     pub(super) fn read(
         &mut self,
-        folders: &LogDirs,
+        dirs: &LogDirs,
         excluded: &BTreeSet<String>,
         batch: &mut Batch,
     ) -> io::Result<bool> {
         // In this order, a directory that is moved concurrently is seen twice rather than missed.
         let mut all = BTreeMap::new();
-        for (folder, is_closed) in [(&folders.pods, false), (&folders.deleted_pods, true)] {
-            let found = match entries(folder) {
+        for (directory, is_closed) in [(&dirs.pods, false), (&dirs.deleted_pods, true)] {
+            let found = match entries(directory) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
                 found => found?,
             };
@@ -52,8 +52,8 @@ impl PodCheckpoints {
         for (name, (path, is_closed)) in &all {
             // The directory may have just been moved.
             let Ok(own) = logs_of(name, path, *is_closed) else { continue };
-            if let Some(marks) = self.open.get_mut(name) {
-                marks.retain(|key, _| own.keys().any(|container| key_of(container) == *key));
+            if let Some(checkpoints) = self.open.get_mut(name) {
+                checkpoints.retain(|key, _| own.keys().any(|container| key_of(container) == *key));
             }
             ending.extend(is_closed.then_some(name));
             logs.extend(own.into_iter().map(|(container, log)| (container, name, log)));
@@ -76,17 +76,17 @@ impl PodCheckpoints {
     /// Reads from one log and returns whether it had new data.
     fn take(
         &mut self,
-        folder: &str,
+        directory: &str,
         container: Container,
         log: &Log,
         batch: &mut Batch,
     ) -> io::Result<bool> {
         let key = key_of(&container);
-        let mark = self.open.get(folder).and_then(|marks| marks.get(&key));
-        let Some((mark, lines)) = log.read(mark, BATCH_LINES - batch.count())? else {
+        let checkpoint = self.open.get(directory).and_then(|checkpoints| checkpoints.get(&key));
+        let Some((checkpoint, lines)) = log.read(checkpoint, BATCH_LINES - batch.count())? else {
             return Ok(false);
         };
-        self.open.entry(folder.to_owned()).or_default().insert(key, mark);
+        self.open.entry(directory.to_owned()).or_default().insert(key, checkpoint);
         self.last = Some(container.clone());
         batch.add(Source::Container(container), lines);
         Ok(true)
@@ -97,18 +97,18 @@ fn key_of(container: &Container) -> String {
     format!("{}/{}", container.name, container.attempt)
 }
 
-fn logs_of(name: &str, folder: &Path, is_closed: bool) -> io::Result<BTreeMap<Container, Log>> {
+fn logs_of(name: &str, directory: &Path, is_closed: bool) -> io::Result<BTreeMap<Container, Log>> {
     let mut logs = BTreeMap::new();
     // Kubernetes names never contain an underscore.
     let [namespace, pod, uid] = name.split('_').collect::<Vec<_>>()[..] else { return Ok(logs) };
-    for (container, folder) in entries(folder)? {
-        for (file, _) in entries(&folder)? {
+    for (container, directory) in entries(directory)? {
+        for (file, _) in entries(&directory)? {
             let Some((attempt, age)) = file.split_once(".log") else { continue };
             let age = if age.is_empty() { Ok(0) } else { age.trim_start_matches('.').parse() };
             let (Ok(attempt), Ok(age)) = (attempt.parse(), age) else { continue };
             let [namespace, pod, uid] = [namespace, pod, uid].map(str::to_owned);
             let whose = Container { namespace, pod, uid, name: container.clone(), attempt };
-            let path = folder.join(format!("{attempt}.log"));
+            let path = directory.join(format!("{attempt}.log"));
             let log: &mut Log = logs.entry(whose).or_insert(Log { path, oldest: 0, is_closed });
             log.oldest = log.oldest.max(age);
         }
@@ -116,8 +116,8 @@ fn logs_of(name: &str, folder: &Path, is_closed: bool) -> io::Result<BTreeMap<Co
     Ok(logs)
 }
 
-fn entries(folder: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+fn entries(directory: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let named =
         |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
-    fs::read_dir(folder)?.map(|entry| entry.map(named)).collect()
+    fs::read_dir(directory)?.map(|entry| entry.map(named)).collect()
 }

@@ -14,7 +14,7 @@ use super::{BATCH_BYTES, Kind, Line};
 /// Partial log entries are joined into lines up to this length.
 const LINE_BYTES: usize = 64 * 1024;
 /// Time to wait for the rest of a partial line. A prompt is never completed.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The length of a timestamp such as `2026-11-21T10:34:28.123456789Z`.
 const TIME_BYTES: usize = 30;
 
@@ -40,36 +40,36 @@ impl Log {
     /// Returns the lines after a checkpoint and the new checkpoint, or `None` if there is no new data.
     pub(super) fn read(
         &self,
-        mark: Option<&Checkpoint>,
+        checkpoint: Option<&Checkpoint>,
         most: usize,
     ) -> io::Result<Option<(Checkpoint, Vec<Line>)>> {
-        if let (Some(mark), Ok(now)) = (mark, self.path.metadata())
-            && (now.ino(), now.len()) == (mark.inode, mark.offset)
+        if let (Some(checkpoint), Ok(now)) = (checkpoint, self.path.metadata())
+            && (now.ino(), now.len()) == (checkpoint.inode, checkpoint.offset)
         {
             return Ok(None);
         }
         let mut parts = self.parts()?;
         // If the checkpoint's file is gone, it was older than all remaining files.
-        if let Some(mark) = mark
-            && let Some(own) = parts.iter().position(|(_, it)| it.is_of_part(mark))
+        if let Some(checkpoint) = checkpoint
+            && let Some(own) = parts.iter().position(|(_, it)| it.is_of_part(checkpoint))
         {
             parts.truncate(own + 1);
-            parts[own].1.offset = mark.offset;
+            parts[own].1.offset = checkpoint.offset;
         }
-        while let Some((file, mut mark)) = parts.pop() {
-            let facts = file.metadata()?;
-            let left = facts.len().saturating_sub(mark.offset);
+        while let Some((file, mut checkpoint)) = parts.pop() {
+            let stat = file.metadata()?;
+            let left = stat.len().saturating_sub(checkpoint.offset);
             let mut text = vec![0; left.min(BATCH_BYTES as u64) as usize];
-            file.read_exact_at(&mut text, mark.offset)?;
-            let is_fresh = facts.modified()?.elapsed().is_ok_and(|age| age < PATIENCE);
-            let is_cut = (text.len() as u64) < left;
-            let goes_on = is_cut || (parts.is_empty() && is_fresh && !self.is_closed);
+            file.read_exact_at(&mut text, checkpoint.offset)?;
+            let is_fresh = stat.modified()?.elapsed().is_ok_and(|age| age < PARTIAL_LINE_TIMEOUT);
+            let is_truncated = (text.len() as u64) < left;
+            let goes_on = is_truncated || (parts.is_empty() && is_fresh && !self.is_closed);
             let (lines, used) = lines(&text, most, goes_on);
             // No valid entry is this long; skip the garbage left by a power failure.
-            let used = if used == 0 && is_cut { text.len() } else { used };
+            let used = if used == 0 && is_truncated { text.len() } else { used };
             if used > 0 {
-                mark.offset = mark.offset.saturating_add(used as u64);
-                return Ok(Some((mark, lines)));
+                checkpoint.offset = checkpoint.offset.saturating_add(used as u64);
+                return Ok(Some((checkpoint, lines)));
             }
         }
         Ok(None)
@@ -177,11 +177,11 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let log = Log { path: folder.path().join("0.log"), oldest: 0, is_closed: true };
         std::fs::write(&log.path, entries(&["stdout F a"])).expect("a log");
-        let (mark, _) = log.read(None, 9).expect("read").expect("a line");
-        assert!(log.read(Some(&mark), 9).expect("read").is_none());
+        let (checkpoint, _) = log.read(None, 9).expect("read").expect("a line");
+        assert!(log.read(Some(&checkpoint), 9).expect("read").is_none());
         let later = String::from_utf8(entries(&["stdout F b", "stdout F c"])).expect("text");
         std::fs::write(&log.path, later.replace("T10", "T11")).expect("the same file");
-        let (_, lines) = log.read(Some(&mark), 9).expect("read").expect("lines");
+        let (_, lines) = log.read(Some(&checkpoint), 9).expect("read").expect("lines");
         assert_eq!(texts(lines), ["b", "c"]);
     }
 }

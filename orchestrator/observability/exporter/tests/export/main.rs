@@ -24,12 +24,12 @@ use receivers::{Otlp, listener, tls};
 const WEB: &str = "shop_web-5d-x_u1";
 
 /// Awaits a future with a timeout that only a hang would reach.
-async fn soon<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(60), work).await.expect("in time")
 }
 
 async fn until(is_so: impl Fn() -> bool) {
-    soon(async {
+    with_timeout(async {
         while !is_so() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -52,7 +52,7 @@ impl Cluster for FakeCluster {
 }
 
 struct Machine {
-    shipper: Arc<Exporter>,
+    exporter: Arc<Exporter>,
     running: JoinSet<()>,
     _disk: tempfile::TempDir,
 }
@@ -62,28 +62,28 @@ impl Machine {
         let disk = tempfile::tempdir().expect("a folder");
         let [pods, deleted_pods, recorder, bookmarks] =
             ["pods", "deleted", "recorder", "bookmarks"].map(|name| disk.path().join(name));
-        let shipper = Arc::new(Exporter {
+        let exporter = Arc::new(Exporter {
             node: "n1".to_owned(),
-            folders: LogDirs { pods, deleted_pods, recorder, bookmarks },
-            own_authorities: String::new(),
+            dirs: LogDirs { pods, deleted_pods, recorder, bookmarks },
+            extra_cas: String::new(),
             cluster: Arc::new(FakeCluster),
             spans: Arc::default(),
-            tallies: podium_exporter::StatsByReceiver::default(),
+            stats: podium_exporter::StatsByReceiver::default(),
         });
-        Self { shipper, running: JoinSet::new(), _disk: disk }
+        Self { exporter, running: JoinSet::new(), _disk: disk }
     }
 
     /// Aborts the running export and starts a new one.
     async fn ship(&mut self, spec: Value) {
         self.running.shutdown().await;
         let export: ExportConfig = serde_json::from_value(spec).expect("a spec");
-        let shipper = Arc::clone(&self.shipper);
-        self.running.spawn(async move { shipper.ship(&export).await });
+        let exporter = Arc::clone(&self.exporter);
+        self.running.spawn(async move { exporter.ship(&export).await });
     }
 
     /// Writes log entries in the shim's format, timestamped with this second.
     fn write(&self, pod: &str, second: u8, lines: &[impl AsRef<str>]) -> PathBuf {
-        let folder = self.shipper.folders.pods.join(pod).join("app");
+        let folder = self.exporter.dirs.pods.join(pod).join("app");
         fs::create_dir_all(&folder).expect("a folder");
         let log = folder.join("2.log");
         let entry = |text| format!("2026-11-21T10:00:{second:02}.000000007Z stdout F {text}\n");
@@ -93,9 +93,9 @@ impl Machine {
         log
     }
 
-    fn say(&self, boot: &str, lines: &[(u64, &str)]) {
+    fn record_boot(&self, boot: &str, lines: &[(u64, &str)]) {
         let about = BootInfo { boot: boot.to_owned(), began: 1000, ..BootInfo::default() };
-        let mut writer = Writer::begin(&self.shipper.folders.recorder, &about, 10).expect("a boot");
+        let mut writer = Writer::begin(&self.exporter.dirs.recorder, &about, 10).expect("a boot");
         for (second, text) in lines {
             let line = Line { at: Duration::from_secs(*second), text: (*text).to_owned() };
             writer.line(&line).expect("written");
@@ -103,12 +103,12 @@ impl Machine {
     }
 
     fn bookmarks(&self) -> String {
-        fs::read_to_string(self.shipper.folders.bookmarks.join("otlp.json")).unwrap_or_default()
+        fs::read_to_string(self.exporter.dirs.bookmarks.join("otlp.json")).unwrap_or_default()
     }
 
     fn metrics(&self) -> String {
         let mut page = Exposition::default();
-        self.shipper.write(&mut page);
+        self.exporter.write(&mut page);
         page.into_text()
     }
 }
@@ -129,7 +129,7 @@ async fn logs_are_sent_to_service_over_tls_with_pod_attributes() {
     let mut receiver = Otlp::start(Some(acceptor)).await;
     machine.write(WEB, 0, &["hello"]);
     machine.write("watch_collector_u2", 0, &["an echo"]);
-    machine.say("b1", &[(2, "node: WARN it is late")]);
+    machine.record_boot("b1", &[(2, "node: WARN it is late")]);
     let endpoint = format!("https://collector.watch.svc:{}/otlp/", receiver.port);
     let otlp = json!({"endpoint": endpoint, "caBundle": bundle, "headers": {"X-Scope-OrgID": "a"}});
     machine.ship(json!({"otlp": otlp, "excludeNamespaces": ["watch"]})).await;
@@ -150,7 +150,7 @@ async fn logs_are_sent_to_service_over_tls_with_pod_attributes() {
         (&said["severityText"], &said["timeUnixNano"]),
         (&json!("WARN"), &json!("1002000000000"))
     );
-    assert_eq!(posted.answer(200), ["WARN it is late", "hello"]);
+    assert_eq!(posted.respond(200), ["WARN it is late", "hello"]);
 }
 
 #[tokio::test]
@@ -159,16 +159,16 @@ async fn logs_rotated_or_moved_during_outage_arrive_once_in_order() {
     let lines: Vec<String> = (0..9000).map(|number| number.to_string()).collect();
     let log = machine.write(WEB, 0, &lines[..3000]);
     machine.ship(to(&receiver)).await;
-    let first = receiver.next().await.answer(503);
+    let first = receiver.next().await.respond(503);
     let held = receiver.next().await;
     fs::rename(&log, log.with_extension("log.2")).expect("rotated");
     fs::rename(machine.write(WEB, 1, &lines[3000..6000]), log.with_extension("log.1"))
         .expect("rotated");
     machine.write(WEB, 2, &lines[6000..]);
-    let LogDirs { pods, deleted_pods, .. } = &machine.shipper.folders;
+    let LogDirs { pods, deleted_pods, .. } = &machine.exporter.dirs;
     fs::create_dir(deleted_pods).expect("a shelf");
     fs::rename(pods.join(WEB), deleted_pods.join(WEB)).expect("put away");
-    assert_eq!(held.answer(401), first);
+    assert_eq!(held.respond(401), first);
     assert_eq!(machine.bookmarks(), "");
     assert_eq!(receiver.take(lines.len()).await, lines);
     until(|| machine.bookmarks().contains(&format!(r#""open":{{}},"done":["{WEB}"]"#))).await;
@@ -177,16 +177,16 @@ async fn logs_rotated_or_moved_during_outage_arrive_once_in_order() {
 #[tokio::test]
 async fn restarted_exporter_resumes_after_accepted_lines() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
-    machine.say("b0", &[(1, "before anybody wanted it")]);
-    machine.say("b1", &[(1, "one"), (1, "two")]);
+    machine.record_boot("b0", &[(1, "before anybody wanted it")]);
+    machine.record_boot("b1", &[(1, "one"), (1, "two")]);
     machine.write(WEB, 0, &["taken"]);
     machine.ship(to(&receiver)).await;
     assert_eq!(receiver.take(3).await, ["one", "two", "taken"]);
     until(|| !machine.bookmarks().is_empty()).await;
     machine.write(WEB, 1, &["not answered"]);
     let _held = receiver.next().await;
-    machine.say("b1", &[(1, "three"), (9, "last words")]);
-    machine.say("b2", &[(0, "booted")]);
+    machine.record_boot("b1", &[(1, "three"), (9, "last words")]);
+    machine.record_boot("b2", &[(0, "booted")]);
     machine.ship(to(&receiver)).await;
     assert_eq!(receiver.take(4).await, ["three", "last words", "booted", "not answered"]);
 }
@@ -197,8 +197,8 @@ async fn noisy_container_or_rejected_batch_does_not_block_others() {
     machine.write("a_loud_u", 0, &["noise"; 10_000]);
     machine.write("b_quiet_u", 0, &["a word"]);
     machine.ship(to(&receiver)).await;
-    assert_eq!(receiver.next().await.answer(400).len(), 2000);
-    assert_eq!(receiver.next().await.answer(200)[0], "a word");
+    assert_eq!(receiver.next().await.respond(400).len(), 2000);
+    assert_eq!(receiver.next().await.respond(200)[0], "a word");
     let refused = "podium_export_refused_total{receiver=\"otlp\",signal=\"logs\"} 2000\n";
     assert!(machine.metrics().contains(refused), "{}", machine.metrics());
 }
@@ -211,7 +211,7 @@ async fn spans_are_exported_when_enabled() {
         (json!(false), json!({"samplingRatePerMillion": 5}));
     machine.write(WEB, 0, &["not wanted"]);
     machine.ship(spec).await;
-    let spans = Arc::clone(&machine.shipper.spans);
+    let spans = Arc::clone(&machine.exporter.spans);
     until(|| spans.sample(None, || 4).is_some()).await;
     let (ids, second) = (SpanIds { trace: 0xab, span: 1, parent: Some(2) }, Duration::from_secs(1));
     let name = "GET pods".to_owned();
@@ -240,11 +240,11 @@ async fn syslog_retries_until_read_independently_of_otlp() {
     spec["syslog"] = json!({"endpoint": format!("tcp://127.0.0.1:{port}")});
     machine.ship(spec).await;
     let _held = silent.next().await;
-    let (mut dying, _) = soon(listener.accept()).await.expect("a connection");
+    let (mut dying, _) = with_timeout(listener.accept()).await.expect("a connection");
     dying.read_u8().await.expect("a byte");
     drop(dying);
     let ((mut stream, _), mut text) =
-        (soon(listener.accept()).await.expect("another"), String::new());
+        (with_timeout(listener.accept()).await.expect("another"), String::new());
     stream.read_to_string(&mut text).await.expect("all of it");
     assert_eq!(text, format!("{} {MESSAGE}", MESSAGE.len()));
     drop(stream);
@@ -256,17 +256,17 @@ async fn syslog_retries_until_read_independently_of_otlp() {
 async fn syslog_over_tls_verifies_server_name() {
     let (mut machine, (acceptor, bundle)) = (Machine::new(), tls("collector.watch.svc"));
     let (listener, port) = listener().await;
-    machine.say("b1", &[(2, "a disk is gone")]);
+    machine.record_boot("b1", &[(2, "a disk is gone")]);
     let to =
         |host| json!({"syslog": {"endpoint": format!("tls://{host}:{port}"), "caBundle": bundle}});
     let greet = async || acceptor.accept(listener.accept().await?.0).await;
     machine.ship(to("127.0.0.1")).await;
-    assert!(soon(greet()).await.is_err());
+    assert!(with_timeout(greet()).await.is_err());
     machine.ship(to("collector.watch.svc")).await;
     let mut text = String::new();
     // The first export may have retried once more.
     while text.is_empty() {
-        let Ok(mut stream) = soon(greet()).await else { continue };
+        let Ok(mut stream) = with_timeout(greet()).await else { continue };
         stream.read_to_string(&mut text).await.expect("all of it");
     }
     assert_eq!(text, "63 <6>1 1970-01-01T00:16:42.000000Z n1 kernel - - - a disk is gone");
@@ -285,7 +285,7 @@ async fn udp_syslog_retries_closed_port_and_truncates_datagrams() {
     drop(socket);
     let (socket, mut datagram) = (UdpSocket::bind(address).await.expect("the port"), [0; 4096]);
     let mut next = async || {
-        let length = soon(socket.recv(&mut datagram)).await.expect("a datagram");
+        let length = with_timeout(socket.recv(&mut datagram)).await.expect("a datagram");
         String::from_utf8(datagram[..length].to_vec()).expect("whole letters")
     };
     while next().await != MESSAGE {}

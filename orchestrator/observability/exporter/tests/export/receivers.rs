@@ -20,7 +20,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
-use crate::soon;
+use crate::with_timeout;
 
 /// A request that waits for the test to choose its response status.
 pub(crate) struct ReceivedRequest {
@@ -72,14 +72,14 @@ impl Otlp {
     }
 
     pub(crate) async fn next(&mut self) -> ReceivedRequest {
-        soon(self.posted.recv()).await.expect("it listens")
+        with_timeout(self.posted.recv()).await.expect("it listens")
     }
 
     /// Accepts batches until `count` lines have arrived.
     pub(crate) async fn take(&mut self, count: usize) -> Vec<String> {
         let mut all = Vec::new();
         while all.len() < count {
-            all.extend(self.next().await.answer(200));
+            all.extend(self.next().await.respond(200));
         }
         all
     }
@@ -87,7 +87,7 @@ impl Otlp {
 
 impl ReceivedRequest {
     /// Responds with this status and returns the request's log lines.
-    pub(crate) fn answer(self, status: u16) -> Vec<String> {
+    pub(crate) fn respond(self, status: u16) -> Vec<String> {
         let _ = self.status.send(status);
         let resources = self.body["resourceLogs"].as_array().into_iter().flatten();
         let records =

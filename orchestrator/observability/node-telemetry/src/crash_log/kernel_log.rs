@@ -7,7 +7,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Batch size. A booting machine logs a thousand lines within seconds.
-const PART_BYTES: usize = 16 * 1024;
+const BATCH_BYTES: usize = 16 * 1024;
 
 /// Reads the kernel log, starting at its oldest line.
 pub struct KernelLog(AsyncFd<Reader>);
@@ -28,7 +28,7 @@ impl KernelLog {
         let (mut lines, mut bytes) = (Vec::new(), 0);
         while lines.is_empty() {
             let mut ready = self.0.readable_mut().await?;
-            while bytes < PART_BYTES {
+            while bytes < BATCH_BYTES {
                 // The outer error means that the read would block.
                 let Ok(line) = ready.try_io(|log| log.get_mut().line()) else { break };
                 let line = line?;

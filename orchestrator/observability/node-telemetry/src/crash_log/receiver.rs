@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use podium_init::flight_recorder::kmsg::Line;
-use podium_init::flight_recorder::{BootInfo, Writer, note_end};
+use podium_init::flight_recorder::{BootInfo, Writer, record_shutdown};
 use podium_peer::frame::{self, FrameError};
 use podium_types::time::InstantExt as _;
 use podium_uplink::machine_directory::MachineDirectory;
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Boot, FRAME_BYTES, KEEPERS, LogAck, LogMessage, PATIENCE, keepers};
+use super::{Boot, FRAME_BYTES, FRAME_TIMEOUT, LogAck, LogMessage, REPLICAS, replica_candidates};
 
 /// Boots kept per machine: enough to see a crash after two restart attempts.
 const BOOTS: usize = 3;
@@ -30,7 +30,7 @@ pub struct PeerLogs {
     /// This machine's name.
     pub name: String,
     /// Contains one subdirectory per peer.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// All machines.
     pub machines: watch::Receiver<MachineDirectory>,
 }
@@ -42,43 +42,45 @@ impl PeerLogs {
         mut session: impl Session,
         machine: &str,
     ) -> Result<(), FrameError> {
-        let LogMessage::Boot(boot) = frame::hear(&mut session, FRAME_BYTES, PATIENCE).await? else {
+        let LogMessage::Boot(boot) =
+            frame::receive(&mut session, FRAME_BYTES, FRAME_TIMEOUT).await?
+        else {
             return Err(
                 io::Error::other("crash log session did not start with a Boot message").into()
             );
         };
         let (me, of) = (Arc::clone(self), machine.to_owned());
-        let mut kept = beside(move || me.begin(&of, boot)).await;
+        let mut kept = run_blocking(move || me.begin(&of, boot)).await;
         loop {
             let writer = match kept {
                 Ok(writer) => writer,
                 Err(error) => {
                     let refused = LogAck::Refused { why: error.to_string() };
-                    return frame::say(&mut session, &refused, PATIENCE).await;
+                    return frame::send(&mut session, &refused, FRAME_TIMEOUT).await;
                 }
             };
             let noted = LogAck::Kept { until: writer.until() };
-            frame::say(&mut session, &noted, PATIENCE).await?;
+            frame::send(&mut session, &noted, FRAME_TIMEOUT).await?;
             // No timeout: a machine may log nothing for days.
-            let said = frame::read(&mut session, FRAME_BYTES).await?;
-            let LogMessage::Lines(lines) = postcard::from_bytes(&said)? else {
+            let payload = frame::read(&mut session, FRAME_BYTES).await?;
+            let LogMessage::Lines(lines) = postcard::from_bytes(&payload)? else {
                 return Err(io::Error::other("crash log session sent a second Boot message").into());
             };
-            let bytes = u32::try_from(said.len()).unwrap_or(u32::MAX);
+            let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX);
             let pause = Duration::from_secs(bytes.into()).checked_div(BYTES_PER_SECOND);
             let due = Instant::now().saturating_add(pause.unwrap_or_default());
-            kept = beside(move || write(writer, lines)).await;
+            kept = run_blocking(move || write(writer, lines)).await;
             sleep_until(due).await;
         }
     }
 
     fn begin(&self, machine: &str, boot: Boot) -> io::Result<Writer> {
-        let root = self.folder.join(machine);
+        let root = self.directory.join(machine);
         if !root.exists() {
-            self.make_room()?;
+            self.evict_if_full()?;
         }
         if let Some((before, why)) = &boot.before {
-            note_end(&root, before, why)?;
+            record_shutdown(&root, before, why)?;
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let Boot { id, version, kernel, .. } = boot;
@@ -86,26 +88,27 @@ impl PeerLogs {
     }
 
     /// Deletes one machine's logs if the machine limit is reached.
-    fn make_room(&self) -> io::Result<()> {
-        let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+    fn evict_if_full(&self) -> io::Result<()> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let kept: Vec<String> =
             entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         if kept.len() < MACHINES_MAX {
             return Ok(());
         }
-        let forgotten = least_wanted(&kept, &self.name, &self.machines.borrow());
-        forgotten.map_or(Ok(()), |machine| fs::remove_dir_all(self.folder.join(machine)))
+        let forgotten = eviction_candidate(&kept, &self.name, &self.machines.borrow());
+        forgotten.map_or(Ok(()), |machine| fs::remove_dir_all(self.directory.join(machine)))
     }
 }
 
 /// Picks the logs to evict: those of a removed machine, or else of one assigned to other receivers.
-fn least_wanted<'a>(
+fn eviction_candidate<'a>(
     kept: &'a [String],
     me: &str,
     machines: &MachineDirectory,
 ) -> Option<&'a String> {
     let is_there = |of: &&String| machines.contains_key(*of);
-    let is_ours = |of: &&String| keepers(of, machines).take(KEEPERS).any(|keeper| keeper == me);
+    let is_ours =
+        |of: &&String| replica_candidates(of, machines).take(REPLICAS).any(|keeper| keeper == me);
     kept.iter().filter(|of| !is_there(of) || !is_ours(of)).min_by_key(is_there)
 }
 
@@ -119,7 +122,7 @@ fn write(mut writer: Writer, lines: Vec<Line>) -> io::Result<Writer> {
 }
 
 /// Runs disk I/O on a blocking thread.
-async fn beside<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(work).await.map_err(io::Error::other)?
@@ -136,10 +139,10 @@ mod tests {
         let machines: MachineDirectory = ["n1", "n2", "n3", "n4", "n5"].map(entry).into();
         let kept = |names: &[&str]| names.iter().copied().map(str::to_owned).collect::<Vec<_>>();
         // n4 stores the logs of n2 and n3.
-        assert_eq!(least_wanted(&kept(&["n2", "n3"]), "n4", &machines), None);
+        assert_eq!(eviction_candidate(&kept(&["n2", "n3"]), "n4", &machines), None);
         let others = kept(&["n2", "n1", "n3"]);
-        assert_eq!(least_wanted(&others, "n4", &machines), Some(&others[1]));
+        assert_eq!(eviction_candidate(&others, "n4", &machines), Some(&others[1]));
         let gone = kept(&["n1", "n3", "n30"]);
-        assert_eq!(least_wanted(&gone, "n4", &machines), Some(&gone[2]));
+        assert_eq!(eviction_candidate(&gone, "n4", &machines), Some(&gone[2]));
     }
 }

@@ -19,7 +19,7 @@ fn machines(names: &[&str]) -> MachineDirectory {
 fn each_machine_stores_logs_of_its_two_predecessors() {
     let mut four = machines(&["n1", "n2", "n3", "n4"]);
     let of = |name: &str, machines: &MachineDirectory| -> Vec<String> {
-        keepers(name, machines).take(KEEPERS).map(str::to_owned).collect()
+        replica_candidates(name, machines).take(REPLICAS).map(str::to_owned).collect()
     };
     assert_eq!(of("n1", &four), ["n2", "n3"]);
     assert_eq!(of("n3", &four), ["n4", "n1"]);
@@ -39,13 +39,13 @@ fn crash_log_wire_format_is_stable() {
         before: Some(("a".to_owned(), "panic".to_owned())),
     };
     let line = Line { at: Duration::new(3, 5), text: "hi".to_owned() };
-    let said = [
+    let records = [
         (LogMessage::Boot(boot), b"\x00\x01b\x050.2.0\x046.12\x01\x01a\x05panic".as_slice()),
         (LogMessage::Lines(vec![line]), b"\x01\x01\x03\x05\x02hi".as_slice()),
     ];
-    for (said, bytes) in said {
-        assert_eq!(postcard::to_stdvec(&said).expect("bytes"), bytes);
-        assert_eq!(postcard::from_bytes::<LogMessage>(bytes).expect("read"), said);
+    for (records, bytes) in records {
+        assert_eq!(postcard::to_stdvec(&records).expect("bytes"), bytes);
+        assert_eq!(postcard::from_bytes::<LogMessage>(bytes).expect("read"), records);
     }
     let noted = [
         (LogAck::Kept { until: None }, b"\x00\x00".as_slice()),
@@ -61,24 +61,24 @@ fn crash_log_wire_format_is_stable() {
 /// A fake kernel log. Each new reader receives all records from the start.
 #[derive(Default)]
 struct Kernel {
-    said: Vec<String>,
+    records: Vec<String>,
     readers: Vec<UnixDatagram>,
 }
 
 impl Kernel {
-    fn say(&mut self, text: &str) {
-        let record = format!("6,0,{},-;{text}\n", (self.said.len() + 1) * 1000);
+    fn emit(&mut self, text: &str) {
+        let record = format!("6,0,{},-;{text}\n", (self.records.len() + 1) * 1000);
         for reader in &self.readers {
             // The reader may be closed.
             let _ = reader.send(record.as_bytes());
         }
-        self.said.push(record);
+        self.records.push(record);
     }
 
     fn log(&mut self) -> KernelLog {
         let (kernel, device) = UnixDatagram::pair().expect("a pair");
         device.set_nonblocking(true).expect("set");
-        for record in &self.said {
+        for record in &self.records {
             kernel.send(record.as_bytes()).expect("sent");
         }
         self.readers.push(kernel);
@@ -95,12 +95,13 @@ impl TestReceiver {
     fn new(machines: MachineDirectory) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let (_, machines) = watch::channel(machines);
-        let copies = PeerLogs { name: "n2".to_owned(), folder: folder.path().to_owned(), machines };
+        let copies =
+            PeerLogs { name: "n2".to_owned(), directory: folder.path().to_owned(), machines };
         Self { folder, copies: Arc::new(copies) }
     }
 
     /// Starts a replication session from this machine, which lasts as long as the task.
-    fn hears(
+    fn start_session(
         &self,
         machine: &'static str,
         boot: Boot,
@@ -109,7 +110,7 @@ impl TestReceiver {
         let (here, there) = duplex(1024);
         let copies = Arc::clone(&self.copies);
         tokio::spawn(async move { drop(copies.serve(there, machine).await) });
-        tokio::spawn(async move { tell_on(here, &boot, log).await })
+        tokio::spawn(async move { stream_log(here, &boot, log).await })
     }
 
     /// Waits until the newest boot of n1 has `count` lines.
@@ -125,7 +126,7 @@ impl TestReceiver {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, known).await.expect("the lines come")
+        tokio::time::timeout(FRAME_TIMEOUT, known).await.expect("the lines come")
     }
 }
 
@@ -136,23 +137,23 @@ fn boot(id: &str) -> Boot {
 #[tokio::test]
 async fn lines_are_stored_once_across_reconnects() {
     let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
-    kernel.say("one");
-    kernel.say("two");
-    let session = keeper.hears("n1", boot("a"), kernel.log());
+    kernel.emit("one");
+    kernel.emit("two");
+    let session = keeper.start_session("n1", boot("a"), kernel.log());
     assert_eq!(keeper.has(2).await, ["one", "two"]);
-    kernel.say("three");
+    kernel.emit("three");
     assert_eq!(keeper.has(3).await, ["one", "two", "three"]);
     session.abort();
-    kernel.say("four");
-    let session = keeper.hears("n1", boot("a"), kernel.log());
-    kernel.say("five");
+    kernel.emit("four");
+    let session = keeper.start_session("n1", boot("a"), kernel.log());
+    kernel.emit("five");
     assert_eq!(keeper.has(5).await, ["one", "two", "three", "four", "five"]);
     session.abort();
 
     let mut kernel = Kernel::default();
-    kernel.say("again");
+    kernel.emit("again");
     let before = Some(("a".to_owned(), "panic: VFS".to_owned()));
-    let session = keeper.hears("n1", Boot { before, ..boot("b") }, kernel.log());
+    let session = keeper.start_session("n1", Boot { before, ..boot("b") }, kernel.log());
     let ended = async {
         loop {
             let boots = flight_recorder::boots(&keeper.folder.path().join("n1"));
@@ -162,7 +163,7 @@ async fn lines_are_stored_once_across_reconnects() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    let ended = tokio::time::timeout(PATIENCE, ended).await.expect("a second boot");
+    let ended = tokio::time::timeout(FRAME_TIMEOUT, ended).await.expect("a second boot");
     assert_eq!(ended, ("b".to_owned(), "panic: VFS".to_owned()));
     session.abort();
 }
@@ -171,7 +172,7 @@ async fn lines_are_stored_once_across_reconnects() {
 async fn receiver_refuses_log_that_it_cannot_store() {
     let (keeper, mut kernel) = (TestReceiver::new(machines(&["n1", "n2"])), Kernel::default());
     std::fs::write(keeper.folder.path().join("n1"), "in the way").expect("a file");
-    let told = keeper.hears("n1", boot("a"), kernel.log());
+    let told = keeper.start_session("n1", boot("a"), kernel.log());
     let why = told.await.expect("it ends").expect("an answer");
     assert!(why.contains("os error"), "{why}");
 }

@@ -28,29 +28,29 @@ async fn of_voter(store: &Arc<dyn StoreHandle>, metrics: Arc<VoterMetrics>) -> S
     let (clock, ids) = (Arc::new(SystemClock::default()), Arc::new(SystemIds));
     let pipeline = Pipeline::new(Arc::clone(store), clock, ids, Config::default());
     let server = Server::new(pipeline, Arc::new(NoPodStreams));
-    server.observe_by(metrics, Arc::default());
+    server.set_telemetry(metrics, Arc::default());
     server.own_metrics().await.expect("its metrics").collect()
 }
 
 /// Returns the output of every endpoint, with its job name from `examples/monitoring/prometheus.yaml`.
-async fn all_pages() -> Vec<(&'static str, String)> {
+async fn scrape_all() -> Vec<(&'static str, String)> {
     let store = store();
     let (pods, deleted_pods, recorder, bookmarks) = Default::default();
-    let shipper = Arc::new(Exporter {
+    let exporter = Arc::new(Exporter {
         node: "n1".to_owned(),
-        folders: LogDirs { pods, deleted_pods, recorder, bookmarks },
-        own_authorities: String::new(),
+        dirs: LogDirs { pods, deleted_pods, recorder, bookmarks },
+        extra_cas: String::new(),
         cluster: Arc::new(ClusterView(Arc::clone(&store))),
         spans: Arc::default(),
-        tallies: StatsByReceiver::default(),
+        stats: StatsByReceiver::default(),
     });
     let census = Box::new(PodInventory::default);
     let pages = Arc::new(MetricsEndpoints {
-        census,
+        inventory: census,
         dns: Arc::default(),
-        shipper,
+        exporter,
         programmed: Box::new(|| 1),
-        turn: Arc::default(),
+        scrape_lock: Arc::default(),
     });
     let mut all = vec![("apiserver", of_voter(&store, VoterMetrics::start(store.clone())).await)];
     for (job, page) in [
@@ -67,7 +67,7 @@ async fn all_pages() -> Vec<(&'static str, String)> {
 #[tokio::test]
 async fn every_dashboard_metric_is_served_under_its_job() {
     let mut served = BTreeSet::new();
-    for (job, text) in all_pages().await {
+    for (job, text) in scrape_all().await {
         for (name, kind) in
             text.lines().filter_map(|it| it.strip_prefix("# TYPE ")?.split_once(' '))
         {
@@ -106,7 +106,7 @@ async fn leader_reports_pending_pods_and_scheduling_attempts() {
     let all = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
     store.transact(all).await.expect("committed");
     let (metrics, time) = (VoterMetrics::start(store.clone()), Duration::from_secs(1));
-    metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], behind: time * 9, untold: 0 });
+    metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], behind: time * 9, dropped_events: 0 });
     metrics.scheduled(SchedulingAttempts { scheduled: 3, unschedulable: 2, failed: 0, time });
     let text = of_voter(&store, metrics).await;
     for line in [

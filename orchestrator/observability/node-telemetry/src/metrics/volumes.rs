@@ -18,7 +18,7 @@ const STATES: [(VolumeHealth, &str); 3] = [
 ];
 
 /// Writes the metrics. They are zero on followers, so that a sum over all voters is correct.
-pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
+pub(super) fn write(exposition: &mut Exposition, state: &View, leads: bool) {
     let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
     let stored = state.range(&prefix).take_while(|_| leads);
     let volumes =
@@ -28,28 +28,28 @@ pub(super) fn write(page: &mut Exposition, state: &View, leads: bool) {
         let node = stored.and_then(|it| serde_json::from_slice::<Node>(&it.value).ok());
         node.is_some_and(|node| filter::ready(&node))
     };
-    let (mut ready, mut standings, mut behind) = (BTreeMap::new(), Vec::new(), 0_u64);
+    let (mut ready, mut healths, mut behind) = (BTreeMap::new(), Vec::new(), 0_u64);
     for volume in volumes {
         for copy in volume.spec.members() {
             ready.entry(copy.node_name.clone()).or_insert_with(|| is_ready(&copy.node_name));
             behind =
                 behind.saturating_add(volume.status.copy(copy.id).lag.bytes.unwrap_or_default());
         }
-        standings.push(VolumeHealth::of(&volume, |node| ready.get(node) == Some(&true)));
+        healths.push(VolumeHealth::of(&volume, |node| ready.get(node) == Some(&true)));
     }
-    page.gauge(
+    exposition.gauge(
         "podium_replicated_volumes",
         "Replicated volumes by state: all, some or no replicas in sync.",
     );
     for (standing, state) in STATES {
-        page.count(
+        exposition.count(
             &[("state", state)],
-            standings.iter().filter(|it| **it == standing).count() as u64,
+            healths.iter().filter(|it| **it == standing).count() as u64,
         );
     }
-    page.gauge(
+    exposition.gauge(
         "podium_replicated_behind_bytes",
         "Known replication lag of all volume replicas, in bytes.",
     );
-    page.count(&[], behind);
+    exposition.count(&[], behind);
 }

@@ -10,7 +10,7 @@ use podium_store::{StoreHandle, View};
 use podium_telemetry::{Exposition, Histogram};
 
 /// Poll interval during a leader election, which usually finishes within one interval.
-const ELECTION: Duration = Duration::from_millis(200);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RESULTS: [&str; 3] = ["scheduled", "unschedulable", "error"];
 
 /// Store, scheduler and controller metrics of one voter.
@@ -38,10 +38,10 @@ impl VoterMetrics {
         tokio::spawn(async move {
             loop {
                 let standing = counting.store.standing();
-                if counting.look_for_leader() {
+                if counting.observe_leader() {
                     counting.store.standing_other_than(standing).await;
                 } else {
-                    tokio::time::sleep(ELECTION).await;
+                    tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
                 }
             }
         });
@@ -54,7 +54,7 @@ impl VoterMetrics {
     ) {
         let mut counts = self.counts();
         for (times, pods) in counts.attempts.iter_mut().zip([scheduled, unschedulable, failed]) {
-            times.note(time, u32::try_from(pods).unwrap_or(u32::MAX));
+            times.observe(time, u32::try_from(pods).unwrap_or(u32::MAX));
         }
     }
 
@@ -63,7 +63,7 @@ impl VoterMetrics {
     }
 
     /// Counts a new leader, if any, and returns whether a leader is known.
-    fn look_for_leader(&self) -> bool {
+    fn observe_leader(&self) -> bool {
         let status = self.store.status();
         let mut counts = self.counts();
         if status.leader.is_some() && counts.term < Some(status.term) {
@@ -79,46 +79,49 @@ impl VoterMetrics {
 }
 
 impl ExtraMetrics for VoterMetrics {
-    fn write(&self, page: &mut Exposition, state: &View) {
-        podium_backup_service::write_metrics(page, state);
-        self.look_for_leader();
+    fn write(&self, exposition: &mut Exposition, state: &View) {
+        podium_backup_service::write_metrics(exposition, state);
+        self.observe_leader();
         let Counts { attempts, leaders, backlog, .. } = *self.counts();
         let syncs = podium_membership::fsync_latency::histogram();
-        page.counter(
+        exposition.counter(
             "etcd_server_leader_changes_seen_total",
             "Leader changes seen, including the first election.",
         );
-        page.count(&[], leaders);
-        page.histogram(
+        exposition.count(&[], leaders);
+        exposition.histogram(
             "etcd_disk_wal_fsync_duration_seconds",
             "Latency of fsync on the store's write-ahead log.",
         );
-        page.times(&[], &syncs);
+        exposition.times(&[], &syncs);
         let results = || RESULTS.into_iter().zip(&attempts);
-        page.counter("scheduler_schedule_attempts_total", "Attempts to schedule pods, by result.");
-        results().for_each(|(result, times)| page.count(&[("result", result)], times.count()));
+        exposition
+            .counter("scheduler_schedule_attempts_total", "Attempts to schedule pods, by result.");
+        results()
+            .for_each(|(result, times)| exposition.count(&[("result", result)], times.count()));
         let help = "Duration of the scheduling cycle of each attempt, including its writes.";
-        page.histogram("scheduler_scheduling_attempt_duration_seconds", help);
-        results().for_each(|(result, times)| page.times(&[("result", result)], times));
-        super::volumes::write(page, state, self.store.standing().leads);
+        exposition.histogram("scheduler_scheduling_attempt_duration_seconds", help);
+        results().for_each(|(result, times)| exposition.times(&[("result", result)], times));
+        super::volumes::write(exposition, state, self.store.standing().leads);
         // Followers report zero, so that a sum over all voters is correct.
         let Backlog { keys, pods, behind, .. } =
             if self.store.standing().leads { backlog } else { Backlog::default() };
-        page.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
-        page.count(&[], keys as u64);
-        page.gauge(
+        exposition.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
+        exposition.count(&[], keys as u64);
+        exposition.gauge(
             "podium_controllers_behind_seconds",
             "Age of the oldest queued controller work, in seconds.",
         );
-        page.count(&[], behind.as_secs());
-        page.counter(
+        exposition.count(&[], behind.as_secs());
+        exposition.counter(
             "podium_controllers_untold_events_total",
             "Events of type Normal that were dropped.",
         );
-        page.count(&[], backlog.untold);
-        page.gauge("scheduler_pending_pods", "Unscheduled pods, by queue. Reported by the leader.");
+        exposition.count(&[], backlog.dropped_events);
+        exposition
+            .gauge("scheduler_pending_pods", "Unscheduled pods, by queue. Reported by the leader.");
         for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pods) {
-            page.count(&[("queue", queue)], pods as u64);
+            exposition.count(&[("queue", queue)], pods as u64);
         }
     }
 }

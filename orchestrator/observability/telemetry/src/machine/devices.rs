@@ -29,22 +29,22 @@ pub(crate) fn links(text: &str) -> Vec<(&str, Vec<f64>)> {
     all.map(|(name, columns)| (name.trim(), numbers(columns).collect())).collect()
 }
 
-pub(super) fn network(page: &mut Exposition, text: &str) {
+pub(super) fn network(exposition: &mut Exposition, text: &str) {
     let links = links(text);
-    for (way, first) in [("receive", 0), ("transmit", 8)] {
+    for (direction, first) in [("receive", 0), ("transmit", 8)] {
         for (column, what) in (first..).zip(["bytes", "packets", "errs", "drop"]) {
-            page.counter(
-                &format!("node_network_{way}_{what}_total"),
+            exposition.counter(
+                &format!("node_network_{direction}_{what}_total"),
                 "Network interface statistic.",
             );
             for (device, value) in links.iter().filter_map(|it| Some((it.0, it.1.get(column)?))) {
-                page.value(&[("device", device)], *value);
+                exposition.value(&[("device", device)], *value);
             }
         }
     }
 }
 
-pub(super) fn disks(page: &mut Exposition, text: &str) {
+pub(super) fn disks(exposition: &mut Exposition, text: &str) {
     let rows: Vec<Vec<&str>> =
         text.lines().map(|line| line.split_whitespace().skip(2).collect()).collect();
     let names: Vec<&str> = rows.iter().filter_map(|row| row.first().copied()).collect();
@@ -55,10 +55,10 @@ pub(super) fn disks(page: &mut Exposition, text: &str) {
     let disks = rows.iter().filter_map(|row| row.split_first()).filter(|(name, _)| is_disk(name));
     let disks: Vec<_> = disks.collect();
     for (name, column, unit, help) in DISK {
-        page.counter(&format!("node_disk_{name}"), help);
+        exposition.counter(&format!("node_disk_{name}"), help);
         for (device, columns) in &disks {
             if let Some(value) = columns.get(column).and_then(|it| numbers(it).next()) {
-                page.value(&[("device", **device)], value * unit);
+                exposition.value(&[("device", **device)], value * unit);
             }
         }
     }

@@ -21,29 +21,29 @@ const FAMILIES: [MetricFamily; 5] = [
     ("files_free", |it| it.f_ffree, "Free inodes."),
 ];
 
-pub(super) fn write(page: &mut Exposition, mounts: &str) {
+pub(super) fn write(exposition: &mut Exposition, mounts: &str) {
     let (mut devices, mut all) = (BTreeSet::new(), Vec::new());
     for line in mounts.lines() {
         let fields: Vec<&str> = line.split(' ').collect();
-        let [device, place, kind, options, ..] = fields[..] else { continue };
+        let [device, mount_point, kind, options, ..] = fields[..] else { continue };
         // Skip network filesystems, which may hang, and FUSE, which can use any device name.
         if device.starts_with("/dev/")
             && !kind.starts_with("fuse")
             && devices.insert(device)
-            && let Ok(stat) = statvfs(place)
+            && let Ok(stat) = statvfs(mount_point)
         {
-            let labels = [("device", device), ("fstype", kind), ("mountpoint", place)];
+            let labels = [("device", device), ("fstype", kind), ("mountpoint", mount_point)];
             all.push((labels, stat, options.split(',').any(|it| it == "ro")));
         }
     }
     for (name, value, help) in FAMILIES {
-        page.gauge(&format!("node_filesystem_{name}"), help);
+        exposition.gauge(&format!("node_filesystem_{name}"), help);
         for (labels, stat, _) in &all {
-            page.count(labels, value(stat));
+            exposition.count(labels, value(stat));
         }
     }
-    page.gauge("node_filesystem_readonly", "1 if the filesystem is read-only.");
+    exposition.gauge("node_filesystem_readonly", "1 if the filesystem is read-only.");
     for (labels, _, is_read_only) in &all {
-        page.count(labels, u64::from(*is_read_only));
+        exposition.count(labels, u64::from(*is_read_only));
     }
 }

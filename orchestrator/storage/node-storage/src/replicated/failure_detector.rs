@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use podium_announce::quorum_contact::silence_of_most;
+use podium_announce::quorum_contact::majority_silence;
 use podium_api::client::SharedClient;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The interval for polling Node readiness from the API, since a worker's cache lacks it. Only nodes that a volume waits for are polled.
-const ASK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum age of a usable readiness result.
-const BELIEVE: Duration = Duration::from_secs(20);
+const RESULT_TTL: Duration = Duration::from_secs(20);
 
 /// Tracks the reachability of this node and of its replication peers.
 pub struct Reachability {
@@ -29,14 +29,14 @@ pub struct Reachability {
     client: SharedClient,
     directory: watch::Receiver<MachineDirectory>,
     /// The node's heartbeat table and start time; set once heartbeats start.
-    board: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
+    heartbeats: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
     others: Mutex<BTreeMap<String, PeerState>>,
 }
 
 struct PeerState {
-    asked_at: Instant,
+    polled_at: Instant,
     /// The last time the node was reported NotReady; `None` if it has been Ready since.
-    away_at: Option<Instant>,
+    not_ready_at: Option<Instant>,
 }
 
 impl Reachability {
@@ -44,9 +44,9 @@ impl Reachability {
         state: Arc<dyn StoreHandle>,
         client: SharedClient,
         directory: watch::Receiver<MachineDirectory>,
-        board: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
+        heartbeats: Arc<OnceLock<(Arc<HeartbeatTable>, Instant)>>,
     ) -> Self {
-        Self { state, client, directory, board, others: Mutex::default() }
+        Self { state, client, directory, heartbeats, others: Mutex::default() }
     }
 
     /// How long this node keeps its pods after the leader has declared it dead.
@@ -55,41 +55,44 @@ impl Reachability {
             let (state, key) = (self.state.local(), ObjectKey::of_namespace(SYSTEM).storage_key());
             let system = serde_json::from_slice(&state.get(&key)?.value).ok()?;
             let delay = parse_eviction_delay(annotation(&system, NODE_EVICTION_SECONDS)?)?;
-            Some(self.board.get()?.0.timings().eviction_grace(delay))
+            Some(self.heartbeats.get()?.0.timings().eviction_grace(delay))
         };
         grace().unwrap_or_default()
     }
 
     /// Returns whether a majority of voters has been silent for so long that, if they are running, they are evicting this node's pods.
-    pub(super) fn is_cut_off(&self) -> bool {
-        let Some((board, began)) = self.board.get() else { return false };
+    pub(super) fn is_partitioned(&self) -> bool {
+        let Some((heartbeats, began)) = self.heartbeats.get() else { return false };
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
-        let silence = silence_of_most(voters.map(|(name, _)| board.silence_of(name)).collect());
+        let silence =
+            majority_silence(voters.map(|(name, _)| heartbeats.time_since_contact(name)).collect());
         silence.min(began.elapsed())
-            >= board.timings().silence.saturating_add(self.eviction_grace())
+            >= heartbeats.timings().silence.saturating_add(self.eviction_grace())
     }
 
     /// Returns whether the node was NotReady at the last poll. Does not wait for a refresh.
-    pub(super) fn is_away(self: &Arc<Self>, node: &str) -> bool {
+    pub(super) fn is_down(self: &Arc<Self>, node: &str) -> bool {
         let mut others = self.others();
-        others.retain(|_, other| other.asked_at.elapsed() < BELIEVE);
-        let away_at = others.get(node).and_then(|other| other.away_at);
-        if others.get(node).is_none_or(|other| other.asked_at.elapsed() >= ASK) {
-            others.insert(node.to_owned(), PeerState { asked_at: Instant::now(), away_at });
-            tokio::spawn(Arc::clone(self).ask(node.to_owned()));
+        others.retain(|_, other| other.polled_at.elapsed() < RESULT_TTL);
+        let not_ready_at = others.get(node).and_then(|other| other.not_ready_at);
+        if others.get(node).is_none_or(|other| other.polled_at.elapsed() >= POLL_INTERVAL) {
+            others.insert(node.to_owned(), PeerState { polled_at: Instant::now(), not_ready_at });
+            tokio::spawn(Arc::clone(self).poll_node(node.to_owned()));
         }
-        away_at.is_some_and(|at| at.elapsed() < BELIEVE)
+        not_ready_at.is_some_and(|at| at.elapsed() < RESULT_TTL)
     }
 
-    async fn ask(self: Arc<Self>, node: String) {
+    async fn poll_node(self: Arc<Self>, node: String) {
         let key = ObjectKey::new(resources::NODES, "", node.as_str());
-        let Ok(Ok(found)) = tokio::time::timeout(ASK, self.client.get(&key)).await else { return };
+        let Ok(Ok(found)) = tokio::time::timeout(POLL_INTERVAL, self.client.get(&key)).await else {
+            return;
+        };
         let found = found.unwrap_or_default();
         let mut conditions = list_at(&found, &["status", "conditions"]).iter();
         let is_ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
         if let Some(other) = self.others().get_mut(&node) {
-            other.away_at = (!is_ready).then(Instant::now);
+            other.not_ready_at = (!is_ready).then(Instant::now);
         }
     }
 

@@ -14,10 +14,10 @@ use podium_replicated_volumes::{
 use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVER};
 
 use super::Replicator;
-use crate::{need_module, told};
+use crate::{driver_error, ensure_module};
 
 /// Holds a marker file for each block volume that pods may be using. The kernel shows this only for filesystems.
-const GIVEN: &str = "/run/podium/given-devices";
+const PUBLISHED_DEVICES_DIR: &str = "/run/podium/given-devices";
 /// The length of one seeding step, which is how long a mount or a snapshot may have to wait for a rebuild.
 const SEED_STEP: Duration = Duration::from_millis(500);
 
@@ -30,14 +30,15 @@ pub(super) struct MountOptions {
 
 impl Replicator {
     pub(super) fn observe(&self, handle: &str) -> Result<ObservedVolume, DriverError> {
-        let seen = self.disks.mirror(handle).and_then(|it| it.observe()).map_err(told)?;
-        let open = seen.open.map(|open| OpenVolume {
+        let observed =
+            self.disks.mirror(handle).and_then(|it| it.observe()).map_err(driver_error)?;
+        let open = observed.open.map(|open| OpenVolume {
             width: open.width as usize,
             bytes: open.bytes,
-            mounted: open.mounted || Path::new(GIVEN).join(handle).exists(),
-            legs: open.legs.into_iter().map(|(id, it)| (id, leg(it))).collect(),
+            mounted: open.mounted || Path::new(PUBLISHED_DEVICES_DIR).join(handle).exists(),
+            raid_members: open.legs.into_iter().map(|(id, it)| (id, leg(it))).collect(),
         });
-        Ok(ObservedVolume { bytes: seen.bytes, offer: seen.offer, open })
+        Ok(ObservedVolume { bytes: observed.bytes, offer: observed.offer, open })
     }
 
     /// Runs a disk operation. For [`DiskOperation::Mount`], returns the mount directory or the device.
@@ -47,15 +48,15 @@ impl Replicator {
         work: &DiskOperation,
         mounting: &MountOptions,
     ) -> Result<Option<PathBuf>, DriverError> {
-        let (disks, mirror) = (&self.disks, self.disks.mirror(handle).map_err(told)?);
+        let (disks, mirror) = (&self.disks, self.disks.mirror(handle).map_err(driver_error)?);
         if matches!(work, DiskOperation::Offer | DiskOperation::Open { .. }) {
-            MODULES.into_iter().try_for_each(need_module)?;
+            MODULES.into_iter().try_for_each(ensure_module)?;
         }
         if matches!(
             work,
             DiskOperation::Open { .. } | DiskOperation::Unmount | DiskOperation::Close
         ) {
-            take_back(handle)?;
+            unpublish(handle)?;
         }
         let (name, disk, source) = (handle, "", "");
         let plain =
@@ -74,34 +75,39 @@ impl Replicator {
             DiskOperation::Fence => mirror.fence(),
             DiskOperation::Open { own, width } => mirror.open(*own, *width as u32),
             DiskOperation::Join { leg, offer, whole } => {
-                let place =
-                    offer.as_ref().map_or(Ok(ReplicaLocation::Own), |offer| self.place(offer))?;
-                mirror.join(*leg, &place, if *whole { Resync::Whole } else { Resync::Partial })
+                let replica_location = offer
+                    .as_ref()
+                    .map_or(Ok(ReplicaLocation::Own), |offer| self.replica_location(offer))?;
+                mirror.join(
+                    *leg,
+                    &replica_location,
+                    if *whole { Resync::Whole } else { Resync::Partial },
+                )
             }
             DiskOperation::Seed(leg) => mirror.seed(*leg, SEED_STEP),
             DiskOperation::SetWidth(width) => mirror.set_width(*width as u32),
             DiskOperation::Grow(bytes) => mirror.grow(*bytes),
             DiskOperation::Freeze => mirror.freeze(),
             DiskOperation::Thaw => mirror.thaw(),
-            DiskOperation::Mount => return give(&mirror, handle, mounting).map(Some),
+            DiskOperation::Mount => return publish(&mirror, handle, mounting).map(Some),
             DiskOperation::Unmount => mirror.unmount(),
             DiskOperation::Close => mirror.close(),
         };
-        done.map(|()| None).map_err(told)
+        done.map(|()| None).map_err(driver_error)
     }
 
-    pub(super) fn work_on_gate(
+    pub(super) fn run_io_hold_operation(
         &self,
         handle: &str,
         work: &IoHoldOperation,
     ) -> Result<(), DriverError> {
-        let mirror = self.disks.mirror(handle).map_err(told)?;
+        let mirror = self.disks.mirror(handle).map_err(driver_error)?;
         match work {
             IoHoldOperation::Heal(leg, offer) => {
-                mirror.heal(*leg, &self.place(offer)?).map_err(told)
+                mirror.heal(*leg, &self.replica_location(offer)?).map_err(driver_error)
             }
-            IoHoldOperation::GiveUp(leg) => mirror.give_up(*leg).map_err(told),
-            IoHoldOperation::Abandon => mirror.abandon().map_err(told),
+            IoHoldOperation::GiveUp(leg) => mirror.give_up(*leg).map_err(driver_error),
+            IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(why) => {
                 let agent = self.agent.get();
                 let agent =
@@ -111,7 +117,7 @@ impl Replicator {
         }
     }
 
-    fn place(&self, offer: &CopyOffer) -> Result<ReplicaLocation, DriverError> {
+    fn replica_location(&self, offer: &CopyOffer) -> Result<ReplicaLocation, DriverError> {
         let address = offer.address.parse();
         let address = address.map_err(|_| {
             DriverError(format!("replica address {:?} is not valid", offer.address))
@@ -148,21 +154,22 @@ fn secret() -> Result<String, DriverError> {
     Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 
-fn give(
+fn publish(
     mirror: &MirroredVolume<'_>,
     handle: &str,
     mounting: &MountOptions,
 ) -> Result<PathBuf, DriverError> {
     if !mounting.block {
-        return mirror.mount(&mounting.options).map_err(told);
+        return mirror.mount(&mounting.options).map_err(driver_error);
     }
-    let (device, mark) = (mirror.device().map_err(told)?, Path::new(GIVEN).join(handle));
-    let marked = fs::create_dir_all(GIVEN).and_then(|()| fs::write(&mark, ""));
+    let (device, mark) =
+        (mirror.device().map_err(driver_error)?, Path::new(PUBLISHED_DEVICES_DIR).join(handle));
+    let marked = fs::create_dir_all(PUBLISHED_DEVICES_DIR).and_then(|()| fs::write(&mark, ""));
     marked.map(|()| device).map_err(DriverError::of("write", &mark))
 }
 
-fn take_back(handle: &str) -> Result<(), DriverError> {
-    let mark = Path::new(GIVEN).join(handle);
+fn unpublish(handle: &str) -> Result<(), DriverError> {
+    let mark = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
     match fs::remove_file(&mark) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(DriverError::of("remove", &mark)),

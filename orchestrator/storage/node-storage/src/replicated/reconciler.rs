@@ -28,15 +28,15 @@ use super::Replicator;
 use super::kernel::MountOptions;
 
 /// Timeout of an agent request. The agent gets the reason for the delay, rechecks that the node may use the volume, and retries.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Retry delay after reading the kernel state fails, which can happen during teardown.
-const AGAIN: Duration = Duration::from_millis(200);
+const OBSERVE_RETRY: Duration = Duration::from_millis(200);
 
 /// A message to a volume's task.
 pub enum TaskMessage {
     /// The volume may have changed in the node's cache.
     Changed,
-    Wish(MountRequest, MountWaiter),
+    Request(MountRequest, MountWaiter),
 }
 
 /// A caller waiting for a mount or unmount request.
@@ -51,16 +51,16 @@ enum Completion {
     /// A store call; `None` if the stored state is unknown.
     Call(Option<Option<Record>>),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
-    Gate(IoHoldOperation, Result<(), DriverError>),
+    IoHold(IoHoldOperation, Result<(), DriverError>),
 }
 
 /// The reconcile task of one volume.
 pub(super) struct Task {
     shared: Arc<Replicator>,
     handle: Arc<str>,
-    keeper: VolumeReconciler,
+    reconciler: VolumeReconciler,
     began: Instant,
-    under_way: FuturesUnordered<BoxFuture<'static, Completion>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// The waiting caller and its deadline.
     caller: Option<(MountWaiter, Instant)>,
     /// The path most recently mounted for pods.
@@ -72,77 +72,78 @@ pub(super) struct Task {
 impl Task {
     pub(super) fn new(shared: Arc<Replicator>, handle: &str) -> Self {
         Self {
-            keeper: VolumeReconciler::new(shared.own.clone(), shared.timings),
+            reconciler: VolumeReconciler::new(shared.own.clone(), shared.timings),
             shared,
             handle: handle.into(),
             began: Instant::now(),
-            under_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             caller: None,
             mounted: PathBuf::new(),
             failure: String::new(),
         }
     }
 
-    pub(super) async fn run(mut self, mut words: UnboundedReceiver<TaskMessage>) {
+    pub(super) async fn run(mut self, mut messages: UnboundedReceiver<TaskMessage>) {
         loop {
-            while let Ok(word) = words.try_recv() {
+            while let Ok(word) = messages.try_recv() {
                 self.hear(word);
             }
-            let pause = self.look().await;
+            let pause = self.reconcile().await;
             self.answer();
-            if self.keeper.is_done() && self.under_way.is_empty() && self.retire(&words) {
+            if self.reconciler.is_done() && self.in_flight.is_empty() && self.retire(&messages) {
                 return;
             }
             tokio::select! {
-                Some(word) = words.recv() => self.hear(word),
-                Some(end) = self.under_way.next() => self.note(end),
+                Some(word) = messages.recv() => self.hear(word),
+                Some(end) = self.in_flight.next() => self.handle_completion(end),
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
     /// Removes the task from the task map, unless a message is pending.
-    fn retire(&self, words: &UnboundedReceiver<TaskMessage>) -> bool {
+    fn retire(&self, messages: &UnboundedReceiver<TaskMessage>) -> bool {
         let mut tasks = self.shared.tasks();
-        words.is_empty() && tasks.remove(&*self.handle).is_some()
+        messages.is_empty() && tasks.remove(&*self.handle).is_some()
     }
 
-    fn hear(&mut self, word: TaskMessage) {
-        match word {
-            TaskMessage::Changed => self.keeper.hear(self.shared.local(&self.handle)),
-            TaskMessage::Wish(wish, caller) => {
-                self.keeper.wish(Some(wish));
-                self.caller = Some((caller, Instant::now().saturating_add(PATIENCE)));
+    fn hear(&mut self, message: TaskMessage) {
+        match message {
+            TaskMessage::Changed => self.reconciler.observe_cached(self.shared.local(&self.handle)),
+            TaskMessage::Request(request, caller) => {
+                self.reconciler.request(Some(request));
+                self.caller = Some((caller, Instant::now().saturating_add(REQUEST_TIMEOUT)));
             }
         }
     }
 
     /// Runs one reconcile pass and returns the delay until the next.
-    async fn look(&mut self) -> Duration {
+    async fn reconcile(&mut self) -> Duration {
         let (shared, handle) = (Arc::clone(&self.shared), Arc::clone(&self.handle));
-        let seen = spawn_blocking(move || shared.observe(&handle)).await;
-        let seen = match seen.unwrap_or_else(|error| Err(DriverError(error.to_string()))) {
-            Ok(seen) => seen,
+        let observed = spawn_blocking(move || shared.observe(&handle)).await;
+        let observed = match observed.unwrap_or_else(|error| Err(DriverError(error.to_string()))) {
+            Ok(observed) => observed,
             Err(error) => {
-                self.complain(format!("cannot read the volume's kernel state: {error}"));
-                return AGAIN;
+                self.warn_once(format!("cannot read the volume's kernel state: {error}"));
+                return OBSERVE_RETRY;
             }
         };
-        let absence = &self.shared.absence;
+        let absence = &self.shared.reachability;
         let patience = self.shared.timings.patience.saturating_add(absence.eviction_grace());
-        self.keeper.set_patience(patience);
-        let is_away = |node: &str| absence.is_away(node);
-        let around = ClusterView { is_cut_off: &|| absence.is_cut_off(), is_away: &is_away };
+        self.reconciler.set_patience(patience);
+        let is_away = |node: &str| absence.is_down(node);
+        let around =
+            ClusterView { is_partitioned: &|| absence.is_partitioned(), is_down: &is_away };
         let now = Now { monotonic: self.began.elapsed(), wall: Timestamp::now() };
-        let plan = self.keeper.plan(&seen, around, now);
+        let plan = self.reconciler.plan(&observed, around, now);
         self.begin(plan)
     }
 
-    fn begin(&mut self, Plan { call, work, gate, pause }: Plan) -> Duration {
+    fn begin(&mut self, Plan { call, work, io_hold: gate, pause }: Plan) -> Duration {
         let share = || (Arc::clone(&self.shared), Arc::clone(&self.handle));
         if let Some(call) = call {
             let (shared, handle) = share();
-            self.under_way.push(Box::pin(async move {
+            self.in_flight.push(Box::pin(async move {
                 let answer = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
                 Completion::Call(answer.await.ok().flatten())
             }));
@@ -153,41 +154,44 @@ impl Task {
                 self.caller.as_ref().map_or_else(MountOptions::default, |(caller, _)| {
                     MountOptions { block: caller.block, options: caller.options.clone() }
                 });
-            let outcome = apart(move || shared.work(&handle, &given, &mounting));
-            self.under_way.push(outcome.map(|outcome| Completion::Work(work, outcome)).boxed());
+            let outcome = run_on_thread(move || shared.work(&handle, &given, &mounting));
+            self.in_flight.push(outcome.map(|outcome| Completion::Work(work, outcome)).boxed());
         }
         if let Some(work) = gate {
             let ((shared, handle), given) = (share(), work.clone());
-            let outcome = apart(move || shared.work_on_gate(&handle, &given));
-            self.under_way.push(outcome.map(|outcome| Completion::Gate(work, outcome)).boxed());
+            let outcome = run_on_thread(move || shared.run_io_hold_operation(&handle, &given));
+            self.in_flight.push(outcome.map(|outcome| Completion::IoHold(work, outcome)).boxed());
         }
         pause
     }
 
-    fn note(&mut self, end: Completion) {
+    fn handle_completion(&mut self, end: Completion) {
         let now = self.began.elapsed();
         match end {
-            Completion::Call(Some(record)) => self.keeper.answered(record, now),
-            Completion::Call(None) => self.keeper.unanswered(now),
+            Completion::Call(Some(record)) => self.reconciler.store_call_completed(record, now),
+            Completion::Call(None) => self.reconciler.store_call_failed(now),
             // A rebuild has too many steps to log; its progress is in the volume's status.
-            Completion::Work(DiskOperation::Seed(_), Ok(_)) => self.keeper.worked(Ok(()), now),
+            Completion::Work(DiskOperation::Seed(_), Ok(_)) => {
+                self.reconciler.disk_operation_completed(Ok(()), now)
+            }
             Completion::Work(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
                 if let Ok(Some(path)) = &outcome {
                     self.mounted.clone_from(path);
                 }
-                self.keeper.worked(outcome.map(drop).map_err(|error| error.0), now);
+                self.reconciler
+                    .disk_operation_completed(outcome.map(drop).map_err(|error| error.0), now);
             }
-            Completion::Gate(work, outcome) => {
+            Completion::IoHold(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
-                self.keeper.gate_worked(outcome.is_ok(), now);
+                self.reconciler.io_hold_operation_completed(outcome.is_ok(), now);
             }
         }
     }
 
     fn log(&mut self, step: &str, error: Option<&DriverError>) {
         match error {
-            Some(error) => self.complain(format!("cannot {step}: {error}")),
+            Some(error) => self.warn_once(format!("cannot {step}: {error}")),
             None => {
                 tracing::info!(
                     volume = &*self.handle,
@@ -198,7 +202,7 @@ impl Task {
         }
     }
 
-    fn complain(&mut self, failure: String) {
+    fn warn_once(&mut self, failure: String) {
         if failure != self.failure {
             tracing::warn!(volume = &*self.handle, "{failure}");
             self.failure = failure;
@@ -207,9 +211,12 @@ impl Task {
 
     fn answer(&mut self) {
         let is_late = self.caller.as_ref().is_some_and(|(_, until)| *until <= Instant::now());
-        let answer = self.keeper.answer().or_else(|| is_late.then(|| Err(self.keeper.waits_for())));
+        let answer = self
+            .reconciler
+            .answer()
+            .or_else(|| is_late.then(|| Err(self.reconciler.wait_reason())));
         let Some(answer) = answer else { return };
-        self.keeper.wish(None);
+        self.reconciler.request(None);
         if let Some((caller, _)) = self.caller.take() {
             // The caller's thread is blocked on this reply.
             drop(caller.answer.send(answer.map(|()| self.mounted.clone()).map_err(DriverError)));
@@ -241,7 +248,7 @@ impl Replicator {
             object["metadata"]["resourceVersion"] = revision.to_string().into();
             let update = Step::Update { key: key.clone(), subresource: Some("status"), object };
             match self.client.call(update).await {
-                Err(refusal) if refusal.may_pass() => return None,
+                Err(refusal) if refusal.is_transient() => return None,
                 Err(refusal) if !refusal.is("Conflict") && !refusal.is("NotFound") => {
                     tracing::warn!(volume = handle, %refusal, "ReplicatedVolume status update was rejected");
                 }
@@ -271,20 +278,20 @@ fn key(handle: &str) -> ObjectKey {
 }
 
 /// Runs work on a dedicated thread, because it may block for as long as I/O is held.
-fn apart<T: Send + 'static>(
+fn run_on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DriverError> + Send + 'static,
 ) -> impl Future<Output = Result<T, DriverError>> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let thread = std::thread::Builder::new().name("mirror".to_owned());
     // The agent spawns tasks when it kills pods.
     let runtime = tokio::runtime::Handle::current();
     let work = move || {
         let _inside = runtime.enter();
-        drop(tell.send(work()));
+        drop(sender.send(work()));
     };
     let started = thread.spawn(work).map(drop);
     async move {
         started.map_err(|error| DriverError(format!("cannot start a thread: {error}")))?;
-        told.await.map_err(|_| DriverError("the operation's thread panicked".to_owned()))?
+        receiver.await.map_err(|_| DriverError("the operation's thread panicked".to_owned()))?
     }
 }

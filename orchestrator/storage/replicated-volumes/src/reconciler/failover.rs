@@ -13,23 +13,25 @@ use crate::planted_bugs::{self, Bug};
 impl ReconcilePass<'_> {
     pub(super) fn take(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
-        if matches!(self.keeper.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close)) {
+        if matches!(self.reconciler.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close))
+        {
             return;
         }
         let is_writer = status.writer == Some(id);
-        let is_able = self.seen.bytes.is_some() && self.now.monotonic >= self.keeper.take_at;
-        let has_reason = self.is_wanted() || (self.is_vacant() && self.has_chores());
+        let is_able =
+            self.seen.bytes.is_some() && self.now.monotonic >= self.reconciler.takeover_at;
+        let has_reason = self.is_wanted() || (self.is_vacant() && self.needs_maintenance());
         let is_whole = self.volume.is_in_sync(id)
             || (planted_bugs::active(Bug::StaleTakesOver) && status.copy(id).was_in_sync);
         if self.volume.is_loss_accepted(id) && is_able {
             self.begin_epoch();
-            self.stand_alone();
+            self.mark_others_stale();
             self.next.copies.iter_mut().for_each(|copy| copy.was_in_sync = copy.id == id);
-        } else if is_able && is_whole && self.is_given_up() {
+        } else if is_able && is_whole && self.has_accepted_loss() {
             self.begin_epoch();
         } else if !(is_able && has_reason && is_whole) {
             if is_writer {
-                self.let_go();
+                self.step_down();
             }
         } else if is_writer && !status.open {
             self.fence_predecessor();
@@ -42,12 +44,12 @@ impl ReconcilePass<'_> {
 
     /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. That could happen at any
     /// time, so no more writes occur in this epoch, and an in-sync replica that returns first starts the next one.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn has_accepted_loss(&self) -> bool {
         self.volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == self.volume.status.epoch)
     }
 
     /// Returns whether the volume must be open for a resync or expansion, even without pods.
-    pub(super) fn has_chores(&self) -> bool {
+    pub(super) fn needs_maintenance(&self) -> bool {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
         let waits = |copy: &CopyOrder| {
             !status.in_sync.contains(&copy.id)
@@ -76,13 +78,13 @@ impl ReconcilePass<'_> {
     }
 
     fn begin_epoch(&mut self) {
-        self.let_go();
+        self.step_down();
         self.next.epoch = self.next.epoch.saturating_add(1);
         (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
     }
 
     /// Clears the primary role. In-sync replicas stay in sync, because an old primary that is still running needs all of them to write.
-    fn let_go(&mut self) {
+    fn step_down(&mut self) {
         (self.next.writer, self.next.open, self.next.serving) = (None, false, false);
         for copy in &mut self.next.copies {
             (copy.offer, copy.lag.joining, copy.lag.bytes) = (None, false, None);
@@ -91,21 +93,21 @@ impl ReconcilePass<'_> {
 
     /// Fences the old primary. A disk that cannot be flushed is detected here, while the other replicas are still in sync.
     fn fence_predecessor(&mut self) {
-        let is_fenced = self.keeper.file.fenced_in == Some(self.volume.status.epoch);
+        let is_fenced = self.reconciler.file.fenced_in == Some(self.volume.status.epoch);
         if is_fenced || planted_bugs::active(Bug::OpenUnfenced) {
             self.next.open = true;
             if !planted_bugs::active(Bug::OthersStayInSync) {
-                self.stand_alone();
+                self.mark_others_stale();
             }
         } else {
             self.do_or_yield(DiskOperation::Fence);
         }
     }
 
-    fn stand_alone(&mut self) {
+    fn mark_others_stale(&mut self) {
         let id = self.me.id;
         for other in self.volume.status.in_sync.iter().filter(|other| **other != id) {
-            self.call_stale(*other);
+            self.mark_stale(*other);
         }
         self.next.in_sync = [id].into();
         self.next.copy_mut(id).lag = CopyLag::default();
@@ -113,17 +115,17 @@ impl ReconcilePass<'_> {
 
     /// Opens the volume, unless a pending commit could still revoke the primary role.
     fn open(&mut self) {
-        if self.keeper.store.pending.is_none() && !self.yields_to_snapshot() {
+        if self.reconciler.store.pending.is_none() && !self.yields_to_snapshot() {
             let width = if planted_bugs::active(Bug::NoSlotsKept) { 1 } else { self.members() };
             self.do_or_yield(DiskOperation::Open { own: self.me.id, width });
         }
     }
 
     fn do_or_yield(&mut self, work: DiskOperation) {
-        match self.keeper.paused_until(&work) {
+        match self.reconciler.paused_until(&work) {
             Some(until) => {
-                self.keeper.take_at = until;
-                self.let_go();
+                self.reconciler.takeover_at = until;
+                self.step_down();
             }
             None => self.todo.works.push(work),
         }

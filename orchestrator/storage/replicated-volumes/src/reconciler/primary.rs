@@ -10,7 +10,7 @@ use crate::interface::{DiskOperation, OpenVolume, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
 /// After an unsuccessful freeze, the filesystem stays thawed for this multiple of the freeze time.
-const THAWED: u32 = 10;
+const THAW_FACTOR: u32 = 10;
 
 /// Whether the file system is frozen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,25 +28,27 @@ impl ReconcilePass<'_> {
         let is_writer =
             status.writer == Some(self.me.id) || planted_bugs::active(Bug::IgnoreSuccessor);
         if !(is_writer && status.open) {
-            self.keeper.retreat("another node has taken over the volume");
-        } else if self.is_given_up() {
-            self.keeper.retreat("data loss was accepted for the volume");
+            self.reconciler.self_fence("another node has taken over the volume");
+        } else if self.has_accepted_loss() {
+            self.reconciler.self_fence("data loss was accepted for the volume");
         } else if self.volume.spec.erase {
-            self.keeper.retreat("the volume is being erased");
+            self.reconciler.self_fence("the volume is being erased");
         } else if self.must_stop_writes(open) {
-            self.keeper.retreat("fewer replicas are in sync than minInSyncCopies requires");
+            self.reconciler.self_fence("fewer replicas are in sync than minInSyncCopies requires");
         }
         // Kernel state is unreliable while the volume is opening or closing.
-        let is_changing =
-            matches!(self.keeper.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close));
-        if self.keeper.session.retreat.is_some() || is_changing {
+        let is_changing = matches!(
+            self.reconciler.work(),
+            Some(DiskOperation::Open { .. } | DiskOperation::Close)
+        );
+        if self.reconciler.session.self_fence.is_some() || is_changing {
             return;
         }
         self.next.serving = self.is_wanted();
         self.mount_when_redundant(open);
-        self.tend_legs(open);
+        self.reconcile_members(open);
         self.take_snapshot(open);
-        if open.legs.values().all(|leg| leg.state == RaidMemberState::InSync) {
+        if open.raid_members.values().all(|leg| leg.state == RaidMemberState::InSync) {
             self.reshape(open);
         }
     }
@@ -57,43 +59,48 @@ impl ReconcilePass<'_> {
         if open.width != self.width(open) {
             self.todo.works.push(DiskOperation::SetWidth(self.width(open)));
         }
-        let grown_to = self.keeper.session.grown_to;
-        let have_room = open.legs.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
+        let grown_to = self.reconciler.session.grown_to;
+        let have_capacity = open.raid_members.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
         if grown_to > status.bytes {
             self.next.bytes = grown_to;
-        } else if status.bytes < spec.bytes && have_room {
+        } else if status.bytes < spec.bytes && have_capacity {
             self.todo.works.push(DiskOperation::Grow(spec.bytes));
         }
         let is_wanted =
-            self.is_wanted() || self.keeper.session.mount.expects_retry(self.now.monotonic);
-        if (!is_wanted && !self.has_chores()) || self.yields_to_snapshot() {
+            self.is_wanted() || self.reconciler.session.mount.expects_retry(self.now.monotonic);
+        if (!is_wanted && !self.needs_maintenance()) || self.yields_to_snapshot() {
             self.todo.works.push(DiskOperation::Close);
         }
     }
 
     /// Takes a snapshot with the filesystem frozen: a remote replica is detached, or the local replica is copied.
     fn take_snapshot(&mut self, open: &OpenVolume) {
-        let (now, freeze) = (self.now.monotonic, self.keeper.timings.freeze);
+        let (now, freeze) = (self.now.monotonic, self.reconciler.timings.freeze);
         let order = self.volume.spec.snapshot.as_ref();
-        let is_well = |id: CopyId| {
+        let is_healthy = |id: CopyId| {
             self.volume.is_in_sync(id)
-                && open.legs.get(&id).is_some_and(|leg| leg.state == RaidMemberState::InSync)
+                && open
+                    .raid_members
+                    .get(&id)
+                    .is_some_and(|leg| leg.state == RaidMemberState::InSync)
         };
-        let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_well(it.copy));
+        let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_healthy(it.copy));
         let (own, other) =
             (due.filter(|it| it.copy == self.me.id), due.filter(|it| it.copy != self.me.id));
         let other = other.filter(|it| {
             self.count_others(it.copy, open, &[RaidMemberState::InSync]) >= self.required_replicas()
         });
-        let is_leaving =
-            order.is_some_and(|it| self.is_detached(it.copy) && open.legs.contains_key(&it.copy));
-        match (self.keeper.session.frost, other) {
+        let is_leaving = order.is_some_and(|it| {
+            self.is_detached(it.copy) && open.raid_members.contains_key(&it.copy)
+        });
+        match (self.reconciler.session.freeze_state, other) {
             (FreezeState::Since(since), _) if now >= since.saturating_add(freeze) => {
-                self.keeper.session.freeze_at = now.saturating_add(freeze.saturating_mul(THAWED));
+                self.reconciler.session.freeze_at =
+                    now.saturating_add(freeze.saturating_mul(THAW_FACTOR));
                 self.todo.works.insert(0, DiskOperation::Thaw);
             }
             (FreezeState::Since(_), Some(order)) => {
-                self.call_stale(order.copy);
+                self.mark_stale(order.copy);
                 let (name, phase) = (order.name.clone(), SnapshotPhase::Detached);
                 self.next.copy_mut(order.copy).snapshot =
                     Some(CopySnapshot { name, phase, message: String::new() });
@@ -102,7 +109,7 @@ impl ReconcilePass<'_> {
             (FreezeState::Since(_) | FreezeState::Unknown, _) => {
                 self.todo.works.insert(0, DiskOperation::Thaw);
             }
-            (FreezeState::None, Some(_)) if now >= self.keeper.session.freeze_at => {
+            (FreezeState::None, Some(_)) if now >= self.reconciler.session.freeze_at => {
                 self.todo.works.push(DiskOperation::Freeze);
             }
             (FreezeState::None, _) => {}

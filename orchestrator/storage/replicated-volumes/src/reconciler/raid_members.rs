@@ -17,13 +17,13 @@ use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, R
 use crate::planted_bugs::{self, Bug};
 
 /// Initial rejoin backoff. It doubles with each failure, because every failure stalls the primary.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Caps the backoff at about a minute.
-const MOST_DOUBLINGS: u32 = 8;
+const MAX_DOUBLINGS: u32 = 8;
 /// The backoff resets after this long without a failure.
-const FORGIVEN: Duration = Duration::from_secs(120);
+const BACKOFF_RESET: Duration = Duration::from_secs(120);
 /// The interval for committing resync progress when there are no other changes.
-const PROGRESS: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The primary's in-memory state for one replica.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub(super) struct Peer {
 struct IoHold {
     since: Duration,
     /// A disk error caused the hold. Writes lost in a failed flush would not be replayed.
-    is_for_the_disk: bool,
+    is_disk_error: bool,
     /// The time when the record was first seen to request or contain a new export.
     heals_since: Option<Duration>,
 }
@@ -59,9 +59,9 @@ impl Peer {
             self.hold = None;
             return None;
         };
-        let new = IoHold { since: now, is_for_the_disk: false, heals_since: None };
+        let new = IoHold { since: now, is_disk_error: false, heals_since: None };
         let hold = self.hold.get_or_insert(new);
-        hold.is_for_the_disk |= leg.connected && !heals;
+        hold.is_disk_error |= leg.connected && !heals;
         Some(now.saturating_sub(hold.since))
     }
 
@@ -70,47 +70,47 @@ impl Peer {
     }
 
     /// Returns whether the replica's rejoin backoff has elapsed.
-    fn has_waited(&mut self, now: Duration) -> bool {
+    fn backoff_elapsed(&mut self, now: Duration) -> bool {
         if std::mem::take(&mut self.is_tried) {
             let before =
-                if now >= self.failed_at.saturating_add(FORGIVEN) { 0 } else { self.failures };
+                if now >= self.failed_at.saturating_add(BACKOFF_RESET) { 0 } else { self.failures };
             (self.failures, self.failed_at) =
-                (before.saturating_add(1).min(MOST_DOUBLINGS + 1), now);
+                (before.saturating_add(1).min(MAX_DOUBLINGS + 1), now);
         }
-        let wait = FIRST_WAIT.saturating_mul(1 << self.failures.saturating_sub(1));
+        let wait = INITIAL_BACKOFF.saturating_mul(1 << self.failures.saturating_sub(1));
         self.failures == 0 || now >= self.failed_at.saturating_add(wait)
     }
 }
 
 impl ReconcilePass<'_> {
-    pub(super) fn tend_legs(&mut self, open: &OpenVolume) {
-        for (&id, leg) in &open.legs {
+    pub(super) fn reconcile_members(&mut self, open: &OpenVolume) {
+        for (&id, leg) in &open.raid_members {
             let is_in_sync = self.volume.status.in_sync.contains(&id);
             let hasty = if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
             let is_held = leg.state == RaidMemberState::Held;
             // Drop a member only after its join operation ends, unless its hold is blocking that operation.
-            let is_ripe = is_held || !self.is_being_joined(id);
-            if (!self.counts(id) && is_ripe) || (is_held && planted_bugs::active(hasty)) {
-                self.todo.gates.insert(0, IoHoldOperation::GiveUp(id));
+            let can_drop = is_held || !self.is_being_joined(id);
+            if (!self.counts(id) && can_drop) || (is_held && planted_bugs::active(hasty)) {
+                self.todo.io_holds.insert(0, IoHoldOperation::GiveUp(id));
             }
             match (self.counts(id), is_in_sync) {
-                (true, true) => self.keep_leg(id, leg, open),
+                (true, true) => self.reconcile_in_sync_member(id, leg, open),
                 (true, false) => self.follow_join(id, leg),
                 (false, _) => {}
             }
         }
         let volume = self.volume;
-        for copy in volume.spec.members().filter(|it| !open.legs.contains_key(&it.id)) {
+        for copy in volume.spec.members().filter(|it| !open.raid_members.contains_key(&it.id)) {
             if !volume.status.in_sync.contains(&copy.id) {
-                self.bring_back(copy.id, open);
+                self.rejoin(copy.id, open);
             } else if !planted_bugs::active(Bug::OthersStayInSync) {
-                self.keeper.retreat("the volume was left partially closed");
+                self.reconciler.self_fence("the volume was left partially closed");
             }
         }
     }
 
     fn is_being_joined(&self, id: CopyId) -> bool {
-        matches!(self.keeper.work(), Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) if *leg == id)
+        matches!(self.reconciler.work(), Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) if *leg == id)
     }
 
     /// The number of other replicas that stay in sync and whose RAID member is in one of these states.
@@ -123,16 +123,16 @@ impl ReconcilePass<'_> {
         let others = self.others_in_sync(id);
         others
             .iter()
-            .filter_map(|it| open.legs.get(it))
+            .filter_map(|it| open.raid_members.get(it))
             .filter(|leg| states.contains(&leg.state))
             .count()
     }
 
     /// Reconciles the RAID member of an in-sync replica.
-    fn keep_leg(&mut self, id: CopyId, leg: &RaidMember, open: &OpenVolume) {
-        let hold = self.keeper.session.peers.get(&id).and_then(|peer| peer.hold);
+    fn reconcile_in_sync_member(&mut self, id: CopyId, leg: &RaidMember, open: &OpenVolume) {
+        let hold = self.reconciler.session.peers.get(&id).and_then(|peer| peer.hold);
         let is_broken =
-            leg.state == RaidMemberState::Failed || hold.is_some_and(|it| it.is_for_the_disk);
+            leg.state == RaidMemberState::Failed || hold.is_some_and(|it| it.is_disk_error);
         // A disconnected replica is preferable to a broken one, but not to another disconnected one.
         let enough: &[_] = if is_broken {
             &[RaidMemberState::InSync, RaidMemberState::Held]
@@ -144,50 +144,51 @@ impl ReconcilePass<'_> {
         let is_spare = self.count_others(id, open, enough) >= required
             || planted_bugs::active(Bug::LastCopyStale);
         match hold {
-            _ if is_broken && is_spare => self.call_stale(id),
+            _ if is_broken && is_spare => self.mark_stale(id),
             _ if leg.state == RaidMemberState::Failed => {
-                self.keeper.retreat("the volume's last in-sync replica has failed");
+                self.reconciler.self_fence("the volume's last in-sync replica has failed");
             }
-            Some(hold) if !is_broken => self.heal_or_call_stale(id, leg, hold, is_spare),
+            Some(hold) if !is_broken => self.reconnect_or_mark_stale(id, leg, hold, is_spare),
             Some(_) | None => {}
         }
     }
 
-    fn heal_or_call_stale(
+    fn reconnect_or_mark_stale(
         &mut self,
         id: CopyId,
         leg: &RaidMember,
         mut hold: IoHold,
         is_spare: bool,
     ) {
-        let (timings, now) = (self.keeper.timings, self.now.monotonic);
+        let (timings, now) = (self.reconciler.timings, self.now.monotonic);
         let offer = self.volume.status.copy(id).offer.as_ref();
         let is_spent = offer.is_some_and(|it| Some(&it.name) == leg.offer.as_ref());
         if !is_spent {
             hold.heals_since.get_or_insert(now);
-            self.keeper.session.peers.entry(id).or_default().hold = Some(hold);
+            self.reconciler.session.peers.entry(id).or_default().hold = Some(hold);
         }
         let is_worth_it = match hold.heals_since {
-            Some(since) => now < since.saturating_add(timings.healing),
+            Some(since) => now < since.saturating_add(timings.reconnect),
             None => now >= hold.since.saturating_add(timings.long_hold),
         };
         if is_spare && !is_worth_it {
-            self.call_stale(id);
+            self.mark_stale(id);
         } else if is_spent {
             self.next.copy_mut(id).offer = None;
         } else {
-            self.todo.gates.extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
+            self.todo.io_holds.extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
         }
     }
 
     /// Reconciles the RAID member of a joining replica.
     fn follow_join(&mut self, id: CopyId, leg: &RaidMember) {
-        let is_due = self.now.monotonic >= self.keeper.store.committed_at.saturating_add(PROGRESS);
+        let is_due = self.now.monotonic
+            >= self.reconciler.store.committed_at.saturating_add(PROGRESS_INTERVAL);
         match leg.state {
-            RaidMemberState::Held => self.call_stale(id),
+            RaidMemberState::Held => self.mark_stale(id),
             _ if self.is_being_joined(id) => {}
-            RaidMemberState::Failed => self.call_stale(id),
-            _ if id == self.me.id && self.seen.bytes.is_none() => self.call_stale(id),
+            RaidMemberState::Failed => self.mark_stale(id),
+            _ if id == self.me.id && self.seen.bytes.is_none() => self.mark_stale(id),
             RaidMemberState::Seeding { left_bytes } => {
                 self.todo.works.push(DiskOperation::Seed(id));
                 if is_due {
@@ -210,31 +211,33 @@ impl ReconcilePass<'_> {
     }
 
     /// Rejoins a replica that is neither in sync nor a RAID member.
-    fn bring_back(&mut self, id: CopyId, open: &OpenVolume) {
-        if self.is_being_joined(id) || self.keeper.lanes.gate == Some(IoHoldOperation::GiveUp(id)) {
+    fn rejoin(&mut self, id: CopyId, open: &OpenVolume) {
+        if self.is_being_joined(id)
+            || self.reconciler.in_flight.io_hold == Some(IoHoldOperation::GiveUp(id))
+        {
             return;
         }
-        let (said, is_own) = (self.volume.status.copy(id), id == self.me.id);
-        let offer = said.offer.clone().filter(|_| !is_own);
+        let (reported, is_own) = (self.volume.status.copy(id), id == self.me.id);
+        let offer = reported.offer.clone().filter(|_| !is_own);
         let is_there = if is_own { self.seen.bytes.is_some() } else { offer.is_some() };
         let is_fit = is_there
-            && said.phase == Some(AllotmentPhase::Ready)
-            && said.bytes >= open.bytes
+            && reported.phase == Some(AllotmentPhase::Ready)
+            && reported.bytes >= open.bytes
             && !self.is_detached(id);
         // Requires a slot for each replica, and none left over from a removed one.
         let has_slot =
-            open.width == self.width(open) && open.legs.keys().all(|it| self.counts(*it));
-        let peer = self.keeper.session.peers.entry(id).or_default();
-        if !said.lag.joining {
-            peer.is_invited = peer.has_waited(self.now.monotonic) && is_fit;
+            open.width == self.width(open) && open.raid_members.keys().all(|it| self.counts(*it));
+        let peer = self.reconciler.session.peers.entry(id).or_default();
+        if !reported.lag.joining {
+            peer.is_invited = peer.backoff_elapsed(self.now.monotonic) && is_fit;
             if peer.is_invited {
                 let lag = &mut self.next.copy_mut(id).lag;
                 (lag.joining, lag.mixed) = (true, true);
             }
         } else if !peer.is_invited || !is_fit {
-            self.call_stale(id);
+            self.mark_stale(id);
         } else if has_slot {
-            let whole = !said.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
+            let whole = !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
             self.todo.works.push(DiskOperation::Join { leg: id, offer, whole });
         }
     }
@@ -245,6 +248,7 @@ impl ReconcilePass<'_> {
         if planted_bugs::active(Bug::NoSlotsKept) {
             return members.filter(|it| self.counts(it.id)).count();
         }
-        members.count() + open.legs.keys().filter(|id| !self.volume.spec.is_member(**id)).count()
+        members.count()
+            + open.raid_members.keys().filter(|id| !self.volume.spec.is_member(**id)).count()
     }
 }

@@ -61,7 +61,7 @@ impl ReconcilePass<'_> {
 
     /// Returns whether pods could write to too few replicas once the I/O holds of the stale ones are released.
     pub(super) fn must_stop_writes(&self, open: &OpenVolume) -> bool {
-        let is_writable = open.mounted || self.keeper.work() == Some(&DiskOperation::Mount);
+        let is_writable = open.mounted || self.reconciler.work() == Some(&DiskOperation::Mount);
         is_writable && self.is_below_minimum() && !planted_bugs::active(Bug::WriteBelowMinimum)
     }
 
@@ -72,16 +72,16 @@ impl ReconcilePass<'_> {
 
     pub(super) fn mount_when_redundant(&mut self, open: &OpenVolume) {
         if open.mounted {
-            self.keeper.session.mount = MountState { was_mounted: true, waiting: None };
+            self.reconciler.session.mount = MountState { was_mounted: true, waiting: None };
         }
-        if !self.keeper.wishes(MountRequest::Mount) {
+        if !self.reconciler.is_requested(MountRequest::Mount) {
             return;
         }
         let now = self.now.monotonic;
-        let since = self.keeper.session.mount.waiting.map_or(now, |(since, _)| since);
+        let since = self.reconciler.session.mount.waiting.map_or(now, |(since, _)| since);
         if self.is_below_minimum() || self.awaits_rejoin(since) {
-            self.keeper.session.mount.waiting = Some((since, now));
-        } else if self.volume.status.serving && self.keeper.store.pending.is_none() {
+            self.reconciler.session.mount.waiting = Some((since, now));
+        } else if self.volume.status.serving && self.reconciler.store.pending.is_none() {
             // A pending commit could still clear `serving`, which lets another node take the volume.
             self.todo.works.push(DiskOperation::Mount);
         }
@@ -98,8 +98,8 @@ impl ReconcilePass<'_> {
                 && !(self.is_away)(&copy.node_name)
         };
         let is_new = volume.status.epoch == 1 && volume.in_sync().count() == 1;
-        !self.keeper.session.mount.was_mounted
-            && (is_new || self.now.monotonic < since.saturating_add(self.keeper.timings.rejoin))
+        !self.reconciler.session.mount.was_mounted
+            && (is_new || self.now.monotonic < since.saturating_add(self.reconciler.timings.rejoin))
             && volume.spec.members().any(can_rejoin)
     }
 

@@ -11,42 +11,43 @@ use crate::interface::{DiskOperation, MountRequest};
 use crate::planted_bugs::{self, Bug};
 
 impl ReconcilePass<'_> {
-    pub(super) fn keep_copy(&mut self) {
-        let (id, said) = (self.me.id, self.volume.status.copy(self.me.id));
+    pub(super) fn reconcile_replica(&mut self) {
+        let (id, reported) = (self.me.id, self.volume.status.copy(self.me.id));
         if self.seen.open.is_none() {
-            self.show();
+            self.export_or_fence();
         }
         if !self.volume.spec.is_member(id) {
             self.erase();
-        } else if matches!(said.phase, None | Some(AllotmentPhase::Refused)) {
-            self.make();
+        } else if matches!(reported.phase, None | Some(AllotmentPhase::Refused)) {
+            self.create();
         } else {
-            self.look_after();
+            self.check_replica();
         }
         self.reject_unsafe_snapshot();
-        self.tell_of_snapshot();
-        let wanted = self.keeper.wishes(MountRequest::Mount) && !self.volume.is_in_sync(id);
-        if (said.wanted, &said.message) != (wanted, &self.keeper.file.trouble) {
+        self.report_snapshot();
+        let wanted =
+            self.reconciler.is_requested(MountRequest::Mount) && !self.volume.is_in_sync(id);
+        if (reported.wanted, &reported.message) != (wanted, &self.reconciler.file.last_error) {
             let copy = self.next.copy_mut(id);
-            (copy.wanted, copy.message) = (wanted, self.keeper.file.trouble.clone());
+            (copy.wanted, copy.message) = (wanted, self.reconciler.file.last_error.clone());
         }
     }
 
-    fn make(&mut self) {
+    fn create(&mut self) {
         let (spec, id) = (&self.volume.spec, self.me.id);
-        let Some(bytes) = self.keeper.file.sized_for.and(self.seen.bytes) else {
+        let Some(bytes) = self.reconciler.file.sized_for.and(self.seen.bytes) else {
             self.todo.works.push(DiskOperation::Make {
                 bytes: spec.bytes.max(self.volume.status.bytes),
                 block: spec.block,
                 disk: self.me.disk.clone(),
                 source: if id == FIRST_COPY { spec.source.clone() } else { String::new() },
             });
-            if !self.keeper.file.trouble.is_empty() {
+            if !self.reconciler.file.last_error.is_empty() {
                 self.next.copy_mut(id).phase = Some(AllotmentPhase::Refused);
             }
             return;
         };
-        let founds = self.volume.is_founder(id, bytes);
+        let founds = self.volume.is_initially_in_sync(id, bytes);
         let copy = self.next.copy_mut(id);
         (copy.phase, copy.bytes, copy.was_in_sync) = (Some(AllotmentPhase::Ready), bytes, founds);
         if founds {
@@ -56,13 +57,13 @@ impl ReconcilePass<'_> {
     }
 
     /// Checks an existing replica. A missing file is not recreated: it may reappear, and the dirty bitmap would not apply to a blank file.
-    fn look_after(&mut self) {
+    fn check_replica(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
         let Some(bytes) = self.seen.bytes else {
             self.next.copy_mut(id).phase = Some(AllotmentPhase::Lost);
             let is_last = status.in_sync.contains(&id) && self.others_in_sync(id).is_empty();
             if !is_last {
-                self.call_stale(id);
+                self.mark_stale(id);
             }
             return;
         };
@@ -72,7 +73,7 @@ impl ReconcilePass<'_> {
         if status.epoch == 0 || status.copy(id).bytes >= size {
             return;
         }
-        match self.keeper.file.sized_for >= Some(size) {
+        match self.reconciler.file.sized_for >= Some(size) {
             true => self.next.copy_mut(id).bytes = bytes,
             false => self.todo.works.push(DiskOperation::Enlarge(size)),
         }
@@ -80,11 +81,11 @@ impl ReconcilePass<'_> {
 
     fn erase(&mut self) {
         let id = self.me.id;
-        if self.keeper.file.is_erased && self.seen.bytes.is_none() {
+        if self.reconciler.file.is_erased && self.seen.bytes.is_none() {
             self.next.copy_mut(id).phase = Some(AllotmentPhase::Erased);
         } else if self.volume.status.copy(id).phase != Some(AllotmentPhase::Erased) {
             let is_free = match &self.seen.open {
-                Some(open) => !open.legs.contains_key(&id),
+                Some(open) => !open.raid_members.contains_key(&id),
                 None => self.seen.offer.is_none(),
             };
             self.todo.works.extend(is_free.then_some(DiskOperation::Erase));
@@ -92,17 +93,17 @@ impl ReconcilePass<'_> {
     }
 
     /// Exports the replica while there is a primary to use it, and fences it otherwise.
-    fn show(&mut self) {
+    fn export_or_fence(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
-        let said = status.copy(id);
+        let reported = status.copy(id);
         let copies_out = self.copies_out();
         let is_as_left = !self.counts(id)
-            || said.boot == self.keeper.own.boot
+            || reported.boot == self.reconciler.own.boot
             || planted_bugs::active(Bug::OfferAfterReboot);
         let offers = status.open
             && self.volume.writer().is_some_and(|writer| writer.id != id)
             && self.volume.spec.is_member(id)
-            && said.phase == Some(AllotmentPhase::Ready)
+            && reported.phase == Some(AllotmentPhase::Ready)
             && self.seen.bytes.is_some()
             && is_as_left
             && copies_out.is_none();
@@ -110,7 +111,7 @@ impl ReconcilePass<'_> {
             return self.offer();
         }
         let is_unfenced =
-            self.keeper.file.fenced_in.is_none() && !planted_bugs::active(Bug::OpenUnfenced);
+            self.reconciler.file.fenced_in.is_none() && !planted_bugs::active(Bug::OpenUnfenced);
         let takes = status.writer == Some(id) && planted_bugs::active(Bug::OpenUnfenced);
         if (is_unfenced || self.seen.offer.is_some()) && !takes {
             self.todo.works.insert(0, DiskOperation::Fence);
@@ -120,19 +121,19 @@ impl ReconcilePass<'_> {
     }
 
     fn offer(&mut self) {
-        let said = self.volume.status.copy(self.me.id).offer.as_ref().map(|it| &it.name);
-        let standing = self.seen.offer.as_ref();
-        if standing.is_some() && standing == said {
-            self.keeper.file.fresh_offer = None;
+        let reported = self.volume.status.copy(self.me.id).offer.as_ref().map(|it| &it.name);
+        let current = self.seen.offer.as_ref();
+        if current.is_some() && current == reported {
+            self.reconciler.file.fresh_offer = None;
             return;
         }
         // The export may have been published, used and dropped in a revision that this node has not seen.
-        let told_on = self.keeper.file.fresh_offer;
-        let is_unused = told_on.is_some_and(|it| it.is_none_or(|it| it == self.revision));
-        let Some(name) = standing.filter(|_| is_unused) else {
+        let published_at = self.reconciler.file.fresh_offer;
+        let is_unused = published_at.is_some_and(|it| it.is_none_or(|it| it == self.revision));
+        let Some(name) = current.filter(|_| is_unused) else {
             return self.todo.works.push(DiskOperation::Offer);
         };
-        let (own, copy) = (&self.keeper.own, self.next.copy_mut(self.me.id));
+        let (own, copy) = (&self.reconciler.own, self.next.copy_mut(self.me.id));
         copy.offer = Some(CopyOffer { name: name.clone(), address: own.address.clone() });
         copy.boot.clone_from(&own.boot);
     }
@@ -156,24 +157,24 @@ impl ReconcilePass<'_> {
         if self.volume.is_in_sync(id)
             && !self.volume.can_snapshot(id)
             && self.copies_out().is_none()
-            && self.keeper.work().is_none()
+            && self.reconciler.work().is_none()
         {
             let message =
                 "detaching this replica would leave fewer in sync than minInSyncCopies".to_owned();
-            self.keeper.file.snapshot =
+            self.reconciler.file.snapshot =
                 Some(CopySnapshot { name, phase: SnapshotPhase::Failed, message });
         }
     }
 
-    fn tell_of_snapshot(&mut self) {
+    fn report_snapshot(&mut self) {
         let id = self.me.id;
         let order = self.volume.spec.snapshot.as_ref().filter(|order| order.copy == id);
         let is_ordered = |name: &String| order.is_some_and(|order| order.name == *name);
-        let kept = &mut self.keeper.file.snapshot;
+        let kept = &mut self.reconciler.file.snapshot;
         kept.take_if(|it| !is_ordered(&it.name));
-        let said = self.volume.status.copy(id).snapshot.as_ref();
-        let snapshot = kept.as_ref().or(said.filter(|it| is_ordered(&it.name)));
-        if snapshot != said {
+        let reported = self.volume.status.copy(id).snapshot.as_ref();
+        let snapshot = kept.as_ref().or(reported.filter(|it| is_ordered(&it.name)));
+        if snapshot != reported {
             self.next.copy_mut(id).snapshot = snapshot.cloned();
         }
     }

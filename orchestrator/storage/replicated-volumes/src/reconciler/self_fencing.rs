@@ -12,9 +12,9 @@ use crate::interface::{DiskOperation, IoHoldOperation, ObservedVolume};
 use crate::planted_bugs::{self, Bug};
 
 /// Time allowed for killed pods to release their mounts.
-const AGAIN: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before the next takeover, so that a primary with a bad disk does not spin.
-const BREATH: Duration = Duration::from_secs(1);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason for self-fencing and its current step.
 #[derive(Debug, Clone, Copy)]
@@ -32,19 +32,20 @@ enum Step {
 
 impl SelfFencing {
     pub(super) fn next(&mut self, now: Duration) -> PendingOperations {
-        if matches!(self.step, Step::Close { since } if now >= since.saturating_add(AGAIN)) {
+        if matches!(self.step, Step::Close { since } if now >= since.saturating_add(CLOSE_TIMEOUT))
+        {
             self.step = Step::Kill;
         }
         match self.step {
             Step::Kill => PendingOperations {
                 works: Vec::new(),
-                gates: vec![IoHoldOperation::Kill(self.why)],
+                io_holds: vec![IoHoldOperation::Kill(self.why)],
             },
             Step::Abandon => {
-                PendingOperations { works: Vec::new(), gates: vec![IoHoldOperation::Abandon] }
+                PendingOperations { works: Vec::new(), io_holds: vec![IoHoldOperation::Abandon] }
             }
             Step::Close { .. } => {
-                PendingOperations { works: vec![DiskOperation::Close], gates: Vec::new() }
+                PendingOperations { works: vec![DiskOperation::Close], io_holds: Vec::new() }
             }
         }
     }
@@ -59,10 +60,10 @@ impl SelfFencing {
 }
 
 impl VolumeReconciler {
-    pub(super) fn retreat(&mut self, why: &'static str) {
+    pub(super) fn self_fence(&mut self, why: &'static str) {
         let step =
             if planted_bugs::active(Bug::AbandonBeforeKill) { Step::Abandon } else { Step::Kill };
-        self.session.retreat.get_or_insert(SelfFencing { why, step });
+        self.session.self_fence.get_or_insert(SelfFencing { why, step });
     }
 
     /// Tracks the duration of I/O holds, and resets the session state once the volume is closed.
@@ -74,27 +75,27 @@ impl VolumeReconciler {
     ) {
         let Some(open) = &seen.open else {
             // Wait for operations in flight, which would otherwise affect the volume when it is next opened.
-            let is_over = self.lanes.gate.is_none()
+            let is_over = self.in_flight.io_hold.is_none()
                 && !matches!(self.work(), Some(DiskOperation::Open { .. }));
-            if is_over && std::mem::take::<Session>(&mut self.session).retreat.is_some() {
-                self.take_at = now.saturating_add(BREATH);
+            if is_over && std::mem::take::<Session>(&mut self.session).self_fence.is_some() {
+                self.takeover_at = now.saturating_add(TAKEOVER_DELAY);
             }
             return;
         };
         let heals =
-            |id| matches!(self.lanes.gate, Some(IoHoldOperation::Heal(leg, _)) if leg == id);
+            |id| matches!(self.in_flight.io_hold, Some(IoHoldOperation::Heal(leg, _)) if leg == id);
         let peers = &mut self.session.peers;
-        open.legs.keys().for_each(|id| _ = peers.entry(*id).or_default());
+        open.raid_members.keys().for_each(|id| _ = peers.entry(*id).or_default());
         let holds = peers
             .iter_mut()
-            .filter_map(|(id, peer)| peer.watch(open.legs.get(id), heals(*id), now));
+            .filter_map(|(id, peer)| peer.watch(open.raid_members.get(id), heals(*id), now));
         match holds.max() {
             // Fence only if I/O is held. Otherwise no other node has taken over, and the cluster may merely have lost quorum.
             Some(_) if is_cut_off() => {
-                self.retreat("this node is cut off from the cluster, and another node may have taken over the volume");
+                self.self_fence("this node is cut off from the cluster, and another node may have taken over the volume");
             }
             Some(longest) if longest >= self.timings.patience => {
-                self.retreat("writes have hung for too long, and another node may have taken over the volume");
+                self.self_fence("writes have hung for too long, and another node may have taken over the volume");
             }
             Some(_) | None => {}
         }

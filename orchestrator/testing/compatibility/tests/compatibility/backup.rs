@@ -20,7 +20,7 @@ async fn backup_has_reported_objects_and_volume_data() {
         let key = Key::parse(&fs::read(fixture.file("backup.key")).expect("read")).expect("a key");
         let file = File::open(fixture.file("cluster.backup")).expect("open");
         let archive = Archive::open(file).expect("the archive opens");
-        let reader = Reader { key: &key, shelf: &archive };
+        let reader = Reader { key: &key, storage: &archive };
         let root = reader.root(None).await.expect("the root decodes");
         assert_eq!(fixture.report["backup"]["name"], root.name());
         reader.rehearse(&root).await.expect("the backup can be restored");

@@ -67,7 +67,7 @@ async fn create(api: Client) -> Result<Duration, ApiError> {
     let begun = Instant::now();
     match api.call(Step::Create { resource: resources::CONFIG_MAPS, object }).await {
         // Rejections for overload still count as samples.
-        Err(refusal) if !refusal.may_pass() => Err(refusal),
+        Err(refusal) if !refusal.is_transient() => Err(refusal),
         _ => Ok(begun.elapsed()),
     }
 }

@@ -123,7 +123,7 @@ impl Ports {
     pub(super) fn meet(&self, members: &[MemberAddresses]) {
         let keys = members.iter().enumerate().map(|(index, it)| (id(index), it.key.clone()));
         let pinned = PinnedKeys { cluster: Some(CLUSTER), keys: keys.collect() };
-        self.desk.voters.are(pinned.keys.values().cloned());
+        self.desk.voters.replace(pinned.keys.values().cloned());
         self.for_store.pin(pinned.clone());
         self.for_nodes.pin(pinned);
         for other in members.iter().filter(|member| member.key != self.key.public()) {
@@ -147,7 +147,7 @@ fn config(index: usize, key: &NodeKey, factor: u32) -> Config {
         listed: Vec::new(),
         hints: Vec::new(),
         multicast: false,
-        pace: PeerTimeouts::default().slower(factor),
+        pace: PeerTimeouts::default().scaled(factor),
         clock: Arc::new(move || begun.elapsed()),
         hello: Hello {
             machine: MachineIdentity { member: id(index).0, name: name(index), public_key },
@@ -176,8 +176,9 @@ impl Services for SessionHandler {
         Box::pin(async move { Some(serve_peer(&self.served.get()?.store, from, message).await) })
     }
 
-    fn turn_away(&self, message: Message) -> Message {
-        message.turn_away(self.served.get().map_or(0, |served| served.store.standing().term))
+    fn reject_non_member(&self, message: Message) -> Message {
+        message
+            .reject_non_member(self.served.get().map_or(0, |served| served.store.standing().term))
     }
 
     fn knows(&self, key: &[u8]) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use podium_api::host_traits::{Clock as _, SystemClock};
-use podium_api::node_watch::{PATIENCE, RETRY};
+use podium_api::node_watch::{RETRY, STREAM_TIMEOUT};
 use podium_peer::{Dialer, NodeKey, Protocol, frame};
 use podium_scale::hollow::{self, Pod, Stage};
 use podium_types::ObjectKey;
@@ -129,10 +129,10 @@ impl Node {
                 if std::mem::replace(&mut told, programmed) != programmed {
                     let standing =
                         HeartbeatMessage::Services(DrainStatus { programmed, waiting: 0 });
-                    frame::say(&mut outgoing, &standing, timings.silence).await?;
+                    frame::send(&mut outgoing, &standing, timings.silence).await?;
                 }
                 if is_due {
-                    frame::say(&mut outgoing, &beat, timings.silence).await?;
+                    frame::send(&mut outgoing, &beat, timings.silence).await?;
                 }
                 is_due = tokio::select! {
                     _ = ticks.tick() => true,
@@ -142,7 +142,7 @@ impl Node {
         };
         let hear = async {
             loop {
-                frame::hear::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.silence).await?;
+                frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.silence).await?;
                 if !std::mem::replace(was_heard, true) {
                     self.site.seen().tally.greetings += 1;
                 }
@@ -164,10 +164,10 @@ impl Node {
 
     async fn follow_one(self: &Arc<Self>) -> anyhow::Result<std::convert::Infallible> {
         let mut session = self.voter.dial().await.map_err(anyhow::Error::msg)?;
-        frame::say(&mut session, &WorkerRequest::Follow, PATIENCE).await?;
-        let (mut patience, mut has_news) = (PATIENCE, false);
+        frame::send(&mut session, &WorkerRequest::Follow, STREAM_TIMEOUT).await?;
+        let (mut patience, mut has_news) = (STREAM_TIMEOUT, false);
         loop {
-            let news: WatchMessage = frame::hear(&mut session, FRAME_BYTES, patience).await?;
+            let news: WatchMessage = frame::receive(&mut session, FRAME_BYTES, patience).await?;
             let reached = match news {
                 WatchMessage::Packed(packed) => {
                     self.site.seen().tally.bytes += packed.len() as u64;
@@ -187,7 +187,7 @@ impl Node {
                     Some(revision)
                 }
                 WatchMessage::Pause { seconds } => {
-                    patience = PATIENCE + Duration::from_secs(seconds.into());
+                    patience = STREAM_TIMEOUT + Duration::from_secs(seconds.into());
                     None
                 }
                 WatchMessage::Members(_) => None,
@@ -237,7 +237,7 @@ impl Node {
     async fn answer(self: Arc<Self>, key: ObjectKey, pod: Pod) {
         let now = SystemClock::default().now().time();
         while let Err(refusal) = pod.sync_by(&key, &self.api, &now).await {
-            if !refusal.may_pass() && !refusal.is("Conflict") {
+            if !refusal.is_transient() && !refusal.is("Conflict") {
                 return tracing::warn!(%key, %refusal, "a node cannot answer for its pod");
             }
             sleep(RETRY).await;

@@ -75,7 +75,7 @@ pub(crate) enum MemberCommand {
 }
 
 pub(crate) async fn run(place: MemberConfig) -> anyhow::Result<()> {
-    podium_init::heap::keep_small()?;
+    podium_init::heap::start_trimming()?;
     let (store, _peers) = open(&place).await?;
     let handle: Arc<dyn StoreHandle> = Arc::new(store.clone());
     let config = podium_api::pipeline::Config::default();
@@ -218,8 +218,8 @@ impl Services for StoreService {
         async move { Some(serve_peer(store?, from, message).await) }.boxed()
     }
 
-    fn turn_away(&self, message: Message) -> Message {
-        message.turn_away(0)
+    fn reject_non_member(&self, message: Message) -> Message {
+        message.reject_non_member(0)
     }
 
     fn knows(&self, _: &[u8]) -> bool {

@@ -101,7 +101,7 @@ impl AllotmentReconciler {
         };
         let Some((task, allotment)) = self.task(&key.name, &object) else { return };
         let done = self.carry_out(task, &key.name, &allotment);
-        let status = node_task::answer(&allotment.status, task, done);
+        let status = node_task::next_status(&allotment.status, task, done);
         // Leave a window for power loss between the action and its report.
         Sleep::after(drawn(10, 1_000)).await;
         if status != allotment.status {
@@ -118,15 +118,15 @@ impl AllotmentReconciler {
             size.ok_or_else(|| format!("there is no file {name}"))
         };
         let size = match (task, size_of(name)) {
-            (Task::Miss | Task::Find, _) => return Ok(spec.bytes),
-            (Task::Make, Ok(size)) => return Ok(size),
+            (Task::MarkLost | Task::MarkFound, _) => return Ok(spec.bytes),
+            (Task::Create, Ok(size)) => return Ok(size),
             _ if self.host.fails_one_in(6) => return Err("the disk refuses".to_owned()),
             (Task::Erase, _) => {
                 self.host.files().sizes.remove(name);
                 return Ok(0);
             }
             (Task::Grow, size) => size?.max(spec.bytes),
-            (Task::Make, Err(_)) => {
+            (Task::Create, Err(_)) => {
                 let held = holder(self.cluster.rules().objects(), name).cloned();
                 if let Some(holder) = held {
                     self.host.accuse(format!("the bytes of {holder} are made anew"));

@@ -74,11 +74,11 @@ async fn form(
     let founding = FormationConfig {
         me,
         expect: EXPECT,
-        patience: PATIENCE,
+        peer_timeout: PATIENCE,
         interval: HELLO,
         files,
         standing,
-        ground: Arc::new(ground),
+        host: Arc::new(ground),
     };
     let meeting = Discovery::new(cluster.clone(), node, Bootstrapper::new(founding));
     cluster.meet_with(node, &meeting);
@@ -98,7 +98,7 @@ pub(crate) async fn take_place(cluster: Cluster, node: u16, store: SimStore) {
     while enrolment.settled(&store.local()).is_none() {
         match enrolment.attempt(&client).await {
             Ok(_) => return,
-            Err(EnrolmentError::Refused(refusal)) if refusal.may_pass() => {
+            Err(EnrolmentError::Refused(refusal)) if refusal.is_transient() => {
                 Sleep::after(RETRY).await;
             }
             Err(_) => Sleep::after(TAKEN).await,

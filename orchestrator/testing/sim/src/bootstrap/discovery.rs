@@ -52,7 +52,7 @@ type Frame = (Fingerprint, Hello, HelloSequence);
 
 impl Discovery {
     pub(super) fn new(cluster: Cluster, node: u16, former: Bootstrapper) -> Self {
-        let key = former.founding().me.fingerprint();
+        let key = former.config().me.fingerprint();
         let said = SimWatch::channel((former.first_hello(), 0)).0;
         let heard = ReceivedHellos(Arc::new(SimWatch::channel(Hellos::new()).0));
         let epoch = executor::with(|core| core.random());
@@ -106,7 +106,7 @@ impl Discovery {
     fn hear(&self, frame: Frame, asked: bool) {
         let now = now_of(self.0.node).monotonic;
         let mut hearing = self.0.hearing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.0.heard.0.send_if_modified(|heard| hearing.hear(heard, frame, asked, now));
+        self.0.heard.0.send_if_modified(|heard| hearing.record(heard, frame, asked, now));
     }
 
     /// Sends a request to the machine with this key. It gets no response if the machine is gone.
@@ -139,7 +139,7 @@ impl HelloSource for ReceivedHellos {
         self.0.borrow_watched().clone()
     }
 
-    fn news(&self) -> BoxFuture<'static, ()> {
+    fn changed(&self) -> BoxFuture<'static, ()> {
         let mut heard = self.0.subscribe();
         Box::pin(async move {
             if heard.changed().await.is_err() {
@@ -150,7 +150,7 @@ impl HelloSource for ReceivedHellos {
 }
 
 impl BootstrapPeers for Discovery {
-    fn say(&self, hello: Hello) {
+    fn publish_hello(&self, hello: Hello) {
         if let Err(what) = self.0.cluster.census().said(&hello) {
             self.0.cluster.ledger().accuse(Violation::Rule(what));
         }
@@ -181,11 +181,11 @@ impl BootstrapPeers for Discovery {
         }))
     }
 
-    fn complaint(&self) -> Option<String> {
+    fn last_error(&self) -> Option<String> {
         None
     }
 
-    fn tell(&self, line: Option<String>) {
+    fn report_problem(&self, line: Option<String>) {
         let by_some = line.as_ref().is_some_and(|line| line.contains(" does not"));
         if self.0.cluster.census().tell(self.0.node, line) && by_some {
             self.0.cluster.coverage().count(Fault::SeenBySome);

@@ -29,7 +29,7 @@ impl Host for SimHost {
         Box::pin(Sleep::after(span))
     }
 
-    fn fresh(&self) -> io::Result<ClusterId> {
+    fn new_cluster_id(&self) -> io::Result<ClusterId> {
         let halves = executor::with(|core| (core.random(), core.random()));
         Ok(ClusterId((u128::from(halves.0) << 64) | u128::from(halves.1)))
     }

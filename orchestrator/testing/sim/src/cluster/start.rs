@@ -96,7 +96,7 @@ fn orchestrate(cluster: &Cluster, node: u16, store: &SimStore) {
 
 /// Stores placeholder token signing keys, so that pods get their usual volumes. No token is ever requested.
 async fn give_keys(store: SimStore) {
-    while !tokens::are_given(&store.local()) {
+    while !tokens::are_enabled(&store.local()) {
         let transaction = Transaction {
             id: TransactionId(u128::from_be_bytes(*b"keys for tokens.")),
             guards: vec![Guard::Absent(tokens::KEY.into())],

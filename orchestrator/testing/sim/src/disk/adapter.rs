@@ -154,7 +154,7 @@ impl Disk for SimDisk {
         Box::pin(async move { Ok(self.state().names.keys().cloned().collect()) })
     }
 
-    fn sync_names(&self) -> BoxFuture<'_, io::Result<()>> {
+    fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(self.syncing(|state| {
             state.sync_names();
             Ok(())

@@ -143,9 +143,9 @@ async fn hand_over(cluster: &Cluster) {
         return;
     };
     let asked = spawn_in(life, async move {
-        if let Some(heir) = store.roll().and_then(|roll| roll.heir()) {
+        if let Some(heir) = store.roll().and_then(|roll| roll.successor()) {
             // A failure shows up as a long write outage.
-            let _ = store.hand_over(heir).await;
+            let _ = store.transfer_leadership(heir).await;
         }
     });
     drop(asked.await);

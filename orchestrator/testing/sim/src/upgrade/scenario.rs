@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use podium_api::User;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::cluster_upgrade::ASKED;
+use podium_types::kinds::podium::cluster_upgrade::RETRY_ANNOTATION;
 use podium_types::{GroupResource, ObjectKey, OsPhase, OsRelease};
 use serde_json::{Value, json};
 
@@ -152,7 +152,7 @@ impl Scenario<'_> {
         self.asked += 1;
         let object = json!({
             "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade",
-            "metadata": {"name": "cluster", "annotations": {ASKED: self.asked.to_string()}},
+            "metadata": {"name": "cluster", "annotations": {RETRY_ANNOTATION: self.asked.to_string()}},
             "spec": {
                 "version": of.version, "image": {"digest": of.image.digest},
                 "apply": applies, "maxUnavailable": 1 + below(2),

@@ -232,10 +232,10 @@ fn validation_rejects_unsafe_updates_from_stale_replica() {
         for (at, forge) in forgeries.into_iter().enumerate() {
             let mut forged = old.status.clone();
             forge(&mut forged);
-            assert!(transition::check_record(old, "n1", &forged).is_err(), "forgery {at}");
+            assert!(transition::check_status(old, "n1", &forged).is_err(), "forgery {at}");
         }
-        assert!(transition::check_record(old, "n3", &old.status).is_err());
-        assert_eq!(transition::check_record(old, "n1", &old.status), Ok(()));
+        assert!(transition::check_status(old, "n3", &old.status).is_err());
+        assert_eq!(transition::check_status(old, "n1", &old.status), Ok(()));
     });
 }
 
@@ -248,7 +248,7 @@ fn spec_cannot_drop_last_in_sync_replica_or_reuse_id() {
         let check = |change: fn(&mut ReplicatedVolumeSpec)| {
             let mut spec = old.spec.clone();
             change(&mut spec);
-            transition::check_order(Some(old), &spec).map_err(|(field, _)| field)
+            transition::check_spec(Some(old), &spec).map_err(|(field, _)| field)
         };
         assert_eq!(check(|it| it.copies[0].erase = true), Err("copies"));
         assert_eq!(check(|it| _ = it.copies.remove(0)), Err("copies"));
@@ -296,7 +296,7 @@ fn volume_below_its_minimum_takes_snapshots_but_no_writes_until_rebuilt() {
         world.harm(1, Fault::PowerCut, FOR_GOOD);
         within(world, 12_000, |it| count(it, "pods killed") == 1);
         assert!(!world.until(60_000, runs_on(0)));
-        let message = world.keeper(0).expect("it runs").waits_for();
+        let message = world.keeper(0).expect("it runs").wait_reason();
         assert!(message.ends_with("1 of 2 are in sync, and minInSyncCopies is 2"), "{message}");
         world.order_snapshot(1);
         within(world, 2_000, |it| count(it, "snapshots") == 1);

@@ -71,7 +71,7 @@ pub(crate) fn media_install_it(metal: &Metal) -> anyhow::Result<()> {
         rig.wait_for_line(0, &["slots", "is on trial"]).map(drop)
     })?;
     rig.wait_for_line(0, &["is blessed"])?;
-    rig.cluster.machine(0).photograph(&project().join("docs/images/console.png"))?;
+    rig.cluster.machine(0).screenshot(&project().join("docs/images/console.png"))?;
 
     rig.cluster.machine(0).cut_power()?;
     rig.cluster.machine(0).board.medium = None;

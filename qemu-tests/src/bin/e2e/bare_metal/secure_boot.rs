@@ -59,7 +59,7 @@ fn an_upgrade_opens_it(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()> {
     let signer = Some(Signer::open(&metal.folder.join("key"))?);
     let image = OsImage::open(&metal.folder.join("image"))?;
     let next = NextVersion::changed(&image, Change { signer, ..Change::default() })?;
-    next.hand_over(rig, 0)?;
+    next.upload(rig, 0)?;
     next.ask(rig)?;
     rig.wait_for_line(0, &[&format!("version {} is blessed", next.version)])?;
     rig.wait_ready()?;

@@ -53,7 +53,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let mut rig = Rig::boot(&ClusterOptions { firmware: Firmware::Uefi, ..options })?;
     rig.wait_blessed(&bench.image.version()?.to_string())?;
     let next = NextVersion::after(&bench.image)?;
-    next.hand_over(&mut rig, COUNT - 1)?;
+    next.upload(&mut rig, COUNT - 1)?;
     let ways = follow(&mut rig, &next)?;
     let all = ways.values().filter_map(|way| way.blessed).fold(0.0, f64::max);
     let factor = bench.accelerator.timings_factor();
@@ -77,7 +77,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 
 /// Requests the upgrade and polls until all machines have marked their boot as good.
 fn follow(rig: &mut Rig, next: &NextVersion) -> anyhow::Result<BTreeMap<String, UpgradeTimeline>> {
-    let (started, limit) = (Instant::now(), rig.cluster.patient(LIMIT));
+    let (started, limit) = (Instant::now(), rig.cluster.scale_timeout(LIMIT));
     next.ask(rig)?;
     let mut ways = BTreeMap::<String, UpgradeTimeline>::new();
     while ways.len() < usize::from(COUNT) || ways.values().any(|way| way.blessed.is_none()) {

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use podium_image::cpio::{Node, Tree};
 use podium_image::derive::faulty::{
-    dies_writing, ends, hanging_driver, hanging_phase, hangs, occupies, phases_of,
+    blocks_port, crashes_on_sync, exits, hanging_driver, hanging_phase, hangs, phases_of,
 };
 use podium_image::derive::{Change, Corruption};
 use podium_qemu_tests::versions::BaseImage;
@@ -103,7 +103,7 @@ const CASES: [Case; 15] = [
     },
     Case {
         what: "`init` ends at once",
-        make: |original, _| changed(original, |root| put(root, "init", ends(1))),
+        make: |original, _| changed(original, |root| put(root, "init", exits(1))),
         why: "panic: Attempted to kill init!",
         ..USUAL
     },
@@ -137,14 +137,16 @@ const CASES: [Case; 15] = [
     },
     Case {
         what: "`node` ends again and again",
-        make: |original, _| changed(original, |root| put(root, "node", ends(1))),
+        make: |original, _| changed(original, |root| put(root, "node", exits(1))),
         why: "not blessed: the node has ended",
         ..USUAL
     },
     // No version migrates the store at startup. This simulates a migration that panics after writing and before syncing.
     Case {
         what: "`node` dies whenever it writes to the store",
-        make: |original, _| changed(original, |root| before_node(root, dies_writing(NODE_ITSELF))),
+        make: |original, _| {
+            changed(original, |root| before_node(root, crashes_on_sync(NODE_ITSELF)))
+        },
         why: "not blessed: the node has ended",
         ..USUAL
     },
@@ -166,7 +168,9 @@ const CASES: [Case; 15] = [
     },
     Case {
         what: "the cluster's names are silent",
-        make: |original, _| changed(original, |root| before_node(root, occupies(53, NODE_ITSELF))),
+        make: |original, _| {
+            changed(original, |root| before_node(root, blocks_port(53, NODE_ITSELF)))
+        },
         why: "not blessed: cluster DNS does not respond",
         ..USUAL
     },

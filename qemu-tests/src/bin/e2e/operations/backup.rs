@@ -115,7 +115,7 @@ fn brought_back() -> anyhow::Result<()> {
     back_up(&rig, &bucket, &key)?;
 
     rig.cluster.machine(0).cut_power()?;
-    let (copy, worker) = (format!("{key}.copy"), rig.way_to(1, COPY_PORT)?.to_string());
+    let (copy, worker) = (format!("{key}.copy"), rig.forward_port(1, COPY_PORT)?.to_string());
     print!(
         "the worker alone gives {}",
         podium(&["backup", "fetch", &copy, "--from", &worker, "--key", &key])?

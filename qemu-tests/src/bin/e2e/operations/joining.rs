@@ -8,7 +8,7 @@ use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::linearizability;
 use podium_qemu_tests::register_clients::{Clients, LoadProfile};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank};
 use podium_qemu_tests::suite::{ExtendedScenario, print_time};
 
 pub(crate) const STORIES: &[ExtendedScenario] = &[
@@ -28,9 +28,9 @@ fn under_clients(
     work: impl FnOnce(&mut Rig) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let clients = Clients::start(&mut rig.cluster, &[0], LOAD)?;
-    clients.wait_for_writes(WRITES, PATIENCE)?;
+    clients.wait_for_writes(WRITES, WAIT_TIMEOUT)?;
     work(rig)?;
-    clients.wait_for_writes(WRITES, PATIENCE).context("nothing is written any more")?;
+    clients.wait_for_writes(WRITES, WAIT_TIMEOUT).context("nothing is written any more")?;
     let done = clients.stop()?;
     linearizability::check(&done)?;
     let failed = done.iter().filter(|operation| operation.answered.is_none()).count();

@@ -30,7 +30,7 @@ pub(super) fn deploy_extensions(rig: &mut Rig) -> anyhow::Result<()> {
 
 pub(super) fn verify_ingress(rig: &mut Rig) -> anyhow::Result<()> {
     for machine in 0..rig.cluster.machine_count() {
-        let address = rig.way_to(machine, 80)?;
+        let address = rig.forward_port(machine, 80)?;
         rig.until("the Ingress", |_| {
             let response = http_get(address, "/")?;
             ensure!(response.ends_with("welcome"), "{response}");

@@ -33,7 +33,7 @@ impl Release {
         let commit = output("git", &["rev-parse", "--verify", "--end-of-options", &commit])
             .with_context(|| format!("--from: {revision} is not a commit of this repository"))?;
         let cache = project().join(".podium/cache/releases");
-        let _lock = debian::alone(&cache)?;
+        let _lock = debian::lock_directory(&cache)?;
         let directory = cache.join(commit.trim());
         if !directory.exists() {
             compile(commit.trim(), &cache).with_context(|| format!("build {revision}"))?;

@@ -19,7 +19,7 @@ const IDLE: [&str; 8] = ["v0", "v1", "v2", "v3", "v4", "v5", "v6", "v7"];
 const WATCH: Duration = Duration::from_secs(15);
 
 /// Script that prints the used memory without caches in KiB, the busy CPU ticks, and the uptime.
-const LOOK: &str = r"
+const PROBE_SCRIPT: &str = r"
 awk '/^(AnonPages|SUnreclaim|KernelStack|PageTables|Percpu|VmallocUsed):/ {sum += $2} END {print sum}' /proc/meminfo
 awk '/^cpu / {print $2 + $3 + $4 + $7 + $8}' /proc/stat
 cut -d ' ' -f 1 /proc/uptime
@@ -93,7 +93,7 @@ fn seconds(rig: &Rig, pod: &str, command: &str) -> anyhow::Result<f64> {
 
 /// Returns the used MiB and the percent of one core, on the primary and on the secondary.
 fn at_rest(rig: &Rig) -> anyhow::Result<[[f64; 2]; 2]> {
-    let script = format!("{LOOK}sleep {}{LOOK}", WATCH.as_secs());
+    let script = format!("{PROBE_SCRIPT}sleep {}{PROBE_SCRIPT}", WATCH.as_secs());
     let watch = |pod| -> anyhow::Result<[f64; 2]> {
         let said = rig.shell("default", pod, &script)?;
         let numbers = said.split_whitespace().map(str::parse).collect::<Result<Vec<f64>, _>>()?;

@@ -37,7 +37,7 @@ fn round(rig: &mut Rig, numbers: &[usize]) -> anyhow::Result<()> {
     for number in numbers {
         let (loss, mut chance) = (ROUND[number % ROUND.len()], Rng::new(*number as u64));
         let lost = database.lose(rig, loss, &mut chance);
-        lost.and_then(|lost| database.mend(rig, loss, lost))
+        lost.and_then(|lost| database.recover(rig, loss, lost))
             .with_context(|| format!("loss {number}: {loss:?}"))?;
         println!("loss {number}: nothing that was acknowledged is missing");
     }

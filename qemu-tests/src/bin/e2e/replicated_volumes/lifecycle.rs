@@ -5,7 +5,9 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{LinkFault, machine_name};
-use podium_qemu_tests::scenario::{POD_LIMIT, ReplicaStatus, Rig, Scenario, frozen, refused};
+use podium_qemu_tests::scenario::{
+    POD_LIMIT, ReplicaStatus, Rig, Scenario, refused, snapshot_options,
+};
 
 use super::{claim, pod};
 
@@ -35,7 +37,7 @@ const PARTS: [Scenario; 5] = [
 ];
 
 pub(crate) fn story() -> anyhow::Result<()> {
-    let mut rig = Rig::thaw(&frozen("replicated-life")?, 3)?;
+    let mut rig = Rig::thaw(&snapshot_options("replicated-life")?, 3)?;
     rig.apply(&(claim("data", "replicated", "32Mi", "") + &pod("user", &["data"], "")))?;
     rig.wait_for_pods("default", &["user"])?;
     rig.run_chosen(&[&PARTS])

@@ -7,7 +7,7 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::links::{LinkEnd, LinkFault, Path, machine_name};
 use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::postgres::{CLAIM, Database, POD};
-use podium_qemu_tests::scenario::{Rig, blank, client_on, frozen, refused};
+use podium_qemu_tests::scenario::{Rig, blank, client_on, refused, snapshot_options};
 use podium_qemu_tests::suite::print_time;
 use serde_json::json;
 
@@ -20,7 +20,7 @@ const PORT_IN_HEX: &str = "1144";
 const OFF_LIMIT: Duration = Duration::from_secs(120);
 
 pub(crate) fn story() -> anyhow::Result<()> {
-    let mut rig = Rig::thaw(&frozen("replicated-strain")?, 3)?;
+    let mut rig = Rig::thaw(&snapshot_options("replicated-strain")?, 3)?;
     tell(
         &mut rig,
         &[

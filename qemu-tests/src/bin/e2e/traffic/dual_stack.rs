@@ -64,7 +64,7 @@ fn a_narrow_link_comes_and_goes(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn a_machine_gets_another_address(rig: &mut Rig) -> anyhow::Result<()> {
     let container = rig.field("default", "pod/far", ".status.containerStatuses[0].containerID")?;
-    let address = rig.cluster.readdress_under_way(1)?.to_string();
+    let address = rig.cluster.readdress_running(1)?.to_string();
     rig.wait_for_line(1, &[&format!("address {address} on")])?;
     let begun = Instant::now();
     reach_far(rig)?;

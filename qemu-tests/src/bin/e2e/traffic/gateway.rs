@@ -11,7 +11,7 @@ pub(crate) const STORIES: &[ExtendedScenario] =
     &[("gateway-under-load", no_visitor_of_the_gateway_notices)];
 
 /// Interval between a client's requests, which leaves CPU time for emulated machines.
-const PACE: Duration = Duration::from_millis(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Script that prints the PID of the main `node` process, which has no arguments.
 const NODE: &str = r#"for p in /proc/[0-9]*; do [ "$(tr -d '\0' <$p/cmdline)" = /node ] && echo ${p#/proc/}; done 2>/dev/null; true"#;
 
@@ -40,7 +40,7 @@ fn keep_asking(mut visitor: GatewayClient, is_over: &AtomicBool) -> anyhow::Resu
         let asked = Instant::now();
         last = visitor.ask().with_context(|| format!("after {count} answers"))?;
         (count, longest) = (count + 1, longest.max(asked.elapsed()));
-        std::thread::sleep(PACE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
     ensure!(last == "third", "the last answer was {last}");
     Ok(format!("{count} requests on one connection, none failed, the longest {longest:.2?}"))

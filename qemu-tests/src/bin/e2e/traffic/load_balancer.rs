@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{machine_name, parse_machine};
-use podium_qemu_tests::scenario::{PATIENCE, POD_LIMIT, Rig, blank};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, WAIT_TIMEOUT, blank};
 use podium_qemu_tests::suite::ExtendedScenario;
 use podium_switch::OutsidePort;
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ fn an_address_is_given(rig: &mut Rig, web: SocketAddr) -> anyhow::Result<()> {
     let began = Instant::now();
     let mut made = session.request("POST", path, &service("Local"))?.json()?;
     while made["status"]["loadBalancer"]["ingress"][0]["ip"] != WEB.to_string() {
-        ensure!(began.elapsed() < PATIENCE, "no address is given: {made}");
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "no address is given: {made}");
         made = session.request("GET", &format!("{path}/web"), &Value::Null)?.json()?;
     }
     let given = began.elapsed().as_secs_f64();
@@ -161,7 +161,7 @@ fn answered_after(server: SocketAddr, began: Instant) -> anyhow::Result<f64> {
         stream.read_exact(&mut [0; 4])
     };
     while let Err(error) = attempt() {
-        ensure!(began.elapsed() < PATIENCE, "no response from the pool's address: {error}");
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "no response from the pool's address: {error}");
         std::thread::park_timeout(ATTEMPT / 10);
     }
     Ok(began.elapsed().as_secs_f64())

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_client::https::{HttpsClient, Session};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank};
 use podium_qemu_tests::suite::ExtendedScenario;
 use serde_json::{Value, json};
 
@@ -71,7 +71,7 @@ fn change(sessions: &mut [Session], round: usize, waits: bool) -> anyhow::Result
     for (node, session) in sessions.iter_mut().enumerate() {
         while programmed(session, node)? < revision && waits {
             ensure!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < WAIT_TIMEOUT,
                 "n{} does not come to revision {revision}",
                 node + 1
             );

@@ -83,7 +83,7 @@ pub(crate) fn write() -> anyhow::Result<Vec<PathBuf>> {
 impl Recipe {
     fn write(&self, root: &Path) -> anyhow::Result<PathBuf> {
         let (cache, folder) = (root.join("cache"), root.join("tutorials"));
-        let _alone = debian::alone(&folder)?;
+        let _alone = debian::lock_directory(&folder)?;
         let packages: Vec<&str> = LIBRARIES.split(' ').chain(self.packages.split(' ')).collect();
         let tree = debian::unpack(&cache, &format!("tutorial-{}", self.name), &packages)?;
         compile_python(&tree)?;

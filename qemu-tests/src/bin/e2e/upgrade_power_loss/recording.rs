@@ -13,7 +13,7 @@ use podium_local_cluster::vm::UEFI_VARIABLES;
 use podium_local_cluster::write_cache::Rng;
 use podium_local_cluster::write_log::WriteLog;
 use podium_local_cluster::{Cluster, ClusterOptions};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank, image, project};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image, project};
 use podium_qemu_tests::versions::NextVersion;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -167,15 +167,15 @@ fn make(image_digest: String) -> anyhow::Result<RecordingInfo> {
     rig.wait_blessed(&image.version()?.to_string())?;
     let written = json!({"metadata": {"name": WRITTEN}, "data": {"word": WORD}});
     rig.cluster.api()?.session()?.request("POST", CONFIG_MAPS, &written)?.json()?;
-    ensure!(rig.cluster.machine(0).shut_down(PATIENCE)?, "the power button does nothing");
+    ensure!(rig.cluster.machine(0).shut_down(WAIT_TIMEOUT)?, "the power button does nothing");
 
     let variables = options.layout.machine(0).join(UEFI_VARIABLES);
     fs::copy(variables, folder.join(UEFI_VARIABLES))?;
     rig.cluster.power_on()?;
-    rig.cluster.wait_served(0, PATIENCE)?;
+    rig.cluster.wait_served(0, WAIT_TIMEOUT)?;
     let from = rig.cluster.machine(0).writes()?.entries().len();
     let next = NextVersion::after(&image)?;
-    next.hand_over(&mut rig, 0)?;
+    next.upload(&mut rig, 0)?;
     next.ask(&rig)?;
     rig.wait_blessed(&next.version)?;
     rig.cluster.machine(0).take_writes(&folder.join("disk.raw"), &folder.join("log"))?;

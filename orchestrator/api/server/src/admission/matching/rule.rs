@@ -25,10 +25,15 @@ impl Rule {
 
     /// Matches the operation and resource, ignoring group and version. `*` matches all resources but no subresources; `pods/*` matches pods
     /// and their subresources.
-    pub(super) fn is_for(&self, operation: Operation, resource: &Resource, part: &str) -> bool {
+    pub(super) fn is_for(
+        &self,
+        operation: Operation,
+        resource: &Resource,
+        subresource: &str,
+    ) -> bool {
         let is_named = |named: &String| {
             let (plural, below) = named.split_once('/').unwrap_or((named, ""));
-            fits(plural, &resource.names.resource) && fits(below, part)
+            fits(plural, &resource.names.resource) && fits(below, subresource)
         };
         let other_scope = if resource.namespaced() { "Cluster" } else { "Namespaced" };
         has(&self.operations, operation.as_str())
@@ -75,13 +80,14 @@ mod tests {
         ] {
             let rule = json!([{"operations": ["UPDATE"], "resources": [named], "scope": scope}]);
             let rule = &Rule::all(&rule)[0];
-            let is_for = |operation, resource, part| {
-                rule.is_for(operation, kinds::stored(&resource).expect("served"), part)
+            let is_for = |operation, resource, subresource| {
+                rule.is_for(operation, kinds::stored(&resource).expect("served"), subresource)
             };
             let (pods, spaces) = (resources::PODS, resources::NAMESPACES);
             let asked =
                 [(pods.clone(), ""), (pods, "status"), (spaces.clone(), ""), (spaces, "status")];
-            let found = asked.map(|(resource, part)| is_for(Operation::Update, resource, part));
+            let found = asked
+                .map(|(resource, subresource)| is_for(Operation::Update, resource, subresource));
             assert_eq!(found, expected, "{named} in {scope}");
             assert!(!is_for(Operation::Create, resources::PODS, ""));
         }

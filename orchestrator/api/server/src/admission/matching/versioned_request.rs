@@ -18,7 +18,7 @@ use crate::status::Status;
 /// CEL variables available to a webhook's match conditions.
 pub const CONDITION_VARIABLES: [&str; 4] = ["object", "oldObject", "request", "authorizer"];
 /// Server-owned metadata fields, which mutations cannot change.
-const KEPT: [&str; 7] = [
+const SERVER_OWNED_FIELDS: [&str; 7] = [
     "uid",
     "resourceVersion",
     "creationTimestamp",
@@ -94,7 +94,7 @@ impl VersionedRequest {
     ///
     /// # Errors
     /// Returns the evaluation error. The caller applies the failure policy.
-    pub async fn meets(
+    pub async fn matches_conditions(
         &self,
         review: AdmissionRequest<'_>,
         conditions: &[Value],
@@ -104,16 +104,18 @@ impl VersionedRequest {
         }
         let text = |it: &Value| it["expression"].as_str().unwrap_or_default().to_owned();
         let expressions = conditions.iter().map(text).collect();
-        let asked = Evaluation { bindings: self.bindings(), expressions, ..Evaluation::default() };
-        let values = review.pipeline.outside().expressions.evaluate_with(&asked, &review).await;
-        all_met(&asked.expressions, values.map_err(|it| it.0)?)
+        let evaluation =
+            Evaluation { bindings: self.bindings(), expressions, ..Evaluation::default() };
+        let values =
+            review.pipeline.outside().expressions.evaluate_with(&evaluation, &review).await;
+        all_met(&evaluation.expressions, values.map_err(|it| it.0)?)
     }
 
     /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and applying defaults.
     ///
     /// # Errors
     /// Fails if the mutation changed the kind, name or namespace, or produced fields of the wrong type.
-    pub async fn put_back(
+    pub async fn apply_mutation(
         &self,
         review: AdmissionRequest<'_>,
         changed: Value,
@@ -138,7 +140,7 @@ impl VersionedRequest {
         decode::set_header(kind, &mut changed);
         if review.is_scale() {
             changed = scale::put(&review.resource.definition, object, &changed);
-        } else if !travels(review) {
+        } else if !is_transient(review) {
             let working = working(review.resource);
             if self.resource != working && self.resource.is_stored_form() {
                 self.resource.rules().set_defaults(&mut changed);
@@ -149,7 +151,7 @@ impl VersionedRequest {
             })?;
             review.resource.rules().set_defaults(&mut changed);
         }
-        for field in KEPT {
+        for field in SERVER_OWNED_FIELDS {
             let value = Some(object::at(object, &["metadata", field]).clone());
             object::set_metadata(&mut changed, field, value.filter(|it| !it.is_null()));
         }
@@ -202,7 +204,7 @@ fn working(resource: &Resource) -> Resource {
 }
 
 /// Returns true for objects that are never stored and are identical in all versions, such as a Binding or exec options.
-fn travels(review: AdmissionRequest<'_>) -> bool {
+fn is_transient(review: AdmissionRequest<'_>) -> bool {
     let part = review.resource.subresource(review.subresource);
     part.is_some_and(|part| !matches!(part.action, Action::Part | Action::Scale))
 }
@@ -221,7 +223,7 @@ async fn show(
     if review.is_scale() {
         return Ok(scale::of(&review.resource.definition, object));
     }
-    if travels(review) {
+    if is_transient(review) {
         return Ok(object.clone());
     }
     let shown = convert(review.pipeline, object.clone(), &working(review.resource), to).await?;
@@ -276,13 +278,13 @@ fn options(review: AdmissionRequest<'_>) -> Value {
             })
         }
         Options::Delete(options) => {
-            let mut rests_on =
+            let mut preconditions =
                 json!({"uid": options.uid, "resourceVersion": options.resource_version});
-            object::map_of(&mut rests_on).retain(|_, value| !value.is_null());
+            object::map_of(&mut preconditions).retain(|_, value| !value.is_null());
             json!({
                 "kind": "DeleteOptions", "gracePeriodSeconds": options.grace_period_seconds,
                 "propagationPolicy": options.propagation.map(|it| format!("{it:?}")),
-                "preconditions": Some(rests_on).filter(|it| *it != json!({})),
+                "preconditions": Some(preconditions).filter(|it| *it != json!({})),
             })
         }
     };

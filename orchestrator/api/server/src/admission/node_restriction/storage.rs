@@ -11,7 +11,7 @@ use super::unchanged;
 use crate::stored_objects::lookup;
 
 /// PVC status fields that node-side expansion changes.
-const GROWTH: [&str; 4] =
+const EXPANSION_FIELDS: [&str; 4] =
     ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
 
 /// Checks a PVC update. The authorizer has already limited it to the status of a PVC used by one of the node's pods.
@@ -21,7 +21,8 @@ pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String
         unchanged(old, new, &["metadata", field], field)?;
     }
     let statuses = [old, new].into_iter().filter_map(|claim| claim["status"].as_object());
-    let mut others = statuses.flat_map(|it| it.keys()).filter(|it| !GROWTH.contains(&it.as_str()));
+    let mut others =
+        statuses.flat_map(|it| it.keys()).filter(|it| !EXPANSION_FIELDS.contains(&it.as_str()));
     others.try_for_each(|field| unchanged(old, new, &["status", field], field))
 }
 
@@ -66,8 +67,8 @@ pub(super) fn driver_wants_token(pod: &Value, audience: &str, state: &View) -> b
         get(&ObjectKey::new(resources::CSI_DRIVERS, "", source["driver"].as_str()?))
     };
     own.chain(claimed).filter_map(driver).any(|driver| {
-        let mut wishes = list_at(&driver, &["spec", "tokenRequests"]).iter();
-        wishes.any(|wish| str_at(wish, &["audience"]).unwrap_or_default() == audience)
+        let mut token_requests = list_at(&driver, &["spec", "tokenRequests"]).iter();
+        token_requests.any(|wish| str_at(wish, &["audience"]).unwrap_or_default() == audience)
     })
 }
 

@@ -84,7 +84,7 @@ pub(super) fn app_armor(pod: &Pod<'_>, _: u32) -> Option<Violation> {
 }
 
 pub(super) fn capabilities(pod: &Pod<'_>, _: u32) -> Option<Violation> {
-    let others = |container: &Value| added_beside(container, &CAPABILITIES);
+    let others = |container: &Value| disallowed_capabilities(container, &CAPABILITIES);
     let those = pod.containers_that(|container| !others(container).is_empty());
     let found: BTreeSet<String> = pod.containers().flat_map(others).collect();
     (!those.is_empty()).then(|| {
@@ -100,7 +100,7 @@ pub(super) fn capabilities(pod: &Pod<'_>, _: u32) -> Option<Violation> {
 }
 
 /// Returns the capabilities that a container adds beyond `allowed`.
-pub(super) fn added_beside(container: &Value, allowed: &[&str]) -> Vec<String> {
+pub(super) fn disallowed_capabilities(container: &Value, allowed: &[&str]) -> Vec<String> {
     let added = list_at(context(container, &["capabilities"]), &["add"]);
     let added = added.iter().filter_map(Value::as_str);
     added.filter(|it| !allowed.contains(it)).map(str::to_owned).collect()
@@ -139,7 +139,7 @@ pub(super) fn host_ports(pod: &Pod<'_>, _: u32) -> Option<Violation> {
 
 /// Forbids `host` in probes and lifecycle hooks, which would make the node connect to an arbitrary host.
 pub(super) fn probe_hosts(pod: &Pod<'_>, _: u32) -> Option<Violation> {
-    const ASKS: [&[&str]; 5] = [
+    const HANDLER_PATHS: [&[&str]; 5] = [
         &["livenessProbe"],
         &["readinessProbe"],
         &["startupProbe"],
@@ -147,7 +147,7 @@ pub(super) fn probe_hosts(pod: &Pod<'_>, _: u32) -> Option<Violation> {
         &["lifecycle", "preStop"],
     ];
     let hosts = |container: &Value| -> Vec<String> {
-        let asks = ASKS.into_iter().map(|path| at(container, path));
+        let asks = HANDLER_PATHS.into_iter().map(|path| at(container, path));
         let hosts = asks.flat_map(|ask| {
             ["httpGet", "tcpSocket"].map(|how| str_at(ask, &[how, "host"]).unwrap_or_default())
         });
@@ -175,11 +175,11 @@ pub(super) fn privileged(pod: &Pod<'_>, _: u32) -> Option<Violation> {
 }
 
 pub(super) fn proc_mount(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
-    if minor >= 35 && pod.has_own_users() { None } else { open_proc(pod) }
+    if minor >= 35 && pod.has_user_namespace() { None } else { unmasked_proc(pod) }
 }
 
 /// Reports containers with a non-default `/proc` mount.
-pub(super) fn open_proc(pod: &Pod<'_>) -> Option<Violation> {
+pub(super) fn unmasked_proc(pod: &Pod<'_>) -> Option<Violation> {
     let mount = |container: &Value| {
         let mount = context(container, &["procMount"]).as_str();
         mount.filter(|mount| *mount != "Default").map(str::to_owned)

@@ -129,13 +129,13 @@ impl<'a> Pod<'a> {
     }
 
     /// Returns the names of the containers that match the predicate.
-    pub(super) fn containers_that(&self, are: impl Fn(&Value) -> bool) -> Vec<&'a str> {
-        let those = self.containers().filter(|container| are(container));
+    pub(super) fn containers_that(&self, predicate: impl Fn(&Value) -> bool) -> Vec<&'a str> {
+        let those = self.containers().filter(|container| predicate(container));
         those.map(|it| object::str_at(it, &["name"]).unwrap_or_default()).collect()
     }
 
     /// Returns true if the pod runs in its own user namespace.
-    pub(super) fn has_own_users(&self) -> bool {
+    pub(super) fn has_user_namespace(&self) -> bool {
         self.spec.get("hostUsers") == Some(&Value::Bool(false))
     }
 

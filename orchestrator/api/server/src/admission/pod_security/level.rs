@@ -75,10 +75,13 @@ impl fmt::Display for Standard {
 impl Policy {
     /// Parses namespace labels into a policy and validation errors. An invalid label means the strictest standard for `enforce`, and no
     /// warnings for `warn`.
-    pub(super) fn read(labels: &BTreeMap<String, String>, otherwise: Level) -> (Self, Vec<Cause>) {
+    pub(super) fn read(
+        labels: &BTreeMap<String, String>,
+        default_level: Level,
+    ) -> (Self, Vec<Cause>) {
         let mut causes = Vec::new();
         let mut policy = Self {
-            enforce: Standard::latest(otherwise),
+            enforce: Standard::latest(default_level),
             audit: Standard::latest(Level::Privileged),
             warn: Standard::latest(Level::Privileged),
         };
@@ -88,10 +91,10 @@ impl Policy {
             ("audit", &mut policy.audit, Level::Privileged),
             ("warn", &mut policy.warn, Level::Privileged),
         ];
-        for ((mode, standard, in_doubt), level) in modes.into_iter().zip(&mut levels) {
+        for ((mode, standard, fallback), level) in modes.into_iter().zip(&mut levels) {
             *level = read::<Level>(labels, mode, &mut causes);
             if let Some(level) = *level {
-                standard.level = level.unwrap_or(in_doubt);
+                standard.level = level.unwrap_or(fallback);
             }
             let version = read::<Version>(labels, &format!("{mode}-version"), &mut causes);
             standard.version = version.flatten().unwrap_or(Version::Latest);
@@ -117,12 +120,12 @@ fn read<Meant: FromStr<Err = &'static str>>(
 ) -> Option<Option<Meant>> {
     let label = format!("{LABEL}{label}");
     let text = labels.get(&label)?;
-    let complain = |why: &'static str| {
+    let report_invalid = |why: &'static str| {
         causes.push(Cause {
             reason: CauseReason::Invalid,
             field: format!("metadata.labels[{label}]"),
             message: format!("Invalid value: {text:?}: {why}"),
         });
     };
-    Some(text.parse().map_err(complain).ok())
+    Some(text.parse().map_err(report_invalid).ok())
 }

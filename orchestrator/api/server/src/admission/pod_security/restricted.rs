@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use podium_types::object::{list_at, str_at};
 use serde_json::Value;
 
-use super::baseline::{PROFILES, added_beside, open_proc};
+use super::baseline::{PROFILES, disallowed_capabilities, unmasked_proc};
 use super::checks::{
     Pod, Violation, containers, context, counted, has_other_type, plural, quoted, setters,
     violation,
@@ -14,7 +14,7 @@ use super::checks::{
 /// From this minor version, Windows pods are exempt from Linux-only settings.
 const WINDOWS_SINCE: u32 = 25;
 /// From this minor version, root is allowed inside a user namespace.
-const OWN_USERS_SINCE: u32 = 35;
+const USER_NAMESPACES_SINCE: u32 = 35;
 /// Volume types that neither expose the host nor have its kernel mount remote storage.
 const VOLUMES: [&str; 9] = [
     "configMap",
@@ -48,7 +48,7 @@ pub(super) fn capabilities(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     let drops = |container: &Value| {
         list_at(context(container, &["capabilities"]), &["drop"]).iter().any(|it| it == "ALL")
     };
-    let others = |container: &Value| added_beside(container, &["NET_BIND_SERVICE"]);
+    let others = |container: &Value| disallowed_capabilities(container, &["NET_BIND_SERVICE"]);
     let (keeping, adding) =
         (pod.containers_that(|it| !drops(it)), pod.containers_that(|it| !others(it).is_empty()));
     let mut details = Vec::new();
@@ -68,7 +68,7 @@ pub(super) fn capabilities(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
 }
 
 pub(super) fn proc_mount(pod: &Pod<'_>, _: u32) -> Option<Violation> {
-    open_proc(pod)
+    unmasked_proc(pod)
 }
 
 pub(super) fn volumes(pod: &Pod<'_>, _: u32) -> Option<Violation> {
@@ -93,25 +93,25 @@ pub(super) fn volumes(pod: &Pod<'_>, _: u32) -> Option<Violation> {
 }
 
 pub(super) fn run_as_non_root(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
-    if minor >= OWN_USERS_SINCE && pod.has_own_users() {
+    if minor >= USER_NAMESPACES_SINCE && pod.has_user_namespace() {
         return None;
     }
-    let said = |of: &Value| context(of, &["runAsNonRoot"]).as_bool();
+    let setting = |of: &Value| context(of, &["runAsNonRoot"]).as_bool();
     let reason = "runAsNonRoot != true";
-    let denying = pod.containers_that(|it| said(it) == Some(false));
-    if let Some(who) = setters(said(pod.spec) == Some(false), &denying) {
+    let denying = pod.containers_that(|it| setting(it) == Some(false));
+    if let Some(who) = setters(setting(pod.spec) == Some(false), &denying) {
         let detail = format!("{who} must not set securityContext.runAsNonRoot=false");
         return Some(violation(reason, detail));
     }
-    let silent = pod.containers_that(|it| said(it).is_none());
-    (said(pod.spec).is_none() && !silent.is_empty()).then(|| {
-        let silent = containers(&silent);
-        violation(reason, format!("pod or {silent} must set securityContext.runAsNonRoot=true"))
+    let unset = pod.containers_that(|it| setting(it).is_none());
+    (setting(pod.spec).is_none() && !unset.is_empty()).then(|| {
+        let unset = containers(&unset);
+        violation(reason, format!("pod or {unset} must set securityContext.runAsNonRoot=true"))
     })
 }
 
 pub(super) fn run_as_user(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
-    if minor >= OWN_USERS_SINCE && pod.has_own_users() {
+    if minor >= USER_NAMESPACES_SINCE && pod.has_user_namespace() {
         return None;
     }
     let is_root = |of: &Value| context(of, &["runAsUser"]).as_i64() == Some(0);
@@ -126,15 +126,15 @@ pub(super) fn seccomp(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if let Some(found) = super::baseline::seccomp(pod, minor) {
         return Some(found);
     }
-    let says = |of: &Value| {
+    let has_profile = |of: &Value| {
         let profile = context(of, &["seccompProfile"]);
         !profile.is_null() && !has_other_type(of, "seccompProfile", &PROFILES, &mut BTreeSet::new())
     };
-    let silent = pod.containers_that(|it| !says(it));
-    (!says(pod.spec) && !silent.is_empty()).then(|| {
+    let unset = pod.containers_that(|it| !has_profile(it));
+    (!has_profile(pod.spec) && !unset.is_empty()).then(|| {
         let detail = format!(
             r#"pod or {} must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost""#,
-            containers(&silent)
+            containers(&unset)
         );
         violation("seccompProfile", detail)
     })

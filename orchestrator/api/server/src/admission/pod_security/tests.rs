@@ -7,7 +7,7 @@ use crate::admission::Warnings;
 use crate::authentication::User;
 
 /// A pod that satisfies every standard.
-fn modest() -> Value {
+fn compliant_pod() -> Value {
     let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
     json!({
         "metadata": {"name": "p", "namespace": "n"},
@@ -21,7 +21,7 @@ fn modest() -> Value {
 
 /// The compliant pod with a value set at a JSON pointer, such as `/spec/hostPID`.
 fn with(pointer: &str, value: Value) -> Value {
-    let mut pod = modest();
+    let mut pod = compliant_pod();
     let (parent, field) = pointer.rsplit_once('/').expect("a path");
     pod.pointer_mut(parent).expect("a parent")[field] = value;
     pod
@@ -42,7 +42,7 @@ fn minimal_pod_satisfies_every_version() {
     for minor in 0..40 {
         let version = format!("v1.{minor}");
         for level in ["baseline", "restricted"] {
-            assert_eq!(found(&modest(), level, &version), "", "{level} {version}");
+            assert_eq!(found(&compliant_pod(), level, &version), "", "{level} {version}");
         }
     }
 }
@@ -189,7 +189,7 @@ fn review(
     let operations = vec![
         put(resources::NAMESPACES, "", "n", &namespace),
         put(resources::PODS, "n", "p", &root),
-        put(resources::PODS, "n", "q", &modest()),
+        put(resources::PODS, "n", "q", &compliant_pod()),
     ];
     let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
     futures::executor::block_on(store.transact(transaction)).expect("committed");

@@ -23,16 +23,16 @@ pub(super) async fn mutate(
         return Ok(());
     }
     let run = MutationRun { bound, review, version };
-    for parameter in &run.tolerate(parameters::of(bound, review).await)? {
-        if !run.tolerate(run.meets_conditions(parameter, object).await)? {
+    for parameter in &run.apply_failure_policy(parameters::of(bound, review).await)? {
+        if !run.apply_failure_policy(run.meets_conditions(parameter, object).await)? {
             continue;
         }
         for mutation in bound.policy.list("mutations") {
-            run.tolerate(run.change(mutation, parameter, object, rounds).await)?;
+            run.apply_failure_policy(run.change(mutation, parameter, object, rounds).await)?;
         }
     }
     if bound.policy.spec["reinvocationPolicy"] == "IfNeeded" {
-        rounds.ask_again(&name, object);
+        rounds.record_output(&name, object);
     }
     Ok(())
 }
@@ -45,14 +45,14 @@ struct MutationRun<'a> {
 
 impl MutationRun<'_> {
     /// Applies the failure policy. An ignored failure yields no parameters, no match or no change.
-    fn tolerate<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
+    fn apply_failure_policy<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
         match outcome {
             Err(_) if self.bound.ignores_failures() => Ok(T::default()),
-            other => other.map_err(|why| self.bound.refusal(self.review, "policy", "", &why)),
+            other => other.map_err(|why| self.bound.denial(self.review, "policy", "", &why)),
         }
     }
 
-    async fn see(&self, object: &Value) -> Result<VersionedRequest, String> {
+    async fn versioned_view(&self, object: &Value) -> Result<VersionedRequest, String> {
         VersionedRequest::of(self.review, self.version.clone(), object)
             .await
             .map_err(|status| status.message)
@@ -62,7 +62,7 @@ impl MutationRun<'_> {
         if self.bound.policy.list("matchConditions").is_empty() {
             return Ok(true);
         }
-        let seen = self.see(object).await?;
+        let seen = self.versioned_view(object).await?;
         PolicyEvaluation::new(self.review, &self.bound.policy, &seen, parameter)
             .meets_conditions()
             .await
@@ -77,7 +77,8 @@ impl MutationRun<'_> {
     ) -> Result<(), String> {
         let is_patch = mutation["patchType"] == "JSONPatch";
         let field = if is_patch { "jsonPatch" } else { "applyConfiguration" };
-        let (expression, seen) = (text(&mutation[field], "expression"), self.see(object).await?);
+        let (expression, seen) =
+            (text(&mutation[field], "expression"), self.versioned_view(object).await?);
         let mut trial = PolicyEvaluation::new(self.review, &self.bound.policy, &seen, parameter);
         let Some(value) = trial.values(vec![expression]).await?.pop() else { return Ok(()) };
         let value = value.map_err(|why| failed(expression, &why))?;
@@ -92,17 +93,17 @@ impl MutationRun<'_> {
             self.applied(&seen.object, &value)
                 .map_err(|why| format!("invalid ApplyConfiguration: {why}"))?
         };
-        seen.put_back(self.review, changed, object, rounds).await
+        seen.apply_mutation(self.review, changed, object, rounds).await
     }
 
-    fn applied(&self, live: &Value, said: &Value) -> Result<Value, String> {
-        if !said.is_object() {
+    fn applied(&self, live: &Value, configuration: &Value) -> Result<Value, String> {
+        if !configuration.is_object() {
             return Err("must evaluate to Object".to_owned());
         }
         let part = self.version.subresource(self.review.subresource);
         let kind = part.and_then(|part| part.kind.as_ref()).unwrap_or(&self.version.kind);
-        let checked = schema::check(kind, said.clone(), FieldValidation::Strict);
+        let checked = schema::check(kind, configuration.clone(), FieldValidation::Strict);
         checked.map_err(|error| error.message(kind))?;
-        patch::added(kind, live, said)
+        patch::added(kind, live, configuration)
     }
 }

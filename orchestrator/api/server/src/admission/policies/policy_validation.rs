@@ -11,9 +11,9 @@ use crate::admission::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authorization::Subject;
 use crate::status::Status;
 
-const SEEN: [&str; 5] = ["object", "oldObject", "request", "namespaceObject", "authorizer"];
+const VARIABLES: [&str; 5] = ["object", "oldObject", "request", "namespaceObject", "authorizer"];
 /// Locations of expressions that can use all variables: the list, the path within an item, and the types they may construct.
-const PLACES: [(&str, &[&str], &[&str]); 5] = [
+const EXPRESSION_PATHS: [(&str, &[&str], &[&str]); 5] = [
     ("validations", &["expression"], &[]),
     ("validations", &["messageExpression"], &[]),
     ("auditAnnotations", &["valueExpression"], &[]),
@@ -33,11 +33,11 @@ impl ValidatingPlugin for PolicyValidator {
         let resource = review.resource.stored_as();
         let kinds =
             [MUTATING, VALIDATING].into_iter().find(|it| it.0 == *resource || it.1 == *resource);
-        let is_news = |_: &_| {
+        let is_changed = |_: &_| {
             review.operation != Operation::Delete
                 && review.old.is_none_or(|old| old["spec"] != object["spec"])
         };
-        let Some((policies, _)) = kinds.filter(is_news) else {
+        let Some((policies, _)) = kinds.filter(is_changed) else {
             return Box::pin(std::future::ready(Ok(())));
         };
         Box::pin(async move {
@@ -57,7 +57,7 @@ fn keeps(review: AdmissionRequest<'_>, object: &Value, fields: &[&str]) -> bool 
 
 async fn policy(review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
     let spec = &object["spec"];
-    let mut seen = SEEN.map(str::to_owned).to_vec();
+    let mut seen = VARIABLES.map(str::to_owned).to_vec();
     if !spec["paramKind"].is_null() {
         seen.push("params".to_owned());
         if !keeps(review, object, &["paramKind"]) {
@@ -66,14 +66,18 @@ async fn policy(review: AdmissionRequest<'_>, object: &Value) -> Result<(), Stat
     }
     let all = |list: &str| object::list_at(spec, &[list]).iter().enumerate().collect::<Vec<_>>();
     let mut causes =
-        faults(review, "matchConditions", &all("matchConditions"), &["expression"], &seen).await?;
+        compile_errors(review, "matchConditions", &all("matchConditions"), &["expression"], &seen)
+            .await?;
     for variable in all("variables") {
-        causes.extend(faults(review, "variables", &[variable], &["expression"], &seen).await?);
+        causes.extend(
+            compile_errors(review, "variables", &[variable], &["expression"], &seen).await?,
+        );
         seen.push(format!("variables.{}", text(variable.1, "name")));
     }
-    for (list, way, made) in PLACES {
-        let seen: Vec<_> = made.iter().map(|it| (*it).to_owned()).chain(seen.clone()).collect();
-        causes.extend(faults(review, list, &all(list), way, &seen).await?);
+    for (list, path, constructors) in EXPRESSION_PATHS {
+        let seen: Vec<_> =
+            constructors.iter().map(|it| (*it).to_owned()).chain(seen.clone()).collect();
+        causes.extend(compile_errors(review, list, &all(list), path, &seen).await?);
     }
     if causes.is_empty() {
         return Ok(());
@@ -81,30 +85,30 @@ async fn policy(review: AdmissionRequest<'_>, object: &Value) -> Result<(), Stat
     Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
 }
 
-async fn faults(
+async fn compile_errors(
     review: AdmissionRequest<'_>,
     list: &str,
     items: &[(usize, &Value)],
-    way: &[&str],
+    path: &[&str],
     seen: &[String],
 ) -> Result<Vec<Cause>, Status> {
     let (indices, expressions): (Vec<usize>, Vec<String>) = items
         .iter()
-        .filter_map(|(index, item)| Some((*index, object::str_at(item, way)?.to_owned())))
+        .filter_map(|(index, item)| Some((*index, object::str_at(item, path)?.to_owned())))
         .filter(|(_, expression)| !expression.is_empty())
         .unzip();
     if expressions.is_empty() {
         return Ok(Vec::new());
     }
     let seen: Vec<&str> = seen.iter().map(String::as_str).collect();
-    let faults = review.pipeline.outside().expressions.check(&expressions, &seen).await;
-    let faults = faults.map_err(Status::internal)?;
+    let compile_errors = review.pipeline.outside().expressions.check(&expressions, &seen).await;
+    let compile_errors = compile_errors.map_err(Status::internal)?;
     let cause = |((index, expression), fault): ((usize, String), Option<String>)| {
         let message = format!("Invalid value: {expression:?}: {}", fault?);
-        let field = format!("spec.{list}[{index}].{}", way.join("."));
+        let field = format!("spec.{list}[{index}].{}", path.join("."));
         Some(Cause { reason: CauseReason::Invalid, field, message })
     };
-    Ok(indices.into_iter().zip(expressions).zip(faults).filter_map(cause).collect())
+    Ok(indices.into_iter().zip(expressions).zip(compile_errors).filter_map(cause).collect())
 }
 
 async fn binding(

@@ -36,7 +36,7 @@ pub(super) async fn validate(
 ) -> Result<(), Status> {
     let (mut annotations, mut outcome) = (Annotations::default(), Ok(()));
     for bound in all {
-        outcome = ask(bound, review, object, &mut annotations).await;
+        outcome = evaluate_binding(bound, review, object, &mut annotations).await;
         if outcome.is_err() {
             break;
         }
@@ -55,7 +55,7 @@ pub(super) async fn validate(
     outcome
 }
 
-async fn ask(
+async fn evaluate_binding(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
     object: &Value,
@@ -71,7 +71,7 @@ async fn ask(
     let (parameters, seen) = match prepared.await {
         Ok(prepared) => prepared,
         Err(_) if bound.ignores_failures() => return Ok(()),
-        Err(why) => return Err(bound.refusal(review, WHAT, "", &why)),
+        Err(why) => return Err(bound.denial(review, WHAT, "", &why)),
     };
     for parameter in &parameters {
         let trial = PolicyEvaluation::new(review, &bound.policy, &seen, parameter);
@@ -79,7 +79,7 @@ async fn ask(
             Ok(objections) => objections,
             Err(why) => Vec::from_iter(failure(bound, 0, why)),
         };
-        act(bound, review, &objections, annotations)?;
+        apply_actions(bound, review, &objections, annotations)?;
     }
     Ok(())
 }
@@ -96,10 +96,11 @@ async fn objections<'a>(
     if !trial.meets_conditions().await? {
         return Ok(Vec::new());
     }
-    let (validations, noted) =
+    let (validations, audit_annotations) =
         (bound.policy.list("validations"), bound.policy.list("auditAnnotations"));
     let expressions = validations.iter().map(|it| text(it, "expression"));
-    let expressions = expressions.chain(noted.iter().map(|it| text(it, "valueExpression")));
+    let expressions =
+        expressions.chain(audit_annotations.iter().map(|it| text(it, "valueExpression")));
     let mut values = trial.values(expressions.collect()).await?.into_iter();
     let mut objections = Vec::new();
     for ((index, validation), value) in validations.iter().enumerate().zip(values.by_ref()) {
@@ -119,7 +120,7 @@ async fn objections<'a>(
         };
         objections.extend(failure(bound, index, failed(text(validation, "expression"), &why)));
     }
-    for (annotation, value) in noted.iter().zip(values) {
+    for (annotation, value) in audit_annotations.iter().zip(values) {
         let why = match value {
             Ok(Value::Null) => continue,
             Ok(Value::String(value)) => {
@@ -140,14 +141,16 @@ async fn message(trial: &mut PolicyEvaluation<'_>, validation: &Value) -> String
     let expression = Some(text(validation, "messageExpression")).filter(|it| !it.trim().is_empty());
     let computed = trial.values(Vec::from_iter(expression)).await.unwrap_or_default();
     let computed = computed.iter().flatten().filter_map(Value::as_str);
-    let mut said = computed.chain([text(validation, "message")]).map(str::trim);
-    match said.find(|it| !it.is_empty() && it.len() <= MESSAGE_BYTES_MAX && !it.contains('\n')) {
+    let mut candidates = computed.chain([text(validation, "message")]).map(str::trim);
+    match candidates
+        .find(|it| !it.is_empty() && it.len() <= MESSAGE_BYTES_MAX && !it.contains('\n'))
+    {
         Some(message) => message.to_owned(),
         None => format!("failed expression: {}", text(validation, "expression").trim()),
     }
 }
 
-fn act(
+fn apply_actions(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
     objections: &[PolicyViolation<'_>],
@@ -170,7 +173,7 @@ fn act(
         }
     }
     match objections.first().filter(|_| does("Deny")) {
-        Some(first) => Err(bound.refusal(review, WHAT, first.reason, &first.message)),
+        Some(first) => Err(bound.denial(review, WHAT, first.reason, &first.message)),
         None => Ok(()),
     }
 }

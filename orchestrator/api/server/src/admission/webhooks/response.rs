@@ -10,11 +10,11 @@ use crate::status::{Details, Status};
 
 /// Total size of warnings, which become HTTP headers. Kubernetes starts truncating at this size.
 const WARNINGS_BYTES: usize = 4096;
-const MOST_WARNINGS: usize = 32;
+const WARNINGS_MAX: usize = 32;
 /// Size limit of a denial message, which ends up in Events and conditions. Policy engines produce several pages of text.
 const MESSAGE_BYTES: usize = 16 * 1024;
-const MOST_CAUSES: usize = 64;
-const MOST_ANNOTATIONS: usize = 64;
+const CAUSES_MAX: usize = 64;
+const ANNOTATIONS_MAX: usize = 64;
 /// Status reasons known to clients.
 const REASONS: [&str; 18] = [
     "AlreadyExists",
@@ -105,11 +105,11 @@ impl ExpectedResponse<'_> {
     /// Parses the response and validates it against the request.
     pub(super) fn verdict(&self, body: &[u8]) -> Result<Verdict, String> {
         let review: Review =
-            serde_json::from_slice(body).map_err(|error| cut(Some(error.to_string()), 256))?;
+            serde_json::from_slice(body).map_err(|error| truncate(Some(error.to_string()), 256))?;
         let response = review.response.ok_or("webhook response was absent")?;
         // These checks do not apply to v1beta1.
         if self.api_version.ends_with("/v1") {
-            let (version, kind) = (cut(review.api_version, 64), cut(review.kind, 64));
+            let (version, kind) = (truncate(review.api_version, 64), truncate(review.kind, 64));
             if version != self.api_version || kind != "AdmissionReview" {
                 let expected = format!("{}, Kind=AdmissionReview", self.api_version);
                 return Err(format!(
@@ -122,21 +122,26 @@ impl ExpectedResponse<'_> {
             (Some(true), Some(patch)) if self.mutates && !patch.is_empty() => {
                 let text = STANDARD.decode(patch).map_err(|error| format!("patch: {error}"))?;
                 let patch = serde_json::from_slice::<Option<json_patch::Patch>>(&text);
-                let patch = patch.map_err(|error| cut(Some(format!("patch: {error}")), 256))?;
+                let patch =
+                    patch.map_err(|error| truncate(Some(format!("patch: {error}")), 256))?;
                 Ok(patch.filter(|patch| !patch.0.is_empty()))
             }
             (Some(true), _) => Ok(None),
             _ => Err(response.status.unwrap_or_default().status(self.name)),
         };
-        let annotations = response.audit_annotations.into_iter().flatten().take(MOST_ANNOTATIONS);
+        let annotations = response.audit_annotations.into_iter().flatten().take(ANNOTATIONS_MAX);
         let annotations =
             annotations.map(|(key, value)| (format!("{}/{key}", self.name), value)).collect();
-        Ok(Verdict { warnings: few(response.warnings.unwrap_or_default()), annotations, outcome })
+        Ok(Verdict {
+            warnings: limit_warnings(response.warnings.unwrap_or_default()),
+            annotations,
+            outcome,
+        })
     }
 
     fn check(&self, response: &Response) -> Result<(), String> {
         if response.uid.as_deref() != Some(self.uid) {
-            let found = cut(response.uid.clone(), 64);
+            let found = truncate(response.uid.clone(), 64);
             return Err(format!("expected response.uid={:?}, got {found:?}", self.uid));
         }
         let has_patch = response.patch.as_ref().is_some_and(|patch| !patch.is_empty());
@@ -154,7 +159,8 @@ impl ExpectedResponse<'_> {
 
 impl ResponseStatus {
     fn status(self, webhook: &str) -> Status {
-        let (message, reason) = (cut(self.message, MESSAGE_BYTES), cut(self.reason, MESSAGE_BYTES));
+        let (message, reason) =
+            (truncate(self.message, MESSAGE_BYTES), truncate(self.reason, MESSAGE_BYTES));
         let denied = format!("admission webhook {webhook:?} denied the request");
         let message = match [&message, &reason].into_iter().find(|it| !it.is_empty()) {
             Some(why) => format!("{denied}: {why}"),
@@ -162,12 +168,14 @@ impl ResponseStatus {
         };
         let code = self.code.and_then(|code| u16::try_from(code).ok());
         let about = self.details.unwrap_or_default();
-        let cause = |it: Cause| (cut(it.reason, 64), cut(it.message, 1024), cut(it.field, 1024));
+        let cause = |it: Cause| {
+            (truncate(it.reason, 64), truncate(it.message, 1024), truncate(it.field, 1024))
+        };
         let details = Details {
-            name: cut(about.name, 256),
-            group: cut(about.group, 256),
-            kind: cut(about.kind, 256),
-            causes: about.causes.into_iter().flatten().take(MOST_CAUSES).map(cause).collect(),
+            name: truncate(about.name, 256),
+            group: truncate(about.group, 256),
+            kind: truncate(about.kind, 256),
+            causes: about.causes.into_iter().flatten().take(CAUSES_MAX).map(cause).collect(),
             retry_after_seconds: about.retry_after_seconds,
             ..Details::default()
         };
@@ -180,17 +188,17 @@ impl ResponseStatus {
     }
 }
 
-fn few(warnings: Vec<String>) -> Vec<String> {
-    let (mut kept, mut room) = (Vec::new(), WARNINGS_BYTES);
-    for warning in warnings.into_iter().take(MOST_WARNINGS) {
-        let warning = cut(Some(warning), room);
-        room -= warning.len();
+fn limit_warnings(warnings: Vec<String>) -> Vec<String> {
+    let (mut kept, mut remaining) = (Vec::new(), WARNINGS_BYTES);
+    for warning in warnings.into_iter().take(WARNINGS_MAX) {
+        let warning = truncate(Some(warning), remaining);
+        remaining -= warning.len();
         kept.extend(Some(warning).filter(|it| !it.is_empty()));
     }
     kept
 }
 
-fn cut(text: Option<String>, bytes: usize) -> String {
+fn truncate(text: Option<String>, bytes: usize) -> String {
     let text = text.unwrap_or_default();
     text[..text.floor_char_boundary(bytes)].to_owned()
 }

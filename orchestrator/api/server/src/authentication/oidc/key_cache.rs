@@ -21,9 +21,10 @@ use crate::webhook_client::{
 /// Minimum interval between refreshes. A new key may stay unknown for this long.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Age after which using the keys triggers a refresh, so that withdrawn keys expire.
-const FRESH: Duration = Duration::from_secs(5 * 60);
+const KEY_MAX_AGE: Duration = Duration::from_secs(5 * 60);
 /// Limits for fetching the discovery document and the JWKS. The largest providers publish about 20 KiB of keys.
-const PATIENCE: CallLimits = CallLimits { time: Duration::from_secs(5), answer_bytes: 256 * 1024 };
+const FETCH_LIMITS: CallLimits =
+    CallLimits { time: Duration::from_secs(5), response_bytes_max: 256 * 1024 };
 
 /// The location of a provider's keys.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,7 +57,7 @@ pub(crate) struct PendingFetch(Shared<oneshot::Receiver<()>>);
 
 impl PendingFetch {
     /// Waits until the refresh succeeds or fails.
-    pub(crate) async fn arrival(self) {
+    pub(crate) async fn wait(self) {
         // Completion is signalled by dropping the sender.
         let _ = self.0.await;
     }
@@ -68,15 +69,19 @@ impl KeyCache {
     }
 
     /// Returns the cached keys. The `Arc` stays the same until the provider's keys change.
-    pub(super) fn keys(self: &Arc<Self>, environment: &Environment, home: &Handle) -> Arc<KeySet> {
+    pub(super) fn keys(
+        self: &Arc<Self>,
+        environment: &Environment,
+        runtime: &Handle,
+    ) -> Arc<KeySet> {
         let (keys, fetched_at) = {
             let state = self.state();
             (Arc::clone(&state.keys), state.fetched_at)
         };
         if fetched_at
-            .is_some_and(|at| environment.clock.now().monotonic >= at.saturating_add(FRESH))
+            .is_some_and(|at| environment.clock.now().monotonic >= at.saturating_add(KEY_MAX_AGE))
         {
-            self.ask(environment, home);
+            self.refresh(environment, runtime);
         }
         keys
     }
@@ -86,10 +91,10 @@ impl KeyCache {
     }
 
     /// Starts or joins a refresh. Returns `None` if the last one was too recent.
-    pub(super) fn ask(
+    pub(super) fn refresh(
         self: &Arc<Self>,
         environment: &Environment,
-        home: &Handle,
+        runtime: &Handle,
     ) -> Option<PendingFetch> {
         let (mut state, now) = (self.state(), environment.clock.now().monotonic);
         if state.coming.is_some()
@@ -100,7 +105,7 @@ impl KeyCache {
         let (done, coming) = oneshot::channel();
         (state.asked_at, state.coming) = (Some(now), Some(PendingFetch(coming.shared())));
         let (cache, callbacks) = (Arc::clone(self), Arc::clone(&environment.callbacks));
-        home.spawn(async move {
+        runtime.spawn(async move {
             let fetched = cache.source.fetch(&*callbacks).await;
             cache.take(fetched, now);
             drop(done);
@@ -149,7 +154,7 @@ impl Source {
         let authorities = self.authorities.clone().into_bytes();
         let callee = WebhookTarget { place: ServerLocation::Url(url.to_owned()), authorities };
         let call = WebhookRequest { follow_redirects: true, ..WebhookRequest::default() };
-        let text = callbacks.send(&callee, call, PATIENCE).await;
+        let text = callbacks.send(&callee, call, FETCH_LIMITS).await;
         let text = text.map_err(|error| format!("{url}: {error}"))?;
         serde_json::from_slice(&text).map_err(|error| format!("{url}: {error}"))
     }

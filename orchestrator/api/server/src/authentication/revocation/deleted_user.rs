@@ -12,7 +12,7 @@ use podium_store::{StoreHandle, WatchError};
 use crate::authentication::{User, person};
 
 /// Grace period for a user who is unknown on connecting. The client needs its 401, or another server may have just created the user.
-const HEARING: Duration = Duration::from_secs(5);
+const UNKNOWN_USER_GRACE: Duration = Duration::from_secs(5);
 
 /// Shared future that completes when the connection's user is deleted.
 pub(crate) type DisconnectSignal = Shared<BoxFuture<'static, ()>>;
@@ -34,7 +34,7 @@ pub(crate) fn or(
 
 async fn removed(user: &User, key: &str, store: &dyn StoreHandle) {
     if !person::is_on_record(user, &store.local()) {
-        tokio::time::sleep(HEARING).await;
+        tokio::time::sleep(UNKNOWN_USER_GRACE).await;
     }
     loop {
         let view = store.local();

@@ -20,7 +20,7 @@ use crate::key_rotation::{Entry, RotationRing};
 
 const ALGORITHM: &str = "ES256";
 /// The `typ` header of service account tokens.
-const FORM: &str = "JWT";
+const TOKEN_TYPE: &str = "JWT";
 /// Longer tokens are rejected unparsed. A token holds only a few object names and audiences.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
@@ -67,7 +67,7 @@ pub struct StoredKey {
 
 impl StoredKey {
     /// Generates a key. Fails only if the random number generator does.
-    pub fn make() -> Result<Self, KeyError> {
+    pub fn generate() -> Result<Self, KeyError> {
         let key =
             EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())?;
         Ok(Self { private: STANDARD.encode(key) })
@@ -119,7 +119,7 @@ struct Header<'a> {
 impl Keys {
     /// Generates a record with one key. Fails only if the random number generator does.
     pub fn make() -> Result<Vec<u8>, KeyError> {
-        StoredKey::record(RotationRing::alone(StoredKey::make()?, None))
+        StoredKey::record(RotationRing::alone(StoredKey::generate()?, None))
     }
 
     /// Loads a stored record. Fails if it has no keys or an invalid one.
@@ -136,20 +136,24 @@ impl Keys {
 
     /// Returns the unverified key ID from a token's header.
     #[must_use]
-    pub fn named_by(token: &str) -> Option<String> {
+    pub fn key_id_of(token: &str) -> Option<String> {
         let header = URL_SAFE_NO_PAD.decode(token.split_once('.')?.0).ok()?;
         serde_json::from_slice::<Header<'_>>(&header).ok().map(|header| header.kid.to_owned())
     }
 
     /// Signs a service account token. Fails only if the random number generator does.
     pub fn sign(&self, claims: &Claims) -> Result<String, KeyError> {
-        self.sign_as(FORM, claims)
+        self.sign_as(TOKEN_TYPE, claims)
     }
 
     /// Signs a token with the given `typ` header.
-    pub(crate) fn sign_as(&self, form: &str, claims: &impl Serialize) -> Result<String, KeyError> {
+    pub(crate) fn sign_as(
+        &self,
+        token_type: &str,
+        claims: &impl Serialize,
+    ) -> Result<String, KeyError> {
         let key = self.0.first().ok_or(KeyError::None)?;
-        let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": form});
+        let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": token_type});
         let part = |text: &str| URL_SAFE_NO_PAD.encode(text);
         let signed =
             format!("{}.{}", part(&header.to_string()), part(&serde_json::to_string(claims)?));
@@ -160,11 +164,15 @@ impl Keys {
     /// Verifies a service account token's signature and returns its claims.
     #[must_use]
     pub fn open(&self, token: &str) -> Option<Claims> {
-        self.open_as(FORM, token)
+        self.verify_as(TOKEN_TYPE, token)
     }
 
     /// Verifies a token with the given `typ` header. Rejects other types.
-    pub(crate) fn open_as<Said: DeserializeOwned>(&self, form: &str, token: &str) -> Option<Said> {
+    pub(crate) fn verify_as<Said: DeserializeOwned>(
+        &self,
+        token_type: &str,
+        token: &str,
+    ) -> Option<Said> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
@@ -174,7 +182,7 @@ impl Keys {
         let header = bytes(header)?;
         let header: Header<'_> = serde_json::from_slice(&header).ok()?;
         let signature = bytes(signature)?;
-        let key = self.0.iter().find(|key| key.id == header.kid && header.typ == form)?;
+        let key = self.0.iter().find(|key| key.id == header.kid && header.typ == token_type)?;
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.pair.public_key());
         if header.alg != ALGORITHM || public.verify(signed.as_bytes(), &signature).is_err() {
             return None;

@@ -10,25 +10,27 @@ use super::{NodeRequest, single};
 use crate::stored_objects::lookup;
 
 /// Returns true if a storage rule allows the request.
-pub(super) fn allows(node: &str, verb: &str, asked: NodeRequest<'_>, state: &View) -> bool {
-    let resource = asked.resource.stored_as();
-    let reads = matches!((asked.subresource, verb), ("", "get" | "list" | "watch"));
+pub(super) fn allows(node: &str, verb: &str, request: NodeRequest<'_>, state: &View) -> bool {
+    let resource = request.resource.stored_as();
+    let reads = matches!((request.subresource, verb), ("", "get" | "list" | "watch"));
     if *resource == resources::CSI_NODES {
         // On create, the name is in the request body.
-        let is_own = verb == "create" || single(asked).as_deref() == Some(node);
-        return asked.subresource.is_empty() && is_own && verb != "deletecollection";
+        let is_own = verb == "create" || single(request).as_deref() == Some(node);
+        return request.subresource.is_empty() && is_own && verb != "deletecollection";
     }
-    let key = || Some(ObjectKey::new(resource.clone(), asked.namespace, single(asked)?));
+    let key = || Some(ObjectKey::new(resource.clone(), request.namespace, single(request)?));
     if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
-        let of_status = matches!((asked.subresource, verb), ("status", "get" | "update" | "patch"));
+        let of_status =
+            matches!((request.subresource, verb), ("status", "get" | "update" | "patch"));
         return (reads || of_status)
             && key()
-                .is_some_and(|key| claims_on(node, Some(asked.namespace), state).contains(&key));
+                .is_some_and(|key| claims_on(node, Some(request.namespace), state).contains(&key));
     }
-    if !reads || !pvcs::may_bring(resource) {
+    if !reads || !pvcs::may_be_related(resource) {
         return false;
     }
-    let brings = |claim, key: &ObjectKey| pvcs::brought(claim, node, &lookup(state)).contains(key);
+    let brings =
+        |claim, key: &ObjectKey| pvcs::related_objects(claim, node, &lookup(state)).contains(key);
     let claims = claims_on(node, None, state);
     key().is_some_and(|key| claims.iter().any(|claim| brings(claim, &key)))
 }
@@ -88,8 +90,8 @@ pub(crate) mod tests {
         let mut parts = path.split('/');
         let [namespace, name, subresource] = [(); 3].map(|()| parts.next().unwrap_or_default());
         let resource = kinds::stored(resource).expect("served");
-        let asked = NodeRequest { resource, subresource, namespace, name, fields: "" };
-        super::super::may(node, verb, asked, &state()).is_ok()
+        let request = NodeRequest { resource, subresource, namespace, name, fields: "" };
+        super::super::authorize(node, verb, request, &state()).is_ok()
     }
 
     #[test]

@@ -139,7 +139,7 @@ fn role(name: &str, rules: Vec<Value>) -> Value {
 }
 
 /// Labels a role for aggregation into `admin`, `edit` or `view`.
-fn part_of(whole: &str, mut role: Value) -> Value {
+fn aggregate_to(whole: &str, mut role: Value) -> Value {
     object::set_label(&mut role, &format!("{GROUP}/aggregate-to-{whole}"), Some("true"));
     role
 }
@@ -173,11 +173,11 @@ fn cluster_roles() -> Vec<Value> {
     let mut roles = vec![
         role("cluster-admin", vec![on(EVERYTHING, "*", EVERYTHING), all_paths]),
         whole("admin"),
-        part_of("admin", whole("edit")),
-        part_of("edit", whole("view")),
-        part_of("admin", role("system:aggregate-to-admin", for_admin())),
-        part_of("edit", role("system:aggregate-to-edit", for_edit())),
-        part_of("view", role("system:aggregate-to-view", for_view())),
+        aggregate_to("admin", whole("edit")),
+        aggregate_to("edit", whole("view")),
+        aggregate_to("admin", role("system:aggregate-to-admin", for_admin())),
+        aggregate_to("edit", role("system:aggregate-to-edit", for_edit())),
+        aggregate_to("view", role("system:aggregate-to-view", for_view())),
         role(
             "system:discovery",
             vec![on_paths(
@@ -235,13 +235,13 @@ fn cluster_roles() -> Vec<Value> {
         "legacy-unknown",
     ];
     roles.extend(signers.map(approver));
-    roles.extend(for_programs());
+    roles.extend(for_addons());
     roles.extend(for_sidecars());
     roles
 }
 
 /// Roles that cluster add-ons expect.
-fn for_programs() -> [Value; 6] {
+fn for_addons() -> [Value; 6] {
     let events = || on(&["create", "patch", "update"], "", &["events"]);
     let read_update = &["get", "list", "watch", "update", "patch"];
     let classes = || on(READ, "storage.k8s.io", &["storageclasses"]);

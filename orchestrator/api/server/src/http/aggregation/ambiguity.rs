@@ -6,7 +6,7 @@ use crate::query::decode;
 use crate::request_info::RequestInfo;
 use crate::status::Status;
 
-pub(super) fn refuse(method: &Method, path: &str, asked: &RequestInfo) -> Result<(), Status> {
+pub(super) fn reject(method: &Method, path: &str, asked: &RequestInfo) -> Result<(), Status> {
     if path.to_ascii_lowercase().contains("%2f") {
         return Err(Status::bad_request("path segments must not contain '/'"));
     }
@@ -31,8 +31,8 @@ mod tests {
 
     fn code(method: &str, path: &str) -> Option<u16> {
         let (method, path) = (method.parse().expect("a method"), format!("/apis/g/v{path}"));
-        let asked = RequestInfo::of(&method, &path.parse().expect("a URI"), ServedBy::Another);
-        refuse(&method, &path, &asked).err().map(|status| status.code)
+        let asked = RequestInfo::of(&method, &path.parse().expect("a URI"), ServedBy::Aggregated);
+        reject(&method, &path, &asked).err().map(|status| status.code)
     }
 
     #[test]

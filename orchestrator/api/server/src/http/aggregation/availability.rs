@@ -15,7 +15,7 @@ pub(super) type Availability = (&'static str, String);
 pub(super) const PASSED: &str = "Passed";
 
 /// The addresses of the pods that are ready at a port of a Service, or why there are none.
-pub(super) fn behind(
+pub(super) fn ready_addresses(
     view: &View,
     service: &ObjectKey,
     port: u16,
@@ -48,7 +48,11 @@ pub(super) fn slices(namespace: &str) -> String {
 }
 
 /// Returns the step that sets the Available condition, if it differs. Other conditions are kept.
-pub(super) fn tell(record: &Record, (reason, message): (&str, &str), now: Now) -> Option<Step> {
+pub(super) fn set_condition(
+    record: &Record,
+    (reason, message): (&str, &str),
+    now: Now,
+) -> Option<Step> {
     let object = parse(record);
     let status = if [PASSED, LOCAL.0].contains(&reason) { "True" } else { "False" };
     let known = availability(&object).filter(|it| it["status"] == status);

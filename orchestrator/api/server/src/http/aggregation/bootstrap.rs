@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::availability::{self, parse};
 use super::discovery::BUILT_IN;
 use super::identity::{EXTRA, GROUP, UID, USER};
-use super::{AGAIN, Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy, prefix};
+use super::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy, RETRY_DELAY, prefix};
 use crate::authentication::User;
 use crate::authentication::client_certificate::AUTHORITY;
 use crate::step_executor;
@@ -24,11 +24,11 @@ const CONFIG_MAP: &str = "extension-apiserver-authentication";
 /// Label of automatically created local APIServices.
 const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// Maximum retry backoff for rejected writes.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Aggregator {
     pub(super) async fn keep_fixtures(&self, front: &dyn FrontProxy) {
-        let (store, mut pause) = (self.pipeline.store(), AGAIN);
+        let (store, mut pause) = (self.pipeline.store(), RETRY_DELAY);
         let config_map = ObjectKey::new(resources::CONFIG_MAPS, namespace::SYSTEM, CONFIG_MAP);
         let (stored, all) = (config_map.storage_key(), prefix());
         loop {
@@ -51,10 +51,10 @@ impl Aggregator {
                     "cannot write the API aggregation objects yet"
                 );
                 tokio::time::sleep(pause).await;
-                pause = LONGEST_PAUSE.min(pause.saturating_mul(2));
+                pause = BACKOFF_MAX.min(pause.saturating_mul(2));
                 continue;
             }
-            pause = AGAIN;
+            pause = RETRY_DELAY;
             tokio::select! {
                 () = self.changed(&all, seen) => {}
                 () = self.changed(&stored, seen) => {}
@@ -105,7 +105,7 @@ fn local_services(view: &View, now: Now) -> Vec<Step> {
             continue;
         }
         if is_built_in || object::label(&present, MANAGED) != Some("onstart") {
-            steps.extend(availability::tell(record, LOCAL, now));
+            steps.extend(availability::set_condition(record, LOCAL, now));
         } else if object::deletion_timestamp(&present).is_none() {
             steps.push(Step::Delete {
                 key: object::key_of(api_service::RESOURCE, &present),

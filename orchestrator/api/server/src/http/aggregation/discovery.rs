@@ -23,7 +23,7 @@ pub(in crate::http) struct AggregatedServers(Vec<(Arc<Registration>, DiscoveryCa
 impl Aggregator {
     pub(in crate::http) fn remote(&self) -> AggregatedServers {
         let mut servers = self.registered(&self.pipeline.store().local());
-        servers.retain(|server| server.is_in_force());
+        servers.retain(|server| server.is_active());
         servers.sort_by(|one, other| one.group.cmp(&other.group));
         let catalogues = self.catalogues();
         let known = |server: Arc<Registration>| {

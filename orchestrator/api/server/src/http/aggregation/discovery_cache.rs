@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::proxy::PATIENCE;
+use super::proxy::CONNECT_TIMEOUT;
 use super::{Aggregator, Registration};
 use crate::authentication::{MASTERS, User};
 
@@ -53,18 +53,21 @@ fn user() -> User {
 impl Aggregator {
     /// Fetches a server's discovery data.
     pub(super) async fn list(&self, server: &Registration) -> Result<DiscoveryCache, String> {
-        let list: List =
-            match self.get(server, &user(), &format!("/{}", server.path()), PATIENCE).await {
-                // The server is still available, and clients query its discovery directly.
-                Err(why) if why == super::proxy::TOO_LARGE => return Ok(DiscoveryCache::default()),
-                list => list?,
-            };
+        let list: List = match self
+            .get(server, &user(), &format!("/{}", server.path()), CONNECT_TIMEOUT)
+            .await
+        {
+            // The server is still available, and clients query its discovery directly.
+            Err(why) if why == super::proxy::TOO_LARGE => return Ok(DiscoveryCache::default()),
+            list => list?,
+        };
         let rows = list.resources.unwrap_or_default().into();
         Ok(DiscoveryCache { rows, has_document: self.has_document(server).await, is_fresh: true })
     }
 
     async fn has_document(&self, server: &Registration) -> bool {
-        let documents = self.get::<Documents>(server, &user(), "/openapi/v3", PATIENCE).await;
+        let documents =
+            self.get::<Documents>(server, &user(), "/openapi/v3", CONNECT_TIMEOUT).await;
         documents.is_ok_and(|documents| documents.paths.contains_key(&server.path()))
     }
 }

@@ -16,38 +16,38 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use super::availability::{self, Availability, PASSED};
-use super::{AGAIN, Aggregator, Registration, prefix};
+use super::{Aggregator, RETRY_DELAY, Registration, prefix};
 use crate::authentication::User;
 use crate::step_executor;
 use crate::webhook_client::{ServerLocation, WebhookTarget};
 
 /// Probe interval for a healthy server, as in Kubernetes.
-const PAUSE: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Probe interval for a failing server. A new server is often ready before it has loaded its authentication config.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(3);
+const FAILURE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Attempts per probe, so that one lost connection or bad pod does not mark the server unavailable.
 const ATTEMPTS: usize = 3;
 
 /// The result of the last probe.
 struct Check {
     /// The probe's inputs: target, whether TLS verification was skipped, and pod addresses.
-    grounds: (WebhookTarget, bool, Vec<String>),
+    inputs: (WebhookTarget, bool, Vec<String>),
     verdict: Availability,
     next: Instant,
 }
 
 impl Aggregator {
     /// Keeps a task for each registered server.
-    pub(super) async fn attend_all(self: &Arc<Self>) {
+    pub(super) async fn monitor_all(self: &Arc<Self>) {
         let (mut tasks, mut attended, all) = (JoinSet::new(), BTreeMap::new(), prefix());
         loop {
-            let seen = self.staff(&mut tasks, &mut attended);
+            let seen = self.sync_tasks(&mut tasks, &mut attended);
             self.changed(&all, seen).await;
         }
     }
 
     /// Starts and stops per-server tasks. Returns the revision that they reflect.
-    fn staff(
+    fn sync_tasks(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
         attended: &mut BTreeMap<String, AbortHandle>,
@@ -61,12 +61,12 @@ impl Aggregator {
         for server in &servers {
             let key = api_service::key(&server.group, &server.version).storage_key();
             let task = attended.entry(server.name.clone());
-            task.or_insert_with(|| tasks.spawn(Arc::clone(self).attend(key)));
+            task.or_insert_with(|| tasks.spawn(Arc::clone(self).monitor(key)));
         }
         view.revision()
     }
 
-    async fn attend(self: Arc<Self>, key: String) {
+    async fn monitor(self: Arc<Self>, key: String) {
         let (store, mut last) = (self.pipeline.store(), None);
         loop {
             let (view, standing) = (store.local(), store.standing());
@@ -81,14 +81,15 @@ impl Aggregator {
                 return;
             };
             let service = ObjectKey::new(resources::SERVICES, namespace, name);
-            let pods = availability::behind(&view, &service, *port);
+            let pods = availability::ready_addresses(&view, &service, *port);
             drop(view);
-            let ((reason, message), mut next) = self.judge(&server, pods, &mut last).await;
-            let step = availability::tell(&record, (reason, &message), self.pipeline.now());
+            let ((reason, message), mut next) = self.evaluate(&server, pods, &mut last).await;
+            let step =
+                availability::set_condition(&record, (reason, &message), self.pipeline.now());
             if let Some(step) = step.filter(|_| standing.leads)
                 && !self.write(step).await
             {
-                next = Instant::now().saturating_add(AGAIN);
+                next = Instant::now().saturating_add(RETRY_DELAY);
             }
             let (service, slices) = (service.storage_key(), availability::slices(namespace));
             tokio::select! {
@@ -102,26 +103,27 @@ impl Aggregator {
     }
 
     /// Returns a server's availability and the time of the next check.
-    async fn judge(
+    async fn evaluate(
         &self,
         server: &Registration,
         pods: Result<Vec<String>, Availability>,
         last: &mut Option<Check>,
     ) -> (Availability, Instant) {
         let known = last.take();
-        let grounds = match pods {
+        let inputs = match pods {
             Ok(pods) => (server.callee.clone(), server.trusts_anybody, pods),
             Err(verdict) => {
-                self.doubt(server);
-                return (verdict, Instant::now().saturating_add(PAUSE));
+                self.mark_stale(server);
+                return (verdict, Instant::now().saturating_add(PROBE_INTERVAL));
             }
         };
-        let check = match known.filter(|it| it.grounds == grounds && Instant::now() < it.next) {
+        let check = match known.filter(|it| it.inputs == inputs && Instant::now() < it.next) {
             Some(check) => check,
             None => {
                 let verdict = self.check(server).await;
-                let pause = if verdict.0 == PASSED { PAUSE } else { PAUSE_AFTER_FAILURE };
-                Check { grounds, verdict, next: Instant::now().saturating_add(pause) }
+                let pause =
+                    if verdict.0 == PASSED { PROBE_INTERVAL } else { FAILURE_PROBE_INTERVAL };
+                Check { inputs, verdict, next: Instant::now().saturating_add(pause) }
             }
         };
         let check = last.insert(check);
@@ -140,13 +142,13 @@ impl Aggregator {
                 Err(error) => why = error,
             }
         }
-        self.doubt(server);
+        self.mark_stale(server);
         let path = server.path();
         ("FailedDiscoveryCheck", format!("failing or missing response from /{path}: {why}"))
     }
 
     /// Marks the server's discovery data as stale. It is still served.
-    fn doubt(&self, server: &Registration) {
+    fn mark_stale(&self, server: &Registration) {
         self.catalogues().entry(server.name.clone()).or_default().is_fresh = false;
     }
 

@@ -21,7 +21,7 @@ const CUSTOM: (&str, &[&str]) = ("custom.metrics.k8s.io", &["v1beta2", "v1beta1"
 const EXTERNAL: (&str, &[&str]) = ("external.metrics.k8s.io", &["v1beta1"]);
 
 /// Query timeout, including queueing. Shorter than the autoscaler's ten-second sync period.
-const PATIENCE: Duration = Duration::from_secs(8);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Response fields common to all versions of both groups.
 #[derive(Deserialize)]
@@ -58,11 +58,11 @@ impl Aggregator {
         let server = server.ok_or_else(|| format!("no APIService of {group} is available"))?;
         let path = format!("/{}/namespaces/{namespace}/{}", server.path(), self.rest(question)?);
         let ask = async {
-            let _turn = self.inquiries.enter(namespace).await;
-            self.get(&server, &scaling::user(), &path, PATIENCE).await
+            let _turn = self.metric_queries.acquire(namespace).await;
+            self.get(&server, &scaling::user(), &path, QUERY_TIMEOUT).await
         };
-        let late = |_| format!("no answer within {PATIENCE:?}");
-        let values: Values = tokio::time::timeout(PATIENCE, ask).await.map_err(late)??;
+        let late = |_| format!("no answer within {QUERY_TIMEOUT:?}");
+        let values: Values = tokio::time::timeout(QUERY_TIMEOUT, ask).await.map_err(late)??;
         values.items.unwrap_or_default().into_iter().map(reading).collect()
     }
 

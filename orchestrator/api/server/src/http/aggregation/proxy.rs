@@ -35,13 +35,13 @@ const OF_ADMINISTRATORS: QuotaLimits = QuotaLimits { all: 24, each: 16 };
 /// Error message for an oversized response.
 pub(super) const TOO_LARGE: &str = "the response is too large";
 /// Timeout for connecting and for discovery, as in Kubernetes.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the headers of other responses, as in Kubernetes. The body has no timeout.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit for responses that this server parses: a metric for thousands of pods, or a list of ten thousand metrics.
-const ANSWER_BYTES: usize = 2 << 20;
+const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Length limit for error messages, which may quote the response and end up in conditions.
-const COMPLAINT_CHARS: usize = 300;
+const ERROR_CHARS_MAX: usize = 300;
 
 /// Per-user connection slots for proxied requests. Each class has its own pool.
 pub(super) struct Connections {
@@ -76,9 +76,9 @@ impl Server {
     ) -> Result<Reply, Status> {
         let reached = async {
             let asked = context.asked;
-            ambiguity::refuse(context.method, context.path, asked)?;
+            ambiguity::reject(context.method, context.path, asked)?;
             aggregator.authorize(context, server).await?;
-            let limit = if asked.object.is_none() { PATIENCE } else { ANSWER_LIMIT };
+            let limit = if asked.object.is_none() { CONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };
             let place = aggregator.connections.take(context.user, asked)?;
             Ok((aggregator.connect(server, place).await?, limit))
         };
@@ -91,8 +91,12 @@ impl Server {
             }
         };
         let client = request.extensions().get::<IpAddr>().copied();
-        let way =
-            ProxyRoute { front: String::new(), rest: context.path, client, memory: context.memory };
+        let way = ProxyRoute {
+            prefix: String::new(),
+            rest: context.path,
+            client,
+            memory: context.memory,
+        };
         let passed =
             exchange::relay(connection, &way, request, |it| identity::name(it, context.user));
         let late = |_| Status::timeout(format!("the APIService {} does not answer", server.name));
@@ -133,9 +137,10 @@ impl Aggregator {
             )));
         }
         let manners = self.manners(server).map_err(exchange::unreachable)?;
-        let opened = self.pipeline.outside().callbacks.connect(&server.callee, &manners, PATIENCE);
+        let opened =
+            self.pipeline.outside().callbacks.connect(&server.callee, &manners, CONNECT_TIMEOUT);
         let Connection { reader, writer } =
-            opened.await.map_err(|error| exchange::unreachable(complaint(error)))?;
+            opened.await.map_err(|error| exchange::unreachable(describe_error(error)))?;
         Ok(Connection { reader: Box::pin(PermitReader { reader, _place: place }), writer })
     }
 
@@ -143,7 +148,7 @@ impl Aggregator {
         let front = self.front.get().ok_or("the front proxy has no certificate yet")?;
         Ok(TlsOptions {
             certificate: Some(front.certificate()?),
-            trusts_anybody: server.trusts_anybody,
+            insecure_skip_verify: server.trusts_anybody,
         })
     }
 
@@ -160,22 +165,22 @@ impl Aggregator {
             asked.clone_into(path);
         }
         let mut call =
-            WebhookRequest { manners: self.manners(server)?, ..WebhookRequest::default() };
+            WebhookRequest { tls_options: self.manners(server)?, ..WebhookRequest::default() };
         identity::name(&mut call.headers, user).map_err(|status| status.message)?;
-        let patience = CallLimits { time, answer_bytes: ANSWER_BYTES };
+        let patience = CallLimits { time, response_bytes_max: RESPONSE_BYTES_MAX };
         let body = self.pipeline.outside().callbacks.send(&callee, call, patience).await;
-        let body = body.map_err(complaint)?;
+        let body = body.map_err(describe_error)?;
         if decoded_size::of_json(&body) > decoded_size::BYTES_MAX {
             return Err(TOO_LARGE.to_owned());
         }
         serde_json::from_slice(&body).map_err(|error| {
-            format!("the response cannot be read: {error}").chars().take(COMPLAINT_CHARS).collect()
+            format!("the response cannot be read: {error}").chars().take(ERROR_CHARS_MAX).collect()
         })
     }
 }
 
 /// Formats a call error without the webhook-specific prefix.
-fn complaint(error: CallError) -> String {
+fn describe_error(error: CallError) -> String {
     match error {
         CallError::Unreachable(why) => why,
         CallError::TooSlow(time) => format!("no answer within {time:?}"),

@@ -30,7 +30,7 @@ pub(super) const PATH: &str = "/page/pass";
 impl Server {
     /// Issues a session token. It adds no permissions, so RBAC is not consulted. It requires a client certificate, because it could outlive
     /// a bearer token or an impersonation permission.
-    pub(super) fn give_pass(
+    pub(super) fn issue_session_token(
         &self,
         request: &Request<Incoming>,
         Requester { user, is_certified, .. }: Requester<'_>,
@@ -62,9 +62,9 @@ impl Server {
         })?;
         let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
         let end = end.map_err(Status::internal)?;
-        let named = person::for_pass(user, &self.pipeline.store().local());
+        let named = person::for_dashboard_session(user, &self.pipeline.store().local());
         let text =
-            dashboard_session::give(&keys, &named, end.as_second()).map_err(Status::internal)?;
+            dashboard_session::issue(&keys, &named, end.as_second()).map_err(Status::internal)?;
         let mut given =
             response::json(&json!({"pass": text, "user": user.name, "ends": print_time(end)}));
         given.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -72,7 +72,7 @@ impl Server {
     }
 
     /// Returns true if a session token may make this request. WebSockets are excluded because nothing would close them on expiry.
-    pub(super) fn is_for_a_pass(&self, request: &Request<Incoming>) -> bool {
+    pub(super) fn session_allows(&self, request: &Request<Incoming>) -> bool {
         if impersonates(request.headers()) || request.headers().contains_key(UPGRADE) {
             return false;
         }
@@ -92,7 +92,7 @@ impl Server {
     }
 
     /// Closes a streaming response when the session expires or its Person is deleted.
-    pub(super) fn while_pass_counts(&self, reply: Reply, user: &User, end: i64) -> Reply {
+    pub(super) fn until_session_expires(&self, reply: Reply, user: &User, end: i64) -> Reply {
         if reply.body().size_hint().exact().is_some() {
             return reply;
         }

@@ -58,12 +58,12 @@ impl Activity {
     }
 
     /// Sets the idle timeout.
-    pub(super) fn allow(&self, idle: Duration) {
+    pub(super) fn set_idle_timeout(&self, idle: Duration) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
     }
 
     /// Returns the number of in-flight requests.
-    pub(super) fn under_way(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.lock().requests.len()
     }
 
@@ -76,13 +76,13 @@ impl Activity {
     }
 
     /// Completes when the connection is idle or stalled for too long.
-    pub(super) async fn over(&self) -> CloseReason {
+    pub(super) async fn timed_out(&self) -> CloseReason {
         loop {
             let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-            let look = self.lock().look(Instant::now(), idle, self.stall);
-            match look {
+            let check_timeouts = self.lock().check_timeouts(Instant::now(), idle, self.stall);
+            match check_timeouts {
                 Ok(again) => sleep_until(again).await,
-                Err(over) => return over,
+                Err(timed_out) => return timed_out,
             }
         }
     }
@@ -94,7 +94,12 @@ impl Activity {
 
 impl State {
     /// Returns the earliest possible timeout, or the timeout that has expired as an error.
-    fn look(&self, now: Instant, idle: Duration, stall: Duration) -> Result<Instant, CloseReason> {
+    fn check_timeouts(
+        &self,
+        now: Instant,
+        idle: Duration,
+        stall: Duration,
+    ) -> Result<Instant, CloseReason> {
         if self.requests.is_empty() {
             let end = self.quiet_since.saturating_add(idle);
             return if now >= end { Err(CloseReason::Idle) } else { Ok(end) };
@@ -125,17 +130,17 @@ pub(super) struct ResponseBody {
     body: Body,
     /// Unsent remainder of the last frame.
     rest: Bytes,
-    under_way: InFlightRequest,
+    in_flight: InFlightRequest,
     _memory: Option<MemoryPermit>,
 }
 
 impl ResponseBody {
     pub(super) fn new(
         body: Body,
-        under_way: InFlightRequest,
+        in_flight: InFlightRequest,
         memory: Option<MemoryPermit>,
     ) -> Self {
-        Self { body, rest: Bytes::new(), under_way, _memory: memory }
+        Self { body, rest: Bytes::new(), in_flight, _memory: memory }
     }
 
     /// Returns the next chunk. All but the last are copied, so that they do not pin the entire buffer.
@@ -157,7 +162,7 @@ impl hyper::body::Body for ResponseBody {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
         // Being polled means that the previous chunk was consumed.
-        this.under_way.waits_since(None);
+        this.in_flight.waits_since(None);
         while this.rest.is_empty() {
             // The status is already sent, so a panic can only break off the response.
             let poll = || Pin::new(&mut this.body).poll_frame(context);
@@ -169,7 +174,7 @@ impl hyper::body::Body for ResponseBody {
                 ended => return Poll::Ready(ended),
             }
         }
-        this.under_way.waits_since(Some(Instant::now()));
+        this.in_flight.waits_since(Some(Instant::now()));
         Poll::Ready(Some(Ok(Frame::data(this.piece()))))
     }
 
@@ -207,26 +212,29 @@ mod tests {
         )
     }
 
-    fn look(activity: &Activity, after: Duration) -> Option<CloseReason> {
+    fn check_timeouts(activity: &Activity, after: Duration) -> Option<CloseReason> {
         let state = activity.lock();
         let now = state.quiet_since + after;
-        let look = state.look(now, IDLE, STALL);
-        assert!(look.is_err() || look.is_ok_and(|again| again > now), "it is looked at again");
-        look.err()
+        let check_timeouts = state.check_timeouts(now, IDLE, STALL);
+        assert!(
+            check_timeouts.is_err() || check_timeouts.is_ok_and(|again| again > now),
+            "it is looked at again"
+        );
+        check_timeouts.err()
     }
 
     #[test]
     fn idle_timeout_applies_only_without_requests() {
         let activity = Activity::new(IDLE, STALL);
         assert_eq!(
-            (look(&activity, IDLE / 2), look(&activity, IDLE)),
+            (check_timeouts(&activity, IDLE / 2), check_timeouts(&activity, IDLE)),
             (None, Some(CloseReason::Idle))
         );
         let watch = activity.begin();
-        assert_eq!(look(&activity, STALL * 20), None, "nothing happens for hours");
+        assert_eq!(check_timeouts(&activity, STALL * 20), None, "nothing happens for hours");
         drop(watch);
         assert_eq!(
-            (look(&activity, IDLE / 2), look(&activity, IDLE)),
+            (check_timeouts(&activity, IDLE / 2), check_timeouts(&activity, IDLE)),
             (None, Some(CloseReason::Idle))
         );
     }
@@ -236,14 +244,14 @@ mod tests {
         let activity = Activity::new(IDLE, STALL);
         let _quick = activity.begin();
         let mut slow = answer(&activity, vec![vec![1; 9], vec![2; 9]]);
-        assert_eq!(look(&activity, STALL * 2), None, "the client waits");
+        assert_eq!(check_timeouts(&activity, STALL * 2), None, "the client waits");
         slow.frame().await.expect("a piece").expect("no error");
         assert_eq!(
-            (look(&activity, STALL / 2), look(&activity, STALL * 2)),
+            (check_timeouts(&activity, STALL / 2), check_timeouts(&activity, STALL * 2)),
             (None, Some(CloseReason::Stalled))
         );
         while slow.frame().await.is_some() {}
-        assert_eq!(look(&activity, STALL * 2), None, "it has taken all");
+        assert_eq!(check_timeouts(&activity, STALL * 2), None, "it has taken all");
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ pub(in crate::http) struct Clients {
     /// Memory pool for idle watches.
     pub(in crate::http) watches: Quota<String>,
     strangers: UnauthenticatedPool<Closer>,
-    strangers_memory: Quota<String>,
+    unauthenticated_memory: Quota<String>,
     users: Class,
     people: Class,
     nodes: Class,
@@ -78,8 +78,8 @@ impl Clients {
     pub(in crate::http) fn new(limits: Limits) -> Self {
         Self {
             watches: Quota::new(limits.watches_bytes),
-            strangers: UnauthenticatedPool::new(limits.strangers.connections),
-            strangers_memory: Quota::new(limits.strangers.memory_bytes),
+            strangers: UnauthenticatedPool::new(limits.unauthenticated.connections),
+            unauthenticated_memory: Quota::new(limits.unauthenticated.memory_bytes),
             users: Class::new(limits.users),
             people: Class::new(limits.people),
             nodes: Class::new(limits.nodes),
@@ -102,7 +102,8 @@ impl Clients {
     ) -> Option<(Client, ConnectionPermit, EvictionSignal)> {
         if user.is_anonymous() {
             let name = source(arrival.address).to_string();
-            let (allowance, memory) = (self.limits.strangers, self.strangers_memory.clone());
+            let (allowance, memory) =
+                (self.limits.unauthenticated, self.unauthenticated_memory.clone());
             let client = Client { user, allowance, memory, name };
             return Some((
                 client,
@@ -128,19 +129,19 @@ impl Clients {
     }
 
     /// Closes an unauthenticated connection to free a file descriptor. Returns false if there is none.
-    pub(super) fn close_stranger(&self) -> bool {
+    pub(super) fn close_unauthenticated(&self) -> bool {
         self.strangers.close_one()
     }
 
     /// Returns the total memory held by unauthenticated requests.
-    pub(in crate::http) fn strangers_memory_bytes(&self) -> usize {
-        self.strangers_memory.taken()
+    pub(in crate::http) fn unauthenticated_memory_bytes(&self) -> usize {
+        self.unauthenticated_memory.taken()
     }
 
     fn class(&self, user: &User) -> Option<&Class> {
         if user.is_anonymous() {
             None
-        } else if dashboard_session::end(user).is_some() {
+        } else if dashboard_session::expiry(user).is_some() {
             // A dashboard link can leak, so it must not use administrators' slots.
             Some(&self.people)
         } else if user.is_in(MASTERS) {
@@ -233,10 +234,10 @@ mod tests {
         };
         let greedy = client(1);
         let taken: Vec<_> = std::iter::from_fn(|| greedy.take()).collect();
-        let bounds = clients.limits.strangers.memory_bytes;
-        assert_eq!(clients.strangers_memory_bytes(), bounds.each);
+        let bounds = clients.limits.unauthenticated.memory_bytes;
+        assert_eq!(clients.unauthenticated_memory_bytes(), bounds.each);
         assert!(client(2).take().is_some());
         drop(taken);
-        assert_eq!(clients.strangers_memory_bytes(), 0);
+        assert_eq!(clients.unauthenticated_memory_bytes(), 0);
     }
 }

@@ -21,8 +21,8 @@ impl HandshakeThread {
         let mut builder = Builder::new_multi_thread();
         // Sockets stay with the runtime that has accepted them.
         let built = builder.worker_threads(1).thread_name("strangers").enable_time().build();
-        let complain = |error: &io::Error| tracing::warn!(%error, "cannot start the thread for unauthenticated clients; using the shared threads");
-        Self(built.inspect_err(complain).ok())
+        let log_error = |error: &io::Error| tracing::warn!(%error, "cannot start the thread for unauthenticated clients; using the shared threads");
+        Self(built.inspect_err(log_error).ok())
     }
 
     pub(super) fn handle(&self) -> Handle {
@@ -43,11 +43,11 @@ impl Drop for HandshakeThread {
 pub(super) async fn serve(
     thread: &Handle,
     connection: impl Future<Output = ()> + Send + 'static,
-    mut proven: watch::Receiver<bool>,
+    mut authenticated: watch::Receiver<bool>,
 ) {
     let beginning = async move {
         let known = async {
-            if proven.wait_for(|proven| *proven).await.is_err() {
+            if authenticated.wait_for(|authenticated| *authenticated).await.is_err() {
                 // The connection is closing anyway.
                 pending::<()>().await;
             }
@@ -66,14 +66,14 @@ pub(super) async fn serve(
 #[derive(Clone)]
 pub(super) struct RequestExecutor {
     /// The runtime for authenticated clients.
-    pub(super) home: Handle,
-    pub(super) proven: watch::Receiver<bool>,
+    pub(super) main_runtime: Handle,
+    pub(super) authenticated: watch::Receiver<bool>,
 }
 
 impl<Work: Future<Output = ()> + Send + 'static> Executor<Work> for RequestExecutor {
     fn execute(&self, work: Work) {
-        let is_known = *self.proven.borrow();
-        drop(if is_known { self.home.spawn(work) } else { tokio::spawn(work) });
+        let is_known = *self.authenticated.borrow();
+        drop(if is_known { self.main_runtime.spawn(work) } else { tokio::spawn(work) });
     }
 }
 

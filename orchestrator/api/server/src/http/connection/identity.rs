@@ -35,7 +35,7 @@ pub(in crate::http) struct Authenticator {
     activity: Arc<Activity>,
     /// Owned by the socket, which may outlive this struct.
     held: Weak<Mutex<ConnectionGuards>>,
-    proven: watch::Sender<bool>,
+    authenticated: watch::Sender<bool>,
     /// Set when a request that has not been processed yet authenticated the connection.
     is_fresh: AtomicBool,
     /// The last valid service account token. Clients resend the same one.
@@ -89,13 +89,13 @@ impl Authenticator {
         client: Client,
         activity: Arc<Activity>,
         held: &Arc<Mutex<ConnectionGuards>>,
-        proven: watch::Sender<bool>,
+        authenticated: watch::Sender<bool>,
     ) -> Self {
         Self {
             client: Arc::new(client),
             activity,
             held: Arc::downgrade(held),
-            proven,
+            authenticated,
             is_fresh: AtomicBool::new(false),
             shown: Mutex::new(None),
             passed: Mutex::new(None),
@@ -114,22 +114,24 @@ impl Authenticator {
             return AuthenticationResult::Certain(Ok(Arc::clone(&self.client)));
         };
         let Some(shown) = self.open(server, &token) else {
-            return self.visitor(server, &token).unwrap_or_else(|| self.outsider(server, token));
+            return self
+                .authenticate_session(server, &token)
+                .unwrap_or_else(|| self.authenticate_oidc(server, token));
         };
         match server.pipeline.check_token(&shown.claims) {
             Err(TokenError::Absent(..)) => AuthenticationResult::Doubtful(shown),
-            checked => AuthenticationResult::Certain(self.judge(server, &shown, checked)),
+            checked => AuthenticationResult::Certain(self.validate(server, &shown, checked)),
         }
     }
 
     /// Retries authentication against the latest store state.
-    pub(super) async fn ask_again(
+    pub(super) async fn reauthenticate(
         &self,
         server: &Server,
         shown: &PresentedToken,
     ) -> Result<Arc<Client>, Status> {
-        let checked = server.pipeline.check_token_anew(&shown.claims).await?;
-        self.judge(server, shown, checked)
+        let checked = server.pipeline.check_token_fresh(&shown.claims).await?;
+        self.validate(server, shown, checked)
     }
 
     /// Returns true if the connection authenticated since the last call.
@@ -138,21 +140,26 @@ impl Authenticator {
     }
 
     /// Returns true if the request exceeds the stream limit for unauthenticated clients.
-    pub(super) fn is_greedy(&self, server: &Server, sender: &AuthenticationResult) -> bool {
+    pub(super) fn exceeds_stream_limit(
+        &self,
+        server: &Server,
+        sender: &AuthenticationResult,
+    ) -> bool {
         let is_stranger = match sender {
             AuthenticationResult::Certain(Ok(client)) => client.user.is_anonymous(),
             // A valid signature is not enough: tokens of deleted pods have one too.
             AuthenticationResult::Certain(Err(_))
             | AuthenticationResult::Doubtful(_)
-            | AuthenticationResult::Early(..) => !*self.proven.borrow(),
+            | AuthenticationResult::Early(..) => !*self.authenticated.borrow(),
         };
-        is_stranger && self.activity.under_way() > server.clients.limits.strangers.streams as usize
+        is_stranger
+            && self.activity.in_flight() > server.clients.limits.unauthenticated.streams as usize
     }
 
     /// Completes when the connection is evicted. Authenticated connections never are.
     pub(super) async fn displaced(&self, displaced: &mut EvictionSignal) {
         displaced.wait().await;
-        if *self.proven.borrow() {
+        if *self.authenticated.borrow() {
             // The connection released its unauthenticated slot by authenticating.
             pending::<()>().await;
         }
@@ -166,16 +173,16 @@ impl Authenticator {
     }
 
     /// Authenticates an OIDC token. Does not wait.
-    fn outsider(&self, server: &Server, text: String) -> AuthenticationResult {
+    fn authenticate_oidc(&self, server: &Server, text: String) -> AuthenticationResult {
         let providers = &server.providers;
         let mut known = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
-        let holds = |it: &&Passed| it.text == text && providers.holds(&it.pass);
+        let holds = |it: &&Passed| it.text == text && providers.is_still_valid(&it.pass);
         if let Some(passed) = known.as_ref().filter(holds) {
-            return AuthenticationResult::Certain(self.let_in(server, &passed.client));
+            return AuthenticationResult::Certain(self.promote(server, &passed.client));
         }
-        let pass = match providers.open(&text) {
+        let pass = match providers.verify(&text) {
             Ok(pass) => pass,
-            Err(UnverifiedToken { coming: Some(coming), .. }) => {
+            Err(UnverifiedToken { pending_refresh: Some(coming), .. }) => {
                 return AuthenticationResult::Early(text, coming);
             }
             Err(UnverifiedToken { error, .. }) => {
@@ -187,7 +194,7 @@ impl Authenticator {
             return AuthenticationResult::Certain(Err(Status::unauthorized()));
         };
         let passed = known.insert(Passed { text, pass, client: Arc::new(client) });
-        AuthenticationResult::Certain(self.let_in(server, &passed.client))
+        AuthenticationResult::Certain(self.promote(server, &passed.client))
     }
 
     /// Retries OIDC authentication after the key refresh. Until then the request counts as unauthenticated, including its memory.
@@ -198,8 +205,8 @@ impl Authenticator {
         coming: PendingFetch,
     ) -> Result<Arc<Client>, Status> {
         let _memory = self.client.take().ok_or_else(Status::busy)?;
-        coming.arrival().await;
-        match self.outsider(server, text) {
+        coming.wait().await;
+        match self.authenticate_oidc(server, text) {
             AuthenticationResult::Certain(asks) => asks,
             AuthenticationResult::Doubtful(_) | AuthenticationResult::Early(..) => {
                 Err(Status::unauthorized())
@@ -208,15 +215,15 @@ impl Authenticator {
     }
 
     /// Authenticates a dashboard session token without blocking. Returns `None` if it is not a valid one.
-    fn visitor(&self, server: &Server, text: &str) -> Option<AuthenticationResult> {
+    fn authenticate_session(&self, server: &Server, text: &str) -> Option<AuthenticationResult> {
         let pipeline = &server.pipeline;
         let keys = pipeline.token_keys()?;
-        let user = dashboard_session::open(&keys, text, pipeline.now().wall.as_second())?;
+        let user = dashboard_session::verify(&keys, text, pipeline.now().wall.as_second())?;
         if !person::is_on_record(&user, &pipeline.store().local()) {
             return Some(AuthenticationResult::Certain(Err(Status::unauthorized())));
         }
         let client = Arc::new(server.clients.known(user)?);
-        Some(AuthenticationResult::Certain(self.let_in(server, &client)))
+        Some(AuthenticationResult::Certain(self.promote(server, &client)))
     }
 
     fn open(&self, server: &Server, text: &str) -> Option<Arc<PresentedToken>> {
@@ -234,7 +241,7 @@ impl Authenticator {
         Some(shown)
     }
 
-    fn judge(
+    fn validate(
         &self,
         server: &Server,
         shown: &PresentedToken,
@@ -245,12 +252,12 @@ impl Authenticator {
             tracing::debug!(user, %error, "rejected a bearer token");
             return Err(Status::unauthorized());
         }
-        self.let_in(server, &shown.client)
+        self.promote(server, &shown.client)
     }
 
     /// Promotes the connection to authenticated.
-    fn let_in(&self, server: &Server, client: &Arc<Client>) -> Result<Arc<Client>, Status> {
-        if *self.proven.borrow() {
+    fn promote(&self, server: &Server, client: &Arc<Client>) -> Result<Arc<Client>, Status> {
+        if *self.authenticated.borrow() {
             return Ok(Arc::clone(client));
         }
         let Some(place) = server.clients.place(client) else {
@@ -260,10 +267,10 @@ impl Authenticator {
             );
             return Err(Status::busy());
         };
-        self.activity.allow(client.allowance.idle);
+        self.activity.set_idle_timeout(client.allowance.idle);
         self.is_fresh.store(true, Ordering::Relaxed);
         // Set this first, because releasing the unauthenticated slot looks like an eviction.
-        self.proven.send_replace(true);
+        self.authenticated.send_replace(true);
         if let Some(held) = self.held.upgrade() {
             held.lock().unwrap_or_else(PoisonError::into_inner).place =
                 ConnectionPermit::Known(place);

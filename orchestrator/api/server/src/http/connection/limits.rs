@@ -25,9 +25,9 @@ pub(in crate::http) const BODY_BYTES: usize = 3 * MIB;
 /// Memory charged per body byte until the response, covering the body and the decoded object.
 pub(in crate::http) const BODY_WEIGHT: usize = 4;
 /// Bytes drained from a rejected body. A client that is still writing when the connection closes may never see the error.
-pub(in crate::http) const REFUSED_BYTES: usize = 2 * BODY_BYTES;
+pub(in crate::http) const DRAIN_BYTES: usize = 2 * BODY_BYTES;
 /// Drain limit for unauthenticated clients. Draining costs CPU, and a client that forgot its credentials sends a small request first.
-pub(in crate::http) const REFUSED_STRANGER_BYTES: usize = 64 * 1024;
+pub(in crate::http) const UNAUTHENTICATED_DRAIN_BYTES: usize = 64 * 1024;
 /// Memory charged per request besides the body: headers, task and unsent response data.
 pub(super) const REQUEST_BYTES: usize = 64 * 1024;
 /// Memory charged per idle watch: task, stream and history cursor.
@@ -38,7 +38,7 @@ pub(in crate::http) const UNSENT_BYTES: usize = 32 * 1024;
 pub(super) const WINDOW_BYTES: u32 = 64 * 1024;
 /// HTTP/2 stream limit advertised to a connection without a certificate, before it can present a token. Unauthenticated streams beyond
 /// [`ClientLimits::streams`] are rejected unread at almost no cost.
-pub(super) const NEWCOMER_STREAMS: u32 = 64;
+pub(super) const PRE_AUTH_STREAMS: u32 = 64;
 /// Memory used by a rejected stream until the client reads the rejection.
 #[cfg(test)]
 const REFUSED_STREAM_BYTES: usize = 1024;
@@ -47,15 +47,15 @@ pub(super) const RESETS_MAX: usize = 20;
 /// Limit on streams that the server resets because of client errors.
 pub(super) const ERRORS_MAX: usize = 64;
 /// Keepalive interval and timeout, for detecting disconnected clients.
-pub(super) const ALIVE_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Grace period for in-flight responses when a connection closes. Enough for everything but streams, which are closed explicitly.
-pub(super) const CLOSING_TIME: Duration = Duration::from_secs(5);
+pub(super) const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Client limits. The default is the production configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Unauthenticated clients.
-    pub strangers: ClientLimits,
+    pub unauthenticated: ClientLimits,
     /// Clients with a cluster certificate or token that are in no other class.
     pub users: ClientLimits,
     /// Users created by `podium user add`. They need their own pool to stop a pod that uses all `users` slots.
@@ -84,7 +84,7 @@ pub struct SeatLimits {
     pub seats: u64,
     /// After this time, a blocked request yields its seats to queued ones. It is longer than a commit, and bounds the delay that a hanging
     /// webhook causes others.
-    pub patience: Duration,
+    pub min_hold: Duration,
     /// Queue timeout, as in Kubernetes.
     pub wait: Duration,
 }
@@ -106,9 +106,9 @@ pub struct ClientLimits {
 impl Limits {
     /// Returns the limits advertised to a connection without a certificate, which may yet authenticate. Stricter limits apply until it
     /// does.
-    pub(super) fn newcomer(&self) -> ClientLimits {
-        let idle = self.users.idle.max(self.strangers.idle);
-        ClientLimits { streams: NEWCOMER_STREAMS, idle, ..self.strangers }
+    pub(super) fn pre_auth(&self) -> ClientLimits {
+        let idle = self.users.idle.max(self.unauthenticated.idle);
+        ClientLimits { streams: PRE_AUTH_STREAMS, idle, ..self.unauthenticated }
     }
 }
 
@@ -125,7 +125,7 @@ impl Default for Limits {
         };
         let bounds = |all, each| QuotaLimits { all, each };
         Self {
-            strangers: ClientLimits {
+            unauthenticated: ClientLimits {
                 connections: bounds(96, 24),
                 memory_bytes: bounds(4 * MIB, MIB),
                 // Unauthenticated clients may only request health and the server's certificate.
@@ -153,7 +153,7 @@ impl Default for Limits {
             watches_bytes: bounds(64 * MIB, 48 * MIB),
             seating: SeatLimits {
                 seats: 128,
-                patience: Duration::from_millis(50),
+                min_hold: Duration::from_millis(50),
                 wait: Duration::from_secs(15),
             },
             handshake: Duration::from_secs(5),
@@ -178,13 +178,16 @@ mod tests {
 
     #[test]
     fn total_client_memory_fits_a_small_machine() {
-        let Limits { strangers, users, people, nodes, administrators, .. } = Limits::default();
-        let all = [strangers, users, people, nodes, administrators];
+        let Limits { unauthenticated, users, people, nodes, administrators, .. } =
+            Limits::default();
+        let all = [unauthenticated, users, people, nodes, administrators];
         let memory: usize = all.iter().map(|class| class.memory_bytes.all).sum();
         assert!(memory + Limits::default().watches_bytes.all < 224 * MIB, "{memory}");
         // A TLS session with its buffers takes some 100 kB at most.
-        let heads = strangers.head_bytes as usize + 100 * 1024;
-        let heads = heads + NEWCOMER_STREAMS as usize * REFUSED_STREAM_BYTES;
-        assert!(strangers.memory_bytes.all + strangers.connections.all * heads < 21 * MIB);
+        let heads = unauthenticated.head_bytes as usize + 100 * 1024;
+        let heads = heads + PRE_AUTH_STREAMS as usize * REFUSED_STREAM_BYTES;
+        assert!(
+            unauthenticated.memory_bytes.all + unauthenticated.connections.all * heads < 21 * MIB
+        );
     }
 }

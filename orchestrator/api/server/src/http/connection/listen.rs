@@ -41,7 +41,8 @@ use super::clients::{Clients, EvictionSignal, MemoryPermit, PendingConnection};
 use super::handshake_thread::{self, HandshakeThread, RequestExecutor};
 use super::identity::{AuthenticationResult, Authenticator, ConnectionGuards};
 use super::limits::{
-    ALIVE_INTERVAL, CLOSING_TIME, ClientLimits, ERRORS_MAX, RESETS_MAX, UNSENT_BYTES, WINDOW_BYTES,
+    CLOSE_GRACE_PERIOD, ClientLimits, ERRORS_MAX, KEEPALIVE_INTERVAL, RESETS_MAX, UNSENT_BYTES,
+    WINDOW_BYTES,
 };
 use super::socket::Socket;
 use crate::authentication::revocation::deleted_user::{self, DisconnectSignal};
@@ -50,7 +51,7 @@ use crate::authentication::revocation::{ConnectionCredential, RevocationWatcher}
 /// Pause after an accept error, so that an evicted connection can release its descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Log rate limit for accept errors, which occur by the thousand.
-const COMPLAINT_INTERVAL: Duration = Duration::from_secs(10);
+const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// TLS setup error.
 #[derive(Debug, thiserror::Error)]
@@ -94,7 +95,7 @@ pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
 
 /// Builds a TLS configuration that reads the CA and admin keys from the store at each handshake. `admin` is the key in the machine config.
 /// Not expected to fail.
-pub fn tls_config_on_record(
+pub fn tls_config_from_store(
     store: Arc<dyn StoreHandle>,
     certificate: Arc<dyn ResolvesServerCert>,
     admin: AdminKey,
@@ -130,8 +131,8 @@ pub async fn serve(
     let aside = HandshakeThread::start();
     let warrants = RevocationWatcher::new(Arc::clone(server.pipeline.store()), admin);
     // These tasks are aborted when this function returns.
-    let mut beside = JoinSet::new();
-    beside.spawn(Arc::clone(&warrants).follow());
+    let mut background = JoinSet::new();
+    background.spawn(Arc::clone(&warrants).watch_keys());
     let door = ConnectionAcceptor {
         acceptor,
         warrants,
@@ -141,7 +142,7 @@ pub async fn serve(
     let door = Arc::new(door);
     let mut shutdown = std::pin::pin!(shutdown);
     let mut connections = JoinSet::new();
-    let mut complained = None;
+    let mut last_logged = None;
     loop {
         let accepted = tokio::select! {
             biased;
@@ -154,12 +155,12 @@ pub async fn serve(
                 let arrival = server.clients.arrive(remote.ip().to_canonical());
                 connections.spawn(enter(Arc::clone(&door), stream, arrival));
             }
-            Err(error) => make_room(&server.clients, &error, &mut complained).await,
+            Err(error) => handle_accept_error(&server.clients, &error, &mut last_logged).await,
         }
     }
     server.close_streams();
     let all = async { while connections.join_next().await.is_some() {} };
-    if timeout(CLOSING_TIME, all).await.is_err() {
+    if timeout(CLOSE_GRACE_PERIOD, all).await.is_err() {
         tracing::info!("connections were still open at shutdown");
     }
     connections.shutdown().await;
@@ -167,11 +168,15 @@ pub async fn serve(
 }
 
 /// Handles an accept error by evicting an unauthenticated connection. Without free descriptors, even cluster members cannot connect.
-async fn make_room(clients: &Clients, error: &io::Error, complained: &mut Option<Instant>) {
-    let closed = clients.close_stranger();
-    if complained.is_none_or(|at| at.elapsed() > COMPLAINT_INTERVAL) {
+async fn handle_accept_error(
+    clients: &Clients,
+    error: &io::Error,
+    last_logged: &mut Option<Instant>,
+) {
+    let closed = clients.close_unauthenticated();
+    if last_logged.is_none_or(|at| at.elapsed() > ACCEPT_LOG_INTERVAL) {
         tracing::warn!(%error, closed, "cannot accept a connection; evicting an unauthenticated one");
-        *complained = Some(Instant::now());
+        *last_logged = Some(Instant::now());
     }
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
@@ -186,16 +191,17 @@ async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: Pendin
     let shaken = handshake_thread::run(&door.aside, shaking).await.flatten();
     let Some((stream, (user, warrant), arrival)) = shaken else { return };
     let warrant = Arc::new(warrant);
-    let ended = Arc::clone(&door.warrants).ended(Arc::clone(&warrant), changes);
+    let ended = Arc::clone(&door.warrants).revoked(Arc::clone(&warrant), changes);
     let dismissal = deleted_user::or(deleted_user::of(&user, door.server.pipeline.store()), ended);
-    let (server, is_stranger) = (Arc::clone(&door.server), user.is_anonymous());
+    let (server, is_unauthenticated) = (Arc::clone(&door.server), user.is_anonymous());
     let (proven, begins_known) = watch::channel(false);
-    let beginner = RequestExecutor { home: Handle::current(), proven: begins_known.clone() };
+    let beginner =
+        RequestExecutor { main_runtime: Handle::current(), authenticated: begins_known.clone() };
     let serving = async move {
         connection(stream, (user, arrival), (warrant, dismissal), &server, (proven, beginner))
             .await;
     };
-    if is_stranger {
+    if is_unauthenticated {
         handshake_thread::serve(&door.aside, serving, begins_known).await;
     } else {
         serving.await;
@@ -208,8 +214,8 @@ async fn handshake(
     stream: TcpStream,
     mut arrival: PendingConnection,
 ) -> Option<(TlsStream<TcpStream>, (User, ConnectionCredential), PendingConnection)> {
-    let interval = ALIVE_INTERVAL.checked_div(3).unwrap_or_default();
-    let keepalive = TcpKeepalive::new().with_time(ALIVE_INTERVAL).with_interval(interval);
+    let interval = KEEPALIVE_INTERVAL.checked_div(3).unwrap_or_default();
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(interval);
     // Send small watch events immediately and detect dead peers. If the options cannot be set, both are merely slower.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3));
@@ -224,7 +230,7 @@ async fn handshake(
     };
     match shaken {
         Ok(Ok(stream)) => {
-            let user = warrants.give(stream.get_ref().1.peer_certificates())?;
+            let user = warrants.authenticate(stream.get_ref().1.peer_certificates())?;
             Some((stream, user, arrival))
         }
         Ok(Err(error)) => {
@@ -255,15 +261,16 @@ async fn connection(
     };
     let limits = &server.clients.limits;
     let activity = Activity::new(client.allowance.idle, limits.stall);
-    let is_stranger = client.user.is_anonymous();
-    let builder = http(&if is_stranger { limits.newcomer() } else { client.allowance }, beginner);
+    let is_unauthenticated = client.user.is_anonymous();
+    let builder =
+        http(&if is_unauthenticated { limits.pre_auth() } else { client.allowance }, beginner);
     let held = Arc::new(Mutex::new(ConnectionGuards::from(held)));
     let guest = Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven));
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
         let under_way = activity.begin();
         let sender = match contain(COMPONENT, || guest.sender(&server, request.headers())) {
-            Ok(sender) if !guest.is_greedy(&server, &sender) => sender,
+            Ok(sender) if !guest.exceeds_stream_limit(&server, &sender) => sender,
             rejected => {
                 // Drop the request so that the rejection task stays small.
                 drop(request);
@@ -290,7 +297,7 @@ async fn connection(
         ended = connection.as_mut() => ended,
         () = guest.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
         () = dismissal => return tracing::debug!(user = name, "closing connection: user deleted or credential revoked"),
-        over = activity.over() => match over {
+        over = activity.timed_out() => match over {
             CloseReason::Idle => close(connection, &guest, &mut displaced).await,
             CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
         },
@@ -309,7 +316,7 @@ async fn close<Connection: GracefulConnection>(
 ) -> Result<(), Connection::Error> {
     connection.as_mut().graceful_shutdown();
     tokio::select! {
-        ended = timeout(CLOSING_TIME, connection) => ended.unwrap_or(Ok(())),
+        ended = timeout(CLOSE_GRACE_PERIOD, connection) => ended.unwrap_or(Ok(())),
         () = guest.displaced(displaced) => Ok(()),
     }
 }
@@ -332,8 +339,8 @@ fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<Re
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .max_send_buf_size(UNSENT_BYTES)
-        .keep_alive_interval(Some(ALIVE_INTERVAL))
-        .keep_alive_timeout(ALIVE_INTERVAL);
+        .keep_alive_interval(Some(KEEPALIVE_INTERVAL))
+        .keep_alive_timeout(KEEPALIVE_INTERVAL);
     builder
 }
 
@@ -346,7 +353,7 @@ async fn answer(
 ) -> (Reply, Option<MemoryPermit>) {
     let asks = match sender {
         AuthenticationResult::Certain(asks) => asks,
-        AuthenticationResult::Doubtful(shown) => guest.ask_again(server, &shown).await,
+        AuthenticationResult::Doubtful(shown) => guest.reauthenticate(server, &shown).await,
         AuthenticationResult::Early(token, coming) => {
             guest.wait_for_keys(server, token, coming).await
         }
@@ -364,7 +371,7 @@ async fn answer(
             Ok(memory) => {
                 let is_certified = !guest.client().user.is_anonymous();
                 let asker = Requester { user: &client.user, is_certified, memory: &memory };
-                (server.meet(request, &asked, asker).await, Some(memory))
+                (server.handle_with_browser_checks(request, &asked, asker).await, Some(memory))
             }
             Err(status) => {
                 let time = server.clients.limits.refused_body;

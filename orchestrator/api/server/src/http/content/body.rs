@@ -109,12 +109,12 @@ pub(in crate::http) fn any(
     kind: &Kind,
     body: &Bytes,
 ) -> Option<Value> {
-    let said = match media_type(context.headers).as_str() {
+    let decoded = match media_type(context.headers).as_str() {
         _ if *context.method == Method::DELETE => options(context.headers, body).ok(),
         PROTOBUF if kind.schema.has_protobuf() => protobuf(kind, body).ok(),
         _ => json(body).ok().or_else(|| lenient_yaml(body)),
     };
-    said.filter(|said| said.is_object() || said.is_array())
+    decoded.filter(|decoded| decoded.is_object() || decoded.is_array())
 }
 
 /// Parses YAML, allowing duplicate keys.

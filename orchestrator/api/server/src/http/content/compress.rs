@@ -24,21 +24,25 @@ pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
 pub(in crate::http) struct LargeResponse;
 
 /// Compresses a response if it is large, the client accepts gzip, and memory is available.
-pub(in crate::http) fn fit(reply: Reply, headers: &HeaderMap, memory: &MemoryPermit) -> Reply {
+pub(in crate::http) fn maybe_compress(
+    reply: Reply,
+    headers: &HeaderMap,
+    memory: &MemoryPermit,
+) -> Reply {
     let whole = reply.body().size_hint().exact();
     let large = reply.extensions().get::<LargeResponse>().is_some()
         || whole.is_some_and(|bytes| bytes >= THRESHOLD_BYTES as u64);
-    if !large || !takes_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
+    if !large || !accepts_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
         return reply;
     }
     let (mut parts, body) = reply.into_parts();
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
-    Response::from_parts(parts, packed(body))
+    Response::from_parts(parts, compressed(body))
 }
 
 /// Returns true if `Accept-Encoding` lists gzip with a non-zero quality.
-pub(in crate::http) fn takes_gzip(headers: &HeaderMap) -> bool {
+pub(in crate::http) fn accepts_gzip(headers: &HeaderMap) -> bool {
     let texts = headers.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     texts.flat_map(|text| text.split(',')).any(|entry| {
         let (name, weight) = entry.split_once(';').unwrap_or((entry, ""));
@@ -47,23 +51,23 @@ pub(in crate::http) fn takes_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-fn packed(body: Body) -> Body {
+fn compressed(body: Body) -> Body {
     // Use the fastest level, as Kubernetes does. Higher levels gain little on JSON.
-    let packer = GzEncoder::new(Vec::new(), Compression::fast());
-    let pieces = stream::unfold(Some((body, packer)), |packing| async move {
-        let (mut body, mut packer) = packing?;
+    let encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let pieces = stream::unfold(Some((body, encoder)), |packing| async move {
+        let (mut body, mut encoder) = packing?;
         loop {
             let piece = match body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => packer.write_all(&data).map(|()| take(packer.get_mut())),
-                    Err(trailers) => return Some((Ok(trailers), Some((body, packer)))),
+                    Ok(data) => encoder.write_all(&data).map(|()| take(encoder.get_mut())),
+                    Err(trailers) => return Some((Ok(trailers), Some((body, encoder)))),
                 },
                 Some(Err(error)) => return Some((Err(error), None)),
-                None => return Some((packer.finish().map(framed), None)),
+                None => return Some((encoder.finish().map(framed), None)),
             };
             match piece {
                 Ok(piece) if piece.is_empty() => {}
-                Ok(piece) => return Some((Ok(framed(piece)), Some((body, packer)))),
+                Ok(piece) => return Some((Ok(framed(piece)), Some((body, encoder)))),
                 Err(error) => return Some((Err::<_, io::Error>(error), None)),
             }
         }
@@ -90,8 +94,8 @@ mod tests {
             ("", false),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, said.parse().expect("a value"))]);
-            assert_eq!(takes_gzip(&headers), expected, "{said}");
+            assert_eq!(accepts_gzip(&headers), expected, "{said}");
         }
-        assert!(!takes_gzip(&HeaderMap::new()));
+        assert!(!accepts_gzip(&HeaderMap::new()));
     }
 }

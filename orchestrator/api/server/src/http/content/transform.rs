@@ -17,7 +17,7 @@ use super::compress::{LargeResponse, THRESHOLD_BYTES};
 use super::negotiate::{Encoding, Representation, ResponseFormat};
 
 /// Approximate response chunk size. Balances the number of writes against memory per client.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The `includeObject` option of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,17 +73,17 @@ impl View {
     /// Renders a list as a chunked response.
     pub(in crate::http) fn list(self, resource: Arc<Resource>, listing: Listing) -> Reply {
         let bytes: usize = listing.items.iter().map(ServedObject::stored_bytes).sum();
-        let pieces = self.pieces(resource, listing);
+        let chunks = self.chunks(resource, listing);
         match self.form.encoding {
             Encoding::Json => {
-                let mut reply = response::json_stream(stream::iter(pieces));
+                let mut reply = response::json_stream(stream::iter(chunks));
                 if bytes >= THRESHOLD_BYTES {
                     reply.extensions_mut().insert(LargeResponse);
                 }
                 reply
             }
             Encoding::Yaml => {
-                let whole: Vec<Bytes> = pieces.collect();
+                let whole: Vec<Bytes> = chunks.collect();
                 match serde_json::from_slice(&whole.concat()) {
                     Ok(list) => response::value(200, Encoding::Yaml, &list),
                     Err(error) => response::status(&Status::internal(error)),
@@ -92,7 +92,7 @@ impl View {
         }
     }
 
-    fn pieces(
+    fn chunks(
         self,
         resource: Arc<Resource>,
         listing: Listing,
@@ -105,7 +105,7 @@ impl View {
             if ended {
                 return None;
             }
-            while piece.len() < PIECE_BYTES {
+            while piece.len() < CHUNK_BYTES {
                 let Some((index, item)) = items.next() else {
                     piece.extend_from_slice(b"]}\n");
                     ended = true;

@@ -66,7 +66,7 @@ impl Server {
         if !user.is_in(MASTERS) {
             return Err(Status::forbidden_path(
                 &user.name,
-                &request_info::on_path(method),
+                &request_info::non_resource_verb(method),
                 context.path,
             ));
         }

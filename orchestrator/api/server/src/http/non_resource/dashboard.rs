@@ -82,8 +82,8 @@ impl File {
         let CompressedAsset { tag, packed } = self.prepared.get_or_init(|| self.prepare());
         let form = HeaderValue::from_static(self.form);
         let mut reply = match packed {
-            _ if response::is_known(asked, tag) => response::empty(304),
-            Some(packed) if compress::takes_gzip(asked) => {
+            _ if response::matches_etag(asked, tag) => response::empty(304),
+            Some(packed) if compress::accepts_gzip(asked) => {
                 let mut reply = response::bytes(form, packed.clone());
                 reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
                 reply

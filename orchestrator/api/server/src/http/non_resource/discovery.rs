@@ -65,7 +65,7 @@ pub(in crate::http) fn answer(
             let own = is_own.then(|| api_group(resources, name)).into_iter().collect();
             let mut all = remote.among_groups(own).into_iter();
             let Some(mut group) = all.find(|group| group["name"] == *name) else {
-                return Ok(response::nowhere());
+                return Ok(response::not_found());
             };
             group["kind"] = json!("APIGroup");
             group["apiVersion"] = json!("v1");
@@ -81,7 +81,7 @@ pub(in crate::http) fn answer(
     }
     let tag = response::tag(format!("{form:?}{text}").as_bytes());
     let mut reply = match form {
-        _ if response::is_known(headers, &tag) => response::empty(304),
+        _ if response::matches_etag(headers, &tag) => response::empty(304),
         DiscoveryFormat::Aggregated => response::bytes(HeaderValue::from_static(AGGREGATED), text),
         DiscoveryFormat::Legacy(Encoding::Json) => response::json_bytes(200, text.into()),
         DiscoveryFormat::Legacy(encoding) => response::value(200, encoding, &value),

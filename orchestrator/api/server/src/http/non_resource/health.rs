@@ -11,7 +11,7 @@ use crate::query::Query;
 pub const GIT_VERSION: &str = "v1.37.0+podium";
 
 /// The storage quota check. A full server stays ready, because everything else works and it is needed to delete objects.
-const ROOM: &str = "room";
+const QUOTA_CHECK: &str = "room";
 
 /// Returns the `/version` document.
 #[must_use]
@@ -44,7 +44,7 @@ pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Rep
             Some((name, false)) => {
                 response::text(500, format!("internal server error: {name} failed"))
             }
-            None => response::nowhere(),
+            None => response::not_found(),
         },
     }
 }
@@ -57,13 +57,13 @@ fn checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
         let serving = matches!(status.role, Role::Leader | Role::Follower | Role::Learner);
         checks.push(("store", serving && status.leader.is_some()));
         checks.push(("shutdown", !*server.closing.borrow()));
-        checks.push((ROOM, server.pipeline.has_room()));
+        checks.push((QUOTA_CHECK, server.pipeline.is_within_quota()));
     }
     checks
 }
 
 fn whole(which: &str, checks: &[(&str, bool)], verbose: bool) -> Reply {
-    let good = checks.iter().all(|(name, good)| *good || *name == ROOM);
+    let good = checks.iter().all(|(name, good)| *good || *name == QUOTA_CHECK);
     if good && !verbose {
         return response::text(200, "ok");
     }

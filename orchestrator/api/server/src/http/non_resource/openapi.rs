@@ -50,7 +50,7 @@ pub(in crate::http) fn document(
     let Some(Document { hash, .. }) =
         documents.find(|it| it.group == group && it.version == version)
     else {
-        return Ok(response::nowhere());
+        return Ok(response::not_found());
     };
     if let Some(asked) = context.query.get("hash")
         && asked != hash
@@ -62,7 +62,7 @@ pub(in crate::http) fn document(
         return Ok(moved);
     }
     let tag = response::quoted(hash);
-    let mut reply = match response::is_known(context.headers, &tag) {
+    let mut reply = match response::matches_etag(context.headers, &tag) {
         true => response::empty(304),
         false => response::json_bytes(200, build(context.resources, group, version).into()),
     };

@@ -22,7 +22,7 @@ pub trait Recovery: Send + Sync {
     fn survey(&self) -> BoxFuture<'_, Value>;
 
     /// Recovers the cluster without the `lost` voters.
-    fn go_on(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
+    fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
 /// Handles an authorized recovery request.
@@ -34,7 +34,7 @@ pub(in crate::http) async fn answer(
         Method::GET => Ok(response::json(&recovery.survey().await)),
         Method::POST => {
             let lost = context.query.get(recovery.parameter()).unwrap_or_default().to_owned();
-            Ok(response::json(&recovery.go_on(lost).await?))
+            Ok(response::json(&recovery.recover(lost).await?))
         }
         _ => Err(Status::method_not_allowed_on_path()),
     }

@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use http::request::Parts;
 use serde_json::{Value, json};
 
-use crate::authentication::client_certificate::{AdminKey, is_vouched_for, user_of};
+use crate::authentication::client_certificate::{AdminKey, is_signed_by_trusted_ca, user_of};
 use crate::authentication::person::PEOPLE;
 use crate::authentication::revocation::ConnectionCredential;
 use crate::authorization::Subject;
@@ -36,14 +36,14 @@ const OVERLAP_SECONDS: u32 = 30 * 24 * 3600;
 /// Executes rotation commands.
 pub trait Rotation: Send + Sync {
     /// Executes a command and returns the resulting keys.
-    fn carry_out(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>>;
+    fn execute(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
 /// An authorized rotation command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RotationRequest {
     /// List the keys without changing them.
-    Look,
+    List,
     /// Rotate the CA.
     Authority {
         /// Seconds for which the old CA stays trusted. `None` retires it immediately.
@@ -74,16 +74,17 @@ impl Server {
         parts: &Parts,
     ) -> Result<Reply, Status> {
         let warrant = parts.extensions.get::<Arc<ConnectionCredential>>().map(Arc::as_ref);
-        let verb = request_info::on_path(context.method);
+        let verb = request_info::non_resource_verb(context.method);
         let what = (&*verb, context.path.strip_prefix(PATH).unwrap_or_default());
         let renews = what == ("post", "/renewal") && !context.user.is_anonymous();
         if !renews {
             self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         }
-        let nobody = || Status::service_unavailable("this server does not support key rotation");
-        let rotation = self.rotation.get().ok_or_else(nobody)?;
+        let unavailable =
+            || Status::service_unavailable("this server does not support key rotation");
+        let rotation = self.rotation.get().ok_or_else(unavailable)?;
         if renews {
-            let mut answer = rotation.carry_out(RotationRequest::Renew).await?;
+            let mut answer = rotation.execute(RotationRequest::Renew).await?;
             answer["certificate"] = json!(self.renew_person(context, warrant)?);
             return Ok(response::json(&answer));
         }
@@ -94,7 +95,7 @@ impl Server {
             }
         };
         let by_key = key.is_some();
-        let mut answer = rotation.carry_out(order(what, context, key)?).await?;
+        let mut answer = rotation.execute(order(what, context, key)?).await?;
         answer["byAdministratorKey"] = json!(by_key);
         Ok(response::json(&answer))
     }
@@ -112,7 +113,7 @@ impl Server {
             (Some(certifier), Some(uid), Some(request)) if is_person => {
                 let renewed = certifier.certify_person(&user.name, uid, &request)?;
                 // Check last: a request in flight while its CA is retired must not obtain a certificate from the new CA.
-                match is_vouched_for(leaf, &self.pipeline.store().local()) {
+                match is_signed_by_trusted_ca(leaf, &self.pipeline.store().local()) {
                     true => Ok(Some(renewed)),
                     false => Err(Status::not_allowed(
                         "cannot renew: the CA that signed your certificate was retired",
@@ -127,12 +128,12 @@ impl Server {
 fn order(
     what: (&str, &str),
     context: &RequestContext<'_>,
-    asker: Option<AdminKey>,
+    caller: Option<AdminKey>,
 ) -> Result<RotationRequest, Status> {
     let now = context.query.flag("now");
     match what {
-        ("get", "") => Ok(RotationRequest::Look),
-        ("post", "/authority") if now && asker.is_none() => Err(Status::not_allowed(
+        ("get", "") => Ok(RotationRequest::List),
+        ("post", "/authority") if now && caller.is_none() => Err(Status::not_allowed(
             "now: immediate rotation may invalidate your own certificate, so it requires the administrator's key",
         )),
         ("post", "/authority") => {
@@ -145,9 +146,9 @@ fn order(
             let none = || {
                 Status::bad_request("request: must be a PKCS#10 request signed with its own key")
             };
-            Ok(RotationRequest::Admit { key: key.ok_or_else(none)?, asker })
+            Ok(RotationRequest::Admit { key: key.ok_or_else(none)?, asker: caller })
         }
-        ("post", "/revocation") => asker.map(RotationRequest::KeepOnly).ok_or_else(|| {
+        ("post", "/revocation") => caller.map(RotationRequest::KeepOnly).ok_or_else(|| {
             Status::not_allowed(
                 "to revoke admin keys, authenticate with the admin key that should remain",
             )

@@ -18,7 +18,7 @@ impl Counts {
     }
 
     pub(super) fn began(&self, level: &str, after: Duration) {
-        self.waits.change([level], |waits| waits.note(after, 1));
+        self.waits.change([level], |waits| waits.observe(after, 1));
     }
 
     pub(super) fn refused(&self, level: &str, reason: &str) {

@@ -16,7 +16,8 @@ const OBJECT_BYTES: usize = 1024;
 
 /// Returns the attributes for classification, or `None` if the request is exempt.
 pub(super) fn of<'a>(context: &RequestContext<'a>, route: &Route) -> Option<RequestDigest<'a>> {
-    let passes_on = |path: &ResourcePath| path.streams() || path.is_proxy() || path.asks_machine();
+    let passes_on =
+        |path: &ResourcePath| path.streams() || path.is_proxy() || path.is_machine_request();
     if context.user.is_anonymous() || matches!(route, Route::Resource(path) if passes_on(path)) {
         return None;
     }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use podium_telemetry::{Exposition, Histogram, OTHER};
 
 /// Maximum label sets. Each takes half a KiB here and forty series in Prometheus.
-const MOST_CLASSES: usize = 1000;
+const CLASSES_MAX: usize = 1000;
 /// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to their hundred.
-const MOST_CODES: usize = 16;
+const CODES_MAX: usize = 16;
 /// Label sets per response chunk, about 50 KiB.
 const PIECE_CLASSES: usize = 16;
 
@@ -32,7 +32,7 @@ pub(super) struct RequestLabels {
     pub(super) scope: &'static str,
     pub(super) verb: &'static str,
     /// Marks long-running requests, whose duration does not reflect server latency.
-    pub(super) goes_on: bool,
+    pub(super) is_long_running: bool,
     pub(super) is_built_in: bool,
 }
 
@@ -43,7 +43,7 @@ pub(in crate::http) struct Counts(Mutex<CounterState>);
 struct CounterState {
     classes: BTreeMap<RequestLabels, RequestStats>,
     /// In-flight requests, indexed by [`RequestLabels::kind`].
-    under_way: [u64; 4],
+    in_flight: [u64; 4],
 }
 
 #[derive(Clone, Default)]
@@ -55,7 +55,7 @@ struct RequestStats {
 impl RequestLabels {
     /// Returns the index for reads, writes, watches or streams.
     fn kind(&self) -> usize {
-        match (self.goes_on, self.verb) {
+        match (self.is_long_running, self.verb) {
             (false, "GET" | "LIST") => 0,
             (false, _) => 1,
             (true, "WATCH") => 2,
@@ -79,17 +79,17 @@ impl RequestLabels {
 impl Counts {
     pub(super) fn begin(&self, class: &RequestLabels) {
         let mut books = self.books();
-        books.under_way[class.kind()] = books.under_way[class.kind()].saturating_add(1);
+        books.in_flight[class.kind()] = books.in_flight[class.kind()].saturating_add(1);
     }
 
     pub(super) fn end(&self, mut class: RequestLabels, code: u16, time: Duration) {
         let mut books = self.books();
-        books.under_way[class.kind()] = books.under_way[class.kind()].saturating_sub(1);
-        let room = if class.is_built_in && code < 400 { MOST_CLASSES } else { MOST_CLASSES / 2 };
+        books.in_flight[class.kind()] = books.in_flight[class.kind()].saturating_sub(1);
+        let capacity = if class.is_built_in && code < 400 { CLASSES_MAX } else { CLASSES_MAX / 2 };
         // Two classes with equal labels would produce a duplicate series.
-        let is_timed = !std::mem::take(&mut class.goes_on);
+        let is_timed = !std::mem::take(&mut class.is_long_running);
         class.is_built_in = false;
-        if books.classes.len() >= room && !books.classes.contains_key(&class) {
+        if books.classes.len() >= capacity && !books.classes.contains_key(&class) {
             let (verb, scope) = (class.verb, class.scope);
             class = RequestLabels {
                 resource: OTHER.to_owned(),
@@ -99,16 +99,16 @@ impl Counts {
             };
         }
         let tally = books.classes.entry(class).or_default();
-        let has_room = tally.codes.len() < MOST_CODES || tally.codes.contains_key(&code);
+        let has_room = tally.codes.len() < CODES_MAX || tally.codes.contains_key(&code);
         let code = if has_room { code } else { code.saturating_sub(code % 100) };
         let total = tally.codes.entry(code).or_default();
         *total = total.saturating_add(1);
-        tally.times.note(time, u32::from(is_timed));
+        tally.times.observe(time, u32::from(is_timed));
     }
 
     /// Writes the in-flight gauges.
     pub(in crate::http) fn write(&self, page: &mut Exposition) {
-        let [reads, writes, watches, streams] = self.books().under_way;
+        let [reads, writes, watches, streams] = self.books().in_flight;
         page.gauge("apiserver_current_inflight_requests", "Number of in-flight requests.");
         page.count(&[("request_kind", "mutating")], writes);
         page.count(&[("request_kind", "readOnly")], reads);
@@ -179,8 +179,8 @@ mod tests {
         (200..1000).for_each(|code| count("pods".to_owned(), true, code));
         let text: String = counts.pieces().collect();
         let totals: Vec<&str> = text.lines().filter(|it| it.starts_with(TOTAL)).collect();
-        assert_eq!(counts.books().classes.len(), MOST_CLASSES / 2 + 2);
-        assert_eq!(totals.iter().filter(|it| it.contains("\"pods\"")).count(), MOST_CODES + 7);
+        assert_eq!(counts.books().classes.len(), CLASSES_MAX / 2 + 2);
+        assert_eq!(totals.iter().filter(|it| it.contains("\"pods\"")).count(), CODES_MAX + 7);
         let value = |line: &&str| line.rsplit(' ').next()?.parse::<u64>().ok();
         assert_eq!(totals.iter().filter_map(value).sum::<u64>(), 4800, "none is lost");
     }

@@ -45,12 +45,12 @@ impl Server {
             ));
         }
         let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
-        if spdy::is_asked(request.headers()) {
+        if spdy::is_requested(request.headers()) {
             let (reply, protocol, connection) = spdy::upgrade(request, &streams::PROTOCOLS)?;
             let session = self.session(pod, wanted.clone(), attach).await;
             crate::panics::spawn(async move {
                 match connection.await {
-                    Ok(connection) => streams::carry(connection, session, &wanted, protocol).await,
+                    Ok(connection) => streams::relay(connection, session, &wanted, protocol).await,
                     Err(error) => lost(error),
                 }
             });
@@ -61,7 +61,7 @@ impl Server {
         let session = self.session(pod, wanted, attach).await;
         crate::panics::spawn(async move {
             match socket.await {
-                Ok(socket) => channels::carry(socket, session, first, protocol).await,
+                Ok(socket) => channels::relay(socket, session, first, protocol).await,
                 Err(error) => lost(error),
             }
         });

@@ -40,7 +40,7 @@ impl Server {
         let pieces = self.streams.logs(pod, options).await?;
         let mut closing = self.closing.subscribe();
         let end = Box::pin(async move { closed(&mut closing).await });
-        if websocket::is_asked(request.headers()) {
+        if websocket::is_requested(request.headers()) {
             let (reply, protocol, socket) = websocket::upgrade(request, &[BINARY, BASE64, ""])?;
             crate::panics::spawn(async move {
                 let piece = |piece: std::io::Result<Bytes>| {
@@ -55,7 +55,7 @@ impl Server {
                 let pieces = pieces.map(piece).take_while(|piece| ready(piece.is_some()));
                 let pieces = pieces.filter_map(ready);
                 match socket.await {
-                    Ok(socket) => websocket::tell(socket, pieces).await,
+                    Ok(socket) => websocket::send_all(socket, pieces).await,
                     Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
                 }
             });

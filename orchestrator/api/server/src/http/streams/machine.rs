@@ -142,8 +142,8 @@ impl Server {
 
     /// Returns the machine client.
     pub(in crate::http) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
-        let nobody = || Status::service_unavailable("this server cannot connect to machines");
-        self.machines.get().map(|machines| &**machines).ok_or_else(nobody)
+        let unavailable = || Status::service_unavailable("this server cannot connect to machines");
+        self.machines.get().map(|machines| &**machines).ok_or_else(unavailable)
     }
 
     /// Serves a machine's log to an authorized user.
@@ -208,13 +208,13 @@ struct Upload {
 
 fn read(upload: Arc<Mutex<Upload>>) -> ImageBody {
     let next = |upload: Arc<Mutex<Upload>>| async move {
-        let piece = next_piece(&mut *upload.lock().await).await?;
+        let piece = next_chunk(&mut *upload.lock().await).await?;
         Some((piece, upload))
     };
     stream::unfold(upload, next).boxed()
 }
 
-async fn next_piece(upload: &mut Upload) -> Option<io::Result<Bytes>> {
+async fn next_chunk(upload: &mut Upload) -> Option<io::Result<Bytes>> {
     upload.is_read = true;
     loop {
         match upload.body.frame().await? {

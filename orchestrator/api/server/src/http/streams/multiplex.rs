@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use crate::streams::{Connection, Reader, Writer};
 
 /// Read size for process output and connections.
-pub(super) const PIECE_BYTES: usize = 16 * 1024;
+pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 /// How long a client may take to read the last output and close the connection. If the server closed first, the client's next ping
 /// would cause a TCP reset, which discards the undelivered output. Five minutes allow for a pager.
 pub(super) const LINGER: Duration = Duration::from_secs(5 * 60);
@@ -79,7 +79,7 @@ pub(super) struct Output {
     /// Encodes a data frame. The flag marks the last one.
     pub(super) frame: fn(u32, &[u8], bool) -> Bytes,
     /// Permit against the connection's stream limit.
-    pub(super) _place: Option<OwnedSemaphorePermit>,
+    pub(super) _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Output {
@@ -94,9 +94,9 @@ impl Output {
     }
 
     /// Forwards `reader` until EOF or until the client disconnects.
-    pub(super) async fn carry(&self, reader: Option<Reader>) {
+    pub(super) async fn copy_from(&self, reader: Option<Reader>) {
         let Some(mut reader) = reader else { return };
-        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
         // A PTY returns an error instead of EOF after its process exits.
         while reader.read_buf(&mut piece).await.is_ok_and(|count| count > 0) {
             if self.send(&piece).await.is_err() {
@@ -111,7 +111,7 @@ impl Output {
 pub(super) async fn join(input: &mut Input, output: &Output, connection: Connection) {
     let Connection { reader, writer } = connection;
     tokio::select! {
-        () = output.carry(Some(reader)) => {}
+        () = output.copy_from(Some(reader)) => {}
         () = input.feed(Some(writer)) => {}
     }
 }

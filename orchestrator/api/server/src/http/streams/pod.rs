@@ -34,8 +34,9 @@ impl Server {
         // Read-only users must not run commands, even though a WebSocket starts with a GET.
         let verb = if reads { "get" } else { "create" };
         let pod = self.pipeline.object_for_stream(context.user, verb, &target).await?;
-        let placed = !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
-        if !placed && !reads {
+        let is_scheduled =
+            !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
+        if !is_scheduled && !reads {
             let name = object::name(&pod);
             return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
         }

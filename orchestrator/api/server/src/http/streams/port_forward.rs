@@ -27,7 +27,7 @@ const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// WebSocket channel subprotocols. Also used if the client names none.
 const CHANNELS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
 /// A channel's number is a byte, and each port has two.
-const MOST_PORTS: usize = 128;
+const PORTS_MAX: usize = 128;
 
 /// A pod whose ports are forwarded.
 struct Target {
@@ -64,7 +64,7 @@ impl Server {
     ) -> Result<Reply, Status> {
         let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
         let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
-        if spdy::is_asked(request.headers()) {
+        if spdy::is_requested(request.headers()) {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             crate::panics::spawn(async move {
                 match connection.await {
@@ -106,8 +106,8 @@ fn ports<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
         given.flat_map(|text| text.split(',')).map(parse).collect::<Result<_, _>>()?;
     match ports.len() {
         0 => Err(Status::bad_request("query parameter \"ports\" is required")),
-        count if count > MOST_PORTS => Err(Status::bad_request(format!(
-            "invalid value for query parameter ports: at most {MOST_PORTS} are forwarded at once"
+        count if count > PORTS_MAX => Err(Status::bad_request(format!(
+            "invalid value for query parameter ports: at most {PORTS_MAX} are forwarded at once"
         ))),
         _ => Ok(ports),
     }

@@ -79,30 +79,30 @@ impl Server {
         path: &ResourcePath,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
-        let behind = match self.behind(context, path).await {
-            Ok(behind) => behind,
+        let resolve_backend = match self.resolve_backend(context, path).await {
+            Ok(resolve_backend) => resolve_backend,
             Err(status) => {
                 let time = self.clients.limits.refused_body;
                 request_body::discard(request.into_body(), context.user, time).await;
                 return Err(status);
             }
         };
-        let (front, rest) = path.split(context.path);
-        match behind {
+        let (prefix, rest) = path.split(context.path);
+        match resolve_backend {
             ProxyBackend::Node(name) => self.ask_node(context, name, rest, request).await,
-            ProxyBackend::Pod(_) if rest.is_empty() && is_visit(context) => {
-                redirect(&front, request.uri().query())
+            ProxyBackend::Pod(_) if rest.is_empty() && is_page_load(context) => {
+                redirect(&prefix, request.uri().query())
             }
             ProxyBackend::Pod(door) => {
                 let client = request.extensions().get::<IpAddr>().copied();
-                let way = ProxyRoute { front, rest, client, memory: context.memory };
-                exchange::pass_on(&*self.streams, door, way, request).await
+                let way = ProxyRoute { prefix, rest, client, memory: context.memory };
+                exchange::proxy_to_pod(&*self.streams, door, way, request).await
             }
         }
     }
 
     /// Authorizes the request and resolves its backend.
-    async fn behind<'a>(
+    async fn resolve_backend<'a>(
         &self,
         context: &RequestContext<'_>,
         path: &'a ResourcePath,
@@ -125,9 +125,9 @@ impl Server {
                 Ok(ProxyBackend::Node(called.name))
             }
             Some(Action::ServiceProxy) => {
-                Ok(ProxyBackend::Pod(self.door_of_service(&object, &called).await?))
+                Ok(ProxyBackend::Pod(self.service_endpoint(&object, &called).await?))
             }
-            _ => Ok(ProxyBackend::Pod(door_of_pod(object, &called)?)),
+            _ => Ok(ProxyBackend::Pod(pod_endpoint(object, &called)?)),
         }
     }
 
@@ -148,7 +148,7 @@ impl Server {
 
     /// Picks a ready pod of a Service. EndpointSlices are untrusted: the pod must be in the Service's namespace and have the listed
     /// address.
-    async fn door_of_service(
+    async fn service_endpoint(
         &self,
         service: &Value,
         called: &ProxyTarget<'_>,
@@ -196,7 +196,7 @@ fn verb(method: &Method) -> Option<&'static str> {
 }
 
 /// Selects the requested port, else the pod's first declared port, else the scheme's default.
-fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> {
+fn pod_endpoint(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> {
     let declared = || {
         let containers = object::list_at(&pod, &["spec", "containers"]);
         let first = containers.iter().find_map(|it| object::list_at(it, &["ports"]).first());
@@ -217,13 +217,13 @@ fn door_of_pod(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> 
 }
 
 /// Returns true for page loads, whose relative links need a trailing slash after the proxy root.
-fn is_visit(context: &RequestContext<'_>) -> bool {
+fn is_page_load(context: &RequestContext<'_>) -> bool {
     matches!(*context.method, Method::GET | Method::HEAD) && !exchange::upgrades(context.headers)
 }
 
-fn redirect(front: &str, query: Option<&str>) -> Result<Reply, Status> {
+fn redirect(prefix: &str, query: Option<&str>) -> Result<Reply, Status> {
     let query = query.map(|query| format!("?{query}")).unwrap_or_default();
-    let location = HeaderValue::from_str(&format!("{front}/{query}")).map_err(Status::internal)?;
+    let location = HeaderValue::from_str(&format!("{prefix}/{query}")).map_err(Status::internal)?;
     let mut moved = response::empty(301);
     moved.headers_mut().insert(http::header::LOCATION, location);
     Ok(moved)
@@ -258,7 +258,7 @@ mod tests {
     fn pod_port_falls_back_to_declared_then_default() {
         let pod = |ports| json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{}, {"ports": ports}]}});
         let port = |pod, text| {
-            let door = door_of_pod(pod, &ProxyTarget::parse(text).expect("a name"));
+            let door = pod_endpoint(pod, &ProxyTarget::parse(text).expect("a name"));
             door.map(|door| (door.port, door.tls)).map_err(|status| status.code)
         };
         let declared = json!([{"containerPort": 8080}, {"containerPort": 9090}]);

@@ -45,7 +45,7 @@ pub(in crate::http) fn read_all(pieces: &[&[u8]]) {
 }
 
 /// Whether a request asks for SPDY.
-pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
+pub(in crate::http) fn is_requested(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "SPDY/3.1") && has_word(headers, CONNECTION, "upgrade")
 }
 

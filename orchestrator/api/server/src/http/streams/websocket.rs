@@ -23,10 +23,10 @@ pub(super) use channel_encoding::ChannelEncoding;
 use crate::http::response::{self, Reply};
 use crate::status::Status;
 
-use super::multiplex::{LINGER, PIECE_BYTES};
+use super::multiplex::{CHUNK_BYTES, LINGER};
 
 /// Message size limit. Clients send at most 32 KiB at a time.
-const MOST_MESSAGE_BYTES: usize = 1024 * 1024;
+const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// A WebSocket with a client.
@@ -39,7 +39,7 @@ pub(super) fn has_word(headers: &HeaderMap, name: http::header::HeaderName, word
 }
 
 /// Whether a request asks for a WebSocket.
-pub(in crate::http) fn is_asked(headers: &HeaderMap) -> bool {
+pub(in crate::http) fn is_requested(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "websocket") && has_word(headers, CONNECTION, "upgrade")
 }
 
@@ -63,7 +63,7 @@ pub(in crate::http) fn upgrade<B>(
 > {
     let headers = request.headers();
     let key = headers.get(SEC_WEBSOCKET_KEY);
-    let (true, Some(key)) = (is_asked(headers), key) else {
+    let (true, Some(key)) = (is_requested(headers), key) else {
         return Err(Status::bad_request("Upgrade request required"));
     };
     let mut offered = offered(headers);
@@ -89,8 +89,8 @@ pub(in crate::http) fn upgrade<B>(
     let socket = async move {
         let upgraded = TokioIo::new(upgrade.await?);
         let config = WebSocketConfig::default()
-            .max_message_size(Some(MOST_MESSAGE_BYTES))
-            .max_frame_size(Some(MOST_MESSAGE_BYTES))
+            .max_message_size(Some(MESSAGE_BYTES_MAX))
+            .max_frame_size(Some(MESSAGE_BYTES_MAX))
             .read_buffer_size(BUFFER_BYTES)
             .write_buffer_size(0);
         Ok(WebSocketStream::from_raw_socket(upgraded, Role::Server, Some(config)).await)
@@ -120,9 +120,9 @@ impl From<Message> for ClientMessage {
 }
 
 /// Sends all messages, or stops when the client disconnects. Client input is ignored.
-pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = Message>) {
-    let (mut sink, mut heard) = socket.split();
-    let say = async {
+pub(in crate::http) async fn send_all(socket: Socket, messages: impl Stream<Item = Message>) {
+    let (mut sink, mut received) = socket.split();
+    let write = async {
         let mut messages = Box::pin(messages);
         while let Some(message) = messages.next().await {
             if sink.send(message).await.is_err() {
@@ -133,10 +133,10 @@ pub(in crate::http) async fn tell(socket: Socket, messages: impl Stream<Item = M
         close(sink).await;
     };
     // Keep reading, to detect a disconnect while idle.
-    let hear = async { while let Some(Ok(_)) = heard.next().await {} };
+    let drain = async { while let Some(Ok(_)) = received.next().await {} };
     tokio::select! {
-        () = say => {}
-        () = hear => {}
+        () = write => {}
+        () = drain => {}
     }
 }
 
@@ -151,7 +151,7 @@ pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
 
 /// Adapts a socket's binary messages to a byte stream. Skips empty messages, which kubectl sends.
 pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
-    let (ours, theirs) = duplex(2 * PIECE_BYTES);
+    let (ours, theirs) = duplex(2 * CHUNK_BYTES);
     tokio::spawn(async move {
         let (mut sink, mut messages) = socket.split();
         let (mut reader, mut writer) = split(ours);
@@ -166,19 +166,19 @@ pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
                 }
             }
         };
-        let say = async {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        let write = async {
+            let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
             while reader.read_buf(&mut piece).await.is_ok_and(|count| count > 0) {
                 if sink.send(Message::Binary(piece.split().freeze())).await.is_err() {
                     return;
                 }
-                piece.reserve(PIECE_BYTES);
+                piece.reserve(CHUNK_BYTES);
             }
             close(sink).await;
         };
         tokio::select! {
             () = take => {}
-            () = say => {}
+            () = write => {}
         }
     });
     theirs

@@ -8,7 +8,7 @@ use super::*;
 /// The shared store reader, stepped manually.
 struct Reader {
     run: BoxFuture<'static, ()>,
-    /// Step counters. A short sleep ends at the next step, and a [`REMINDER`] at the next long step.
+    /// Step counters. A short sleep ends at the next step, and a [`HEARTBEAT_INTERVAL`] at the next long step.
     steps: Arc<[AtomicUsize; 2]>,
 }
 
@@ -17,7 +17,7 @@ impl Reader {
         let steps: Arc<[AtomicUsize; 2]> = Arc::default();
         let clock = Arc::clone(&steps);
         let sleep = move |span| {
-            let (clock, which) = (Arc::clone(&clock), usize::from(span == REMINDER));
+            let (clock, which) = (Arc::clone(&clock), usize::from(span == HEARTBEAT_INTERVAL));
             let begun = clock[which].load(Ordering::Relaxed);
             poll_fn(move |_| match clock[which].load(Ordering::Relaxed) > begun {
                 true => Poll::Ready(()),

@@ -8,7 +8,7 @@ use podium_types::{GroupResource, Kind, kinds, object};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-use super::super::compact_managers::{managers_of, noted};
+use super::super::compact_managers::{managers_of, to_stored};
 use super::{ApplyRequest, Conflict, FieldManager, Managers, ResourceDefinition, apply};
 
 fn widget() -> ResourceDefinition {
@@ -188,7 +188,7 @@ fn specs() -> impl Strategy<Value = Value> {
     )
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Operation>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let applied = (0..3_u8, specs(), any::<bool>());
     let deed = prop_oneof![
         3 => applied.prop_map(|(who, spec, force)| Operation::Apply { who, said: with_spec(spec), force }),
@@ -199,7 +199,7 @@ fn deeds() -> impl Strategy<Value = Vec<Operation>> {
 
 proptest! {
     #[test]
-    fn apply_matches_the_reference_model(deeds in deeds()) {
+    fn apply_matches_the_reference_model(deeds in operations()) {
         let definition = widget();
         let kind = definition.forms[0].kind.clone();
         let (mut live, mut managers, mut model) = (with_spec(json!({})), Managers::default(), Model::default());
@@ -208,13 +208,13 @@ proptest! {
             match deed {
                 Operation::Write { who, object } => {
                     let name = format!("m{who}");
-                    managers.note(&kind, &FieldManager { name: &name, part: "", time: &time }, &live, object);
+                    managers.record_update(&kind, &FieldManager { name: &name, part: "", time: &time }, &live, object);
                     live = object.clone();
                     model.write(&(name, false), &leaves(object));
                 }
                 Operation::Apply { who, said, force } => {
                     let name = format!("m{who}");
-                    let saying = ApplyRequest { author: FieldManager { name: &name, part: "", time: &time }, said, force: *force };
+                    let saying = ApplyRequest { author: FieldManager { name: &name, part: "", time: &time }, configuration: said, force: *force };
                     let done = apply(&definition, &live, &managers, &saying);
                     let expected = model.apply(&(name.clone(), true), &leaves(said), *force);
                     let fields = |conflicts: Vec<Conflict>| conflicts.into_iter().map(|it| it.field).collect();
@@ -231,17 +231,17 @@ proptest! {
             prop_assert_eq!(leaves(&live), model.values.clone());
             prop_assert_eq!(owned(&managers), model.owned());
             let mut stored = live.clone();
-            let entries = noted(&definition, &managers, &stored);
+            let entries = to_stored(&definition, &managers, &stored);
             object::set_metadata(&mut stored, "managedFields", entries);
             prop_assert_eq!(managers_of(&definition, &stored).to_json("v1"), managers.to_json("v1"));
         }
     }
 }
 
-fn said_by<'a>(name: &'a str, said: &'a Value) -> ApplyRequest<'a> {
+fn apply_as<'a>(name: &'a str, said: &'a Value) -> ApplyRequest<'a> {
     ApplyRequest {
         author: FieldManager { name, part: "", time: "2026-11-21T11:00:00Z" },
-        said,
+        configuration: said,
         force: false,
     }
 }
@@ -263,19 +263,19 @@ fn kubectl_migrates_from_client_side_apply() {
     object::set_annotation(&mut live, super::LAST_APPLIED, Some(&last.to_string()));
     let nobody = Managers::default();
     let said = config_map(json!({"a": "2"}));
-    let others = apply(definition, &live, &nobody, &said_by("flux", &said));
+    let others = apply(definition, &live, &nobody, &apply_as("flux", &said));
     let conflict = Conflict {
         manager: "\"before-first-apply\" using v1".to_owned(),
         field: ".data.a".to_owned(),
     };
     assert_eq!(others, Err(vec![conflict]));
     let (applied, _) =
-        apply(definition, &live, &nobody, &said_by("kubectl", &said)).expect("its own");
+        apply(definition, &live, &nobody, &apply_as("kubectl", &said)).expect("its own");
     assert_eq!(applied["data"], json!({"a": "2", "b": "1", "c": "2"}));
     let noted = object::annotation(&applied, super::LAST_APPLIED).expect("kept up to date");
     assert_eq!(serde_json::from_str::<Value>(noted).expect("JSON"), said);
     let changed_since = config_map(json!({"a": "2", "c": "3"}));
-    let refused = apply(definition, &live, &nobody, &said_by("kubectl", &changed_since));
+    let refused = apply(definition, &live, &nobody, &apply_as("kubectl", &changed_since));
     assert_eq!(refused.expect_err("somebody else changed it").len(), 1);
 }
 
@@ -294,8 +294,8 @@ fn applied_list_order_is_kept_and_other_items_stay() {
     ] {
         let live = with_spec(json!({"list": items(live)}));
         let said = with_spec(json!({"list": items(said)}));
-        let (applied, _) =
-            apply(&definition, &live, &Managers::default(), &said_by("m", &said)).expect("applied");
+        let (applied, _) = apply(&definition, &live, &Managers::default(), &apply_as("m", &said))
+            .expect("applied");
         assert_eq!(applied["spec"]["list"], json!(items(expected)));
     }
 }

@@ -19,10 +19,10 @@ pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
 }
 
 /// Returns the element for a list item whose keys come from a lookup function.
-pub(super) fn keyed<'a>(keys: &'a [ItemKey], said: impl Fn(&str) -> Option<&'a Value>) -> String {
+pub(super) fn keyed<'a>(keys: &'a [ItemKey], lookup: impl Fn(&str) -> Option<&'a Value>) -> String {
     let mut step = "k:{".to_owned();
     for key in keys {
-        if let Some(value) = said(&key.name).or(key.default.as_ref()) {
+        if let Some(value) = lookup(&key.name).or(key.default.as_ref()) {
             let comma = if step.ends_with('{') { "" } else { "," };
             step.push_str(&format!("{comma}{}:{value}", Value::from(&*key.name)));
         }
@@ -50,7 +50,7 @@ pub(super) fn read(text: String) -> Option<String> {
 }
 
 /// Formats an element for display: `.spec`, `[name="c"]`, `[="x"]`, `[0]`.
-pub(in crate::patch) fn shown(step: &str) -> String {
+pub(in crate::patch) fn display(step: &str) -> String {
     let (kind, rest) = step.split_at_checked(2).unwrap_or_default();
     match kind {
         "f:" => format!(".{rest}"),

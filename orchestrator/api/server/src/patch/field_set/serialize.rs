@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::path_element;
 
 /// Metadata fields that cannot be owned, because they identify the object or are set by the server.
-pub(in crate::patch) const NOBODYS: [&str; 11] = [
+pub(in crate::patch) const UNOWNED_METADATA: [&str; 11] = [
     "creationTimestamp",
     "deletionGracePeriodSeconds",
     "deletionTimestamp",
@@ -33,7 +33,7 @@ pub(in crate::patch) const NOBODYS: [&str; 11] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::patch) enum ManagerOperation {
     /// Apply: the manager owns the fields that it specifies.
-    Said,
+    Applied,
     /// Update: the manager also owns the maps and lists themselves.
     Written,
 }
@@ -62,11 +62,11 @@ pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
 }
 
 /// Generates the field set of a written value. `entry` is true inside a list or map.
-pub(super) fn tell_value(place: Cursor<'_>, entry: bool, value: &Value) -> Option<String> {
+pub(super) fn value_field_set(cursor: Cursor<'_>, entry: bool, value: &Value) -> Option<String> {
     let mut out = String::new();
     let manner = ManagerOperation::Written;
-    let seed = Seed { place, entry, keys: None, metadata: false, manner, out: &mut out };
-    seed.deserialize(value).is_ok_and(|said| said).then_some(out)
+    let seed = Seed { cursor, entry, keys: None, metadata: false, manner, out: &mut out };
+    seed.deserialize(value).is_ok_and(|is_member| is_member).then_some(out)
 }
 
 struct Object<'o, 'a> {
@@ -86,15 +86,16 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let root = Cursor::root(&self.kind.schema);
         while let Some(Key(name)) = map.next_key()? {
-            let place = root.field(&name).filter(|_| !matches!(&*name, "apiVersion" | "kind"));
-            let Some(place) = place else {
+            let cursor = root.field(&name).filter(|_| !matches!(&*name, "apiVersion" | "kind"));
+            let Some(cursor) = cursor else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
             let status = self.apart && name == "status";
             let out = if status { &mut self.told.status } else { &mut self.told.main };
             let metadata = name == "metadata";
-            let seed = Seed { place, entry: false, keys: None, metadata, manner: self.manner, out };
+            let seed =
+                Seed { cursor, entry: false, keys: None, metadata, manner: self.manner, out };
             seed.behind(&name, 0, &mut map)?;
         }
         Ok(())
@@ -128,7 +129,7 @@ impl<'de> Deserialize<'de> for Key<'de> {
 
 /// Writes a value's field set: `{}` or its children. Returns whether it wrote anything.
 struct Seed<'o, 'a> {
-    place: Cursor<'a>,
+    cursor: Cursor<'a>,
     /// Whether the value is a map or list entry, and so a member itself.
     entry: bool,
     /// The merge keys of a list item. Its path element is written before it.
@@ -146,25 +147,25 @@ impl<'a> Seed<'_, 'a> {
         start: usize,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let Seed { place, entry, keys, metadata, manner, out } = self;
+        let Seed { cursor, entry, keys, metadata, manner, out } = self;
         let before = out.len();
         push_name(out, start, name);
-        let seed = Seed { place, entry, keys, metadata, manner, out: &mut *out };
+        let seed = Seed { cursor, entry, keys, metadata, manner, out: &mut *out };
         if !map.next_value_seed(seed)? {
             out.truncate(before);
         }
         Ok(())
     }
 
-    fn child(&mut self, place: Cursor<'a>, entry: bool) -> Seed<'_, 'a> {
+    fn child(&mut self, cursor: Cursor<'a>, entry: bool) -> Seed<'_, 'a> {
         let (manner, out) = (self.manner, &mut *self.out);
-        Seed { place, entry, keys: None, metadata: false, manner, out }
+        Seed { cursor, entry, keys: None, metadata: false, manner, out }
     }
 
     /// Opens a container. Returns its offset and whether it is a member itself.
     fn open(&mut self) -> (usize, bool) {
         let start = self.out.len();
-        let is_struct = self.place.parts() == Granularity::Fields;
+        let is_struct = self.cursor.parts() == Granularity::Fields;
         let itself = self.entry || (self.manner == ManagerOperation::Written && !is_struct);
         self.out.push_str(if itself { r#"{".":{}"# } else { "{" });
         (start, itself)
@@ -172,14 +173,14 @@ impl<'a> Seed<'_, 'a> {
 
     /// Closes a container. If it has no content, `empty` holds whether it is a member.
     fn close(self, (start, itself): (usize, bool), empty: Option<bool>) -> bool {
-        if let Some(said) = empty {
+        if let Some(is_member) = empty {
             self.out.truncate(start);
             self.out.push_str("{}");
-            return said;
+            return is_member;
         }
-        let said = itself || self.out.len() > start + 1;
+        let is_member = itself || self.out.len() > start + 1;
         self.out.push('}');
-        said
+        is_member
     }
 
     fn leaf(self) -> bool {
@@ -192,7 +193,7 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
     type Value = bool;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
-        if self.keys.is_none() && self.place.parts() == Granularity::Whole {
+        if self.keys.is_none() && self.cursor.parts() == Granularity::Atomic {
             IgnoredAny::deserialize(deserializer)?;
             return Ok(self.leaf());
         }
@@ -232,7 +233,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<bool, A::Error> {
-        let parts = self.place.parts();
+        let parts = self.cursor.parts();
         if !matches!(parts, Granularity::Values | Granularity::Items(_)) {
             while items.next_element::<IgnoredAny>()?.is_some() {}
             return Ok(self.leaf());
@@ -240,10 +241,10 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let (open, mut empty) = (self.open(), true);
         loop {
             let before = self.out.len();
-            let said = match (parts, self.place.item()) {
-                (Granularity::Items(keys), Some(place)) => {
+            let is_member = match (parts, self.cursor.item()) {
+                (Granularity::Items(keys), Some(cursor)) => {
                     push_comma(self.out, open.0);
-                    let item = Seed { keys: Some(keys), ..self.child(place, true) };
+                    let item = Seed { keys: Some(keys), ..self.child(cursor, true) };
                     items.next_element_seed(item)?
                 }
                 _ => {
@@ -258,24 +259,24 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
                     })
                 }
             };
-            if said != Some(true) {
+            if is_member != Some(true) {
                 self.out.truncate(before);
             }
-            if said.is_none() {
+            if is_member.is_none() {
                 break;
             }
             empty = false;
         }
         // Applying an empty list makes no claim on other managers' items.
-        let said = self.entry || self.manner == ManagerOperation::Written;
-        Ok(self.close(open, empty.then_some(said)))
+        let is_member = self.entry || self.manner == ManagerOperation::Written;
+        Ok(self.close(open, empty.then_some(is_member)))
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<bool, A::Error> {
-        let (parts, keys, metadata) = (self.place.parts(), self.keys, self.metadata);
+        let (parts, keys, metadata) = (self.cursor.parts(), self.keys, self.metadata);
         let front = self.out.len();
         let (open, mut empty) = (self.open(), true);
-        let mut said = Vec::new();
+        let mut is_member = Vec::new();
         while let Some(Key(name)) = map.next_key()? {
             empty = false;
             if keys.into_iter().flatten().any(|key| key.name == name) {
@@ -283,23 +284,23 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
                     push_name(self.out, open.0, &name);
                     self.out.push_str("{}");
                 }
-                said.push((name, map.next_value::<Value>()?));
+                is_member.push((name, map.next_value::<Value>()?));
                 continue;
             }
-            let place = match parts {
-                Granularity::Fields if metadata && NOBODYS.contains(&&*name) => None,
-                Granularity::Fields | Granularity::Entries => self.place.field(&name),
-                Granularity::Any => Some(self.place),
-                Granularity::Whole | Granularity::Values | Granularity::Items(_) => None,
+            let cursor = match parts {
+                Granularity::Fields if metadata && UNOWNED_METADATA.contains(&&*name) => None,
+                Granularity::Fields | Granularity::Entries => self.cursor.field(&name),
+                Granularity::Any => Some(self.cursor),
+                Granularity::Atomic | Granularity::Values | Granularity::Items(_) => None,
             };
-            let Some(place) = place else {
+            let Some(cursor) = cursor else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            self.child(place, parts != Granularity::Fields).behind(&name, open.0, &mut map)?;
+            self.child(cursor, parts != Granularity::Fields).behind(&name, open.0, &mut map)?;
         }
         if let Some(keys) = keys {
-            let value = |name: &str| said.iter().find(|it| it.0 == name).map(|it| &it.1);
+            let value = |name: &str| is_member.iter().find(|it| it.0 == name).map(|it| &it.1);
             let step = Value::from(path_element::keyed(keys, value)).to_string();
             let bare = self.out.len() == open.0 + r#"{".":{}"#.len();
             if bare {
@@ -382,9 +383,9 @@ mod tests {
             ".": {}, "f:type": {}, "f:lastProbeTime": {},
         }}}});
         assert_eq!(told("Pod", ManagerOperation::Written, &pod), (written, status));
-        let said = told("Pod", ManagerOperation::Said, &pod).0;
-        let container = &said["f:spec"]["f:containers"]["k:{\"name\":\"c\"}"];
-        assert_eq!(said["f:metadata"]["f:labels"], json!({"f:a\"b": {}}));
+        let is_member = told("Pod", ManagerOperation::Applied, &pod).0;
+        let container = &is_member["f:spec"]["f:containers"]["k:{\"name\":\"c\"}"];
+        assert_eq!(is_member["f:metadata"]["f:labels"], json!({"f:a\"b": {}}));
         assert_eq!(container["f:resources"], json!({"f:limits": {"f:cpu": {}}}));
         assert_eq!((container.get("f:env"), &container["."]), (None, &json!({})));
     }
@@ -392,8 +393,8 @@ mod tests {
     #[test]
     fn empty_object_has_no_fields() {
         let bare = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c", "finalizers": []}});
-        assert_eq!(told("ConfigMap", ManagerOperation::Said, &bare), (json!({}), json!({})));
+        assert_eq!(told("ConfigMap", ManagerOperation::Applied, &bare), (json!({}), json!({})));
         let empty = json!({"metadata": {"name": "c"}, "data": {}});
-        assert_eq!(told("ConfigMap", ManagerOperation::Said, &empty).0, json!({"f:data": {}}));
+        assert_eq!(told("ConfigMap", ManagerOperation::Applied, &empty).0, json!({"f:data": {}}));
     }
 }

@@ -9,7 +9,7 @@ use podium_types::{GroupResource, object};
 
 use super::{AdmissionRequest, Operation};
 
-const NOTES: [GroupResource; 7] = [
+const EXEMPT_RESOURCES: [GroupResource; 7] = [
     resources::NODES,
     resources::MACHINES,
     resources::CLUSTER_UPGRADES,
@@ -21,7 +21,7 @@ const NOTES: [GroupResource; 7] = [
 
 /// Controllers that evict pods from dead or full nodes. Blocking the first would stall all node handling, and blocking the second all
 /// unscheduled pods.
-const MOVERS: [&str; 2] =
+const EVICTING_CONTROLLERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 
 pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
@@ -37,11 +37,11 @@ pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     }
     if *resource == resources::PODS {
         // The deletion was already admitted when it started.
-        let has_ended = review.operation == Operation::Delete
+        let is_final_deletion = review.operation == Operation::Delete
             && review.old.and_then(object::deletion_timestamp).is_some();
-        let is_moved = MOVERS.contains(&review.user.name.as_str());
-        return has_ended || is_moved || review.subresource == "status";
+        let is_moved = EVICTING_CONTROLLERS.contains(&review.user.name.as_str());
+        return is_final_deletion || is_moved || review.subresource == "status";
     }
-    NOTES.contains(resource)
+    EXEMPT_RESOURCES.contains(resource)
         || (*resource == resources::SERVICE_ACCOUNTS && review.subresource == "token")
 }

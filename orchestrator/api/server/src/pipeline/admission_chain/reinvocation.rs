@@ -11,20 +11,20 @@ pub struct Reinvocation {
     is_second: bool,
     has_changed: bool,
     /// The first-round output of each reinvocable webhook or policy.
-    left: BTreeMap<String, Value>,
+    outputs: BTreeMap<String, Value>,
 }
 
 impl Reinvocation {
     /// Returns true if the named webhook or policy should run in this round.
     #[must_use]
     pub fn is_due(&self, name: &str, object: &Value) -> bool {
-        !self.is_second || self.left.get(name).is_some_and(|left| left != object)
+        !self.is_second || self.outputs.get(name).is_some_and(|outputs| outputs != object)
     }
 
     /// Records the output of a reinvocable webhook or policy.
-    pub fn ask_again(&mut self, name: &str, object: &Value) {
+    pub fn record_output(&mut self, name: &str, object: &Value) {
         if !self.is_second {
-            self.left.insert(name.to_owned(), object.clone());
+            self.outputs.insert(name.to_owned(), object.clone());
         }
     }
 
@@ -33,7 +33,7 @@ impl Reinvocation {
     }
 
     /// Finishes a round and returns true if another is needed.
-    pub(crate) fn goes_on(&mut self) -> bool {
+    pub(crate) fn needs_reinvocation(&mut self) -> bool {
         self.has_changed && !std::mem::replace(&mut self.is_second, true)
     }
 

@@ -19,7 +19,7 @@ pub(crate) enum WebhookResult {
 pub struct WebhookMetrics {
     times: Series<4, Histogram>,
     rejections: Series<4, u64>,
-    passed_over: Series<2, u64>,
+    failed_open: Series<2, u64>,
 }
 
 impl Default for WebhookMetrics {
@@ -27,7 +27,7 @@ impl Default for WebhookMetrics {
         Self {
             times: Series::new(["name", "operation", "rejected", "type"]),
             rejections: Series::new(["error_type", "name", "operation", "type"]),
-            passed_over: Series::new(["name", "type"]),
+            failed_open: Series::new(["name", "type"]),
         }
     }
 }
@@ -47,7 +47,7 @@ impl WebhookMetrics {
             WebhookResult::Allowed => None,
             WebhookResult::Denied => Some("no_error"),
             WebhookResult::FailedOpen => {
-                self.passed_over.change([name, kind], |count| *count = count.saturating_add(1));
+                self.failed_open.change([name, kind], |count| *count = count.saturating_add(1));
                 None
             }
             WebhookResult::FailedClosed => Some("calling_webhook_error"),
@@ -57,7 +57,7 @@ impl WebhookMetrics {
                 .change([error, name, operation, kind], |count| *count = count.saturating_add(1));
         }
         let rejected = if rejection.is_some() { "true" } else { "false" };
-        self.times.change([name, operation, rejected, kind], |times| times.note(time, 1));
+        self.times.change([name, operation, rejected, kind], |times| times.observe(time, 1));
     }
 
     pub(crate) fn write(&self, page: &mut Exposition) {
@@ -75,6 +75,6 @@ impl WebhookMetrics {
             "apiserver_admission_webhook_fail_open_count",
             "Number of admission webhook calls that failed open.",
         );
-        self.passed_over.each(|labels, count| page.count(labels, *count));
+        self.failed_open.each(|labels, count| page.count(labels, *count));
     }
 }

@@ -15,7 +15,7 @@ use crate::registry::definition_key;
 use crate::status::Status;
 
 /// Size limit for a batch of changes converted together. The batch is held until the client reads it.
-const TOGETHER_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 
 pub(super) struct CustomResourceWatch {
     pipeline: Pipeline,
@@ -81,7 +81,7 @@ impl CustomResourceWatch {
         };
         let (mut bytes, mut taken) = (first.bytes(), vec![first]);
         // An error ignored here recurs on the next call.
-        while bytes < TOGETHER_BYTES
+        while bytes < BATCH_BYTES
             && !changes.must_announce()
             && let Some(Ok(change)) = changes.next().now_or_never()
         {

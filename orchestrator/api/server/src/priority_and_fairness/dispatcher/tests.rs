@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::priority_and_fairness::priority_level::deal;
 
-const PATIENCE: Duration = Duration::from_millis(50);
+const MIN_HOLD: Duration = Duration::from_millis(50);
 const QUEUES: LevelConfig = LevelConfig {
     shares: 1,
     lendable_percent: 0,
@@ -27,7 +27,7 @@ struct Scenario {
 impl Scenario {
     fn new(seats: u64, levels: &[LevelConfig]) -> Self {
         let mut story = Self {
-            hall: Dispatcher::new(seats, PATIENCE),
+            hall: Dispatcher::new(seats, MIN_HOLD),
             now: Duration::ZERO,
             claims: Vec::new(),
         };
@@ -114,9 +114,9 @@ fn idle_seats_are_reclaimed_for_queued_requests() {
     let mut story = Scenario::new(2, &[QUEUES]);
     let [working, idle, first, second] = [(); 4].map(|()| story.enter(0, 0, 1).0);
     story.hall.work(working, true);
-    story.hall.call(PATIENCE / 2);
+    story.hall.dispatch(MIN_HOLD / 2);
     assert!(story.hall.is_seated(idle));
-    story.hall.call(PATIENCE);
+    story.hall.dispatch(MIN_HOLD);
     let seated = [working, idle, first, second].map(|it| story.hall.is_seated(it));
     assert_eq!(seated, [true, false, true, false]);
 }
@@ -176,7 +176,7 @@ impl Scenario {
             }
             Operation::Pass(millis) => {
                 self.now += Duration::from_millis(*millis);
-                self.hall.call(self.now);
+                self.hall.dispatch(self.now);
             }
             Operation::Divide(levels) => self.divide(levels),
         }
@@ -227,11 +227,11 @@ proptest! {
             story.check(is_as_it_began);
         }
         let waited: BTreeSet<RequestId> = story.hall.waiting.keys().copied().collect();
-        story.hall.called.clear();
+        story.hall.take_dispatched.clear();
         while !story.hall.seated.is_empty() {
             story.finish(|_| 100);
         }
-        prop_assert_eq!(story.hall.called().collect::<BTreeSet<_>>(), waited);
+        prop_assert_eq!(story.hall.take_dispatched().collect::<BTreeSet<_>>(), waited);
         prop_assert!(story.hall.levels.values().all(|it| it.used == 0 && it.queues_in_memory() == 0));
     }
 

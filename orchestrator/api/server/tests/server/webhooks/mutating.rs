@@ -112,7 +112,7 @@ async fn webhook_receives_the_version_in_its_rules() {
         json!({"metadata": {"name": "a"}, "spec": {"maxReplicas": 3, "scaleTargetRef": target}});
     let made = server.create(SCALERS, &new).await;
     assert_eq!(made["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 33);
-    let [review] = &hook.asked()[..] else { panic!("{} calls", hook.calls()) };
+    let [review] = &hook.requests()[..] else { panic!("{} calls", hook.calls()) };
     let versions = ["/kind/version", "/requestKind/version", "/object/apiVersion"];
     let versions: Value =
         versions.iter().map(|it| review["request"].pointer(it).cloned()).collect();

@@ -53,7 +53,7 @@ async fn webhook_denies_custom_resource_create_update_and_delete() {
     server.refused("PATCH", &one, &json!({"spec": {"size": 1}}), DENIED).await;
     server.refused("DELETE", &format!("{one}?gracePeriodSeconds=3"), &Value::Null, DENIED).await;
     server.refused("DELETE", GADGETS, &Value::Null, DENIED).await;
-    let deletion = &hook.asked()[2]["request"];
+    let deletion = &hook.requests()[2]["request"];
     assert_eq!((&deletion["object"], &deletion["oldObject"]), (&Value::Null, &gadget));
     let options =
         json!({"apiVersion": "meta.k8s.io/v1", "kind": "DeleteOptions", "gracePeriodSeconds": 3});
@@ -113,7 +113,7 @@ async fn webhook_receives_subresources_in_their_client_form() {
             let words = ["/operation", "/name", "/subResource", "/kind/kind"];
             words.map(|it| request.pointer(it).and_then(Value::as_str).unwrap_or("-")).join(" ")
         };
-        assert_eq!(hook.asked()[before..].iter().map(told).collect::<Vec<_>>(), [expected; 2]);
+        assert_eq!(hook.requests()[before..].iter().map(told).collect::<Vec<_>>(), [expected; 2]);
     }
     server.stop().await;
 }
@@ -135,7 +135,7 @@ async fn webhook_denies_attach_exec_port_forward_and_proxy() {
         ("proxy/a", json!({"kind": "PodProxyOptions", "path": "/a"})),
     ] {
         server.refused("POST", &format!("{PODS}/p/{rest}"), &Value::Null, DENIED).await;
-        let request = hook.asked().pop().expect("it was asked")["request"].take();
+        let request = hook.requests().pop().expect("it was asked")["request"].take();
         options["apiVersion"] = json!("v1");
         assert_eq!((&request["operation"], &request["object"]), (&json!("CONNECT"), &options));
     }
@@ -156,7 +156,7 @@ async fn webhook_gets_user_info_and_client_gets_its_messages() {
     let dry = format!("{CONFIG_MAPS}?dryRun=All&fieldManager=m");
     let (code, headers, _) = server.call("POST", &dry, &[], &named("a").to_string()).await;
     assert_eq!((code, headers["warning"].to_str().ok()), (201, Some("299 - \"mind it\"")));
-    let mut review = hook.asked().remove(0);
+    let mut review = hook.requests().remove(0);
     assert_eq!(review["apiVersion"], "admission.k8s.io/v1beta1");
     assert_eq!(review["request"]["object"].take()["data"], json!({"a": "1"}));
     assert!(review["request"]["uid"].take().is_string());

@@ -10,7 +10,7 @@ use crate::{defaults, names};
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 /// As in Kubernetes.
-const MOST_CONDITIONS: usize = 64;
+const CONDITIONS_MAX: usize = 64;
 
 /// Defaults the selectors, the `matchPolicy` and the given rule lists of a webhook or a `MatchResources`.
 pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
@@ -99,8 +99,8 @@ fn resources(report: &mut Report, path: &Path<'_>, listed: &[Value]) {
 /// Validates the `matchConditions` under `path`. The API server compiles the expressions separately, in the CEL worker.
 pub(crate) fn conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
     let (path, all) = (path.child("matchConditions"), items(owner, "matchConditions"));
-    if all.len() > MOST_CONDITIONS {
-        report.too_many(&path, all.len(), MOST_CONDITIONS);
+    if all.len() > CONDITIONS_MAX {
+        report.too_many(&path, all.len(), CONDITIONS_MAX);
     }
     let mut seen = BTreeSet::new();
     for (index, condition) in all.iter().enumerate() {
@@ -162,20 +162,20 @@ fn service(report: &mut Report, path: &Path<'_>, service: &Value) {
     for reason in names::port_number(port) {
         report.invalid(&path.child("port"), port, &format!("port is not valid: {reason}"));
     }
-    let (path, said) = (path.child("path"), text(service, "path"));
-    if matches!(said, "" | "/") {
+    let (path, url_path) = (path.child("path"), text(service, "path"));
+    if matches!(url_path, "" | "/") {
         return;
     }
-    let Some(steps) = said.strip_prefix('/') else {
-        return report.invalid(&path, said, "must start with a '/'");
+    let Some(steps) = url_path.strip_prefix('/') else {
+        return report.invalid(&path, url_path, "must start with a '/'");
     };
     for (index, step) in steps.strip_suffix('/').unwrap_or(steps).split('/').enumerate() {
         if step.is_empty() {
-            report.invalid(&path, said, &format!("segment[{index}] may not be empty"));
+            report.invalid(&path, url_path, &format!("segment[{index}] may not be empty"));
             continue;
         }
         for reason in names::dns_subdomain(step) {
-            report.invalid(&path, said, &format!("segment[{index}]: {reason}"));
+            report.invalid(&path, url_path, &format!("segment[{index}]: {reason}"));
         }
     }
 }

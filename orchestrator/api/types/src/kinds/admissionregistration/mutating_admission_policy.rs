@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::validating_admission_policy::{Policy, of_cluster, said};
+use super::validating_admission_policy::{Policy, cluster_scoped, require_non_blank};
 use crate::GroupResource;
 use crate::resource::ResourceDefinition;
 use crate::schema::{MergeMarker, by};
@@ -20,7 +20,7 @@ const PATCH_TYPES: [(&str, &str); 2] =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "mutations", column: "Mutations", validate_own };
     let definition =
-        of_cluster(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
+        cluster_scoped(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
     ResourceDefinition { merge_marks: MERGE, ..definition }
 }
 
@@ -40,7 +40,7 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
         report.one_of(&path.child("patchType"), &chosen.into(), &PATCH_TYPES.map(|(name, _)| name));
         for (name, field) in PATCH_TYPES {
             if name == chosen {
-                said(report, &path.child(field), &mutation[field], "expression");
+                require_non_blank(report, &path.child(field), &mutation[field], "expression");
             } else if !mutation[field].is_null() {
                 let detail = format!("must not be specified when patchType is {chosen}");
                 report.forbidden(&path.child(field), &detail);

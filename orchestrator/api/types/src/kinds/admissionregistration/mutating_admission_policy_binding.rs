@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::mutating_admission_policy::no_deletions;
-use super::validating_admission_policy::of_cluster;
+use super::validating_admission_policy::cluster_scoped;
 use super::validating_admission_policy_binding::Binding;
 use crate::GroupResource;
 use crate::resource::ResourceDefinition;
@@ -14,7 +14,7 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicybindings");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    of_cluster(ResourceDefinition::new(
+    cluster_scoped(ResourceDefinition::new(
         RESOURCE,
         "MutatingAdmissionPolicyBinding",
         Binding { validate_own },

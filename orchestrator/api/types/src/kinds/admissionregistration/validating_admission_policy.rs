@@ -26,19 +26,19 @@ const MERGE: &[MergeMarker] = &[
 ];
 const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
 /// As in Kubernetes.
-const MOST_ANNOTATIONS: usize = 20;
+const ANNOTATIONS_MAX: usize = 20;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "validations", column: "Validations", validate_own };
     ResourceDefinition {
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
-        ..of_cluster(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
+        ..cluster_scoped(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
     }
 }
 
 /// Applies the settings common to admission policies and bindings.
-pub(super) fn of_cluster(mut definition: ResourceDefinition) -> ResourceDefinition {
+pub(super) fn cluster_scoped(mut definition: ResourceDefinition) -> ResourceDefinition {
     definition.names.categories = vec!["api-extensions".into()];
     ResourceDefinition { scope: Scope::Cluster, counts_generations: true, ..definition }
 }
@@ -66,7 +66,7 @@ impl Rules for Policy {
         report.one_of(&path.child("failurePolicy"), &spec["failurePolicy"], &["Fail", "Ignore"]);
         if !spec["paramKind"].is_null() {
             for field in ["apiVersion", "kind"] {
-                said(report, &path.child("paramKind"), &spec["paramKind"], field);
+                require_non_blank(report, &path.child("paramKind"), &spec["paramKind"], field);
             }
         }
         let (place, constraints) = (path.child("matchConstraints"), &spec["matchConstraints"]);
@@ -97,7 +97,7 @@ impl Rules for Policy {
 }
 
 /// Requires a non-blank string field.
-pub(super) fn said(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
+pub(super) fn require_non_blank(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
     if text(owner, field).trim().is_empty() {
         report.required(&path.child(field), "");
     }
@@ -116,7 +116,7 @@ fn variables(report: &mut Report, path: &Path<'_>, all: &[Value]) {
         if !seen.insert(text(variable, "name")) {
             report.duplicate(&path.child("name"), text(variable, "name"));
         }
-        said(report, &path, variable, "expression");
+        require_non_blank(report, &path, variable, "expression");
     }
 }
 
@@ -128,15 +128,15 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
     for (index, validation) in validations.iter().enumerate() {
         let (path, message) = (list.index(index), text(validation, "message"));
-        said(report, &path, validation, "expression");
+        require_non_blank(report, &path, validation, "expression");
         if message.trim().contains(['\n', '\r']) {
             report.invalid(&path.child("message"), message, "message must not contain line breaks");
         }
         report.one_of(&path.child("reason"), &validation["reason"], &REASONS);
     }
     let (list, mut seen) = (path.child("auditAnnotations"), BTreeSet::new());
-    if annotations.len() > MOST_ANNOTATIONS {
-        report.too_many(&list, annotations.len(), MOST_ANNOTATIONS);
+    if annotations.len() > ANNOTATIONS_MAX {
+        report.too_many(&list, annotations.len(), ANNOTATIONS_MAX);
     }
     for (index, annotation) in annotations.iter().enumerate() {
         let path = list.index(index);
@@ -147,6 +147,6 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
         if !seen.insert(text(annotation, "key")) {
             report.duplicate(&path.child("key"), text(annotation, "key"));
         }
-        said(report, &path, annotation, "valueExpression");
+        require_non_blank(report, &path, annotation, "valueExpression");
     }
 }

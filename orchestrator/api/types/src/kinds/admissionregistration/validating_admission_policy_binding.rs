@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::matching;
-use super::validating_admission_policy::{RULES, of_cluster};
+use super::validating_admission_policy::{RULES, cluster_scoped};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
 use crate::validation::selector::label_selector;
@@ -17,7 +17,7 @@ pub const RESOURCE: GroupResource =
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Binding { validate_own: actions };
-    of_cluster(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
+    cluster_scoped(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
 }
 
 /// Defaulting and validation for both policy binding kinds.

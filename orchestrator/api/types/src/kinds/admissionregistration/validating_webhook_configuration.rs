@@ -63,7 +63,7 @@ impl Rules for Webhooks {
         }
     }
 
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         new["webhooks"] != old["webhooks"]
     }
 
@@ -78,7 +78,7 @@ impl Rules for Webhooks {
             matching::validate(report, &path, webhook, &["rules"]);
             matching::conditions(report, &path, webhook);
             matching::client_config(report, &path, webhook);
-            manners(report, &path, webhook);
+            call_options(report, &path, webhook);
             review_versions(report, &path.child("admissionReviewVersions"), webhook);
         }
     }
@@ -100,7 +100,7 @@ fn fully_qualified(name: &str) -> Vec<String> {
     reasons
 }
 
-fn manners(report: &mut Report, path: &Path<'_>, webhook: &Value) {
+fn call_options(report: &mut Report, path: &Path<'_>, webhook: &Value) {
     for (field, supported) in [
         ("failurePolicy", ["Fail", "Ignore"]),
         ("reinvocationPolicy", ["IfNeeded", "Never"]),
@@ -142,12 +142,12 @@ mod tests {
     use crate::validation;
 
     /// Returns the invalid fields of a minimal webhook with the given overrides.
-    fn wrong(said: &Value) -> Vec<String> {
+    fn invalid_fields(overrides: &Value) -> Vec<String> {
         let mut webhook = json!({
             "name": "a.example.com", "clientConfig": {"url": "https://example.com/a"},
             "sideEffects": "None", "admissionReviewVersions": ["v2", "v1"],
         });
-        object::map_of(&mut webhook).extend(said.as_object().cloned().unwrap_or_default());
+        object::map_of(&mut webhook).extend(overrides.as_object().cloned().unwrap_or_default());
         let mut object = json!({"metadata": {"name": "c"}, "webhooks": [webhook]});
         let definition = definition();
         definition.rules.set_defaults(&mut object);
@@ -161,7 +161,7 @@ mod tests {
         let url = |url: &str| json!({"clientConfig": {"url": url}});
         let path = |path: &str| json!({"clientConfig": {"service": {"namespace": "n", "name": "s", "path": path}}});
         let condition = json!({"name": "c", "expression": "true"});
-        for (said, field) in [
+        for (overrides, field) in [
             (json!({}), ""),
             (rule(json!(["*", "pods/status"])), ""),
             (path("/a/b.c/"), ""),
@@ -181,7 +181,7 @@ mod tests {
             (rule(json!(["*", "pods"])), "rules[0].resources"),
             (rule(json!(["pods/*", "pods/log"])), "rules[0].resources[1]"),
         ] {
-            assert_eq!(wrong(&said).join(" "), field, "{said}");
+            assert_eq!(invalid_fields(&overrides).join(" "), field, "{overrides}");
         }
     }
 }

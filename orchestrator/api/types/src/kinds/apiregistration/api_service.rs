@@ -74,7 +74,7 @@ impl Rules for ApiService {
         map_of(object).insert("status".to_owned(), status);
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 
@@ -139,18 +139,18 @@ impl Rules for ApiService {
 /// Validates the Service reference and the TLS settings.
 fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let has_bundle = !text(spec, "caBundle").is_empty();
-    let trusts_anybody = bool_at(spec, &["insecureSkipTLSVerify"]);
+    let skips_verification = bool_at(spec, &["insecureSkipTLSVerify"]);
     let (service, skip) = (&spec["service"], path.child("insecureSkipTLSVerify"));
     if service.is_null() {
         if has_bundle {
             report.forbidden(&path.child("caBundle"), "local APIs may not have a caBundle");
         }
-        if trusts_anybody {
+        if skips_verification {
             report.invalid(&skip, true, "local APIs may not have insecureSkipTLSVerify");
         }
         return;
     }
-    if has_bundle && trusts_anybody {
+    if has_bundle && skips_verification {
         report.invalid(&skip, true, "may not be true if caBundle is present");
     }
     let path = path.child("service");
@@ -170,7 +170,7 @@ fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
 mod tests {
     use super::*;
 
-    fn refused(name: &str, change: &Value) -> Vec<String> {
+    fn invalid_fields(name: &str, change: &Value) -> Vec<String> {
         let (version, group) = name.split_once('.').expect("a dot");
         let mut object = json!({"metadata": {"name": name}, "spec": {
             "group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 1,
@@ -196,18 +196,18 @@ mod tests {
             (local, "spec.caBundle"),
             (both, "spec.insecureSkipTLSVerify"),
         ] {
-            assert_eq!(refused("v1.example.com", &change), [field]);
+            assert_eq!(invalid_fields("v1.example.com", &change), [field]);
         }
     }
 
     #[test]
     fn metrics_is_the_only_replaceable_built_in_group() {
         for name in ["v1.", "v1.apps", "v1.apiregistration.k8s.io"] {
-            assert_eq!(refused(name, &Value::Null), ["spec.service"], "{name}");
-            assert!(refused(name, &json!({"service": null})).is_empty(), "{name}");
+            assert_eq!(invalid_fields(name, &Value::Null), ["spec.service"], "{name}");
+            assert!(invalid_fields(name, &json!({"service": null})).is_empty(), "{name}");
         }
         for name in ["v1beta1.metrics.k8s.io", "v9.apps", "v1.example.com"] {
-            assert!(refused(name, &Value::Null).is_empty(), "{name}");
+            assert!(invalid_fields(name, &Value::Null).is_empty(), "{name}");
         }
     }
 }

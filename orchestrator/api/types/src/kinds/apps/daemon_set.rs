@@ -105,7 +105,7 @@ impl Rules for DaemonSet {
 /// Exactly one of maxUnavailable and maxSurge must be nonzero.
 fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
     let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
-        workload::share(report, &path.child(field), &rolling[field]);
+        workload::bounded_amount(report, &path.child(field), &rolling[field]);
         !workload::is_none(&rolling[field])
     });
     if unavailable && surge {

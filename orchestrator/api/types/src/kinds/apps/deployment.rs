@@ -51,7 +51,7 @@ impl Rules for Deployment {
         map_of(object).insert("status".to_owned(), json!({}));
     }
 
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         let changed = |path: &[&str]| at(new, path) != at(old, path);
         changed(&["spec"]) || changed(&["metadata", "annotations"])
     }
@@ -140,7 +140,7 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
 
 fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
     let (unavailable, surge) = (&rolling["maxUnavailable"], &rolling["maxSurge"]);
-    workload::share(report, &path.child("maxUnavailable"), unavailable);
+    workload::bounded_amount(report, &path.child("maxUnavailable"), unavailable);
     workload::amount(report, &path.child("maxSurge"), surge);
     if workload::is_none(unavailable) && workload::is_none(surge) {
         let detail = "may not be 0 when `maxSurge` is 0";

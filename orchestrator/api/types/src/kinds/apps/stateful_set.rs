@@ -25,7 +25,7 @@ pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 const MERGE: &[MergeMarker] = &[("StatefulSetStatus", "conditions", by("type"))];
 const RETENTION: &str = "persistentVolumeClaimRetentionPolicy";
 const CLAIMS: &str = "volumeClaimTemplates";
-const OCCASIONS: [&str; 2] = ["whenDeleted", "whenScaled"];
+const RETENTION_FIELDS: [&str; 2] = ["whenDeleted", "whenScaled"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
@@ -45,7 +45,7 @@ impl Rules for StatefulSet {
         absent(spec, "revisionHistoryLimit", 10);
         absent(spec, "serviceName", "");
         text_or(spec, "podManagementPolicy", "OrderedReady");
-        for occasion in OCCASIONS {
+        for occasion in RETENTION_FIELDS {
             text_or(child_mut(spec, RETENTION), occasion, "Retain");
         }
         let strategy = child_mut(spec, "updateStrategy");
@@ -70,7 +70,7 @@ impl Rules for StatefulSet {
         map_of(object).insert("status".to_owned(), json!({"replicas": 0, "availableReplicas": 0}));
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_label(name)
     }
 
@@ -83,7 +83,7 @@ impl Rules for StatefulSet {
         report.one_of(&path.child("podManagementPolicy"), policy, &["OrderedReady", "Parallel"]);
         strategy(report, &path.child("updateStrategy"), &spec["updateStrategy"]);
         host_names(report, object);
-        for occasion in OCCASIONS {
+        for occasion in RETENTION_FIELDS {
             let policy = &spec[RETENTION][occasion];
             report.one_of(&path.child(RETENTION).child(occasion), policy, &["Retain", "Delete"]);
         }
@@ -126,7 +126,7 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
     }
     report.not_negative(&path.child("partition"), &rolling["partition"]);
     let (path, unavailable) = (path.child("maxUnavailable"), &rolling["maxUnavailable"]);
-    workload::share(report, &path, unavailable);
+    workload::bounded_amount(report, &path, unavailable);
     if workload::is_none(unavailable) {
         report.invalid(&path, unavailable.clone(), "cannot be 0");
     }
@@ -134,14 +134,14 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
 
 fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
     for (index, template) in templates.iter().enumerate() {
-        let (path, said) = (list.index(index), &template["metadata"]);
-        let marks = path.child("metadata");
-        report.name(&marks.child("name"), &said["name"], names::dns_label);
+        let (path, meta) = (list.index(index), &template["metadata"]);
+        let meta_path = path.child("metadata");
+        report.name(&meta_path.child("name"), &meta["name"], names::dns_label);
         if templates.iter().take(index).any(|it| object::name(it) == object::name(template)) {
-            report.duplicate(&marks.child("name"), object::name(template));
+            report.duplicate(&meta_path.child("name"), object::name(template));
         }
-        metadata::labels(report, &marks.child("labels"), &said["labels"]);
-        metadata::annotations(report, &marks.child("annotations"), said);
+        metadata::labels(report, &meta_path.child("labels"), &meta["labels"]);
+        metadata::annotations(report, &meta_path.child("annotations"), meta);
         claim::validate_spec(report, &path.child("spec"), &template["spec"]);
     }
 }

@@ -11,7 +11,7 @@ pub struct MetricsRequest {
     /// The scale target, if it is a custom resource.
     pub target: Option<ObjectRef>,
     /// The metric queries.
-    pub questions: Vec<MetricQuery>,
+    pub queries: Vec<MetricQuery>,
 }
 
 /// A version-independent object reference from an HPA.
@@ -53,7 +53,7 @@ pub struct MetricsResponse {
     /// The target's scale or an error message, if a target was requested.
     pub scale: Option<Result<Scale, String>>,
     /// One result per metric query.
-    pub answers: Vec<MetricResult>,
+    pub results: Vec<MetricResult>,
 }
 
 /// The values of a metric, or an error message.

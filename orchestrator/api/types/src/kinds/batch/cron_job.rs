@@ -48,7 +48,7 @@ impl Rules for CronJob {
         map_of(object).insert("status".to_owned(), json!({}));
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let mut reasons = names::dns_subdomain(name);
         if name.len() > LONGEST_NAME {
             reasons.push(format!("must be no more than {LONGEST_NAME} characters"));

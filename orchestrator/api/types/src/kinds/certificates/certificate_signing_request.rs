@@ -88,20 +88,20 @@ impl Rules for CertificateSigningRequest {
         keep(map_of(new), old, "spec");
     }
 
-    fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
-        let said = list_at(new, &["status", "conditions"]).to_vec();
+    fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
+        let submitted = list_at(new, &["status", "conditions"]).to_vec();
         let conditions = if part == APPROVAL {
             let mut whole = old.clone();
             keep(metadata_mut(&mut whole), at(new, &["metadata"]), "annotations");
             *new = whole;
-            said
+            submitted
         } else {
-            of_signer(said, list_at(old, &["status", "conditions"]))
+            merge_signer_conditions(submitted, list_at(old, &["status", "conditions"]))
         };
         child_mut(map_of(new), "status").insert("conditions".to_owned(), conditions.into());
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         path_segment(name)
     }
 
@@ -126,7 +126,7 @@ impl Rules for CertificateSigningRequest {
         }
     }
 
-    fn validate_part(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
         let status = Path::Root.child("status");
         let path = status.child("conditions");
         conditions(report, &path, list_at(object, &["status", "conditions"]));
@@ -162,26 +162,26 @@ impl Rules for CertificateSigningRequest {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let seconds = i64_at(object, &["spec", "expirationSeconds"]);
         let seconds = seconds.and_then(|seconds| u64::try_from(seconds).ok());
-        let life = seconds.map(|seconds| age(Duration::from_secs(seconds)));
+        let lifetime = seconds.map(|seconds| age(Duration::from_secs(seconds)));
         vec![
             name(object),
             since_creation(object, now),
             text(object, &["spec", "signerName"], NONE),
             text(object, &["spec", "username"], ""),
-            life.unwrap_or_else(|| NONE.to_owned()).into(),
+            lifetime.unwrap_or_else(|| NONE.to_owned()).into(),
             state(object).into(),
         ]
     }
 }
 
 /// Merges the conditions from a signer's status update, which may omit or repeat the approval but cannot change it.
-fn of_signer(said: Vec<Value>, old: &[Value]) -> Vec<Value> {
+fn merge_signer_conditions(submitted: Vec<Value>, old: &[Value]) -> Vec<Value> {
     let same =
         |all: &[Value], it: &Value| all.iter().find(|one| one["type"] == it["type"]).cloned();
     let is_verdict = |it: &Value| it["type"] == APPROVED || it["type"] == DENIED;
-    let unsaid = old.iter().filter(|it| is_verdict(it) && same(&said, it).is_none()).cloned();
-    let mut conditions: Vec<Value> = unsaid.collect();
-    for condition in said {
+    let omitted = old.iter().filter(|it| is_verdict(it) && same(&submitted, it).is_none()).cloned();
+    let mut conditions: Vec<Value> = omitted.collect();
+    for condition in submitted {
         let verdict = is_verdict(&condition);
         conditions.extend(if verdict { same(old, &condition) } else { Some(condition) });
     }
@@ -268,7 +268,7 @@ mod tests {
         let definition = &of("CertificateSigningRequest").definition;
         let mut new = request(&json!({"signerName": "another"}), status);
         strategy::prepare_update(definition, &mut new, old, Some(part));
-        let causes = validation::update_part(definition, part, &new, old);
+        let causes = validation::update_subresource(definition, part, &new, old);
         (new, causes.iter().map(ToString::to_string).collect())
     }
 

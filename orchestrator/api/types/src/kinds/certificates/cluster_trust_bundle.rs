@@ -48,7 +48,7 @@ pub(crate) fn name_reasons(name: &str) -> Vec<String> {
 struct ClusterTrustBundle;
 
 impl Rules for ClusterTrustBundle {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         name_reasons(name)
     }
 

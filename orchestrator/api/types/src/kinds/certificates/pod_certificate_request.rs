@@ -55,19 +55,24 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 }
 
 /// Validates the fields shared with the pod's volume source: the signer, the lifetime and the user annotations in the field `notes`.
-pub(crate) fn validate_wish(report: &mut Report, path: &Path<'_>, wish: &Value, notes: &str) {
-    let name = text(wish, "signerName");
+pub(crate) fn validate_parameters(
+    report: &mut Report,
+    path: &Path<'_>,
+    parameters: &Value,
+    notes: &str,
+) {
+    let name = text(parameters, "signerName");
     signer::name(report, &path.child("signerName"), name);
     let domain = name.split('/').next().unwrap_or_default();
     let is_reserved = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
     let most = if is_reserved { SECONDS_DAY } else { SECONDS_MAX };
-    let seconds = wish["maxExpirationSeconds"].as_i64();
+    let seconds = parameters["maxExpirationSeconds"].as_i64();
     if let Some(seconds) = seconds.filter(|seconds| !(SECONDS_MIN..=most).contains(seconds)) {
         let why = format!("must be between {SECONDS_MIN} and {most}, inclusive");
         report.invalid(&path.child("maxExpirationSeconds"), seconds, &why);
     }
     let (path, mut bytes) = (path.child(notes), 0);
-    for (key, value) in entries(wish, notes) {
+    for (key, value) in entries(parameters, notes) {
         report.reasons(&path, key, names::qualified_name(&key.to_lowercase()));
         if !key.contains('/') {
             report.invalid(&path, key, "must have a domain prefix, as in 'example.com/name'");
@@ -96,7 +101,7 @@ impl Rules for PodCertificateRequest {
         if let Some(old) = old {
             return report.immutable(&path, spec, &old["spec"]);
         }
-        validate_wish(report, &path, spec, "unverifiedUserAnnotations");
+        validate_parameters(report, &path, spec, "unverifiedUserAnnotations");
         for field in ["podName", "serviceAccountName", "nodeName"] {
             report.name(&path.child(field), &spec[field], names::dns_subdomain);
         }
@@ -112,7 +117,7 @@ impl Rules for PodCertificateRequest {
         }
     }
 
-    fn validate_part(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
         let (path, status) = (Path::Root.child("status"), &object["status"]);
         if !list_at(old, &["status", "conditions"]).is_empty() {
             if *status != old["status"] {
@@ -266,7 +271,12 @@ mod tests {
     fn pod_certificate_status_is_set_once_with_valid_times() {
         let definition = &of("PodCertificateRequest").definition;
         let write = |new: Value, old: Value| {
-            fields(validation::update_part(definition, "status", &request(new), &request(old)))
+            fields(validation::update_subresource(
+                definition,
+                "status",
+                &request(new),
+                &request(old),
+            ))
         };
         let denied = json!({"conditions": [verdict(DENIED)]});
         for (new, old) in [(issued(), json!({})), (denied.clone(), json!({})), (issued(), issued())]

@@ -58,8 +58,8 @@ impl Rules for LimitRange {
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
-        let made = str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
-        vec![name(object), json!(made)]
+        let created = str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
+        vec![name(object), json!(created)]
     }
 }
 

@@ -74,7 +74,7 @@ impl Rules for Namespace {
         keep_finalizer(new);
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_label(name)
     }
 

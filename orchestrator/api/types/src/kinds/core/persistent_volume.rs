@@ -57,8 +57,8 @@ impl Rules for Volume {
         let spec = child_mut(map_of(object), "spec");
         text_or(spec, POLICY, "Retain");
         text_or(spec, "volumeMode", "Filesystem");
-        if let Some(Value::Object(folder)) = spec.get_mut("hostPath") {
-            absent(folder, "type", "");
+        if let Some(Value::Object(directory)) = spec.get_mut("hostPath") {
+            absent(directory, "type", "");
         }
     }
 
@@ -204,8 +204,8 @@ pub(crate) fn validate_nfs(report: &mut Report, path: &Path<'_>, source: &Value)
         let is_plain = server.chars().all(|it| it.is_ascii_alphanumeric() || ".-_:[]".contains(it));
         Vec::from_iter((!is_plain).then(|| "must be a host name or an address".to_owned()))
     });
-    report.name(&path.child("path"), &source["path"], |folder| {
-        Vec::from_iter((!folder.starts_with('/')).then(|| "must be an absolute path".to_owned()))
+    report.name(&path.child("path"), &source["path"], |directory| {
+        Vec::from_iter((!directory.starts_with('/')).then(|| "must be an absolute path".to_owned()))
     });
 }
 

@@ -199,9 +199,9 @@ fn changes(report: &mut Report, new: &Value, old: &Value) {
             (path.child("resources"), "field can not be less than status.capacity");
         report.forbidden(&resources.child("requests").child("storage"), detail);
     }
-    let is_tuned = !text(&old["status"], "currentVolumeAttributesClassName").is_empty();
+    let has_attributes_class = !text(&old["status"], "currentVolumeAttributesClassName").is_empty();
     let names_one = |claim: &Value| !text(&claim["spec"], ATTRIBUTES).is_empty();
-    if is_tuned && names_one(old) && !names_one(new) {
+    if has_attributes_class && names_one(old) && !names_one(new) {
         report.forbidden(&path.child(ATTRIBUTES), "may not be removed once a class is applied");
     }
     let older = |claim| at(claim, &["metadata", "annotations", CLASS_BETA]);

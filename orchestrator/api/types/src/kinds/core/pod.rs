@@ -134,7 +134,7 @@ impl Rules for Pod {
         map_of(object).insert("status".to_owned(), json!({"phase": "Pending", "qosClass": class}));
     }
 
-    fn prepare_part(&self, part: &str, new: &mut Value, old: &Value) {
+    fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
         subresources::prepare(part, new, old);
     }
 
@@ -146,7 +146,7 @@ impl Rules for Pod {
         }
     }
 
-    fn validate_part(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
+    fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
         match part {
             EPHEMERAL_CONTAINERS => validation::ephemeral::update(report, object, old),
             RESIZE => validation::resize::update(report, object, old),

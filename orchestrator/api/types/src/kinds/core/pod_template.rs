@@ -29,7 +29,7 @@ impl Rules for PodTemplate {
         pod::template_defaults(template);
     }
 
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         new.get("template") != old.get("template")
     }
 

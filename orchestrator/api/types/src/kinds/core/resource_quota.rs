@@ -29,7 +29,7 @@ const SCOPES: [&str; 6] = [
 const OPPOSITES: [[&str; 2]; 2] =
     [["BestEffort", "NotBestEffort"], ["NotTerminating", "Terminating"]];
 /// Resources that require integer quantities.
-const WHOLE: [&str; 9] = [
+const INTEGER_RESOURCES: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
     "pods",
@@ -109,7 +109,8 @@ fn quantities(report: &mut Report, path: &Path<'_>, object: &Value, field: &str)
         if quantity.is_negative() {
             report.invalid(&path, amount.clone(), "must be greater than or equal to 0");
         }
-        if (WHOLE.contains(&name) || name.starts_with("count/")) && !quantity.is_whole() {
+        if (INTEGER_RESOURCES.contains(&name) || name.starts_with("count/")) && !quantity.is_whole()
+        {
             report.invalid(&path, amount.clone(), "must be an integer");
         }
     }
@@ -118,7 +119,7 @@ fn quantities(report: &mut Report, path: &Path<'_>, object: &Value, field: &str)
 fn is_standard(name: &str) -> bool {
     let bounded = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits."));
     let compute = bounded.unwrap_or(name);
-    WHOLE.contains(&name)
+    INTEGER_RESOURCES.contains(&name)
         || COMPUTE.contains(&compute)
         || name == "requests.storage"
         || compute.starts_with("hugepages-")

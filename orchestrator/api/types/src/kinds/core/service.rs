@@ -54,7 +54,7 @@ impl Rules for Service {
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         allocated::keep_allocated(new, old);
-        external::follow_type(new, old);
+        external::drop_unused_fields(new, old);
     }
 
     /// The cloud controller manager sets and removes its finalizer through the status subresource.
@@ -62,7 +62,7 @@ impl Rules for Service {
         &["finalizers"]
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_1035_label(name)
     }
 

@@ -41,7 +41,7 @@ impl Rules for EndpointSlice {
         }
     }
 
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         let changed = |path: &[&str]| at(new, path) != at(old, path);
         ["addressType", "endpoints", "ports"].iter().any(|field| changed(&[field]))
             || changed(&["metadata", "labels"])

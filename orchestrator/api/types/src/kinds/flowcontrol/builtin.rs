@@ -111,7 +111,7 @@ mod tests {
     use crate::{kinds, validation};
 
     /// Returns the invalid fields of a default object with `value` at `pointer`, optionally renamed to `mine`.
-    fn refused(index: usize, is_mine: bool, pointer: &str, value: Value) -> Vec<String> {
+    fn invalid_fields(index: usize, is_mine: bool, pointer: &str, value: Value) -> Vec<String> {
         let (key, mut object) = objects().swap_remove(index);
         if is_mine {
             object["metadata"]["name"] = json!("mine");
@@ -135,11 +135,14 @@ mod tests {
 
     #[test]
     fn mandatory_objects_are_immutable_except_exempt_shares() {
-        assert_eq!(refused(1, false, "/spec/limited/lendablePercent", json!(1)), ["spec"]);
-        assert_eq!(refused(11, false, "/spec/matchingPrecedence", json!(9)), ["spec"]);
-        assert_eq!(refused(0, false, "/spec/exempt/lendablePercent", json!(1)), [""; 0]);
-        assert_eq!(refused(0, true, "/spec/exempt/lendablePercent", json!(1)), ["spec.type"]);
-        assert_eq!(refused(10, false, "/spec/matchingPrecedence", json!(9)), [""; 0]);
+        assert_eq!(invalid_fields(1, false, "/spec/limited/lendablePercent", json!(1)), ["spec"]);
+        assert_eq!(invalid_fields(11, false, "/spec/matchingPrecedence", json!(9)), ["spec"]);
+        assert_eq!(invalid_fields(0, false, "/spec/exempt/lendablePercent", json!(1)), [""; 0]);
+        assert_eq!(
+            invalid_fields(0, true, "/spec/exempt/lendablePercent", json!(1)),
+            ["spec.type"]
+        );
+        assert_eq!(invalid_fields(10, false, "/spec/matchingPrecedence", json!(9)), [""; 0]);
     }
 
     #[test]
@@ -165,7 +168,7 @@ mod tests {
             (8, rule, "/nonResourceRules/0/nonResourceURLs", json!(["/a*"]), "nonResourceURLs[0]"),
             (7, rule, "/resourceRules/0/namespaces", json!([]), "namespaces"),
         ] {
-            let found = refused(index, true, &format!("{place}{field}"), value);
+            let found = invalid_fields(index, true, &format!("{place}{field}"), value);
             assert!(found.len() == 1 && found[0].ends_with(named), "{named}: {found:?}");
         }
     }

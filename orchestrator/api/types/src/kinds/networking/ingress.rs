@@ -227,12 +227,14 @@ mod tests {
 
     #[test]
     fn ingress_validation_names_the_invalid_field() {
-        let refused = |object: Value| -> Vec<String> {
+        let invalid_fields = |object: Value| -> Vec<String> {
             let causes = validation::create(&definition(), &object);
             causes.into_iter().map(|cause| cause.field).collect()
         };
         let (port, first) = (json!({"number": 80}), "spec.rules[0].http.paths[0]");
-        assert!(refused(ingress("*.example.org", path("Prefix", "/a", port.clone()))).is_empty());
+        assert!(
+            invalid_fields(ingress("*.example.org", path("Prefix", "/a", port.clone()))).is_empty()
+        );
         for (host, path, field) in [
             ("10.0.0.1", path("Prefix", "/", port.clone()), "spec.rules[0].host".to_owned()),
             ("a.*.org", path("Prefix", "/", port.clone()), "spec.rules[0].host".to_owned()),
@@ -241,7 +243,7 @@ mod tests {
             ("", path("Glob", "/", port.clone()), format!("{first}.pathType")),
             ("", path("Exact", "/", json!({})), format!("{first}.backend")),
         ] {
-            assert_eq!(refused(ingress(host, path)), [field]);
+            assert_eq!(invalid_fields(ingress(host, path)), [field]);
         }
     }
 }

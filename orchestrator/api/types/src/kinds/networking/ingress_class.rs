@@ -28,11 +28,11 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 
 /// Returns the newest of the classes that are marked as default.
 pub fn default_among<'a>(classes: impl IntoIterator<Item = &'a Value>) -> Option<&'a Value> {
-    let says_so = |class: &&Value| object::annotation(class, DEFAULT_ANNOTATION) == Some("true");
+    let is_default = |class: &&Value| object::annotation(class, DEFAULT_ANNOTATION) == Some("true");
     let age = |class: &&'a Value| {
         (std::cmp::Reverse(object::creation_timestamp(class)), object::name(class))
     };
-    classes.into_iter().filter(says_so).min_by_key(age)
+    classes.into_iter().filter(is_default).min_by_key(age)
 }
 
 struct IngressClass;

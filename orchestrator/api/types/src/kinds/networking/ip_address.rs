@@ -43,7 +43,7 @@ pub fn of_service(address: &str, namespace: &str, service: &str) -> Value {
 struct IpAddress;
 
 impl Rules for IpAddress {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::ip_address(name)
     }
 

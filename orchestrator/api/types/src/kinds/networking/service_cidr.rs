@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::cidr::{Cidr, LONGEST_TWIN_PREFIX};
+use crate::cidr::{Cidr, LONGEST_EMBEDDING_PREFIX};
 use crate::object::{self, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
@@ -23,7 +23,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ser
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::twin`] of its IPv4 address. One ServiceCIDR carries
+/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4 address. One ServiceCIDR carries
 /// it permanently.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
@@ -54,7 +54,7 @@ pub fn pod_range(object: &Value) -> Option<Cidr> {
 #[must_use]
 pub fn pod_range_of(text: &str) -> Option<Cidr> {
     let range = text.parse::<Cidr>().ok()?;
-    (range.is_ipv6() && range.prefix() <= LONGEST_TWIN_PREFIX).then_some(range)
+    (range.is_ipv6() && range.prefix() <= LONGEST_EMBEDDING_PREFIX).then_some(range)
 }
 
 struct ServiceCidr;
@@ -145,5 +145,5 @@ fn range(report: &mut Report, path: &Path<'_>, text: &str) {
 /// Whether an IPv6 range extends beyond 2000::/3 and fc00::/7, into space such as loopback, link-local and multicast (RFC 4291).
 fn is_special(range: Cidr) -> bool {
     let block = |first: u16, prefix| Cidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix);
-    range.is_ipv6() && !block(0x2000, 3).holds(range) && !block(0xfc00, 7).holds(range)
+    range.is_ipv6() && !block(0x2000, 3).contains(range) && !block(0xfc00, 7).contains(range)
 }

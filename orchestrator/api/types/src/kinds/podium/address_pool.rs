@@ -31,7 +31,7 @@ pub const WANTED_POOL: &str = "podium.dev/address-pool";
 /// The annotation with which a Service requests addresses: comma-separated, one per IP family.
 pub const WANTED_ADDRESSES: &str = "podium.dev/addresses";
 /// The Service condition that is `False` while the Service waits for a pool address.
-pub const GIVEN: &str = "podium.dev/AddressGiven";
+pub const ADDRESS_ASSIGNED: &str = "podium.dev/AddressGiven";
 
 /// Maximum ranges per pool. The overlap check is quadratic.
 const SPANS_MAX: usize = 64;
@@ -144,7 +144,7 @@ impl Rules for PoolRules {
         for field in ["namespaceSelector", "serviceSelector", "nodeSelector"] {
             label_selector(report, &path.child(field), &spec[field]);
         }
-        check_way(report, &path, spec);
+        check_announcement(report, &path, spec);
         let is_own = |address: IpAddr| spans.iter().any(|span| span.contains(address));
         if let Some(api) = spec["apiAddress"].as_str().filter(|it| !it.parse().is_ok_and(is_own)) {
             report.invalid(&path.child("apiAddress"), api, "must be one of the pool's addresses");
@@ -199,7 +199,7 @@ fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<A
 }
 
 /// Validates the announcement settings of an AddressPool or an Announcement.
-pub(super) fn check_way(report: &mut Report, path: &Path<'_>, spec: &Value) {
+pub(super) fn check_announcement(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.one_of(&path.child("announce"), &spec["announce"], &["BGP", "Link"]);
     let (path, communities) = (path.child("communities"), items(spec, "communities"));
     if communities.len() > COMMUNITIES_MAX {
@@ -219,12 +219,12 @@ pub(super) fn check_way(report: &mut Report, path: &Path<'_>, spec: &Value) {
 mod tests {
     use serde_json::json;
 
-    use crate::kinds::podium::identity_provider::tests::refused;
+    use crate::kinds::podium::identity_provider::tests::invalid_fields;
 
     #[test]
     fn address_pool_validation_names_the_invalid_field() {
         let spec = json!({"addresses": ["192.0.2.8-192.0.2.15", "fd00::100/120"]});
-        let refused = |place, value| refused("AddressPool", spec.clone(), place, value);
+        let refused = |place, value| invalid_fields("AddressPool", spec.clone(), place, value);
         assert_eq!(refused("apiAddress", json!("192.0.2.8")), [""; 0]);
         for (place, value, field) in [
             ("addresses", json!([]), "addresses"),

@@ -32,7 +32,7 @@ pub const LOCAL_DRIVER: &str = "local.podium.dev";
 pub const NFS_DRIVER: &str = "nfs.podium.dev";
 
 /// The immutable spec fields.
-const FIXED: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
+const IMMUTABLE: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
 
 /// A storage allocation for a volume or a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ pub enum AllotmentPhase {
 impl AllotmentStatus {
     /// Whether the storage was ever created, and so may have held data.
     #[must_use]
-    pub fn was_made(&self) -> bool {
+    pub fn was_created(&self) -> bool {
         matches!(self.phase, Some(AllotmentPhase::Ready | AllotmentPhase::Lost))
     }
 }
@@ -151,7 +151,7 @@ impl Rules for AllotmentRules {
         report.not_negative(&path.child("bytes"), &spec["bytes"]);
         let Some(old) = old.map(|old| at(old, &["spec"])) else { return };
         let place = spec.get("nfs").is_none().then_some("nodeName");
-        for field in FIXED.into_iter().chain(place).filter(|it| spec.get(it) != old.get(it)) {
+        for field in IMMUTABLE.into_iter().chain(place).filter(|it| spec.get(it) != old.get(it)) {
             report.forbidden(&path.child(field), "may not change");
         }
         if bool_at(old, &["erase"]) && !bool_at(spec, &["erase"]) {

@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::address_pool::{AnnounceMode, check_way};
+use super::address_pool::{AnnounceMode, check_announcement};
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
@@ -107,7 +107,7 @@ impl Rules for AnnouncementRules {
         absent(child_mut(map_of(object), "spec"), "announce", "Link");
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         match name.parse::<IpAddr>() {
             Ok(address) if address.to_string() == name => Vec::new(),
             Ok(address) => vec![format!("must be in canonical form (\"{address}\")")],
@@ -117,7 +117,7 @@ impl Rules for AnnouncementRules {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
-        check_way(report, &path, spec);
+        check_announcement(report, &path, spec);
         let nodes = items(spec, "nodes").len();
         if text(spec, "announce") == "Link" && nodes > 1 {
             report.too_many(&path.child("nodes"), nodes, 1);

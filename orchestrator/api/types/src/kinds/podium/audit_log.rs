@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::identity_provider::{check_authorities, check_url};
+use super::identity_provider::{check_ca_bundle, check_url};
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
@@ -48,7 +48,7 @@ impl Rules for AuditLog {
         }
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let reason = format!("the AuditLog is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
@@ -166,7 +166,7 @@ fn check_client(report: &mut Report, path: &Path<'_>, config: &Value) {
     }
     let bundle = STANDARD.decode(text(config, "caBundle")).unwrap_or_default();
     if !bundle.is_empty() {
-        check_authorities(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
+        check_ca_bundle(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
     }
 }
 

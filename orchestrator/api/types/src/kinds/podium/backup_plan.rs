@@ -144,7 +144,7 @@ impl Rules for BackupPlanRules {
         }
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let reason = format!("the BackupPlan is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
@@ -182,12 +182,12 @@ impl Rules for BackupPlanRules {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let conditions = list_at(object, &["status", "conditions"]);
-        let standing = |kind: &str| {
+        let status_cell = |kind: &str| {
             let found = conditions.iter().find(|it| it["type"] == kind);
             table::text(found.unwrap_or(&Value::Null), &["status"], "<none>")
         };
         let mut cells = vec![name(object), table::text(object, &["status", "latest"], "<none>")];
-        cells.extend(CONDITIONS.map(standing));
+        cells.extend(CONDITIONS.map(status_cell));
         cells.push(since_creation(object, now));
         cells
     }
@@ -216,13 +216,13 @@ fn check_bucket(report: &mut Report, path: &Path<'_>, bucket: &Value) {
 mod tests {
     use serde_json::json;
 
-    use crate::kinds::podium::identity_provider::tests::refused;
+    use crate::kinds::podium::identity_provider::tests::invalid_fields;
 
     #[test]
     fn backup_plan_validation_names_the_invalid_field() {
         let spec =
             json!({"s3": {"endpoint": "https://s3.example", "bucket": "b", "secretName": "s"}});
-        let refused = |place, value| refused("BackupPlan", spec.clone(), place, value);
+        let refused = |place, value| invalid_fields("BackupPlan", spec.clone(), place, value);
         assert_eq!(refused("timeZone", json!("Europe/Berlin")), [""; 0]);
         for (place, value) in [
             ("schedule", json!("daily")),

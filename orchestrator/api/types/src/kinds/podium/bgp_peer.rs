@@ -158,12 +158,12 @@ impl Rules for PeerRules {
 mod tests {
     use serde_json::json;
 
-    use crate::kinds::podium::identity_provider::tests::refused;
+    use crate::kinds::podium::identity_provider::tests::invalid_fields;
 
     #[test]
     fn bgp_peer_validation_names_the_invalid_field() {
         let spec = json!({"address": "192.0.2.1", "peerASN": 64512, "localASN": 64513});
-        let refused = |place, value| refused("BGPPeer", spec.clone(), place, value);
+        let refused = |place, value| invalid_fields("BGPPeer", spec.clone(), place, value);
         assert_eq!(refused("localASN", json!(4_200_000_000_u32)), [""; 0]);
         for (field, value) in [
             ("address", json!("router")),

@@ -26,11 +26,11 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "clusterupg
 /// The singleton's name.
 pub const CLUSTER: &str = "cluster";
 /// Changing this annotation retries a version that has failed.
-pub const ASKED: &str = "podium.dev/asked";
+pub const RETRY_ANNOTATION: &str = "podium.dev/asked";
 /// The valid days of a maintenance window, in weekday order.
 pub const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
 /// The default maxUnavailable.
-const MACHINES_AT_ONCE: i32 = 1;
+const DEFAULT_MAX_UNAVAILABLE: i32 = 1;
 /// Default soak time on the first machine for a version from a release channel. A full day includes both night and peak load.
 const WAIT_HOURS: i32 = 24;
 /// Longer versions would need other file names on the boot partition, which could not be renamed in a single write.
@@ -55,17 +55,18 @@ impl Rules for ClusterUpgradeRules {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
         absent(spec, "apply", true);
-        absent(spec, "maxUnavailable", MACHINES_AT_ONCE);
+        absent(spec, "maxUnavailable", DEFAULT_MAX_UNAVAILABLE);
         if let Some(Value::Object(channel)) = spec.get_mut("channel") {
             absent(channel, "waitHours", WAIT_HOURS);
         }
     }
 
-    fn needs_action(&self, new: &Value, old: &Value) -> bool {
-        new.get("spec") != old.get("spec") || annotation(new, ASKED) != annotation(old, ASKED)
+    fn changes_generation(&self, new: &Value, old: &Value) -> bool {
+        new.get("spec") != old.get("spec")
+            || annotation(new, RETRY_ANNOTATION) != annotation(old, RETRY_ANNOTATION)
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let reason = format!("the ClusterUpgrade is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
@@ -299,8 +300,10 @@ impl ClusterUpgradeSpec {
 
     /// The effective maxUnavailable.
     #[must_use]
-    pub fn at_once(&self) -> usize {
-        usize::try_from(self.max_unavailable.unwrap_or(MACHINES_AT_ONCE)).unwrap_or_default().max(1)
+    pub fn unavailable_limit(&self) -> usize {
+        usize::try_from(self.max_unavailable.unwrap_or(DEFAULT_MAX_UNAVAILABLE))
+            .unwrap_or_default()
+            .max(1)
     }
 }
 
@@ -322,7 +325,7 @@ mod tests {
     #[test]
     fn annotation_change_retries_the_same_version() {
         let asked = |at: &str, version: &str| json!({"metadata": {"annotations": {"podium.dev/asked": at}}, "spec": {"version": version}});
-        let needs = |new, old| ClusterUpgradeRules.needs_action(&new, &old);
+        let needs = |new, old| ClusterUpgradeRules.changes_generation(&new, &old);
         assert!(!needs(asked("a", "0.2.0"), asked("a", "0.2.0")));
         assert!(needs(asked("b", "0.2.0"), asked("a", "0.2.0")));
         assert!(needs(asked("a", "0.3.0"), asked("a", "0.2.0")));

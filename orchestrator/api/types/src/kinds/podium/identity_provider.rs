@@ -21,7 +21,7 @@ use crate::validation::{Path, Report, items, text};
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "identityproviders");
 
 /// User and group name prefixes reserved for the cluster.
-const OWN_PREFIXES: [&str; 2] = ["system:", "podium:"];
+const RESERVED_PREFIXES: [&str; 2] = ["system:", "podium:"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
@@ -34,7 +34,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 /// Whether a user or group name is reserved, so that no provider may assert it.
 #[must_use]
 pub fn is_reserved(name: &str) -> bool {
-    OWN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 struct IdentityProvider;
@@ -47,7 +47,7 @@ impl Rules for IdentityProvider {
         let (rules, mut seen) = (path.child("claimValidationRules"), BTreeSet::new());
         for (index, rule) in items(spec, "claimValidationRules").iter().enumerate() {
             let path = rules.index(index);
-            if refuse(report, &path, rule, &["expression", "message"]) {
+            if reject_unsupported(report, &path, rule, &["expression", "message"]) {
                 continue;
             }
             match text(rule, "claim") {
@@ -56,7 +56,7 @@ impl Rules for IdentityProvider {
                 _ => {}
             }
         }
-        refuse(report, &path, spec, &["userValidationRules"]);
+        reject_unsupported(report, &path, spec, &["userValidationRules"]);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -70,7 +70,12 @@ impl Rules for IdentityProvider {
 }
 
 /// Rejects those of `fields` that are set as unsupported, and returns whether there were any.
-fn refuse(report: &mut Report, path: &Path<'_>, object: &Value, fields: &[&str]) -> bool {
+fn reject_unsupported(
+    report: &mut Report,
+    path: &Path<'_>,
+    object: &Value,
+    fields: &[&str],
+) -> bool {
     let before = report.count();
     for field in fields {
         if !text(object, field).is_empty() || !items(object, field).is_empty() {
@@ -88,7 +93,7 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
     }
     let authority = text(issuer, "certificateAuthority");
     if !authority.is_empty() {
-        check_authorities(report, &path.child("certificateAuthority"), authority);
+        check_ca_bundle(report, &path.child("certificateAuthority"), authority);
     }
     let (of_audiences, audiences) = (path.child("audiences"), items(issuer, "audiences"));
     if audiences.is_empty() {
@@ -105,13 +110,13 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
         "" => {}
         _ => report.one_of(&policy, &issuer["audienceMatchPolicy"], &["MatchAny"]),
     }
-    refuse(report, path, issuer, &["egressSelectorType"]);
+    reject_unsupported(report, path, issuer, &["egressSelectorType"]);
 }
 
 fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
     for field in ["username", "groups", "uid"] {
         let (path, mapping) = (path.child(field), &mappings[field]);
-        if refuse(report, &path, mapping, &["expression"]) {
+        if reject_unsupported(report, &path, mapping, &["expression"]) {
             continue;
         }
         let (has_claim, prefix) = (!text(mapping, "claim").is_empty(), text(mapping, "prefix"));
@@ -130,7 +135,7 @@ fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
             );
         }
     }
-    refuse(report, path, mappings, &["extra"]);
+    reject_unsupported(report, path, mappings, &["extra"]);
 }
 
 /// Requires an HTTPS URL without user information, query or fragment.
@@ -148,7 +153,7 @@ pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
 }
 
 /// Validates a PEM CA bundle.
-pub(super) fn check_authorities(report: &mut Report, path: &Path<'_>, text: &str) {
+pub(super) fn check_ca_bundle(report: &mut Report, path: &Path<'_>, text: &str) {
     match pem::read(text) {
         Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "holds no certificate"),
         Ok(_) => {}

@@ -97,7 +97,7 @@ impl Rules for JoinToken {
     }
 
     /// The name is used as a label value.
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_label(name)
     }
 

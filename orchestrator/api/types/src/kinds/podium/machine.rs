@@ -175,14 +175,14 @@ impl Machine {
 
     /// Whether the machine reports that it is a voter. A non-voter cannot set this.
     #[must_use]
-    pub fn votes(&self) -> bool {
+    pub fn is_voter(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.voter == Some(true))
     }
 
     /// Whether a claimed address counts as verified. Voters are trusted, since they could write the annotation themselves.
     #[must_use]
     pub fn has_proven(&self, address: IpAddr) -> bool {
-        self.votes() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
+        self.is_voter() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
     }
 }
 
@@ -219,7 +219,7 @@ pub struct MachineSpec {
 impl MachineSpec {
     /// Whether the machine has requested to join but is not yet a cluster member.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.newcomer.is_some() && self.identity_key.is_none()
     }
 }

@@ -38,7 +38,7 @@ struct Person;
 
 impl Rules for Person {
     /// Allows names such as `anna@example.com`.
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 

@@ -40,14 +40,14 @@ pub fn cidr(object: &Value) -> Option<Cidr> {
 
 /// The effective cluster CIDR, given the machine config's CIDR (`first`) and the stored PodNetwork.
 #[must_use]
-pub fn in_force(first: Cidr, stored: Option<&[u8]>) -> Cidr {
+pub fn effective(first: Cidr, stored: Option<&[u8]>) -> Cidr {
     let object = stored.and_then(|stored| serde_json::from_slice(stored).ok());
-    object.as_ref().and_then(cidr).filter(|grown| grown.holds(first)).unwrap_or(first)
+    object.as_ref().and_then(cidr).filter(|grown| grown.contains(first)).unwrap_or(first)
 }
 
 /// The number of node pod CIDRs that fit in `network`.
 #[must_use]
-pub fn room(network: Cidr) -> usize {
+pub fn node_capacity(network: Cidr) -> usize {
     1 << NODE_PREFIX.saturating_sub(network.prefix())
 }
 
@@ -62,7 +62,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct PodNetwork;
 
 impl Rules for PodNetwork {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let reason = format!("the PodNetwork is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
@@ -88,13 +88,13 @@ impl Rules for PodNetwork {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let room = string("Room", "Number of nodes that the network can hold.");
-        vec![NAME, string("CIDR", "Pod address range."), room, AGE]
+        let node_capacity = string("Room", "Number of nodes that the network can hold.");
+        vec![NAME, string("CIDR", "Pod address range."), node_capacity, AGE]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let text = str_at(object, &["spec", "cidr"]).unwrap_or_default();
-        let room = format!("{} nodes", cidr(object).map_or(0, room));
+        let room = format!("{} nodes", cidr(object).map_or(0, node_capacity));
         vec![name(object), text.into(), room.into(), since_creation(object, now)]
     }
 }

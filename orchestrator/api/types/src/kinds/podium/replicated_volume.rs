@@ -227,7 +227,7 @@ pub struct CopyLag {
 impl Eq for CopyLag {}
 
 /// The status of a replica whose node has not reported yet.
-static UNSAID: CopyStatus = CopyStatus {
+static EMPTY_STATUS: CopyStatus = CopyStatus {
     id: 0,
     phase: None,
     bytes: 0,
@@ -244,7 +244,7 @@ impl ReplicatedVolumeStatus {
     /// A replica's status, or an empty one if none is recorded.
     #[must_use]
     pub fn copy(&self, id: CopyId) -> &CopyStatus {
-        self.copies.iter().find(|it| it.id == id).unwrap_or(&UNSAID)
+        self.copies.iter().find(|it| it.id == id).unwrap_or(&EMPTY_STATUS)
     }
 
     /// A replica's mutable status, inserted if missing.
@@ -332,7 +332,7 @@ impl ReplicatedVolume {
 
     /// Whether a new replica of this size is in sync without a resync, because nothing has been written and it matches the others.
     #[must_use]
-    pub fn is_founder(&self, id: CopyId, bytes: u64) -> bool {
+    pub fn is_initially_in_sync(&self, id: CopyId, bytes: u64) -> bool {
         self.status.epoch == 0
             && self.spec.is_member(id)
             && (self.spec.source.is_empty() || id == FIRST_COPY)
@@ -377,7 +377,7 @@ impl Rules for ReplicatedVolumeRules {
             );
         }
         let old = old.and_then(|old| ReplicatedVolume::deserialize(old).ok());
-        if let Err((field, why)) = transition::check_order(old.as_ref(), &spec) {
+        if let Err((field, why)) = transition::check_spec(old.as_ref(), &spec) {
             report.forbidden(&path.child(field), why);
         }
     }

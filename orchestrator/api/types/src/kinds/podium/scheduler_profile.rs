@@ -26,10 +26,10 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "schedulerp
 pub const MOST_ALLOCATED: &str = "MostAllocated";
 const LEAST_ALLOCATED: &str = "LeastAllocated";
 /// Extenders are called sequentially for each pod.
-const MOST_EXTENDERS: usize = 8;
-const HEAVIEST: i64 = 100;
+const EXTENDERS_MAX: usize = 8;
+const WEIGHT_MAX: i64 = 100;
 /// The same limit as for webhooks.
-const LONGEST_CALL: Duration = Duration::from_secs(30);
+const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const VERBS: [&str; 3] = ["filterVerb", "prioritizeVerb", "bindVerb"];
 
 /// A named scheduler configuration.
@@ -116,13 +116,13 @@ impl Extender {
     /// The timeout of one call.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        timeout(&self.http_timeout).unwrap_or(LONGEST_CALL)
+        timeout(&self.http_timeout).unwrap_or(TIMEOUT_MAX)
     }
 }
 
 fn timeout(text: &str) -> Option<Duration> {
     let time = Duration::try_from(text.parse::<SignedDuration>().ok()?).ok()?;
-    (!time.is_zero() && time <= LONGEST_CALL).then_some(time)
+    (!time.is_zero() && time <= TIMEOUT_MAX).then_some(time)
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -154,8 +154,8 @@ impl Rules for ProfileRules {
             weight(report, &path.child("weights").child(part), value, 0);
         }
         let (path, all) = (path.child("extenders"), items(spec, "extenders"));
-        if all.len() > MOST_EXTENDERS {
-            return report.too_many(&path, all.len(), MOST_EXTENDERS);
+        if all.len() > EXTENDERS_MAX {
+            return report.too_many(&path, all.len(), EXTENDERS_MAX);
         }
         for (index, it) in all.iter().enumerate() {
             extender(report, &path.index(index), it, &all[..index]);
@@ -183,8 +183,12 @@ impl Rules for ProfileRules {
 }
 
 fn weight(report: &mut Report, path: &Path<'_>, value: &Value, least: i64) {
-    if let Some(number) = value.as_i64().filter(|it| !(least..=HEAVIEST).contains(it)) {
-        report.invalid(path, number, &format!("must be between {least} and {HEAVIEST}, inclusive"));
+    if let Some(number) = value.as_i64().filter(|it| !(least..=WEIGHT_MAX).contains(it)) {
+        report.invalid(
+            path,
+            number,
+            &format!("must be between {least} and {WEIGHT_MAX}, inclusive"),
+        );
     }
 }
 
@@ -236,14 +240,14 @@ mod tests {
     #[test]
     fn extender_validation_names_the_invalid_field() {
         let good = json!({"name": "a", "clientConfig": {"url": "https://a.example/x"}, "bindVerb": "bind"});
-        let refused = |extenders: Value| -> Vec<String> {
+        let invalid_fields = |extenders: Value| -> Vec<String> {
             let mut object = json!({"metadata": {"name": "p"}, "spec": {"extenders": extenders}});
             ProfileRules.set_defaults(&mut object);
             validation::create(&definition(), &object).into_iter().map(|it| it.field).collect()
         };
-        assert_eq!(refused(json!([good])), [""; 0]);
+        assert_eq!(invalid_fields(json!([good])), [""; 0]);
         let twice = ["spec.extenders[1].name", "spec.extenders[1].bindVerb"];
-        assert_eq!(refused(json!([good, good])), twice);
+        assert_eq!(invalid_fields(json!([good, good])), twice);
         for (field, value, named) in [
             ("clientConfig", json!({"url": "http://a.example"}), ".clientConfig.url"),
             ("clientConfig", json!({}), ".clientConfig"),
@@ -256,7 +260,7 @@ mod tests {
         ] {
             let mut bad = good.clone();
             bad[field] = value;
-            assert_eq!(refused(json!([bad])), [format!("spec.extenders[0]{named}")]);
+            assert_eq!(invalid_fields(json!([bad])), [format!("spec.extenders[0]{named}")]);
         }
     }
 }

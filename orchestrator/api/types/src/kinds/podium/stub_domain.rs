@@ -41,7 +41,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct StubDomain;
 
 impl Rules for StubDomain {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let mut reasons = names::dns_subdomain(name);
         if name.split('.').any(|label| label.len() > 63) {
             reasons.push("must have at most 63 characters between two dots".to_owned());

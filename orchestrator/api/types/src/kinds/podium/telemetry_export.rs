@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::identity_provider::check_authorities;
+use super::identity_provider::check_ca_bundle;
 use crate::defaults::absent;
 use crate::object::{at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
@@ -44,7 +44,7 @@ impl Rules for TelemetryExport {
         }
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         let reason = format!("the TelemetryExport is a singleton and must be named {CLUSTER:?}");
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
@@ -124,7 +124,7 @@ pub(super) fn check_receiver(
         return;
     }
     if endpoint.split("://").next() == schemes.first().copied() {
-        check_authorities(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
+        check_ca_bundle(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));
     } else {
         report.forbidden(&path.child("caBundle"), "may only be set when the endpoint uses TLS");
     }
@@ -157,12 +157,12 @@ fn check_endpoint(endpoint: &str, schemes: &[&str]) -> Result<(), String> {
 mod tests {
     use serde_json::json;
 
-    use crate::kinds::podium::identity_provider::tests::refused;
+    use crate::kinds::podium::identity_provider::tests::invalid_fields;
 
     #[test]
     fn telemetry_export_validation_names_the_invalid_field() {
         let spec = json!({"otlp": {"endpoint": "http://a.b.svc:4318/otlp"}});
-        let refused = |place, value| refused("TelemetryExport", spec.clone(), place, value);
+        let refused = |place, value| invalid_fields("TelemetryExport", spec.clone(), place, value);
         assert_eq!(refused("syslog.endpoint", json!("tls://[fd00::1]:6514")), [""; 0]);
         for (place, value, field) in [
             ("otlp.endpoint", json!("grpc://a:4317"), "otlp.endpoint"),

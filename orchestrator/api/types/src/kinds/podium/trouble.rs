@@ -29,7 +29,7 @@ struct Trouble;
 
 impl Rules for Trouble {
     /// A kind plus an object name can exceed the usual name length limit.
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 

@@ -30,7 +30,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct ClusterRoleRules;
 
 impl Rules for ClusterRoleRules {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 
@@ -72,7 +72,7 @@ pub fn gather<'a>(
     for selector in selectors.unwrap_or_default() {
         let others = all.clone().filter(|other| other.metadata.name != role.metadata.name);
         for rule in
-            others.filter(|other| chooses(selector, other)).flat_map(|other| &other.rules).flatten()
+            others.filter(|other| selects(selector, other)).flat_map(|other| &other.rules).flatten()
         {
             if !rules.contains(rule) {
                 rules.push(rule.clone());
@@ -82,7 +82,7 @@ pub fn gather<'a>(
     Some(rules)
 }
 
-fn chooses(selector: &Selector, role: &ClusterRole) -> bool {
+fn selects(selector: &Selector, role: &ClusterRole) -> bool {
     // An invalid selector matches nothing. Validation rejects it anyway.
     let Ok(selector) = LabelSelector::from_object(&json!(selector)) else { return false };
     let labels = role.metadata.labels.as_ref();

@@ -21,7 +21,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Role;
 
 impl Rules for Role {
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 
@@ -43,6 +43,6 @@ pub(super) fn columns() -> Vec<Column> {
 }
 
 pub(super) fn cells(object: &Value) -> Vec<Value> {
-    let made = str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
-    vec![name(object), json!(made)]
+    let created = str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
+    vec![name(object), json!(created)]
 }

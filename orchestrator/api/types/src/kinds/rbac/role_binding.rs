@@ -45,7 +45,7 @@ impl Rules for Binding {
         }
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 

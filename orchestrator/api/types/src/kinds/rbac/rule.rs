@@ -29,21 +29,21 @@ pub struct ResourceAccess<'a> {
 
 /// Whether a rule allows a resource request.
 #[must_use]
-pub fn allows(rule: &PolicyRule, deed: ResourceAccess<'_>) -> bool {
+pub fn allows(rule: &PolicyRule, request: ResourceAccess<'_>) -> bool {
     let resource = |of: &String| {
         of == ALL
-            || match deed.subresource {
-                "" => of == deed.resource,
+            || match request.subresource {
+                "" => of == request.resource,
                 part => of.split_once('/').is_some_and(|(resource, of)| {
-                    of == part && (resource == deed.resource || resource == ALL)
+                    of == part && (resource == request.resource || resource == ALL)
                 }),
             }
     };
     let names = listed(&rule.resource_names);
-    has_or_all(&rule.verbs, deed.verb)
-        && has_or_all(listed(&rule.api_groups), deed.group)
+    has_or_all(&rule.verbs, request.verb)
+        && has_or_all(listed(&rule.api_groups), request.group)
         && listed(&rule.resources).iter().any(resource)
-        && (names.is_empty() || has(names, deed.name))
+        && (names.is_empty() || has(names, request.name))
 }
 
 /// Whether a rule allows a non-resource request.

@@ -14,7 +14,8 @@ use crate::{GroupResource, names};
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceslices");
 
 /// The alternative fields that select the nodes with access to the devices.
-const PLACES: [&str; 4] = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+const NODE_SELECTION_FIELDS: [&str; 4] =
+    ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
@@ -32,7 +33,7 @@ impl Rules for ResourceSlice {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
         report.name(&path.child("driver"), &spec["driver"], names::dns_subdomain);
-        report.exactly_one(&path, spec, &PLACES);
+        report.exactly_one(&path, spec, &NODE_SELECTION_FIELDS);
         named(report, &path.child("devices"), items(spec, "devices"));
         let pool = path.child("pool");
         let parts = |name: &str| name.split('/').flat_map(names::dns_subdomain).collect();

@@ -40,7 +40,7 @@ impl Rules for Driver {
         }
     }
 
-    fn name_reasons(&self, name: &str) -> Vec<String> {
+    fn name_errors(&self, name: &str) -> Vec<String> {
         name_reasons(name)
     }
 

@@ -30,7 +30,7 @@ impl Rules for Attachment {
         map_of(object).insert("status".to_owned(), json!({"attached": false}));
     }
 
-    fn prepare_part(&self, _: &str, new: &mut Value, _: &Value) {
+    fn prepare_subresource(&self, _: &str, new: &mut Value, _: &Value) {
         absent(child_mut(map_of(new), "status"), "attached", false);
     }
 

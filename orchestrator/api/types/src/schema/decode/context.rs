@@ -8,7 +8,7 @@ use super::super::tree::{FieldType, Tree};
 use super::{DecodeError, Decoded, FieldValidation};
 
 /// Maximum number of unknown or duplicate fields reported per object.
-const MAXIMUM_COMPLAINTS: usize = 100;
+const FIELD_ERRORS_MAX: usize = 100;
 
 /// One segment of a field path.
 pub(super) enum Step<'t> {
@@ -22,13 +22,13 @@ pub(super) enum Step<'t> {
 pub(super) struct Context<'t> {
     pub(super) tree: &'t Tree,
     pub(super) path: Vec<Step<'t>>,
-    complaints: Vec<String>,
+    field_errors: Vec<String>,
     type_error: Option<String>,
 }
 
 impl<'t> Context<'t> {
     pub(super) fn new(tree: &'t Tree) -> Self {
-        Self { tree, path: Vec::new(), complaints: Vec::new(), type_error: None }
+        Self { tree, path: Vec::new(), field_errors: Vec::new(), type_error: None }
     }
 
     pub(super) fn finish(
@@ -40,11 +40,11 @@ impl<'t> Context<'t> {
             return Err(DecodeError::Type(error));
         }
         let warnings = match validation {
-            FieldValidation::Strict if !self.complaints.is_empty() => {
-                return Err(DecodeError::Strict(self.complaints));
+            FieldValidation::Strict if !self.field_errors.is_empty() => {
+                return Err(DecodeError::Strict(self.field_errors));
             }
             FieldValidation::Strict | FieldValidation::Ignore => Vec::new(),
-            FieldValidation::Warn => self.complaints,
+            FieldValidation::Warn => self.field_errors,
         };
         Ok(Decoded { object: object.unwrap_or_else(|| Value::Object(Map::new())), warnings })
     }
@@ -62,20 +62,20 @@ impl<'t> Context<'t> {
         text
     }
 
-    pub(super) fn complain(&mut self, what: &str, name: &str) {
+    pub(super) fn report_field(&mut self, what: &str, name: &str) {
         let mut path = self.location();
         push_name(&mut path, name);
-        self.complain_of(what, &path);
+        self.report_path(what, &path);
     }
 
     /// Records an unknown or duplicate field by its full path.
-    pub(super) fn complain_of(&mut self, what: &str, path: &dyn fmt::Display) {
-        if self.complaints.len() == MAXIMUM_COMPLAINTS {
+    pub(super) fn report_path(&mut self, what: &str, path: &dyn fmt::Display) {
+        if self.field_errors.len() == FIELD_ERRORS_MAX {
             return;
         }
         let complaint = format!("{what} field {}", quote(&path.to_string()));
-        if !self.complaints.contains(&complaint) {
-            self.complaints.push(complaint);
+        if !self.field_errors.contains(&complaint) {
+            self.field_errors.push(complaint);
         }
     }
 

@@ -38,7 +38,7 @@ pub(super) fn check(
 
 /// Silently prunes unknown fields, except in the value's own metadata.
 pub(crate) fn prune(node: &Node, value: &mut Value) {
-    cut(node, value, &Path::Root, false, &mut Context::new(Tree::built_in()));
+    prune_at(node, value, &Path::Root, false, &mut Context::new(Tree::built_in()));
 }
 
 fn finish(
@@ -51,12 +51,18 @@ fn finish(
         return Err(DecodeError::Type("the body is not an object".to_owned()));
     };
     metadata(map, &Path::Root, &mut context);
-    cut(node, &mut object, &Path::Root, false, &mut context);
+    prune_at(node, &mut object, &Path::Root, false, &mut context);
     context.finish(Some(object), validation)
 }
 
 /// `kept` is whether the value is an item of a list that preserves unknown fields.
-fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mut Context<'_>) {
+fn prune_at(
+    node: &Node,
+    value: &mut Value,
+    path: &Path<'_>,
+    kept: bool,
+    context: &mut Context<'_>,
+) {
     let kept = kept || node.preserves;
     match value {
         Value::Object(map) => {
@@ -67,7 +73,7 @@ fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mu
                 _ if node.is_resource && HEAD.contains(&name.as_str()) => !value.is_null(),
                 Some(node) if value.is_null() => node.nullable || node.default.is_some(),
                 Some(node) => {
-                    cut(node, value, &path.child(name), false, context);
+                    prune_at(node, value, &path.child(name), false, context);
                     true
                 }
                 None if kept => {
@@ -75,7 +81,7 @@ fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mu
                     true
                 }
                 None => {
-                    context.complain_of("unknown", &path.child(name));
+                    context.report_path("unknown", &path.child(name));
                     false
                 }
             });
@@ -84,7 +90,7 @@ fn cut(node: &Node, value: &mut Value, path: &Path<'_>, kept: bool, context: &mu
             let nothing = Node::default();
             let node = node.items.as_deref().unwrap_or(&nothing);
             for (index, item) in items.iter_mut().enumerate() {
-                cut(node, item, &path.index(index), kept, context);
+                prune_at(node, item, &path.index(index), kept, context);
             }
         }
         _ => settle_numbers(value),
@@ -160,7 +166,7 @@ impl<'de> Visitor<'de> for Any<'_, '_> {
         while let Some(name) = map.next_key::<String>()? {
             let path = self.path.child(&name);
             if object.contains_key(&name) {
-                self.context.complain_of("duplicate", &path);
+                self.context.report_path("duplicate", &path);
             }
             let value = map.next_value_seed(Any { path: &path, context: &mut *self.context })?;
             object.insert(name, value);

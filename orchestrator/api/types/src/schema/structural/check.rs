@@ -66,9 +66,9 @@ impl Check<'_> {
         self.steps <= STEPS_MAX && self.report.count() < CAUSES_MAX && !is_settled
     }
 
-    fn fault(&mut self, tell: impl FnOnce(&mut Report)) {
+    fn fault(&mut self, emit: impl FnOnce(&mut Report)) {
         if self.spend(0) && !self.is_trial {
-            tell(self.report);
+            emit(self.report);
         }
         self.faults += 1;
     }
@@ -88,18 +88,18 @@ impl Check<'_> {
     }
 
     fn value(&mut self, node: &Node, path: &Path<'_>, value: &Value, old: Option<&Value>) {
-        if !self.spend(1 + node.demands.len()) || old == Some(value) {
+        if !self.spend(1 + node.constraints.len()) || old == Some(value) {
             return;
         }
         if let Some(wanted) = node.ty.filter(|wanted| !is_of(node, wanted, value)) {
             return self.mistyped(path, wanted, &type_name(value).into());
         }
-        for demand in &node.demands {
-            match (demand, value) {
+        for constraint in &node.constraints {
+            match (constraint, value) {
                 (Constraint::Enum(values), _) => self.one_of(values, path, value),
                 (_, Value::Null) => {}
                 (Constraint::AtLeast(..) | Constraint::AtMost(..), _) => {
-                    self.count(demand, path, value);
+                    self.count(constraint, path, value);
                 }
                 (
                     Constraint::AllOf(_)
@@ -108,11 +108,11 @@ impl Check<'_> {
                     | Constraint::Not(_),
                     _,
                 ) => {
-                    self.logic(demand, path, value);
+                    self.logic(constraint, path, value);
                 }
-                (_, Value::String(text)) => self.text(demand, path, value, text),
-                (_, Value::Number(_)) => self.number(demand, path, value),
-                (_, Value::Object(map)) => self.names(node, demand, path, map),
+                (_, Value::String(text)) => self.text(constraint, path, value, text),
+                (_, Value::Number(_)) => self.number(constraint, path, value),
+                (_, Value::Object(map)) => self.names(node, constraint, path, map),
                 (Constraint::Unique(keys), Value::Array(items)) => {
                     self.unique(keys, path, items, old);
                 }
@@ -143,32 +143,34 @@ impl Check<'_> {
 
     fn items(&mut self, node: &Node, path: &Path<'_>, items: &[Value], old: Option<&Value>) {
         let Some(each) = &node.items else { return };
-        let keys = node.demands.iter().find_map(|demand| match demand {
+        let keys = node.constraints.iter().find_map(|constraint| match constraint {
             Constraint::Unique(keys) if !keys.is_empty() => Some(keys),
             _ => None,
         });
-        let past = keys.zip(old.and_then(Value::as_array)).map(|(keys, old)| {
+        let old_by_key = keys.zip(old.and_then(Value::as_array)).map(|(keys, old)| {
             let by_key = old.iter().map(|item| (identity(keys, item).to_string(), item));
             (keys, by_key.collect::<BTreeMap<_, _>>())
         });
         self.spend(items.len());
         for (index, item) in items.iter().enumerate() {
-            let old =
-                past.as_ref().and_then(|(keys, old)| old.get(&identity(keys, item).to_string()));
+            let old = old_by_key
+                .as_ref()
+                .and_then(|(keys, old)| old.get(&identity(keys, item).to_string()));
             self.value(each, &path.index(index), item, old.copied());
         }
     }
 
     /// A list that already had duplicates may keep them.
     fn unique(&mut self, keys: &[Box<str>], path: &Path<'_>, items: &[Value], old: Option<&Value>) {
-        let twice = |items: &[Value]| -> Vec<usize> {
+        let duplicates = |items: &[Value]| -> Vec<usize> {
             let mut seen = BTreeSet::new();
             (0..items.len())
                 .filter(|at| !seen.insert(identity(keys, &items[*at]).to_string()))
                 .collect()
         };
-        let found = twice(items);
-        if found.is_empty() || old.and_then(Value::as_array).is_some_and(|it| !twice(it).is_empty())
+        let found = duplicates(items);
+        if found.is_empty()
+            || old.and_then(Value::as_array).is_some_and(|it| !duplicates(it).is_empty())
         {
             return;
         }
@@ -190,14 +192,15 @@ impl Check<'_> {
         }
     }
 
-    fn count(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
-        let (Constraint::AtLeast(counted, bound) | Constraint::AtMost(counted, bound)) = *demand
+    fn count(&mut self, constraint: &Constraint, path: &Path<'_>, value: &Value) {
+        let (Constraint::AtLeast(counted, bound) | Constraint::AtMost(counted, bound)) =
+            *constraint
         else {
             return;
         };
         let goes_on = self.spend(value.as_str().map_or(0, str::len) / 256);
         let Some(count) = goes_on.then(|| counted.of(value)).flatten() else { return };
-        let is_most = matches!(demand, Constraint::AtMost(..));
+        let is_most = matches!(constraint, Constraint::AtMost(..));
         match counted {
             _ if count == bound || (count < bound) == is_most => {}
             SizeKind::Length if is_most => {
@@ -218,8 +221,8 @@ impl Check<'_> {
         }
     }
 
-    fn text(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value, text: &str) {
-        match demand {
+    fn text(&mut self, constraint: &Constraint, path: &Path<'_>, value: &Value, text: &str) {
+        match constraint {
             Constraint::Format(name, test) if self.spend(text.len() / 8) && !test(text) => {
                 self.mistyped(path, name, value);
             }
@@ -237,9 +240,9 @@ impl Check<'_> {
         }
     }
 
-    fn number(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
+    fn number(&mut self, constraint: &Constraint, path: &Path<'_>, value: &Value) {
         let given = value.as_f64().unwrap_or_default();
-        let (what, bound) = match *demand {
+        let (what, bound) = match *constraint {
             Constraint::Minimum(bound, true) if given <= bound => ("greater than", bound),
             Constraint::Minimum(bound, false) if given < bound => {
                 ("greater than or equal to", bound)
@@ -260,11 +263,11 @@ impl Check<'_> {
     fn names(
         &mut self,
         node: &Node,
-        demand: &Constraint,
+        constraint: &Constraint,
         path: &Path<'_>,
         map: &Map<String, Value>,
     ) {
-        match demand {
+        match constraint {
             Constraint::Required(names) if self.spend(names.len()) => {
                 for name in names.iter().filter(|name| !map.contains_key(&***name)) {
                     self.fault(|report| report.required(&path.child(name), ""));
@@ -280,10 +283,10 @@ impl Check<'_> {
         }
     }
 
-    fn logic(&mut self, demand: &Constraint, path: &Path<'_>, value: &Value) {
+    fn logic(&mut self, constraint: &Constraint, path: &Path<'_>, value: &Value) {
         let mut fits = |node: &&Node| self.fits(node, path, value);
         // The error, and the subschemas that provide details.
-        let (what, telling): (String, &[Node]) = match demand {
+        let (what, detailed): (String, &[Node]) = match constraint {
             Constraint::AllOf(all) if !all.iter().all(|node| fits(&node)) => {
                 ("must validate all the schemas (allOf)".to_owned(), all)
             }
@@ -304,7 +307,7 @@ impl Check<'_> {
             _ => return,
         };
         self.fault(|report| report.invalid(named(path), "", &format!("\"{path}\" {what}")));
-        for node in telling {
+        for node in detailed {
             self.value(node, path, value, None);
         }
     }

@@ -67,22 +67,22 @@ pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
 
 /// Compiles all constraints other than the type.
 pub(super) fn of(schema: &Value, patterns: &mut Patterns) -> Box<[Constraint]> {
-    let words = schema.as_object().into_iter().flatten();
-    words.filter_map(|(word, value)| demand(schema, word, value, patterns)).collect()
+    let keywords = schema.as_object().into_iter().flatten();
+    keywords.filter_map(|(keyword, value)| constraint(schema, keyword, value, patterns)).collect()
 }
 
-fn demand(
+fn constraint(
     schema: &Value,
-    word: &str,
+    keyword: &str,
     value: &Value,
     patterns: &mut Patterns,
 ) -> Option<Constraint> {
     let count = || value.as_i64().map(|count| usize::try_from(count).unwrap_or(0));
     let names =
-        |word| items(schema, word).iter().filter_map(Value::as_str).map(Box::from).collect();
+        |keyword| items(schema, keyword).iter().filter_map(Value::as_str).map(Box::from).collect();
     let list = value.as_array().filter(|list| !list.is_empty());
     let mut nodes = || list.map(|list| list.iter().map(|it| Node::of(it, patterns)).collect());
-    Some(match word {
+    Some(match keyword {
         "enum" => Constraint::Enum(list?.iter().map(plain).collect()),
         "format" if value == "int32" && text(schema, "type") == "integer" => Constraint::Int32,
         "format" => Constraint::Format(value.as_str()?.into(), formats::test_of(value.as_str()?)?),

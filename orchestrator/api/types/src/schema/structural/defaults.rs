@@ -14,7 +14,7 @@ impl Node {
     fn fill(&self, value: &mut Value, added_bytes: &mut usize) {
         if value.is_null()
             && !self.nullable
-            && let Some(default) = self.draw(0, added_bytes)
+            && let Some(default) = self.charged_default(0, added_bytes)
         {
             *value = default;
         }
@@ -27,7 +27,7 @@ impl Node {
                     }
                     if !map.contains_key(&**name)
                         && let Some(default) =
-                            node.draw(decoded_size::ITEM_BYTES + name.len(), added_bytes)
+                            node.charged_default(decoded_size::ITEM_BYTES + name.len(), added_bytes)
                     {
                         map.insert(name.to_string(), default);
                     }
@@ -47,7 +47,7 @@ impl Node {
     }
 
     /// Clones the default if the size budget allows, and charges its size plus `place_bytes`.
-    fn draw(&self, place_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
+    fn charged_default(&self, place_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
         let default = self.default.as_deref().filter(|_| *added_bytes <= WEIGHT_MAX_BYTES)?;
         *added_bytes += place_bytes + decoded_size::of_value(default).0;
         Some(default.clone())

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{container, deployment, pod, refused, service};
+use super::{container, create_errors, deployment, pod, service};
 use crate::resource::of;
 
 #[test]
@@ -10,7 +10,7 @@ fn sysctl_names_are_validated() {
     let sysctls: Vec<Value> = ["foo-", "kernel.shmmax", "bar..", "net/core/some_max-conn"]
         .map(|name| json!({"name": name, "value": "1"}))
         .into();
-    let lines = refused(
+    let lines = create_errors(
         of("Pod"),
         pod(
             json!({"securityContext": {"sysctls": sysctls}, "containers": [{"name": "c", "image": "i"}]}),
@@ -35,13 +35,16 @@ fn endpoints_reject_node_local_addresses() {
     ] {
         let slice = json!({"metadata": meta, "addressType": "IPv4", "endpoints": [{"addresses": [address]}]});
         let line = format!("endpoints[0].addresses[0]: Invalid value: {address:?}: {why}");
-        assert_eq!(refused(of("EndpointSlice"), slice), [line]);
+        assert_eq!(create_errors(of("EndpointSlice"), slice), [line]);
         let endpoints = json!({"metadata": meta, "subsets": [{"addresses": [{"ip": address}]}]});
         let line = format!("subsets[0].addresses[0].ip: Invalid value: {address:?}: {why}");
-        assert_eq!(refused(of("Endpoints"), endpoints), [line]);
+        assert_eq!(create_errors(of("Endpoints"), endpoints), [line]);
     }
     assert_eq!(
-        refused(of("Endpoints"), json!({"metadata": meta, "subsets": [{"ports": [{"port": 80}]}]})),
+        create_errors(
+            of("Endpoints"),
+            json!({"metadata": meta, "subsets": [{"ports": [{"port": 80}]}]})
+        ),
         ["subsets[0]: Required value: must specify `addresses` or `notReadyAddresses`"]
     );
 }
@@ -50,7 +53,10 @@ fn endpoints_reject_node_local_addresses() {
 fn ip_address_name_must_be_canonical() {
     let named = |name: &str| {
         let parent = json!({"resource": "services", "name": "s"});
-        refused(of("IPAddress"), json!({"metadata": {"name": name}, "spec": {"parentRef": parent}}))
+        create_errors(
+            of("IPAddress"),
+            json!({"metadata": {"name": name}, "spec": {"parentRef": parent}}),
+        )
     };
     for good in ["10.0.0.1", "fe80::1"] {
         assert_eq!(named(good), Vec::<String>::new());
@@ -119,7 +125,7 @@ fn invalid_pods_are_rejected() {
         ),
     ];
     for (object, line) in cases {
-        assert_eq!(refused(of("Pod"), object), [line]);
+        assert_eq!(create_errors(of("Pod"), object), [line]);
     }
 }
 
@@ -176,7 +182,7 @@ fn invalid_probes_env_policies_and_volumes_are_rejected() {
         ),
     ];
     for (object, line) in cases {
-        assert_eq!(refused(of("Pod"), object), [line]);
+        assert_eq!(create_errors(of("Pod"), object), [line]);
     }
 }
 
@@ -206,7 +212,7 @@ fn unsupported_features_are_rejected_by_field_name() {
     ];
     for (object, field) in cases {
         assert_eq!(
-            refused(of("Pod"), object),
+            create_errors(of("Pod"), object),
             [format!("{field}: Forbidden: not supported by Podium yet")]
         );
     }
@@ -218,7 +224,7 @@ fn selinux_and_windows_options_are_accepted() {
         json!({"seLinuxOptions": {"type": "spc_t"}, "windowsOptions": {"runAsUserName": "a"}});
     let mut object = container(json!({"securityContext": context}));
     object["spec"]["securityContext"] = context;
-    assert_eq!(refused(of("Pod"), object), Vec::<String>::new());
+    assert_eq!(create_errors(of("Pod"), object), Vec::<String>::new());
 }
 
 #[test]
@@ -265,7 +271,7 @@ fn invalid_workloads_are_rejected() {
         ),
     ];
     for (object, line) in cases {
-        assert_eq!(refused(of("Deployment"), object), [line]);
+        assert_eq!(create_errors(of("Deployment"), object), [line]);
     }
 }
 
@@ -300,13 +306,13 @@ fn invalid_services_are_rejected() {
         (service(json!({"type": "ExternalName"})), "spec.externalName: Required value"),
     ];
     for (object, line) in cases {
-        let lines = refused(of("Service"), object);
+        let lines = create_errors(of("Service"), object);
         assert!(lines.first().is_some_and(|first| first == line), "{lines:?}");
     }
     let mut digit = service(json!({"ports": [{"port": 1}]}));
     digit["metadata"]["name"] = json!("1s");
     assert!(
-        refused(of("Service"), digit)[0]
+        create_errors(of("Service"), digit)[0]
             .starts_with(r#"metadata.name: Invalid value: "1s": a DNS-1035 label"#)
     );
 }
@@ -364,10 +370,10 @@ fn cluster_upgrade_is_a_singleton_and_requires_version_and_image() {
         ),
     ];
     for (object, line) in cases {
-        assert_eq!(refused(of("ClusterUpgrade"), object), [line]);
+        assert_eq!(create_errors(of("ClusterUpgrade"), object), [line]);
     }
     let mut another = with("apply", json!(false));
     another["metadata"]["name"] = json!("another");
     let line = r#"metadata.name: Invalid value: "another": the ClusterUpgrade is a singleton and must be named "cluster""#;
-    assert_eq!(refused(of("ClusterUpgrade"), another), [line]);
+    assert_eq!(create_errors(of("ClusterUpgrade"), another), [line]);
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a source's invalid fields, relative to the source. Another source already uses the file `taken`.
-fn wrong(kind: &str, source: &Value) -> Vec<String> {
+fn invalid_fields(kind: &str, source: &Value) -> Vec<String> {
     let other = json!({"configMap": {"name": "c", "items": [{"key": "k", "path": "taken"}]}});
     let mut pod = container(json!({}));
     pod["spec"]["volumes"] =
@@ -12,7 +12,7 @@ fn wrong(kind: &str, source: &Value) -> Vec<String> {
     let short = |line: &String| {
         line.trim_start_matches(&above).split(": ").take(2).collect::<Vec<_>>().join(": ")
     };
-    refused(of("Pod"), pod).iter().map(short).collect()
+    create_errors(of("Pod"), pod).iter().map(short).collect()
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn trust_bundle_source_selects_by_name_or_signer() {
         (json!({"name": "n", "path": "taken"}), Some(".path: Duplicate value")),
         (json!({"name": "n", "path": "p", "user": 7}), Some(".user: Forbidden")),
     ] {
-        assert_eq!(wrong("clusterTrustBundle", &source), cause.as_slice(), "{source}");
+        assert_eq!(invalid_fields("clusterTrustBundle", &source), cause.as_slice(), "{source}");
     }
 }
 
@@ -56,6 +56,6 @@ fn pod_certificate_requires_signer_supported_key_type_and_path() {
         for (field, value) in more.as_object().expect("fields") {
             source[field] = value.clone();
         }
-        assert_eq!(wrong("podCertificate", &source), cause.as_slice(), "{source}");
+        assert_eq!(invalid_fields("podCertificate", &source), cause.as_slice(), "{source}");
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{container, deployment, of, refused, refused_update};
+use super::{container, create_errors, deployment, of, update_errors};
 
 fn with_mount(mut mount: Value) -> Value {
     (mount["name"], mount["mountPath"]) = (json!("v"), json!("/v"));
@@ -29,7 +29,7 @@ fn values_that_a_node_would_ignore_are_rejected() {
         (container(json!({"securityContext": {"procMount": "default"}})), "procMount: Unsupported"),
         (with("os", json!({"name": "Windows"})), "spec.os: Unsupported"),
     ] {
-        let causes = refused(of("Pod"), pod);
+        let causes = create_errors(of("Pod"), pod);
         assert!(matches!(&causes[..], [one] if one.contains(cause)), "{cause}: {causes:?}");
     }
     for pod in [
@@ -38,7 +38,7 @@ fn values_that_a_node_would_ignore_are_rejected() {
         security(json!({"supplementalGroupsPolicy": "Strict"})),
         container(json!({"livenessProbe": {"httpGet": {"port": 80, "protocol": "HTTP1"}}})),
     ] {
-        assert_eq!(refused(of("Pod"), pod), [""; 0]);
+        assert_eq!(create_errors(of("Pod"), pod), [""; 0]);
     }
 }
 
@@ -47,16 +47,16 @@ fn stored_workload_with_rejected_field_still_updates_and_creates_pods() {
     let mut pod = with_mount(json!({"bindMountOptions": ["noexec"]}));
     let mut stored = deployment(json!({}));
     stored["spec"]["template"]["spec"] = pod["spec"].clone();
-    assert_eq!(refused(of("Deployment"), stored.clone()).len(), 1);
-    assert_eq!(refused_update(of("Deployment"), stored.clone(), deployment(json!({}))).len(), 1);
+    assert_eq!(create_errors(of("Deployment"), stored.clone()).len(), 1);
+    assert_eq!(update_errors(of("Deployment"), stored.clone(), deployment(json!({}))).len(), 1);
 
     let mut changed = stored.clone();
     let containers = changed["spec"]["template"]["spec"]["containers"].as_array_mut().unwrap();
     containers.insert(0, json!({"name": "first", "image": "i"}));
-    assert_eq!(refused_update(of("Deployment"), changed, stored), [""; 0]);
+    assert_eq!(update_errors(of("Deployment"), changed, stored), [""; 0]);
 
     for (version, causes) in [("apps/v1", 0), ("example.com/v1", 1)] {
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": version, "kind": "ReplicaSet", "name": "r", "uid": "1", "controller": true}]);
-        assert_eq!(refused(of("Pod"), pod.clone()).len(), causes);
+        assert_eq!(create_errors(of("Pod"), pod.clone()).len(), causes);
     }
 }

@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::{pod, refused};
+use super::{create_errors, pod};
 use crate::kinds::podium::stub_domain;
 use crate::resource::of;
 
 /// Returns the invalid fields.
 fn fields(kind: &str, object: Value) -> Vec<String> {
-    let lines = refused(of(kind), object);
+    let lines = create_errors(of(kind), object);
     lines.iter().filter_map(|line| Some(line.split_once(": ")?.0.to_owned())).collect()
 }
 

@@ -1,6 +1,6 @@
 use serde_json::{Value, json};
 
-use super::{container, deployment, prepared, refused, refused_update};
+use super::{container, create_errors, deployment, prepared, update_errors};
 use crate::resource::of;
 use crate::validation::update;
 
@@ -91,10 +91,10 @@ fn storage_validation_names_the_invalid_field() {
             "spec.drivers[0].nodeID",
         ),
     ] {
-        assert_eq!(fields(&refused(of(kind), object.clone())), wrong, "{object}");
+        assert_eq!(fields(&create_errors(of(kind), object.clone())), wrong, "{object}");
     }
     let moved = volume(&json!({"nfs": {"server": "other", "path": "/"}}));
-    assert_eq!(fields(&refused_update(of(pv), moved, volume(&json!({"nfs": nfs})))), "spec.nfs");
+    assert_eq!(fields(&update_errors(of(pv), moved, volume(&json!({"nfs": nfs})))), "spec.nfs");
 }
 
 #[test]
@@ -103,12 +103,12 @@ fn pvc_volume_name_is_set_once_and_expansion_requires_binding() {
     let sized = |size: &str| {
         claim(&json!({"volumeName": "v", "resources": {"requests": {"storage": size}}}))
     };
-    assert_eq!(fields(&refused_update(kind, sized("2Gi"), claim(&json!({})))), "");
+    assert_eq!(fields(&update_errors(kind, sized("2Gi"), claim(&json!({})))), "");
     assert_eq!(
-        fields(&refused_update(kind, claim(&json!({"volumeName": "w"})), sized("2Gi"))),
+        fields(&update_errors(kind, claim(&json!({"volumeName": "w"})), sized("2Gi"))),
         "spec"
     );
-    assert_eq!(fields(&refused_update(kind, sized("3Gi"), sized("2Gi"))), "spec");
+    assert_eq!(fields(&update_errors(kind, sized("3Gi"), sized("2Gi"))), "spec");
     let mut bound = prepared(kind, sized("4Gi"));
     bound["status"] = json!({"phase": "Bound", "capacity": {"storage": "2Gi"}});
     let causes = |size| update(&kind.definition, &prepared(kind, sized(size)), &bound).len();
@@ -125,13 +125,13 @@ fn pod_devices_and_mounts_must_reference_its_claims() {
         (json!({"csi": {"driver": "d"}}), "spec.containers[0].volumeDevices[0].name"),
     ] {
         pod["spec"]["volumes"] = json!([with(json!({"name": "v"}), &source)]);
-        assert_eq!(fields(&refused(of("Pod"), pod.clone())), wrong, "{source}");
+        assert_eq!(fields(&create_errors(of("Pod"), pod.clone())), wrong, "{source}");
     }
     let template = json!({"metadata": {"name": "v"}, "spec": claim_spec(&json!({}))});
     let mut set = deployment(json!({"volumeClaimTemplates": [template]}));
     set["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] =
         json!([{"name": "v", "mountPath": "/v"}]);
-    assert_eq!(fields(&refused(of("StatefulSet"), set.clone())), "");
-    let changed = refused_update(of("StatefulSet"), set, deployment(json!({})));
+    assert_eq!(fields(&create_errors(of("StatefulSet"), set.clone())), "");
+    let changed = update_errors(of("StatefulSet"), set, deployment(json!({})));
     assert_eq!(fields(&changed), "spec.volumeClaimTemplates");
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{container, deployment, pod, refused_update, service};
+use super::{container, deployment, pod, service, update_errors};
 use crate::resource::of;
 
 #[test]
@@ -10,9 +10,9 @@ fn immutable_field_changes_are_rejected() {
     let old = container(json!({}));
     let mut image = old.clone();
     image["spec"]["containers"][0]["image"] = json!("j:2");
-    assert_eq!(refused_update(of("Pod"), image, old.clone()), Vec::<String>::new());
+    assert_eq!(update_errors(of("Pod"), image, old.clone()), Vec::<String>::new());
     let changed = container(json!({"command": ["x"], "env": [{"name": "A", "value": "b"}]}));
-    let lines = refused_update(of("Pod"), changed, old.clone());
+    let lines = update_errors(of("Pod"), changed, old.clone());
     assert!(lines[0].starts_with("spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`"), "{lines:?}");
     assert!(
         lines[0].ends_with("changed: spec.containers[0].command, spec.containers[0].env"),
@@ -21,7 +21,7 @@ fn immutable_field_changes_are_rejected() {
     let added =
         pod(json!({"containers": [{"name": "c", "image": "i:1"}, {"name": "d", "image": "i:1"}]}));
     assert_eq!(
-        refused_update(of("Pod"), added, old),
+        update_errors(of("Pod"), added, old),
         ["spec.containers: Forbidden: pod updates may not add or remove containers"]
     );
 
@@ -29,7 +29,7 @@ fn immutable_field_changes_are_rejected() {
         json!({"selector": {"matchLabels": {"c": "d"}}, "template": {"metadata": {"labels": {"a": "b", "c": "d"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}}}),
     );
     assert_eq!(
-        refused_update(of("Deployment"), other, deployment(json!({}))),
+        update_errors(of("Deployment"), other, deployment(json!({}))),
         [r#"spec.selector: Invalid value: {"matchLabels":{"c":"d"}}: field is immutable"#]
     );
 
@@ -37,23 +37,23 @@ fn immutable_field_changes_are_rejected() {
         service(json!({"clusterIP": address, "clusterIPs": [address], "ports": [{"port": 1}]}))
     };
     assert_eq!(
-        refused_update(of("Service"), address("None"), address("10.96.0.5")),
+        update_errors(of("Service"), address("None"), address("10.96.0.5")),
         [r#"spec.clusterIPs[0]: Invalid value: ["None"]: may not change once set"#]
     );
 
     let fixed = |value: &str| json!({"metadata": {"name": "c", "namespace": "n"}, "immutable": true, "data": {"a": value}});
     assert_eq!(
-        refused_update(of("ConfigMap"), fixed("2"), fixed("1")),
+        update_errors(of("ConfigMap"), fixed("2"), fixed("1")),
         ["data: Forbidden: field is immutable when `immutable` is set"]
     );
     let revision = |image: &str| json!({"metadata": {"name": "c", "namespace": "n"}, "revision": 1, "data": {"image": image}});
     assert_eq!(
-        refused_update(of("ControllerRevision"), revision("b"), revision("a")),
+        update_errors(of("ControllerRevision"), revision("b"), revision("a")),
         [r#"data: Invalid value: {"image":"b"}: field is immutable"#]
     );
     let typed = |kind: &str| json!({"metadata": {"name": "c", "namespace": "n"}, "type": kind});
     assert_eq!(
-        refused_update(of("Secret"), typed("b"), typed("a")),
+        update_errors(of("Secret"), typed("b"), typed("a")),
         [r#"type: Invalid value: "b": field is immutable"#]
     );
 }
@@ -68,9 +68,9 @@ fn go_zero_value_differences_are_not_changes() {
         "env": [{"name": "A"}], "resources": {},
         "securityContext": {"runAsUser": 0},
     }));
-    assert_eq!(refused_update(of("Pod"), new.clone(), old.clone()), Vec::<String>::new());
+    assert_eq!(update_errors(of("Pod"), new.clone(), old.clone()), Vec::<String>::new());
     new["spec"]["containers"][0]["securityContext"] = json!({});
-    let lines = refused_update(of("Pod"), new, old);
+    let lines = update_errors(of("Pod"), new, old);
     assert!(
         lines[0].ends_with("changed: spec.containers[0].securityContext.runAsUser"),
         "{lines:?}"
@@ -79,15 +79,19 @@ fn go_zero_value_differences_are_not_changes() {
 
 #[test]
 fn terminating_object_rejects_new_finalizers() {
-    let going = |finalizers: Value| json!({"metadata": {"name": "c", "namespace": "n", "deletionTimestamp": "2026-11-21T10:00:00Z", "finalizers": finalizers}});
+    let terminating = |finalizers: Value| json!({"metadata": {"name": "c", "namespace": "n", "deletionTimestamp": "2026-11-21T10:00:00Z", "finalizers": finalizers}});
     assert_eq!(
-        refused_update(of("ConfigMap"), going(json!(["a.b/c", "a.b/d"])), going(json!(["a.b/c"]))),
+        update_errors(
+            of("ConfigMap"),
+            terminating(json!(["a.b/c", "a.b/d"])),
+            terminating(json!(["a.b/c"]))
+        ),
         [
             r#"metadata.finalizers: Forbidden: no new finalizers can be added if the object is being deleted, found new finalizers []string{"a.b/d"}"#
         ]
     );
     assert_eq!(
-        refused_update(of("ConfigMap"), going(json!([])), going(json!(["a.b/c"]))),
+        update_errors(of("ConfigMap"), terminating(json!([])), terminating(json!(["a.b/c"]))),
         Vec::<String>::new()
     );
 }

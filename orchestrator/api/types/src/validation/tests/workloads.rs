@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{container, deployment, pod, refused, refused_update};
+use super::{container, create_errors, deployment, pod, update_errors};
 use crate::resource::of;
 
 fn job(mut spec: Value) -> Value {
@@ -68,7 +68,7 @@ fn workload_validation_names_the_invalid_field() {
         ("Pod", signal("SIGRTMIN+3"), ""),
         ("Pod", signal("SIGH"), "spec.containers[0].lifecycle.stopSignal"),
     ] {
-        assert_eq!(fields(&refused(of(kind), object)), named, "{kind}");
+        assert_eq!(fields(&create_errors(of(kind), object)), named, "{kind}");
     }
 }
 
@@ -77,7 +77,7 @@ fn job_node_selector_is_mutable_only_while_suspended() {
     for (suspend, named) in [(true, ""), (false, "spec.template")] {
         let moved = job(json!({"template": {"spec": {"nodeSelector": {"a": "b"}}}}));
         assert_eq!(
-            fields(&refused_update(of("Job"), moved, job(json!({"suspend": suspend})))),
+            fields(&update_errors(of("Job"), moved, job(json!({"suspend": suspend})))),
             named
         );
     }

@@ -77,10 +77,14 @@ fn replicated_volume_is_restored_as_clone_and_never_empty() {
     assert_eq!(source.metadata.name.as_ref(), Some(&volume.spec.source));
     assert_eq!((&*source.spec.node_name, &*source.spec.made_for), ("m7", "abc"));
     assert_eq!(volume.spec.copy_on("m7").map(|it| it.id), Some(FIRST_COPY));
-    assert!(volume.is_founder(FIRST_COPY, 64) && volume.spec.copies.len() == 1);
+    assert!(volume.is_initially_in_sync(FIRST_COPY, 64) && volume.spec.copies.len() == 1);
     let lost = moved(resources::REPLICATED_VOLUMES, "other", record).remove(0);
     let lost: ReplicatedVolume = serde_json::from_value(lost).expect("a record");
-    assert!(lost.in_sync().next().is_none() && lost.writer().is_none() && !lost.is_founder(2, 64));
+    assert!(
+        lost.in_sync().next().is_none()
+            && lost.writer().is_none()
+            && !lost.is_initially_in_sync(2, 64)
+    );
 }
 
 #[test]

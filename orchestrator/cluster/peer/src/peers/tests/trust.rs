@@ -1,7 +1,7 @@
 //! Tests of the access granted by each token and key.
 
 use super::*;
-use crate::discover::hear_foreign;
+use crate::discover::handle_foreign;
 use crate::operator;
 
 #[tokio::test]
@@ -40,14 +40,14 @@ async fn members_reconnect_by_key_after_token_and_address_change() {
     let (one, two) = (node("n1").await, started("n2", [8; 16], key(), Echo::default()).await);
     one.echo.nodes.lock().expect("it").push(two.key.public().to_vec());
     two.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
-    hear_foreign(&two.peers.shared, one.key.fingerprint(), one.address());
+    handle_foreign(&two.peers.shared, one.key.fingerprint(), one.address());
     one.hears(&two.key).await;
     two.hears(&one.key).await;
 
     let thief = started("thief", [8; 16], key(), Echo::default()).await;
     thief.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
     thief.peers.try_address(one.address());
-    let is_refused = || one.peers.complaint().is_some_and(|it| it.ends_with("another token"));
+    let is_refused = || one.peers.last_error().is_some_and(|it| it.ends_with("another token"));
     until("the thief is refused", is_refused).await;
     assert!(thief.peers.heard().borrow().is_empty());
 }

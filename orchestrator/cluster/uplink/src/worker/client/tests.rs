@@ -322,10 +322,10 @@ impl Dial for ScriptedVoter {
     fn dial(&self) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         let ((here, mut there), calls) = (tokio::io::duplex(1024), self.0.clone());
         tokio::spawn(async move {
-            while frame::hear::<WorkerRequest>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
+            while frame::receive::<WorkerRequest>(&mut there, FRAME_BYTES, LIMIT).await.is_ok() {
                 let (answer, answered) = oneshot::channel();
                 calls.send(answer).expect("the test goes on");
-                frame::say(&mut there, &answered.await.expect("an answer"), LIMIT)
+                frame::send(&mut there, &answered.await.expect("an answer"), LIMIT)
                     .await
                     .expect("said");
             }

@@ -24,18 +24,18 @@ impl Controller for BusyController {
         is_own.then(|| key.clone()).into_iter().collect()
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         self.keeps_alive
     }
 
-    fn breadth(&self, _: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, _: &Cache, _: &ObjectKey) -> usize {
         self.breadth
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let (object, mut plan) = (world.object(key).expect("there"), Plan::nothing());
         let notice = object.notice("busy", Severity::Normal, "Done", String::new());
-        plan.push_told(object.patch(None, json!({})), notice);
+        plan.push_with_event(object.patch(None, json!({})), notice);
         plan
     }
 }
@@ -99,7 +99,7 @@ fn overload_is_reported_drops_normal_events_and_clears_itself() {
     let note = patch["metadata"]["annotations"][BEHIND].as_str().expect("a note");
     assert!(note.starts_with("by 6 s; 933 objects wait"), "{note}");
     assert_eq!((&object["type"], &object["reason"]), (&json!("Warning"), &json!("Overloaded")));
-    assert_eq!(driver.backlog(now(7_000)).untold, 2);
+    assert_eq!(driver.backlog(now(7_000)).dropped_events, 2);
 
     observed(&mut driver, 7_000, lease(3, Some(note)));
     while finish(&mut driver, 8_000).is_some() {}

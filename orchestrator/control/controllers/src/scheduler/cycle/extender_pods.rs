@@ -21,8 +21,8 @@ use crate::scheduler::profile::Profile;
 use crate::scheduler::{score, unschedulable};
 
 /// The initial retry backoff, which doubles each time. It is capped because no event signals that an extender's answer has changed.
-const FIRST_REST: Duration = Duration::from_secs(1);
-const LONGEST_REST: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The extender bookkeeping of one scheduling cycle.
 #[derive(Default)]
@@ -122,7 +122,7 @@ impl<'a> SchedulingCycle<'a> {
                 return Some(false);
             };
             self.reserve(pod, node);
-        } else if !self.ask(pod, lane, 0) {
+        } else if !self.start_request(pod, lane, 0) {
             return None;
         }
         queue.pods.next();
@@ -134,17 +134,19 @@ impl<'a> SchedulingCycle<'a> {
         let mut due = std::mem::take(&mut self.docket.due);
         due.sort_by_key(|(until, ..)| *until);
         for (_, pod, case) in due {
-            if self.candidates.asked() >= super::MOST_ASKED {
-                return self.plan.wake(FIRST_REST);
+            if self.candidates.examined() >= super::MAX_EXAMINED {
+                return self.plan.wake(INITIAL_BACKOFF);
             }
-            if !self.docket.busy.contains(&case.lane) && !self.ask(pod, &case.lane, case.failures) {
+            if !self.docket.busy.contains(&case.lane)
+                && !self.start_request(pod, &case.lane, case.failures)
+            {
                 self.forget(pod);
             }
         }
     }
 
     /// Starts an extender request if the pod has a feasible node.
-    fn ask(&mut self, pod: &'a Arc<Pod>, lane: &ExtenderChain, failures: u32) -> bool {
+    fn start_request(&mut self, pod: &'a Arc<Pod>, lane: &ExtenderChain, failures: u32) -> bool {
         let (group, candidates) = (self.group_of(pod), &self.candidates);
         let Some(best) = group.scan(candidates) else { return false };
         let name = |node: usize| Arc::clone(&candidates.nodes[node].book.name);
@@ -154,7 +156,7 @@ impl<'a> SchedulingCycle<'a> {
         let task = ExtenderVerb::Advise { extenders, nodes: fitting.map(name).collect() };
         let (key, lane) = (Arc::clone(&pod.key), lane.clone());
         let case = ExtenderPod { pod: key, lane, node: name(best), failures, stage: Stage::Asking };
-        self.put(pod, case, task);
+        self.send_request(pod, case, task);
         true
     }
 
@@ -183,7 +185,7 @@ impl<'a> SchedulingCycle<'a> {
                 ExtenderVerb::Bind { extender: Box::new(binder.clone()), node: Arc::clone(name) };
             let case =
                 ExtenderPod { node: Arc::clone(name), stage: Stage::Binding, ..case.clone() };
-            return self.put(pod, case, task);
+            return self.send_request(pod, case, task);
         }
         self.place(pod, node);
         self.docket.busy.insert(case.lane.clone());
@@ -195,7 +197,7 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     /// Queues an extender request.
-    fn put(&mut self, pod: &'a Pod, case: ExtenderPod, task: ExtenderVerb) {
+    fn send_request(&mut self, pod: &'a Pod, case: ExtenderPod, task: ExtenderVerb) {
         let (uid, lane) = (Arc::clone(&pod.metadata.uid), case.lane.clone());
         self.errands().questions.push(ExtenderRequest { pod: (*pod.key).clone(), uid, lane, task });
         self.hold(pod, &case);
@@ -212,16 +214,17 @@ impl<'a> SchedulingCycle<'a> {
 
     fn give_up(&mut self, pod: &Pod, case: &ExtenderPod, reason: &str, message: String) {
         let refusal = Unschedulable { reason: reason.to_owned(), message, nominated: None };
-        let step = unschedulable::tell(pod, &refusal, self.now);
+        let step = unschedulable::set_unschedulable(pod, &refusal, self.now);
         if let Some((step, object)) = step.zip(self.candidates.world.object(&pod.key)) {
             let notice = notice(object, Severity::Warning, "FailedScheduling", refusal.message);
-            self.plan.push_told(step, notice);
+            self.plan.push_with_event(step, notice);
         }
         self.rest(pod, case);
     }
 
     fn rest(&mut self, pod: &Pod, case: &ExtenderPod) {
-        let rest = FIRST_REST.saturating_mul(2_u32.saturating_pow(case.failures)).min(LONGEST_REST);
+        let rest =
+            INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(case.failures)).min(MAX_BACKOFF);
         let stage = Stage::Resting { until: self.now.monotonic.saturating_add(rest) };
         self.note(
             pod,
@@ -231,7 +234,7 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     fn errands(&mut self) -> &mut ExtenderWork {
-        self.plan.errands.get_or_insert_default()
+        self.plan.extender_requests.get_or_insert_default()
     }
 
     fn note(&mut self, pod: &Pod, case: ExtenderPod) {

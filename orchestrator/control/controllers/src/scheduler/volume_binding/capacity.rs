@@ -15,16 +15,16 @@ pub(super) struct AvailableStorage<'a> {
     class: &'a Class,
     free: ByLabel<'a, Volume>,
     /// `None` if the driver does not publish capacity.
-    room: Option<ByLabel<'a, Capacity>>,
+    capacities: Option<ByLabel<'a, Capacity>>,
     /// PVCs of the class that are being provisioned. Their space is still reported as free.
-    asked: Vec<(&'a Claim, &'a Node)>,
+    in_flight: Vec<(&'a Claim, &'a Node)>,
 }
 
 impl<'a> AvailableStorage<'a> {
     pub(super) fn new(world: &'a Cache, claim: &Claim, class: &'a Class) -> Self {
         let driver = class.provisioner.as_ref().and_then(|name| world.named::<Driver>("", name));
-        let room = driver.is_some_and(|driver| driver.tells_room).then(|| {
-            let all = world.linked::<Capacity>(&IndexKey::RoomFor(class.name.clone()));
+        let capacities = driver.is_some_and(|driver| driver.publishes_capacity).then(|| {
+            let all = world.linked::<Capacity>(&IndexKey::CapacityFor(class.name.clone()));
             ByLabel::new(all, |capacity| {
                 let (key, value) =
                     capacity.nodes.as_ref()?.match_labels.as_ref()?.first_key_value()?;
@@ -32,10 +32,15 @@ impl<'a> AvailableStorage<'a> {
             })
         });
         let unbound = world.linked::<Claim>(&IndexKey::Unbound(class.name.clone()));
-        let asked =
+        let in_flight =
             unbound.filter_map(|it| Some((it, &**world.node(it.provisioning.node.as_ref()?)?)));
-        let asked = if room.is_some() { asked.collect() } else { Vec::new() };
-        Self { class, free: ByLabel::new(claim.offers(world).into_iter(), label_of), room, asked }
+        let in_flight = if capacities.is_some() { in_flight.collect() } else { Vec::new() };
+        Self {
+            class,
+            free: ByLabel::new(claim.offers(world).into_iter(), label_of),
+            capacities,
+            in_flight,
+        }
     }
 
     /// The smallest available PV that the node can access, or `None` if one can be provisioned there. `chosen` holds the decisions for the
@@ -64,10 +69,10 @@ impl<'a> AvailableStorage<'a> {
         if !self.class.allows(node) {
             return Err("node(s) were outside the allowedTopologies of a StorageClass");
         }
-        let Some(room) = &self.room else { return Ok(None) };
+        let Some(capacities) = &self.capacities else { return Ok(None) };
         let holds = |capacity: &Capacity| {
             let others =
-                self.asked.iter().chain(&promises.asked).filter(|it| capacity.is_for(it.1));
+                self.in_flight.iter().chain(&promises.asked).filter(|it| capacity.is_for(it.1));
             let own = chosen.iter().filter(|it| it.1.is_none()).map(|it| it.0);
             let all =
                 others.map(|it| it.0).chain(own).filter(|it| it.shape.class == self.class.name);
@@ -76,7 +81,8 @@ impl<'a> AvailableStorage<'a> {
             capacity.largest.or(capacity.free).is_some_and(|largest| size <= largest)
                 && capacity.free.is_none_or(|free| total <= free)
         };
-        let has_room = room.near(node).any(|capacity| capacity.is_for(node) && holds(capacity));
+        let has_room =
+            capacities.near(node).any(|capacity| capacity.is_for(node) && holds(capacity));
         if has_room { Ok(None) } else { Err("node(s) did not have enough free storage") }
     }
 }

@@ -6,11 +6,11 @@ use podium_types::Now;
 use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 
-use super::placement::room;
-use super::{is_there, living};
+use super::placement::free_space;
+use super::{available_replicas, is_node_available};
 use crate::cache::Cache;
 use crate::plan::Plan;
-use crate::pod::rest_of;
+use crate::pod::remaining_delay;
 use crate::scheduler::filter;
 use crate::volume_drivers::quantity;
 
@@ -20,7 +20,7 @@ pub(in crate::volume_drivers) const CLOSED: &str = "VolumeClosed";
 pub(in crate::volume_drivers) const DEGRADED: &str = "VolumeDegraded";
 
 /// Grace period before reporting: whenever a volume is opened, its other replicas are stale for a few seconds.
-const MOMENT: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 fn standing(world: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
     VolumeHealth::of(volume, |node| is_ready(world, node))
@@ -35,8 +35,9 @@ pub(in crate::volume_drivers) fn closed(
     world: &Cache,
     volume: &ReplicatedVolume,
 ) -> Option<String> {
-    (standing(world, volume) == VolumeHealth::Closed)
-        .then(|| format!("no available machine has an up-to-date copy: {}", lacking(world, volume)))
+    (standing(world, volume) == VolumeHealth::Closed).then(|| {
+        format!("no available machine has an up-to-date copy: {}", describe_unusable(world, volume))
+    })
 }
 
 /// Describes a degradation that has outlasted the grace period. Otherwise requeues `plan` for the end of that period.
@@ -51,7 +52,8 @@ pub(in crate::volume_drivers) fn degraded(
     }
     let fresh = volume.spec.members().filter(|it| !volume.is_in_sync(it.id)).filter_map(|copy| {
         let since = volume.status.copy(copy.id).lag.since.as_ref()?.0;
-        rest_of(MOMENT, since, now).filter(|_| is_there(world, &copy.node_name))
+        remaining_delay(GRACE_PERIOD, since, now)
+            .filter(|_| is_node_available(world, &copy.node_name))
     });
     let fresh: Vec<Duration> = fresh.collect();
     let in_sync = volume.in_sync().filter(|it| is_ready(world, &it.node_name)).count();
@@ -64,22 +66,26 @@ pub(in crate::volume_drivers) fn degraded(
         minimum if in_sync < minimum => format!(", and writes need {minimum} (minInSyncCopies)"),
         _ => String::new(),
     };
-    Some(format!("{in_sync} of {wanted} copies are in sync{effect}: {}", lacking(world, volume)))
+    Some(format!(
+        "{in_sync} of {wanted} copies are in sync{effect}: {}",
+        describe_unusable(world, volume)
+    ))
 }
 
 /// The reason why a volume cannot be expanded to `bytes`. An expansion request cannot be withdrawn.
-pub(in crate::volume_drivers) fn without_room(
+pub(in crate::volume_drivers) fn space_shortage(
     world: &Cache,
     volume: &ReplicatedVolume,
     bytes: u64,
 ) -> Option<String> {
     let more = bytes.saturating_sub(volume.spec.bytes);
-    let short = living(world, volume).find(|it| room(world, &it.node_name, &it.disk) < more)?;
+    let short = available_replicas(world, volume)
+        .find(|it| free_space(world, &it.node_name, &it.disk) < more)?;
     Some(format!("on {}: not enough free space to grow by {}", short.node_name, quantity(more)))
 }
 
 /// Describes each unusable replica.
-fn lacking(world: &Cache, volume: &ReplicatedVolume) -> String {
+fn describe_unusable(world: &Cache, volume: &ReplicatedVolume) -> String {
     let about = |copy: &CopyOrder| {
         let (node, message) = (&copy.node_name, &volume.status.copy(copy.id).message);
         let is = match CopyStanding::of(volume, copy) {

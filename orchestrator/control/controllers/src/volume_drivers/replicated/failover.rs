@@ -8,7 +8,7 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{Now, ObjectKey, Severity};
 
-use super::{kept_by, living, place_changed, record_of, sync_changed};
+use super::{available_replicas, placement_changed, record_of, sync_changed, volumes_on_node};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
@@ -28,15 +28,16 @@ impl Controller for FailoverController {
 
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut volumes: Vec<&ReplicatedVolume> = Vec::new();
-        if place_changed(change) {
-            volumes.extend(kept_by(world, &change.key.name));
+        if placement_changed(change) {
+            volumes.extend(volumes_on_node(world, &change.key.name));
         } else if sync_changed(change) {
             volumes.extend(change.after::<ReplicatedVolume>().map(|it| &**it));
         }
-        let keepers = volumes.into_iter().flat_map(|it| &it.spec.copies).map(|it| &*it.node_name);
+        let replica_nodes =
+            volumes.into_iter().flat_map(|it| &it.spec.copies).map(|it| &*it.node_name);
         let pod =
             change.after::<Pod>().filter(|pod| pod.terminating() && !pod.spec.claims.is_empty());
-        let nodes = keepers.chain(pod.map(|pod| &*pod.node));
+        let nodes = replica_nodes.chain(pod.map(|pod| &*pod.node));
         nodes.filter(|node| is_given_up(world, node)).map(key_of).collect()
     }
 
@@ -44,7 +45,7 @@ impl Controller for FailoverController {
         vec![key_of(node)]
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 
@@ -56,13 +57,13 @@ impl Controller for FailoverController {
         // A pod that is not terminating tolerates the node's loss.
         let ending =
             world.pods_on(&key.name).filter(|pod| pod.terminating() && !pod.is_shut_down());
-        for pod in ending.filter(|pod| can_go_on_elsewhere(world, pod)) {
+        for pod in ending.filter(|pod| can_fail_over(world, pod)) {
             let Some(object) = world.object(&pod.key) else { continue };
             let why = format!(
                 "Node {} is lost, and all volumes of the pod are in sync elsewhere",
                 key.name
             );
-            plan.push_told(
+            plan.push_with_event(
                 pod.remove(),
                 object.notice(COMPONENT, Severity::Normal, "FailedOver", why),
             );
@@ -80,8 +81,9 @@ fn key_of(node: &str) -> ObjectKey {
     ObjectKey::new(Node::RESOURCE, "", node)
 }
 
-fn can_go_on_elsewhere(world: &Cache, pod: &Pod) -> bool {
+fn can_fail_over(world: &Cache, pod: &Pod) -> bool {
     let volumes = claims_of(world, pod).filter_map(|claim| record_of(world, claim.bound(world)?));
-    let open = volumes.filter(|volume| living(world, volume).any(|it| it.node_name != *pod.node));
+    let open = volumes
+        .filter(|volume| available_replicas(world, volume).any(|it| it.node_name != *pod.node));
     !pod.spec.claims.is_empty() && open.count() == pod.spec.claims.len()
 }

@@ -8,7 +8,10 @@ use std::cmp::Reverse;
 use podium_types::Machine;
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, FIRST_COPY, ReplicatedVolume};
 
-use super::{claim_of, is_there, kept_by, living, name_of, pods_of, volumes_of_pod};
+use super::{
+    available_replicas, claim_of, is_node_available, name_of, pods_of, volumes_of_pod,
+    volumes_on_node,
+};
 use crate::cache::{Cache, NodeInfo, ZONE};
 use crate::pod::Pod;
 use crate::scheduler::filter;
@@ -16,7 +19,7 @@ use crate::storage::{Claim, Class};
 use crate::volume_drivers::{bytes, capacity, volumes_of};
 
 /// Maximum concurrent rebuilds to or from one machine. More would starve its pods of disk and network bandwidth.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_REBUILDS: usize = 2;
 
 /// The placement requirements of one volume.
 pub(super) struct PlacementConstraints<'a> {
@@ -53,14 +56,14 @@ impl<'a> PlacementConstraints<'a> {
     pub(super) fn allows(&self, book: &NodeInfo) -> bool {
         let Some(node) = &book.node else { return false };
         let is_cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
-        is_there(self.world, &book.name)
+        is_node_available(self.world, &book.name)
             && !is_cordoned
             && self.class.is_none_or(|class| class.allows(node))
-            && room(self.world, &book.name, self.disk) >= self.bytes
+            && free_space(self.world, &book.name, self.disk) >= self.bytes
     }
 
     /// Scores a replica on `node`, given replicas on `others`.
-    pub(super) fn merit(&self, node: &str, others: &[&str]) -> PlacementScore {
+    pub(super) fn score(&self, node: &str, others: &[&str]) -> PlacementScore {
         let world = self.world;
         let book = world.nodes().named(node);
         let is_apart = zone(world, node)
@@ -79,7 +82,7 @@ impl<'a> PlacementConstraints<'a> {
         let books = self.world.nodes().all().map(|(_, book)| book);
         let open = books.filter(|book| free(&book.name) && self.allows(book));
         let names = open.map(|book| &*book.name);
-        names.max_by_key(|name| (self.merit(name, others), Reverse(*name)))
+        names.max_by_key(|name| (self.score(name, others), Reverse(*name)))
     }
 }
 
@@ -130,42 +133,49 @@ pub(super) fn zone<'a>(world: &'a Cache, node: &str) -> Option<&'a str> {
 
 /// The number of replicas on a node.
 pub(super) fn load(world: &Cache, node: &str) -> usize {
-    kept_by(world, node).count()
+    volumes_on_node(world, node).count()
 }
 
 /// The reported free space of a machine's disk (by default its emptiest), minus allocations requested since.
-pub(super) fn room(world: &Cache, node: &str, disk: &str) -> u64 {
-    let said = world.named::<Machine>("", node).and_then(|it| capacity::rooms(it, disk).max());
-    let owed = kept_by(world, node).filter_map(|volume| {
+pub(super) fn free_space(world: &Cache, node: &str, disk: &str) -> u64 {
+    let reported =
+        world.named::<Machine>("", node).and_then(|it| capacity::free_bytes(it, disk).max());
+    let pending = volumes_on_node(world, node).filter_map(|volume| {
         let copy = volume.spec.members().find(|it| it.node_name == node)?;
         Some(volume.spec.bytes.saturating_sub(volume.status.copy(copy.id).bytes))
     });
-    said.unwrap_or_default().saturating_sub(owed.fold(0, u64::saturating_add))
+    reported.unwrap_or_default().saturating_sub(pending.fold(0, u64::saturating_add))
 }
 
 /// The replicas whose initial sync is in progress or about to start.
-pub(super) fn filling<'a>(
+pub(super) fn rebuilding<'a>(
     world: &'a Cache,
     volume: &'a ReplicatedVolume,
 ) -> impl Iterator<Item = &'a CopyOrder> {
-    let has_source = living(world, volume).next().is_some();
+    let has_source = available_replicas(world, volume).next().is_some();
     volume.spec.members().filter(move |copy| {
         let status = volume.status.copy(copy.id);
         let is_new = !status.was_in_sync && !volume.is_in_sync(copy.id);
-        has_source && is_new && status.message.is_empty() && is_there(world, &copy.node_name)
+        has_source
+            && is_new
+            && status.message.is_empty()
+            && is_node_available(world, &copy.node_name)
     })
 }
 
 /// The node that a volume's replicas sync from.
 fn source<'a>(world: &Cache, volume: &'a ReplicatedVolume) -> Option<&'a str> {
-    volume.writer().or_else(|| living(world, volume).next()).map(|it| it.node_name.as_str())
+    volume
+        .writer()
+        .or_else(|| available_replicas(world, volume).next())
+        .map(|it| it.node_name.as_str())
 }
 
 /// Whether the concurrency limits allow another rebuild of this volume on a node.
-pub(super) fn may_fill(world: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
-    let into = kept_by(world, node).flat_map(|it| filling(world, it));
+pub(super) fn may_rebuild(world: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
+    let into = volumes_on_node(world, node).flat_map(|it| rebuilding(world, it));
     let from = source(world, volume).unwrap_or_default();
-    let read = kept_by(world, from).filter(|it| source(world, it) == Some(from));
-    into.filter(|copy| copy.node_name == node).count() < AT_ONCE
-        && read.flat_map(|it| filling(world, it)).count() < AT_ONCE
+    let read = volumes_on_node(world, from).filter(|it| source(world, it) == Some(from));
+    into.filter(|copy| copy.node_name == node).count() < MAX_CONCURRENT_REBUILDS
+        && read.flat_map(|it| rebuilding(world, it)).count() < MAX_CONCURRENT_REBUILDS
 }

@@ -11,20 +11,20 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::{Now, ObjectKey};
 
-use super::placement::{filling, load, zone};
+use super::placement::{load, rebuilding, zone};
 use super::replicas::{VolumeSync, family};
-use super::{living, place_changed};
+use super::{available_replicas, placement_changed};
 use crate::cache::{Cache, Change, NodeInfo, ZONE};
 use crate::controller::Controller;
 use crate::node_lifecycle::condition;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::pod::rest_of;
+use crate::pod::remaining_delay;
 
 /// The time a machine must stay Ready before it receives replicas, since it may fail again.
 const PROBATION: Duration = Duration::from_secs(300);
 /// The number of least-loaded candidates per zone. The first may already have a replica or lack space.
-const EMPTIEST: usize = 4;
+const CANDIDATES_PER_ZONE: usize = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaRebalancer;
@@ -39,7 +39,7 @@ impl Controller for ReplicaRebalancer {
         let [before, after] =
             [change.before::<ReplicatedVolume>(), change.after()].map(|it| it.map(|it| shape(it)));
         let matters = before != after
-            || (place_changed(change) && world.all::<ReplicatedVolume>().next().is_some());
+            || (placement_changed(change) && world.all::<ReplicatedVolume>().next().is_some());
         matters.then(family).into_iter().collect()
     }
 
@@ -49,15 +49,15 @@ impl Controller for ReplicaRebalancer {
             objects.filter_map(|it| Some((it, &**ReplicatedVolume::of(&it.view)?)))
         };
         let mut plan = Plan::nothing();
-        if all().any(|(_, it)| filling(world, it).next().is_some() || has_surplus(world, it)) {
+        if all().any(|(_, it)| rebuilding(world, it).next().is_some() || has_surplus(world, it)) {
             return plan;
         }
         let targets = targets(world, now, &mut plan);
         let mut resting = all().filter(|(_, volume)| is_at_rest(world, volume));
-        resting.find_map(|volume| better(world, volume, &targets, now)).unwrap_or(plan)
+        resting.find_map(|volume| find_move(world, volume, &targets, now)).unwrap_or(plan)
     }
 
-    fn breadth(&self, world: &Cache, _: &ObjectKey) -> usize {
+    fn scan_size(&self, world: &Cache, _: &ObjectKey) -> usize {
         world.nodes().len() + world.all::<ReplicatedVolume>().count()
     }
 }
@@ -65,13 +65,13 @@ impl Controller for ReplicaRebalancer {
 /// Whether a volume has exactly its desired replicas, all in sync on available machines.
 fn is_at_rest(world: &Cache, volume: &ReplicatedVolume) -> bool {
     let spec = &volume.spec;
-    [spec.copies.len(), living(world, volume).count()] == [spec.replicas as usize; 2]
+    [spec.copies.len(), available_replicas(world, volume).count()] == [spec.replicas as usize; 2]
         && spec.made_for.is_empty()
 }
 
 /// Whether a volume has a surplus replica that is about to be removed but would still be counted.
 fn has_surplus(world: &Cache, volume: &ReplicatedVolume) -> bool {
-    living(world, volume).count() > volume.spec.replicas as usize
+    available_replicas(world, volume).count() > volume.spec.replicas as usize
 }
 
 /// The candidate machines with their replica counts, least loaded first.
@@ -87,7 +87,7 @@ fn targets<'a>(world: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a N
     }
     let emptiest = zones.into_values().flat_map(|mut books| {
         books.sort_by_key(|(copies, _)| *copies);
-        books.into_iter().take(EMPTIEST)
+        books.into_iter().take(CANDIDATES_PER_ZONE)
     });
     let mut all: Vec<_> = emptiest.collect();
     all.sort_by_key(|(copies, _)| *copies);
@@ -95,11 +95,11 @@ fn targets<'a>(world: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a N
 }
 
 fn on_probation(node: &Node, now: Now) -> Option<Duration> {
-    rest_of(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
+    remaining_delay(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
 }
 
 /// Returns a move that improves the volume's spread, if any.
-fn better<'a>(
+fn find_move<'a>(
     world: &'a Cache,
     (object, volume): (&'a Object, &'a ReplicatedVolume),
     targets: &[(usize, &NodeInfo)],
@@ -112,14 +112,15 @@ fn better<'a>(
         let nodes = others.map(|it| it.node_name.as_str()).chain([to]);
         nodes.map(|node| zone(world, node).ok_or(node)).collect::<BTreeSet<_>>().len()
     };
-    let suits = |node: &str| case.wants.merit(node, &[]).1;
+    let suits = |node: &str| case.wants.score(node, &[]).1;
     let movable = volume.spec.members().filter(|it| !case.pinned.contains(&it.node_name.as_str()));
     for from in movable {
-        let (before, crowd) = (zones(from, &from.node_name), load(world, &from.node_name));
+        let (before, source_load) = (zones(from, &from.node_name), load(world, &from.node_name));
         for (copies, to) in targets.iter().filter(|(_, to)| volume.spec.copy_on(&to.name).is_none())
         {
             let after = zones(from, &to.name);
-            let evens = copies + 2 <= crowd && case.wants.siblings.is_empty() && suits(&to.name);
+            let evens =
+                copies + 2 <= source_load && case.wants.siblings.is_empty() && suits(&to.name);
             if (after > before || (after == before && evens)) && case.wants.allows(to) {
                 let why = format!("rebalancing away from {}", from.node_name);
                 return case.add(&to.name, Some(from.id), &why);

@@ -24,11 +24,11 @@ use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOrder, Replicat
 use podium_types::{Machine, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
 
-use super::placement::{PlacementConstraints, may_fill};
+use super::placement::{PlacementConstraints, may_rebuild};
 use super::snapshots::waiting_allotments;
 use super::{
-    Policy, claim_of, is_there, kept_by, key_of, living, name_of, place_changed, volume_of,
-    volumes_of_pod,
+    Policy, available_replicas, claim_of, is_node_available, key_of, name_of, placement_changed,
+    volume_of, volumes_of_pod, volumes_on_node,
 };
 use crate::cache::{Cache, Change, NodeInfo};
 use crate::cluster_upgrade::is_being_upgraded;
@@ -36,7 +36,7 @@ use crate::controller::Controller;
 use crate::node_lifecycle::{condition, taint};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::pod::{Pod, rest_of};
+use crate::pod::{Pod, remaining_delay};
 use crate::scheduler::{self, filter};
 use crate::storage::Claim;
 use crate::volume_drivers::has_left;
@@ -49,7 +49,7 @@ const COPIES_MAX: usize = 5;
 /// A stale replica on an available machine starts to resync within seconds. After this long it is considered faulty.
 const STUCK: Duration = Duration::from_secs(60);
 /// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands may become suitable.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReplicaController;
@@ -64,8 +64,8 @@ impl Controller for ReplicaController {
         if *resource == ReplicatedVolume::RESOURCE {
             return vec![(*change.key).clone()];
         }
-        if place_changed(change) || (*resource == Machine::RESOURCE && change.after.is_none()) {
-            return kept_by(world, &change.key.name).map(key_of).collect();
+        if placement_changed(change) || (*resource == Machine::RESOURCE && change.after.is_none()) {
+            return volumes_on_node(world, &change.key.name).map(key_of).collect();
         }
         let of_pods = change.sides_of::<Pod>().flat_map(|pod| volumes_of_pod(world, pod));
         let of_claims = change.sides_of::<Claim>().filter_map(|claim| volume_of(world, claim));
@@ -74,7 +74,7 @@ impl Controller for ReplicaController {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = world.whole::<ReplicatedVolume>(key).filter(|(_, it)| !it.spec.erase);
+        let found = world.get_with_object::<ReplicatedVolume>(key).filter(|(_, it)| !it.spec.erase);
         found.map_or_else(Plan::nothing, |(object, it)| {
             VolumeSync::new(world, object, it, now).plan()
         })
@@ -85,7 +85,7 @@ impl Controller for ReplicaController {
         family()
     }
 
-    fn keeps_alive(&self) -> bool {
+    fn is_high_priority(&self) -> bool {
         true
     }
 }
@@ -117,13 +117,15 @@ impl<'a> VolumeSync<'a> {
     ) -> Self {
         let wants = PlacementConstraints::of(world, volume);
         let bound = wants.pods.iter().filter(|pod| pod.bound()).map(|pod| &*pod.node);
-        let mut pinned: Vec<&str> = bound.filter(|node| is_there(world, node)).collect();
-        let needed = pinned.first().copied().or_else(|| refuge(world, wants.pods.first()?));
+        let mut pinned: Vec<&str> = bound.filter(|node| is_node_available(world, node)).collect();
+        let needed = pinned.first().copied().or_else(|| candidate_node(world, wants.pods.first()?));
         let unbound = claim_of(world, volume).filter(|claim| claim.phase != "Bound");
         let writer = volume.writer().filter(|_| volume.status.serving);
         pinned.extend(needed);
         pinned.extend(unbound.and_then(|claim| claim.provisioning.node.as_deref()));
-        pinned.extend(writer.map(|it| it.node_name.as_str()).filter(|it| is_there(world, it)));
+        pinned.extend(
+            writer.map(|it| it.node_name.as_str()).filter(|it| is_node_available(world, it)),
+        );
         let snapshots = waiting_allotments(world, name_of(volume));
         pinned.extend(snapshots.map(|(_, it)| it.spec.node_name.as_str()));
         Self { world, object, volume, wants, now, pinned, needed }
@@ -135,7 +137,7 @@ impl<'a> VolumeSync<'a> {
             return Plan::of(vec![step]);
         }
         // Nothing can be rebuilt without a source, and an administrator may recover from any of the replicas.
-        if living(world, volume).next().is_none() {
+        if available_replicas(world, volume).next().is_none() {
             return plan;
         }
         // Clear `acceptedLoss`, or it would apply again the next time the in-sync replica is lost, despite newer writes.
@@ -144,11 +146,11 @@ impl<'a> VolumeSync<'a> {
                 self.object.patch(None, json!({"spec": {"acceptedLoss": null}})),
             ]);
         }
-        if let Some(copy) = volume.spec.members().find(|copy| self.has_nothing(copy)) {
+        if let Some(copy) = volume.spec.members().find(|copy| self.has_no_data(copy)) {
             return self.erase(copy, "it holds no data");
         }
-        if self.wants.pods.iter().any(|pod| fits_nowhere(pod)) {
-            plan.wake(LOOK_AGAIN);
+        if self.wants.pods.iter().any(|pod| is_unschedulable(pod)) {
+            plan.wake(RETRY_INTERVAL);
         }
         let counting: Vec<&CopyOrder> =
             volume.spec.members().filter(|copy| self.counts(copy, &mut plan)).collect();
@@ -160,13 +162,13 @@ impl<'a> VolumeSync<'a> {
             None if counting.len() < volume.spec.replicas as usize => self.replace(&counting),
             None => {
                 if needed.is_some() {
-                    plan.wake(LOOK_AGAIN);
+                    plan.wake(RETRY_INTERVAL);
                 }
                 return self.trim(&counting).unwrap_or(plan);
             }
         };
         next.unwrap_or_else(|| {
-            plan.wake(LOOK_AGAIN);
+            plan.wake(RETRY_INTERVAL);
             plan
         })
     }
@@ -185,47 +187,47 @@ impl<'a> VolumeSync<'a> {
             .then(|| self.object.patch(None, json!({"spec": {"copies": kept}})))
     }
 
-    fn has_nothing(&self, copy: &CopyOrder) -> bool {
+    fn has_no_data(&self, copy: &CopyOrder) -> bool {
         let (world, node) = (self.world, &copy.node_name);
         let was_filled =
             self.volume.status.copy(copy.id).was_in_sync || self.volume.is_in_sync(copy.id);
         CopyStanding::of(self.volume, copy) == CopyStanding::Lost
             || has_left(world, node)
-            || (!was_filled && !is_there(world, node))
+            || (!was_filled && !is_node_available(world, node))
     }
 
     /// Whether a replica counts towards the desired number. Requeues `plan` for when it will stop counting.
     fn counts(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
         let Some(node) = self.world.node(&copy.node_name) else { return false };
         let status = self.volume.status.copy(copy.id);
-        let patience = self.wants.class.and_then(|it| Policy::of(it).ok()).unwrap_or_default();
+        let policy = self.wants.class.and_then(|it| Policy::of(it).ok()).unwrap_or_default();
         let mut lasts = |limit: Duration, since: Option<Timestamp>| {
-            let rest = since.and_then(|since| rest_of(limit, since, self.now));
+            let rest = since.and_then(|since| remaining_delay(limit, since, self.now));
             rest.into_iter().for_each(|rest| plan.wake(rest));
             rest.is_some()
         };
         let changed =
             condition::ready(node).and_then(|it| Some(it.last_transition_time.as_ref()?.0));
         let stale = status.lag.since.as_ref().map(|it| it.0);
-        if !is_there(self.world, &copy.node_name) {
+        if !is_node_available(self.world, &copy.node_name) {
             // A dead node is tainted before it becomes NotReady. A flapping node counts as down since its replica went stale.
             let away =
                 if filter::ready(node) { tainted(node, taint::UNREACHABLE) } else { changed };
-            let limit = patience.rebuild_after.max(crate::node_health::eviction_delay(self.world));
+            let limit = policy.rebuild_after.max(crate::node_health::eviction_delay(self.world));
             return lasts(limit, stale.into_iter().chain(away).min());
         }
-        let is_well = match CopyStanding::of(self.volume, copy) {
+        let is_healthy = match CopyStanding::of(self.volume, copy) {
             CopyStanding::InSync | CopyStanding::Syncing => true,
             CopyStanding::New => status.message.is_empty(),
             CopyStanding::Stale => status.snapshot.is_some() || lasts(STUCK, stale.max(changed)),
             CopyStanding::Refused | CopyStanding::Lost | CopyStanding::Erasing => false,
         };
-        if !is_well || self.pinned.contains(&copy.node_name.as_str()) {
-            return is_well;
+        if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
+            return is_healthy;
         }
         let drained = tainted(node, taint::UNSCHEDULABLE).filter(|_| !is_being_upgraded(node));
         self.moving() != Some(copy.id)
-            && drained.is_none_or(|since| lasts(patience.rebuild_after, Some(since)))
+            && drained.is_none_or(|since| lasts(policy.rebuild_after, Some(since)))
     }
 
     fn moving(&self) -> Option<CopyId> {
@@ -241,7 +243,7 @@ impl<'a> VolumeSync<'a> {
     /// Adds a replica if the limits allow. `instead` is removed once the new one is in sync.
     pub(super) fn add(&self, node: &str, instead: Option<CopyId>, why: &str) -> Option<Plan> {
         let spec = &self.volume.spec;
-        if spec.members().count() >= COPIES_MAX || !may_fill(self.world, self.volume, node) {
+        if spec.members().count() >= COPIES_MAX || !may_rebuild(self.world, self.volume, node) {
             return None;
         }
         let id = spec.last_copy.checked_add(1)?;
@@ -252,21 +254,23 @@ impl<'a> VolumeSync<'a> {
         if let Some(instead) = instead {
             patch["metadata"] = json!({"annotations": {MOVING: instead.to_string()}});
         }
-        Some(self.told(patch, "CopyAdded", format!("Creating a copy on {node}: {why}")))
+        Some(self.patch_with_event(patch, "CopyAdded", format!("Creating a copy on {node}: {why}")))
     }
 
     fn trim(&self, counting: &[&CopyOrder]) -> Option<Plan> {
         let (volume, wanted) = (self.volume, self.volume.spec.replicas as usize);
         let counts = |copy: &&CopyOrder| counting.iter().any(|it| it.id == copy.id);
-        let good: Vec<&str> =
-            living(self.world, volume).filter(counts).map(|it| it.node_name.as_str()).collect();
+        let good: Vec<&str> = available_replicas(self.world, volume)
+            .filter(counts)
+            .map(|it| it.node_name.as_str())
+            .collect();
         let is_spare = |copy: &&CopyOrder| {
             let node = copy.node_name.as_str();
             !self.pinned.contains(&node) && good.iter().filter(|it| **it != node).count() >= wanted
         };
         let merit = |copy: &&CopyOrder| {
             let node = copy.node_name.as_str();
-            (good.contains(&node), self.wants.merit(node, &good), copy.id)
+            (good.contains(&node), self.wants.score(node, &good), copy.id)
         };
         let worst = volume.spec.members().filter(is_spare).min_by_key(merit)?;
         Some(self.erase(worst, "enough other copies are in sync"))
@@ -280,17 +284,21 @@ impl<'a> VolumeSync<'a> {
         if self.moving().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
             patch["metadata"] = json!({"annotations": {MOVING: null}});
         }
-        self.told(patch, "CopyErased", format!("Erasing the copy on {}: {why}", copy.node_name))
+        self.patch_with_event(
+            patch,
+            "CopyErased",
+            format!("Erasing the copy on {}: {why}", copy.node_name),
+        )
     }
 
     /// Patches the volume and emits the Event on its PVC, where users look.
-    fn told(&self, patch: Value, reason: &str, message: String) -> Plan {
+    fn patch_with_event(&self, patch: Value, reason: &str, message: String) -> Plan {
         let claim =
             claim_of(self.world, self.volume).and_then(|it| self.world.object(&it.head.key));
         let notice =
             claim.unwrap_or(self.object).notice(COMPONENT, Severity::Normal, reason, message);
         let mut plan = Plan::nothing();
-        plan.push_told(self.object.patch(None, patch), notice);
+        plan.push_with_event(self.object.patch(None, patch), notice);
         plan
     }
 }
@@ -302,15 +310,15 @@ fn tainted(node: &Node, key: &str) -> Option<Timestamp> {
 }
 
 /// Whether a pod is unschedulable and has no nominated node.
-fn fits_nowhere(pod: &Pod) -> bool {
+fn is_unschedulable(pod: &Pod) -> bool {
     let refusal = pod.refusal.as_ref().filter(|_| !pod.bound());
     refusal.is_some_and(|it| it.reason == "Unschedulable" && it.nominated.is_none())
 }
 
 /// The node where an unschedulable pod would fit if its volumes had replicas there, preferring the one that has most of them. All of the
 /// pod's volumes get the same result.
-fn refuge<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
-    if !fits_nowhere(pod) {
+fn candidate_node<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
+    if !is_unschedulable(pod) {
         return None;
     }
     let volumes: Vec<_> =
@@ -323,7 +331,7 @@ fn refuge<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
         });
         each.sum::<Option<usize>>()
     };
-    let fitting = scheduler::nodes_but_for_copies(world, pod).into_iter();
+    let fitting = scheduler::feasible_nodes_ignoring_replicas(world, pod).into_iter();
     let best =
         fitting.filter_map(|book| Some((worth(book)?, &*book.name))).rev().max_by_key(|it| it.0);
     best.map(|(_, name)| name)

@@ -10,14 +10,14 @@ use podium_types::kinds::podium::replicated_volume::{
 use podium_types::{Now, ObjectKey, Propagation, Severity};
 use serde_json::json;
 
-use super::placement::room;
-use super::{key_of, living, name_of};
+use super::placement::free_space;
+use super::{available_replicas, key_of, name_of};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::pod::rest_of;
-use crate::storage::{IndexKey, tell};
+use crate::pod::remaining_delay;
+use crate::storage::{IndexKey, emit_once};
 use crate::volume_drivers::allotment;
 
 const COMPONENT: &str = "replica-snapshotter";
@@ -38,7 +38,7 @@ impl Controller for SnapshotRequests {
     }
 
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some((object, volume)) = world.whole::<ReplicatedVolume>(key) else {
+        let Some((object, volume)) = world.get_with_object::<ReplicatedVolume>(key) else {
             return Plan::nothing();
         };
         let order = |order: Option<SnapshotOrder>| {
@@ -49,8 +49,9 @@ impl Controller for SnapshotRequests {
             let Some((target, _)) = waiting.find(|(it, _)| it.key.name == *name) else {
                 return order(None);
             };
-            let said = volume.status.copy(*copy).snapshot.as_ref().filter(|it| it.name == *name);
-            return match said.filter(|it| it.phase == SnapshotPhase::Failed) {
+            let reported =
+                volume.status.copy(*copy).snapshot.as_ref().filter(|it| it.name == *name);
+            return match reported.filter(|it| it.phase == SnapshotPhase::Failed) {
                 Some(failed) => give_up(world, target, &failed.message, now),
                 None if !volume.spec.is_member(*copy) => give_up(world, target, GONE, now),
                 None => Plan::nothing(),
@@ -72,12 +73,12 @@ const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
 /// Deletes a failed Allotment after the retry interval. Its requester then creates another, possibly on a different replica.
 fn give_up(world: &Cache, target: &Object, why: &str, now: Now) -> Plan {
-    let Some(rest) = rest_of(RETRY, target.metadata.created, now) else {
+    let Some(rest) = remaining_delay(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
     };
     let made_for = Allotment::of(&target.view).and_then(|it| world.by_uid(&it.spec.made_for));
     let word = (Severity::Warning, "SnapshotFailed", why.to_owned());
-    let mut plan = tell(world, &made_for.unwrap_or(target).key, COMPONENT, word);
+    let mut plan = emit_once(world, &made_for.unwrap_or(target).key, COMPONENT, word);
     plan.wake(rest);
     plan
 }
@@ -99,7 +100,7 @@ pub(super) fn waiting_allotments<'a>(
 ) -> impl Iterator<Item = (&'a Object, &'a Allotment)> + use<'a> {
     let all = world.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
     let whole = all.filter_map(|it| allotment(world, it.metadata.name.as_deref()?));
-    whole.filter(|(object, it)| !object.terminating() && !it.status.was_made())
+    whole.filter(|(object, it)| !object.terminating() && !it.status.was_created())
 }
 
 /// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`. The error is user-facing.
@@ -110,8 +111,8 @@ pub(in crate::volume_drivers) fn order_of_snapshot(
     volume: &ReplicatedVolume,
     made_for: &str,
 ) -> Result<AllotmentSpec, &'static str> {
-    let best = living(world, volume).max_by_key(|copy| {
-        let has_room = room(world, &copy.node_name, &copy.disk) >= volume.status.bytes;
+    let best = available_replicas(world, volume).max_by_key(|copy| {
+        let has_room = free_space(world, &copy.node_name, &copy.disk) >= volume.status.bytes;
         (volume.can_snapshot(copy.id), has_room, volume.status.writer != Some(copy.id))
     });
     let copy = best.ok_or("has no copy in sync on an available machine")?;

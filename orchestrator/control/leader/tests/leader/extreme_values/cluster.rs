@@ -189,7 +189,7 @@ impl Cluster {
                 .map(|it| Operation::Put { key: it.key.clone(), value: it.value.clone() });
             Transaction { id, guards: Vec::new(), operations: puts.collect() }
         } else {
-            podium_api::authentication::tokens::beginning(id).expect("a token signing key")
+            podium_api::authentication::tokens::initial_keys(id).expect("a token signing key")
         };
         block_on(store.submit(first)).expect("stored");
         let pipeline = Pipeline::new(
@@ -371,7 +371,7 @@ impl Cluster {
                 &state,
                 &mut podium_gateway_routes::CertificateCache::default(),
             );
-            drop(routes.findings.plan(&state, now));
+            drop(routes.statuses.plan(&state, now));
         }
     }
 }

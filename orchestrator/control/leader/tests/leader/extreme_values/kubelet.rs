@@ -27,7 +27,7 @@ fn typed(pod: &Value) -> Arc<Pod> {
 }
 
 fn settings() -> Settings {
-    Settings::shipped(vec![[192, 0, 2, 1].into()])
+    Settings::production(vec![[192, 0, 2, 1].into()])
 }
 
 impl RunningPod {

@@ -16,8 +16,7 @@ impl PodRuntime {
         let mut of_volumes = Vec::new();
         for (name, source) in image_volumes::of(&self.pod()) {
             of_volumes.extend(source.reference.clone());
-            of_volumes
-                .extend(PinnedImage::read(&self.volume_folders(), name).map(|pinned| pinned.id));
+            of_volumes.extend(PinnedImage::read(&self.volume_dirs(), name).map(|pinned| pinned.id));
         }
         self.known(|known| {
             let asked =
@@ -40,7 +39,7 @@ impl PodRuntime {
                 None
             }
         };
-        let found = found.map(|found| self.take_image(&container, image, found));
+        let found = found.map(|found| self.record_image(&container, image, found));
         PodEvent::ImageInspected { container, found }
     }
 
@@ -56,7 +55,7 @@ impl PodRuntime {
         };
         match self.host.env.images.pull(image, &self.credentials()).await {
             Ok(pulled) => {
-                let image = self.take_image(&container, image, pulled);
+                let image = self.record_image(&container, image, pulled);
                 PodEvent::ImagePulled { container, image, took: started.elapsed() }
             }
             Err(ImageError::InvalidReference(message)) => failed(PullFailure::InvalidName, message),
@@ -66,7 +65,7 @@ impl PodRuntime {
 
     /// Pulls and pins the images of image volumes that have none yet. Pod deletion cancels the pull, because teardown waits for it.
     pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
-        let (pod, folders) = (self.pod(), self.volume_folders());
+        let (pod, folders) = (self.pod(), self.volume_dirs());
         for (name, source) in image_volumes::of(&pod) {
             if PinnedImage::read(&folders, name).is_some() {
                 continue;
@@ -100,12 +99,12 @@ impl PodRuntime {
             (_, Some(image)) => image,
         };
         let layers = image.layers.iter().map(|layer| layer.to_string_lossy().into_owned());
-        Ok(PinnedImage { id: facts_of(reference, &image).id, layers: layers.collect() })
+        Ok(PinnedImage { id: image_info(reference, &image).id, layers: layers.collect() })
     }
 
     /// Records the image for a container's next instance.
-    fn take_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageInfo {
-        let facts = facts_of(requested, &image);
+    fn record_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageInfo {
+        let facts = image_info(requested, &image);
         self.known(|known| {
             known.running.image_ids.insert(container.to_owned(), facts.id.clone());
             known.images.insert(container.to_owned(), image);
@@ -131,7 +130,7 @@ impl PodRuntime {
     }
 }
 
-fn facts_of(requested: &str, image: &PulledImage) -> ImageInfo {
+fn image_info(requested: &str, image: &PulledImage) -> ImageInfo {
     let repository = image.reference.split('@').next().unwrap_or_default();
     let repository = match repository.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name,

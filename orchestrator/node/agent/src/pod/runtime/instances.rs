@@ -18,11 +18,11 @@ use crate::shim::{Shim, ShimError};
 use crate::{env, hooks, remove_dir, signals, termination_message};
 
 /// Timeout for sending a signal through the shim. The state machine retries.
-const SIGNAL_LIMIT: Duration = Duration::from_secs(5);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout and polling interval for a discarded instance to exit.
-const DISCARD_LIMIT: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl PodRuntime {
     /// Creates and starts an instance, resuming from its state in the shim. The shim reports the start.
@@ -64,7 +64,7 @@ impl PodRuntime {
             }
         }
         if let Err(error) =
-            symlinks::make(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
+            symlinks::create(&self.host.config.log_dir, &self.name, &instance, &self.log(&instance))
         {
             tracing::warn!(pod = %self.name, %error, "cannot create the container log symlink; log shippers may miss the log");
         }
@@ -101,11 +101,11 @@ impl PodRuntime {
             )
         });
         let image = image.ok_or("the container's image is no longer present on the node")?;
-        let facts = self.host.field_facts(addresses);
+        let facts = self.host.field_inputs(addresses);
         let environment =
             env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &facts)?;
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
-        make_instance_folders(&paths)
+        create_instance_dirs(&paths)
             .map_err(|error| format!("cannot create {}: {error}", paths.root.display()))?;
         container::container_config(ContainerInputs {
             config: &self.host.config,
@@ -168,7 +168,7 @@ impl PodRuntime {
         let signal = if force { signals::KILL } else { self.stop_signal(&instance.container) };
         let shim = self.shim();
         let id = instance.id();
-        let sent = tokio::time::timeout(SIGNAL_LIMIT, shim.signal(&id, signal, force)).await;
+        let sent = tokio::time::timeout(SIGNAL_TIMEOUT, shim.signal(&id, signal, force)).await;
         if let Ok(Err(error)) = sent {
             tracing::warn!(pod = %self.name, %instance, signal, error = describe(&error), "cannot signal the container");
         }
@@ -252,7 +252,7 @@ impl PodRuntime {
         let removed = self
             .blocking(move || {
                 let paths = InstancePaths::of(&runtime.host.config, &runtime.name.uid, &instance);
-                attempts::thin_out(
+                attempts::prune(
                     &runtime.log_dir().join(&instance.container),
                     instance.attempt.saturating_sub(1),
                     std::time::SystemTime::now(),
@@ -282,11 +282,11 @@ impl PodRuntime {
                         let _unheard = shim.signal(id, signals::KILL, true).await;
                     }
                 }
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         // Any leftovers are removed with the sandbox, as when the shim has died.
-        let _late = tokio::time::timeout(DISCARD_LIMIT, ended).await;
+        let _late = tokio::time::timeout(DISCARD_TIMEOUT, ended).await;
         let _gone = shim.remove(id).await;
     }
 }
@@ -314,7 +314,7 @@ fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
 }
 
 /// Recreates an instance's directories, so that no files survive from an aborted attempt.
-fn make_instance_folders(paths: &InstancePaths) -> std::io::Result<()> {
+fn create_instance_dirs(paths: &InstancePaths) -> std::io::Result<()> {
     remove_dir::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
     fs::create_dir_all(paths.upper())?;
     fs::create_dir_all(paths.work())?;

@@ -10,7 +10,7 @@ use podium_shim_protocol::Resources;
 use super::PodRuntime;
 use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
-use crate::stats::held_bytes;
+use crate::stats::unreclaimable_bytes;
 
 /// A cgroup, its owner's description for messages, and its new resources.
 struct CgroupResize {
@@ -22,7 +22,7 @@ struct CgroupResize {
 impl PodRuntime {
     pub(super) async fn resize(self: &Arc<Self>, instances: Vec<Instance>) -> PodEvent {
         let pod = self.pod();
-        let whole = CgroupResize {
+        let pod_cgroup = CgroupResize {
             path: self.group(),
             owner: "the pod".to_owned(),
             size: pod_resources(&pod),
@@ -35,7 +35,7 @@ impl PodRuntime {
                 size: container_resources(&pod, &spec, self.host.capacity.memory_bytes),
             })
         });
-        let groups: Vec<CgroupResize> = containers.chain([whole]).collect();
+        let groups: Vec<CgroupResize> = containers.chain([pod_cgroup]).collect();
         PodEvent::Resized(self.blocking(move || resize(&groups)).await)
     }
 }
@@ -44,7 +44,9 @@ impl PodRuntime {
 /// that no container grows into the old pod limit.
 fn resize(groups: &[CgroupResize]) -> Result<(), String> {
     for CgroupResize { path, owner, size } in groups {
-        if let Some(limit) = size.memory_max_bytes.filter(|limit| held_bytes(path) > *limit) {
+        if let Some(limit) =
+            size.memory_max_bytes.filter(|limit| unreclaimable_bytes(path) > *limit)
+        {
             return Err(format!("{owner} uses more memory than its new limit of {limit} bytes"));
         }
     }

@@ -34,8 +34,8 @@ const SERVICE: &str = "pluginregistration.Registration";
 
 /// Initial and maximum registration backoff. A new socket exists shortly before it listens, and a stale one may remain from an earlier
 /// boot.
-const AGAIN_FIRST: Duration = Duration::from_millis(100);
-const AGAIN_LONGEST: Duration = Duration::from_secs(60);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
 type Socket = (PathBuf, u64, i64, i64);
@@ -46,7 +46,7 @@ pub(crate) struct Registry {
     /// Newest last. A driver briefly has two entries while it is replaced.
     plugins: Mutex<Vec<(Socket, Arc<Plugin>)>>,
     /// Serializes API updates, so that the last one reflects the current state.
-    telling: tokio::sync::Mutex<()>,
+    publish_lock: tokio::sync::Mutex<()>,
 }
 
 impl Registry {
@@ -68,31 +68,31 @@ impl Registry {
 }
 
 /// Starts watching the registration directory.
-pub(crate) fn watch(claims: &Arc<VolumeManager>) -> io::Result<()> {
+pub(crate) fn watch(manager: &Arc<VolumeManager>) -> io::Result<()> {
     let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     let kinds = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
-    inotify::add_watch(&changes, claims.root.join(SOCKETS), kinds)?;
+    inotify::add_watch(&changes, manager.root.join(SOCKETS), kinds)?;
     // An inotify descriptor can be read like a pipe.
-    tokio::spawn(follow(Arc::clone(claims), Receiver::from_owned_fd_unchecked(changes)?));
+    tokio::spawn(follow(Arc::clone(manager), Receiver::from_owned_fd_unchecked(changes)?));
     Ok(())
 }
 
-async fn follow(claims: Arc<VolumeManager>, mut changes: Receiver) {
+async fn follow(manager: Arc<VolumeManager>, mut changes: Receiver) {
     let mut known: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
     loop {
-        let there = sockets(&claims.root.join(SOCKETS));
+        let there = sockets(&manager.root.join(SOCKETS));
         let gone: Vec<_> = known.extract_if(.., |socket, _| !there.contains(socket)).collect();
         for (socket, task) in gone {
             task.abort();
             let _aborted = task.await;
-            if let Some(name) = claims.plugins.remove(&socket) {
+            if let Some(name) = manager.plugins.remove(&socket) {
                 tracing::info!(driver = name, "CSI driver deregistered");
-                let claims = Arc::clone(&claims);
-                tokio::spawn(async move { tell(&claims, &name).await });
+                let manager = Arc::clone(&manager);
+                tokio::spawn(async move { publish_driver(&manager, &name).await });
             }
         }
         for socket in there {
-            let start = |it: &Socket| tokio::spawn(register(Arc::clone(&claims), it.clone()));
+            let start = |it: &Socket| tokio::spawn(register(Arc::clone(&manager), it.clone()));
             known.entry(socket).or_insert_with_key(start);
         }
         // Events only trigger a rescan. The buffer is large enough for any single event.
@@ -111,19 +111,19 @@ fn sockets(folder: &Path) -> Vec<Socket> {
     disk_usage::entries(folder).filter_map(socket).collect()
 }
 
-async fn register(claims: Arc<VolumeManager>, socket: Socket) {
-    let mut wait = AGAIN_FIRST;
-    while let Err(error) = attempt(&claims, &socket).await {
+async fn register(manager: Arc<VolumeManager>, socket: Socket) {
+    let mut wait = BACKOFF_INITIAL;
+    while let Err(error) = attempt(&manager, &socket).await {
         tracing::debug!(socket = %socket.0.display(), %error, "CSI driver registration failed; will retry");
         tokio::time::sleep(wait).await;
-        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
+        wait = BACKOFF_MAX.min(wait.saturating_mul(2));
     }
 }
 
-async fn attempt(claims: &VolumeManager, socket: &Socket) -> Result<(), DriverError> {
+async fn attempt(manager: &VolumeManager, socket: &Socket) -> Result<(), DriverError> {
     let path = &socket.0;
     let info = call(path, SERVICE, "GetInfo", Message::default()).await?;
-    let admitted = admit(claims, socket, &info).await;
+    let admitted = admit(manager, socket, &info).await;
     let mut status = Request::default();
     match &admitted {
         Ok(()) => status.0.number(1, 1),
@@ -137,17 +137,16 @@ async fn attempt(claims: &VolumeManager, socket: &Socket) -> Result<(), DriverEr
 }
 
 /// Validates a driver's `PluginInfo` and registers the driver.
-async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(), DriverError> {
+async fn admit(manager: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(), DriverError> {
     let [kind, name, endpoint] = [1, 2, 3].map(|field| text(info, field));
-    let is_first =
-        |version: &[u8]| version.strip_prefix(b"v").unwrap_or(version).starts_with(b"1.");
+    let is_v1 = |version: &[u8]| version.strip_prefix(b"v").unwrap_or(version).starts_with(b"1.");
     if kind != "CSIPlugin" {
         return Err(DriverError(format!("plugins of the type {kind:.64} are not supported")));
     }
-    if !parts(info, 4).any(is_first) {
+    if !parts(info, 4).any(is_v1) {
         return Err(DriverError("only version 1 of CSI is supported".to_owned()));
     }
-    if claims.built_in(&name).is_some() {
+    if manager.built_in(&name).is_some() {
         return Err(DriverError(format!(
             "the driver name {name} is reserved for a built-in driver"
         )));
@@ -156,12 +155,12 @@ async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(
         "" => socket.0.clone(),
         path => PathBuf::from(path),
     };
-    let plugin = Plugin::meet(name.clone(), endpoint).await?;
-    claims.plugins.remove(socket);
-    claims.plugins.plugins().push((socket.clone(), Arc::new(plugin)));
-    claims.notice(&storage_api::driver_key(&name));
-    if let Err(error) = tell(claims, &name).await {
-        claims.plugins.remove(socket);
+    let plugin = Plugin::probe(name.clone(), endpoint).await?;
+    manager.plugins.remove(socket);
+    manager.plugins.plugins().push((socket.clone(), Arc::new(plugin)));
+    manager.notice(&storage_api::driver_key(&name));
+    if let Err(error) = publish_driver(manager, &name).await {
+        manager.plugins.remove(socket);
         return Err(DriverError(error.to_string()));
     }
     tracing::info!(driver = name, "CSI driver registered");
@@ -169,17 +168,17 @@ async fn admit(claims: &VolumeManager, socket: &Socket, info: &[u8]) -> Result<(
 }
 
 /// Publishes whether the node has this driver, retrying until the API is available.
-async fn tell(claims: &VolumeManager, name: &str) -> Result<(), StorageError> {
-    let _alone = claims.plugins.telling.lock().await;
-    let mut wait = AGAIN_FIRST;
+async fn publish_driver(manager: &VolumeManager, name: &str) -> Result<(), StorageError> {
+    let _alone = manager.plugins.publish_lock.lock().await;
+    let mut wait = BACKOFF_INITIAL;
     loop {
-        let plugin = claims.plugins.find(name);
+        let plugin = manager.plugins.find(name);
         let info = plugin.as_ref().map(|plugin| &plugin.node);
-        match storage_api::set_driver(&*claims.env.storage, &claims.node, name, info).await {
+        match storage_api::set_driver(&*manager.env.storage, &manager.node, name, info).await {
             Err(StorageError::Conflict | StorageError::Unavailable(_)) => {}
-            told => return told,
+            result => return result,
         }
         tokio::time::sleep(wait).await;
-        wait = AGAIN_LONGEST.min(wait.saturating_mul(2));
+        wait = BACKOFF_MAX.min(wait.saturating_mul(2));
     }
 }

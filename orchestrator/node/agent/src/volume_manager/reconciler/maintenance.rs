@@ -14,13 +14,13 @@ use crate::volume_manager::state::{BlockReason, Outcome};
 use crate::volume_manager::storage_api;
 
 /// Republish interval for `requiresRepublish` drivers. Equals the kubelet's sync period, and a tenth of the shortest token lifetime.
-const REPUBLISH: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 impl VolumeReconciler {
-    pub(super) async fn tend(&self, asker: &PodContext) -> Outcome {
-        let (record, source) = (self.record(), self.source(asker)?);
-        let Some(user) = record.users.get(&asker.pod.uid) else { return Ok(None) };
-        let (api, node) = (&*self.claims.env.storage, &self.claims.node);
+    pub(super) async fn maintain(&self, requester: &PodContext) -> Outcome {
+        let (record, source) = (self.record(), self.source(requester)?);
+        let Some(user) = record.users.get(&requester.pod.uid) else { return Ok(None) };
+        let (api, node) = (&*self.manager.env.storage, &self.manager.node);
         if let Some(name) = &record.listed_as {
             // A recreated Node has lost its `volumesInUse`.
             let seen = self.get(&storage_api::node_key(node));
@@ -28,30 +28,31 @@ impl VolumeReconciler {
                 storage_api::set_in_use(api, node, name, true).await?;
             }
         }
-        let grown = self.grow(&source, asker, user).await;
-        let rules = self.rules();
+        let grown = self.grow(&source, requester, user).await;
+        let rules = self.csi_driver();
         if rules["spec"]["requiresRepublish"] != true {
             return grown.map(|()| None);
         }
-        let mut volume = source.describe(&record, asker);
+        let mut volume = source.describe(&record, requester);
         volume.attachment = self.attachment(&source, &rules).await?;
-        let shown = self.show(&source, volume, asker, user).await;
-        if let Err(obstacle) = &shown {
-            self.warn(asker, "FailedMount", "MountVolume.SetUp", obstacle);
+        let republished = self.node_publish(&source, volume, requester, user).await;
+        if let Err(obstacle) = &republished {
+            self.warn(requester, "FailedMount", "MountVolume.SetUp", obstacle);
         }
-        grown.and(shown).map(|()| Some(REPUBLISH))
+        grown.and(republished).map(|()| Some(REPUBLISH_INTERVAL))
     }
 
     async fn grow(
         &self,
         source: &Source,
-        asker: &PodContext,
+        requester: &PodContext,
         user: &PodMount,
     ) -> Result<(), BlockReason> {
-        let is_due = |claim: &_| storage_api::is_to_grow(claim, &source.volume, self.is_built_in());
+        let is_due =
+            |claim: &_| storage_api::needs_expansion(claim, &source.volume, self.is_built_in());
         let Some(seen) = source.claim.as_ref().filter(|claim| is_due(claim)) else { return Ok(()) };
         // The later write conflicts if the PVC changes after this read, so a newer resize is never marked complete.
-        let api = &*self.claims.env.storage;
+        let api = &*self.manager.env.storage;
         let claim = api.read(&object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, seen)).await?;
         let Some(claim) = claim.filter(is_due) else { return Ok(()) };
         let now = api.read(&object::key_of(resources::PERSISTENT_VOLUMES, &source.volume)).await?;
@@ -59,26 +60,32 @@ impl VolumeReconciler {
             // The node's cache is stale. Its update triggers another reconcile.
             return Ok(());
         }
-        let mut volume = source.describe(&self.record(), asker);
+        let mut volume = source.describe(&self.record(), requester);
         volume.secrets = self.secrets(source, EXPAND_SECRET)?;
         let (driver, target) = (self.driver()?, user.target.clone());
-        let grown = self.apart(move || driver.grow(&volume, &target)).await;
+        let grown = self.run_on_thread(move || driver.expand(&volume, &target)).await;
         let operation = "MountVolume.NodeExpandVolume";
-        grown.inspect_err(|it| self.warn(asker, "VolumeResizeFailed", operation, it))?;
-        storage_api::grown(api, claim, &source.volume).await?;
+        grown.inspect_err(|it| self.warn(requester, "VolumeResizeFailed", operation, it))?;
+        storage_api::mark_expanded(api, claim, &source.volume).await?;
         let message = format!("{operation} succeeded for volume \"{}\"", self.record().name);
-        self.tell(asker, Severity::Normal, "FileSystemResizeSuccessful", message);
+        self.record_event(requester, Severity::Normal, "FileSystemResizeSuccessful", message);
         Ok(())
     }
 
-    fn warn(&self, asker: &PodContext, reason: &str, operation: &str, obstacle: &BlockReason) {
+    fn warn(&self, requester: &PodContext, reason: &str, operation: &str, obstacle: &BlockReason) {
         let message = obstacle.clone().during(operation, &self.record().name).into_message();
-        self.tell(asker, Severity::Warning, reason, message);
+        self.record_event(requester, Severity::Warning, reason, message);
     }
 
-    fn tell(&self, asker: &PodContext, severity: Severity, reason: &str, message: String) {
+    fn record_event(
+        &self,
+        requester: &PodContext,
+        severity: Severity,
+        reason: &str,
+        message: String,
+    ) {
         let occurrence =
             LifecycleEvent { severity, reason: reason.to_owned(), message, field_path: None };
-        self.claims.env.events.record(&asker.pod, &occurrence);
+        self.manager.env.events.record(&requester.pod, &occurrence);
     }
 }

@@ -25,17 +25,17 @@ const CONTEXT: &str = "csi.storage.k8s.io";
 const TOKEN_SECONDS: i64 = 3600;
 
 impl VolumeReconciler {
-    pub(super) async fn publish(&mut self, asker: &PodContext) -> Result<(), BlockReason> {
-        let (source, rules) = (self.source(asker)?, self.rules());
-        self.check(&source, &rules, asker)?;
+    pub(super) async fn publish(&mut self, requester: &PodContext) -> Result<(), BlockReason> {
+        let (source, csi_driver) = (self.source(requester)?, self.csi_driver());
+        self.check(&source, &csi_driver, requester)?;
         let driver = self.driver()?;
-        self.note(|_| {}).await?;
-        let mut volume = source.describe(&self.record(), asker);
-        volume.attachment = self.attachment(&source, &rules).await?;
+        self.update_record(|_| {}).await?;
+        let mut volume = source.describe(&self.record(), requester);
+        volume.attachment = self.attachment(&source, &csi_driver).await?;
         self.stage(&source, volume.clone()).await?;
-        let (user, uid) = (source.user(asker, &self.claims.root), &asker.pod.uid);
+        let (user, uid) = (source.user(requester, &self.manager.root), &requester.pod.uid);
         // From here on, pod termination waits for the remaining steps.
-        let is_wanted = self.standing(|it| {
+        let is_wanted = self.with_state(|it| {
             let is_wanted = it.wanted.contains_key(uid);
             it.record.users.extend(is_wanted.then(|| (uid.clone(), user.clone())));
             is_wanted
@@ -43,22 +43,23 @@ impl VolumeReconciler {
         if !is_wanted {
             return Ok(());
         }
-        self.note(|_| {}).await?;
-        self.show(&source, volume, asker, &user).await?;
-        let gives = !user.read_only && source.takes_group(&rules) && !driver.applies_group();
-        if let Some(group) = asker.group.filter(|_| gives) {
-            let trusts_root = asker.trusts_root;
-            self.apart(move || fs_group::give(&user.target, group, trusts_root)).await?;
+        self.update_record(|_| {}).await?;
+        self.node_publish(&source, volume, requester, &user).await?;
+        let gives =
+            !user.read_only && source.supports_fs_group(&csi_driver) && !driver.applies_group();
+        if let Some(group) = requester.group.filter(|_| gives) {
+            let trusts_root = requester.on_root_mismatch;
+            self.run_on_thread(move || fs_group::apply(&user.target, group, trusts_root)).await?;
         }
-        self.note_done(|done| done.published.extend([uid.clone()])).await?;
-        self.claims.nudge(uid);
+        self.update_progress(|done| done.published.extend([uid.clone()])).await?;
+        self.manager.request_retry(uid);
         Ok(())
     }
 
     /// Resolves the current source of the pod's volume.
-    pub(super) fn source(&self, asker: &PodContext) -> Result<Source, BlockReason> {
-        let volume = asker.volumes.first().unwrap_or(&Value::Null);
-        let source = source::find(&asker.pod, volume, &|key| self.get(key))?;
+    pub(super) fn source(&self, requester: &PodContext) -> Result<Source, BlockReason> {
+        let volume = requester.volumes.first().unwrap_or(&Value::Null);
+        let source = source::find(&requester.pod, volume, &|key| self.get(key))?;
         if source.id != self.id {
             return Err("the PVC was replaced by one that is bound to a different volume"
                 .to_owned()
@@ -68,16 +69,21 @@ impl VolumeReconciler {
     }
 
     /// The driver's CSIDriver object, or null if there is none.
-    pub(super) fn rules(&self) -> Value {
+    pub(super) fn csi_driver(&self) -> Value {
         self.get(&storage_api::driver_key(&self.id.driver)).unwrap_or_default()
     }
 
     pub(super) fn is_built_in(&self) -> bool {
-        self.claims.built_in(&self.id.driver).is_some()
+        self.manager.built_in(&self.id.driver).is_some()
     }
 
     /// Checks that the pod may use the volume on this node. Setting `nodeName` bypasses the scheduler's checks.
-    fn check(&self, source: &Source, rules: &Value, asker: &PodContext) -> Result<(), String> {
+    fn check(
+        &self,
+        source: &Source,
+        csi_driver: &Value,
+        requester: &PodContext,
+    ) -> Result<(), String> {
         let (record, driver) = (self.record(), &self.id.driver);
         if source.is_inline() && self.is_built_in() {
             return Err(format!(
@@ -87,9 +93,9 @@ impl VolumeReconciler {
         if restore_hold::is_held(&source.volume) {
             return Err(format!("the volume {}", restore_hold::EXPLANATION));
         }
-        source.check_served(rules)?;
-        let node = self.get(&storage_api::node_key(&self.claims.node)).unwrap_or_default();
-        if !source.is_within_reach(&node) {
+        source.check_lifecycle_mode(csi_driver)?;
+        let node = self.get(&storage_api::node_key(&self.manager.node)).unwrap_or_default();
+        if !source.matches_node_affinity(&node) {
             return Err("this node does not match the volume's nodeAffinity".to_owned());
         }
         if storage::is_block(&source.volume) != record.block {
@@ -98,7 +104,7 @@ impl VolumeReconciler {
             );
         }
         if source.access() == AccessMode::OnePod
-            && record.users.keys().any(|it| *it != asker.pod.uid)
+            && record.users.keys().any(|it| *it != requester.pod.uid)
         {
             return Err("the volume is ReadWriteOncePod and is in use by another pod".to_owned());
         }
@@ -109,16 +115,16 @@ impl VolumeReconciler {
     pub(super) async fn attachment(
         &self,
         source: &Source,
-        rules: &Value,
+        csi_driver: &Value,
     ) -> Result<BTreeMap<String, String>, BlockReason> {
         let Some(name) = self.record().listed_as else { return Ok(BTreeMap::new()) };
-        let (api, node) = (&*self.claims.env.storage, &self.claims.node);
+        let (api, node) = (&*self.manager.env.storage, &self.manager.node);
         self.follow(&storage_api::node_key(node));
         let may_open = storage_api::is_attached(
             &storage_api::set_in_use(api, node, &name, true).await?,
             &name,
         );
-        let is_attached_first = !self.is_built_in() && storage::needs_attachment(Some(rules));
+        let is_attached_first = !self.is_built_in() && storage::needs_attachment(Some(csi_driver));
         let Some(key) = pvcs::attachment_of(&source.volume, node).filter(|_| is_attached_first)
         else {
             return may_open.then(BTreeMap::new).ok_or_else(|| unattached(&Value::Null));
@@ -127,49 +133,49 @@ impl VolumeReconciler {
         let attachment = api.read(&key).await?.unwrap_or_default();
         let stays = object::deletion_timestamp(&attachment).is_none();
         if may_open && stays && attachment["status"]["attached"] == true {
-            return Ok(source::texts(at(&attachment, &["status", "attachmentMetadata"])));
+            return Ok(source::string_map(at(&attachment, &["status", "attachmentMetadata"])));
         }
         Err(unattached(&attachment))
     }
 
     async fn stage(&mut self, source: &Source, mut volume: NodeVolume) -> Result<(), BlockReason> {
-        if self.standing(|it| it.done.staged || it.record.staging.is_none()) {
+        if self.with_state(|it| it.done.staged || it.record.staging.is_none()) {
             return Ok(());
         }
         volume.secrets = self.secrets(source, STAGE_SECRET)?;
-        self.note(|record| record.staged = true).await?;
+        self.update_record(|record| record.staged = true).await?;
         let driver = self.driver()?;
-        self.apart(move || {
-            make(&volume.place.staging)?;
+        self.run_on_thread(move || {
+            create_dir(&volume.location.staging)?;
             driver.stage(&volume)
         })
         .await?;
-        self.note_done(|done| done.staged = true).await
+        self.update_progress(|done| done.staged = true).await
     }
 
     /// Calls the driver to publish or republish the volume.
-    pub(super) async fn show(
+    pub(super) async fn node_publish(
         &self,
         source: &Source,
         mut volume: NodeVolume,
-        asker: &PodContext,
+        requester: &PodContext,
         user: &PodMount,
     ) -> Result<(), BlockReason> {
-        let rules = self.rules();
+        let csi_driver = self.csi_driver();
         volume.secrets = self.secrets(source, PUBLISH_SECRET)?;
         let mut context = BTreeMap::new();
-        if rules["spec"]["podInfoOnMount"] == true {
-            context = pod_info(asker, source.is_inline());
+        if csi_driver["spec"]["podInfoOnMount"] == true {
+            context = pod_info(requester, source.is_inline());
         }
-        if let Some(tokens) = self.tokens(&rules, asker).await? {
-            let is_secret = rules["spec"]["serviceAccountTokenInSecrets"] == true;
+        if let Some(tokens) = self.tokens(&csi_driver, requester).await? {
+            let is_secret = csi_driver["spec"]["serviceAccountTokenInSecrets"] == true;
             let place = if is_secret { &mut volume.secrets } else { &mut context };
             place.insert(format!("{CONTEXT}/serviceAccount.tokens"), tokens);
         }
         let to = PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
         let driver = self.driver()?;
-        self.apart(move || {
-            to.target.parent().map_or(Ok(()), make)?;
+        self.run_on_thread(move || {
+            to.target.parent().map_or(Ok(()), create_dir)?;
             driver.publish(&volume, &to)
         })
         .await
@@ -185,7 +191,7 @@ impl VolumeReconciler {
             return Ok(BTreeMap::new());
         };
         self.follow(&key);
-        let secret = self.claims.env.objects.secret(&key.namespace, &key.name);
+        let secret = self.manager.env.objects.secret(&key.namespace, &key.name);
         let missing = || format!("{field}: secret \"{}/{}\" not found", key.namespace, key.name);
         let secret = secret.ok_or_else(missing)?;
         let entries = secret.data.iter().flatten();
@@ -193,21 +199,25 @@ impl VolumeReconciler {
     }
 
     /// The ServiceAccount tokens that the driver requests, as JSON keyed by audience.
-    async fn tokens(&self, rules: &Value, asker: &PodContext) -> Result<Option<String>, String> {
+    async fn tokens(
+        &self,
+        csi_driver: &Value,
+        requester: &PodContext,
+    ) -> Result<Option<String>, String> {
         let mut tokens = Map::new();
-        for request in list_at(rules, &["spec", "tokenRequests"]) {
-            let wish = PodTokenRequest {
-                account: asker.account.clone(),
+        for request in list_at(csi_driver, &["spec", "tokenRequests"]) {
+            let token_request = PodTokenRequest {
+                account: requester.account.clone(),
                 audience: str_at(request, &["audience"]).unwrap_or_default().to_owned(),
                 seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
             };
-            let token = self.claims.env.tokens.fetch(&asker.pod, &wish).await;
+            let token = self.manager.env.tokens.fetch(&requester.pod, &token_request).await;
             let token = token.map_err(|error| {
                 format!("cannot fetch a ServiceAccount token for the driver: {error}")
             })?;
-            let until = jiff::Timestamp::now().checked_add(token.life).unwrap_or_default();
+            let until = jiff::Timestamp::now().checked_add(token.lifetime).unwrap_or_default();
             let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
-            tokens.insert(wish.audience, token);
+            tokens.insert(token_request.audience, token);
         }
         Ok((!tokens.is_empty()).then(|| Value::Object(tokens).to_string()))
     }
@@ -225,18 +235,18 @@ fn unattached(attachment: &Value) -> BlockReason {
     })
 }
 
-fn pod_info(asker: &PodContext, is_inline: bool) -> BTreeMap<String, String> {
+fn pod_info(requester: &PodContext, is_inline: bool) -> BTreeMap<String, String> {
     let facts = [
-        ("pod.name", asker.pod.name.as_str()),
-        ("pod.namespace", &asker.pod.namespace),
-        ("pod.uid", &asker.pod.uid),
-        ("serviceAccount.name", &asker.account),
+        ("pod.name", requester.pod.name.as_str()),
+        ("pod.namespace", &requester.pod.namespace),
+        ("pod.uid", &requester.pod.uid),
+        ("serviceAccount.name", &requester.account),
         ("ephemeral", if is_inline { "true" } else { "false" }),
     ];
     facts.map(|(key, value)| (format!("{CONTEXT}/{key}"), value.to_owned())).into()
 }
 
-fn make(folder: &Path) -> Result<(), DriverError> {
+fn create_dir(folder: &Path) -> Result<(), DriverError> {
     match fs::create_dir_all(folder) {
         // A stale mount from a crashed driver cannot be inspected. The driver handles it.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),

@@ -1,4 +1,4 @@
-use podium_init::flight_recorder::{BOOTS, BootInfo, Writer, note_end};
+use podium_init::flight_recorder::{BOOTS, BootInfo, Writer, record_shutdown};
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn boot_log_shows_each_boot_and_its_shutdown_cause() {
     let folder = tempfile::tempdir().expect("a folder");
     let read = |boot, tail| LogPage::read(folder.path(), true, "n1", options(boot, tail));
     record(folder.path(), "a");
-    note_end(folder.path(), "a", "upgrade to 0.2.0").expect("noted");
+    record_shutdown(folder.path(), "a", "upgrade to 0.2.0").expect("noted");
     record(folder.path(), "b");
     let now = read(0, None).expect("this boot");
     let expected = "-- 0.2.0 booted at 1970-01-01T00:00:00Z\n[    1.000000] b 1\n[    2.000000] b 2\n[    3.000000] b 3\n";
@@ -42,7 +42,7 @@ fn peer_shutdown_cause_is_shown_only_if_reported() {
     read(0).expect_err("nothing is kept");
     record(&copy, "a");
     assert_eq!(read(0).expect("a copy").text, "");
-    note_end(&copy, "a", "panic: VFS").expect("noted");
+    record_shutdown(&copy, "a", "panic: VFS").expect("noted");
     record(&copy, "b");
     assert_eq!(read(-1).expect("a copy").text, "-- how it ended: panic: VFS\n");
 }

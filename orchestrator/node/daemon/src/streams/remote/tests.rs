@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::super::serve::serve;
 use super::*;
-use crate::machine_api::unfit;
+use crate::machine_api::image_rejected;
 
 /// A fake node whose only command echoes its input, prints terminal sizes and exits with code 7.
 struct Echo;
@@ -22,7 +22,7 @@ impl PodStreams for Echo {
                 return Err(Status::bad_request("container none is not of the pod"));
             }
             let first = format!("{} {options:?}\n", object::name(pod));
-            let long = "x".repeat(3 * PART_BYTES);
+            let long = "x".repeat(3 * CHUNK_BYTES);
             let lines = [Ok(Bytes::from(first)), Ok(Bytes::from(long))];
             let end = stream::once(async move {
                 if options.follow {
@@ -117,12 +117,12 @@ impl MachineStreams for Echo {
         &'a self,
         machine: &'a str,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
-        let lines = ["{}\n".repeat(PART_BYTES), machine.to_owned()];
+        let lines = ["{}\n".repeat(CHUNK_BYTES), machine.to_owned()];
         Box::pin(async { Ok(stream::iter(lines).map(|line| Ok(Bytes::from(line))).boxed()) })
     }
 
     fn report<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Value, Status>> {
-        Box::pin(async move { Ok(json!({"hostname": machine, "rest": "x".repeat(PART_BYTES)})) })
+        Box::pin(async move { Ok(json!({"hostname": machine, "rest": "x".repeat(CHUNK_BYTES)})) })
     }
 
     fn order<'a>(
@@ -174,7 +174,7 @@ impl MachineStreams for Echo {
                 came += part.map_err(|_| Status::bad_request("cut short"))?.len() as u64;
                 if image.digest == "sha256:bad" {
                     let cause = ("room".to_owned(), "it is too large".to_owned(), String::new());
-                    return Err(unfit("not this one".to_owned(), vec![cause]));
+                    return Err(image_rejected("not this one".to_owned(), vec![cause]));
                 }
             }
             assert_eq!(came, bytes);
@@ -210,7 +210,7 @@ async fn all(reader: &mut Option<podium_api::streams::Reader>) -> String {
 async fn remote_exec_carries_stdio_and_exit_code() {
     let (here, node) = session();
     let mut session = exec(here, &pod(), program(false)).await.expect("opened");
-    let text = "y".repeat(3 * PART_BYTES);
+    let text = "y".repeat(3 * CHUNK_BYTES);
     let mut stdin = session.stdin.take().expect("asked for");
     let sent = text.clone();
     let write = tokio::spawn(async move {
@@ -245,7 +245,7 @@ async fn remote_log_is_complete_and_propagates_its_error() {
         tail_lines: Some(3),
         ..LogOptions::default()
     };
-    let expected = format!("p {options:?}\n{}", "x".repeat(3 * PART_BYTES));
+    let expected = format!("p {options:?}\n{}", "x".repeat(3 * CHUNK_BYTES));
     let mut log = logs(here, &pod(), options).await.expect("opened");
     let mut text = Vec::new();
     let error = loop {
@@ -299,7 +299,7 @@ async fn node_failure_is_reported_as_failed_exit() {
 async fn remote_port_supports_half_close() {
     let (here, node) = session();
     let mut connection = connect(here, &pod(), 80).await.expect("connected");
-    let text = "z".repeat(3 * PART_BYTES);
+    let text = "z".repeat(3 * CHUNK_BYTES);
     connection.writer.write_all(text.as_bytes()).await.expect("written");
     connection.writer.shutdown().await.expect("ended");
     let mut heard = String::new();
@@ -323,7 +323,7 @@ async fn remote_machine_serves_log_and_report() {
     assert_eq!(log.concat(), format!("n2 {options:?}").into_bytes());
     let audit = super::machine_audit(session().0, "n2").await.expect("opened");
     let audit: Vec<Bytes> = audit.try_collect().await.expect("whole");
-    assert_eq!(audit.concat(), format!("{}n2", "{}\n".repeat(PART_BYTES)).into_bytes());
+    assert_eq!(audit.concat(), format!("{}n2", "{}\n".repeat(CHUNK_BYTES)).into_bytes());
     let report = machine_report(session().0, "n2").await.expect("a report");
     assert_eq!(report["hostname"], "n2");
     let usage =
@@ -334,10 +334,10 @@ async fn remote_machine_serves_log_and_report() {
 #[tokio::test]
 async fn image_upload_completes_or_is_rejected_early() {
     const PARTS: u64 = 20;
-    let part = || Ok(Bytes::from(vec![7; PART_BYTES]));
+    let part = || Ok(Bytes::from(vec![7; CHUNK_BYTES]));
     let give = |digest: &str, parts: Vec<std::io::Result<Bytes>>| {
         let image = OsImage { digest: digest.to_owned(), ..OsImage::default() };
-        let bytes = PARTS * PART_BYTES as u64;
+        let bytes = PARTS * CHUNK_BYTES as u64;
         machine_image(session().0, "n2", image, bytes, stream::iter(parts).boxed())
     };
     let whole = || (0..PARTS).map(|_| part()).collect::<Vec<_>>();
@@ -352,10 +352,10 @@ async fn image_upload_completes_or_is_rejected_early() {
 
 #[tokio::test]
 async fn archive_upload_returns_loaded_images() {
-    let bytes = 3 * PART_BYTES as u64;
+    let bytes = 3 * CHUNK_BYTES as u64;
     let give = |name: Option<&str>| {
         let archive = ImageArchive { bytes, name: name.map(str::to_owned) };
-        let body = stream::iter([Ok(Bytes::from(vec![7; 3 * PART_BYTES]))]).boxed();
+        let body = stream::iter([Ok(Bytes::from(vec![7; 3 * CHUNK_BYTES]))]).boxed();
         machine_archive(session().0, "n2", archive, body)
     };
     let image = LoadedImage { name: "app".to_owned(), digest: "n2".to_owned(), bytes };
@@ -378,8 +378,8 @@ async fn remote_exec_waits_for_a_slow_reader() {
     let (here, _node) = session();
     let mut session = exec(here, &pod(), program(false)).await.expect("opened");
     let mut stdin = session.stdin.take().expect("asked for");
-    tokio::spawn(async move { stdin.write_all(&vec![b'y'; 8 * PART_BYTES]).await });
-    tokio::time::sleep(10 * PATIENCE).await;
-    assert_eq!(all(&mut session.stdout).await.len(), 8 * PART_BYTES);
+    tokio::spawn(async move { stdin.write_all(&vec![b'y'; 8 * CHUNK_BYTES]).await });
+    tokio::time::sleep(10 * FRAME_TIMEOUT).await;
+    assert_eq!(all(&mut session.stdout).await.len(), 8 * CHUNK_BYTES);
     assert_eq!(session.exit.await, ExecExit::Code(7));
 }

@@ -152,7 +152,7 @@ impl Client {
                 "Host: podium\r\n{token}Content-Type: application/json\r\nContent-Length: {}",
                 body.len()
             );
-            session.say(format!("{line} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())?;
+            session.send_raw(format!("{line} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())?;
             session.answer()?.json()
         };
         asked().with_context(|| format!("{}: {line}", self.name))

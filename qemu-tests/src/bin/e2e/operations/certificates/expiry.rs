@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
 use podium_local_cluster::fault::Fault;
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank};
 use serde_json::{Value, json};
 
 use super::clients::{Client, MAPS, start_pod};
@@ -69,7 +69,7 @@ pub(super) fn story() -> anyhow::Result<()> {
     start_pod(&mut rig, "n2")?;
     let administrator = Client::administrator(&rig)?;
     all_connect(&mut rig, &[administrator], weeks)?;
-    rig.cluster.wait_served(1, PATIENCE)?;
+    rig.cluster.wait_served(1, WAIT_TIMEOUT)?;
     println!("and five authorities later all connect, after {:.1}s", begun.elapsed().as_secs_f64());
     Ok(())
 }
@@ -82,7 +82,7 @@ fn week_by_week(rig: &mut Rig, old: &[Client; 2]) -> anyhow::Result<()> {
         let at = (server, WEEK * week);
         let waited = Instant::now();
         while clock(&old[0], at)? < Timestamp::now() + (WEEK * week - WEEK / 2) {
-            ensure!(waited.elapsed() < PATIENCE, "the voter does not learn of week {week}");
+            ensure!(waited.elapsed() < WAIT_TIMEOUT, "the voter does not learn of week {week}");
             std::thread::park_timeout(Duration::from_millis(40));
         }
         // Advance the clock while the current week is tested.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::scenario::{PATIENCE, Rig, blank};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank};
 
 use super::{claim, pod};
 
@@ -106,7 +106,7 @@ fn until_running(rig: &mut Rig, name: &str, size: &str) -> anyhow::Result<f64> {
     );
     rig.apply(&manifest)?;
     while !rig.list(&path)?.iter().any(|pod| pod["status"]["phase"] == "Running") {
-        ensure!(began.elapsed() < PATIENCE, "{name} does not run");
+        ensure!(began.elapsed() < WAIT_TIMEOUT, "{name} does not run");
         std::thread::park_timeout(Duration::from_millis(100));
     }
     Ok(began.elapsed().as_secs_f64())

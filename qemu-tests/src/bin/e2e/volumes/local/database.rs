@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::process::Child;
 use podium_local_cluster::write_cache::Rng;
-use podium_qemu_tests::scenario::{PATIENCE, Rig, Scenario, blank};
+use podium_qemu_tests::scenario::{Rig, Scenario, WAIT_TIMEOUT, blank};
 
 const PODS: [&str; 2] = ["db-0", "db-1"];
 /// Writes acknowledged before each fault, so that the fault hits an active client.
@@ -127,7 +127,7 @@ fn delete_pods(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn restart(rig: &mut Rig) -> anyhow::Result<()> {
     for machine in rig.cluster.machines() {
-        ensure!(machine.shut_down(PATIENCE)?, "a machine does not shut down");
+        ensure!(machine.shut_down(WAIT_TIMEOUT)?, "a machine does not shut down");
     }
     rig.cluster.power_on()?;
     rig.wait_ready()

@@ -21,31 +21,38 @@ use crate::status::Status;
 use super::{documents, own_paths};
 
 /// Protobuf media types that kubectl accepts. `@` is invalid in a media type, so responses use the second.
-const ASKED: [&str; 2] = [
+const PROTOBUF_MEDIA_TYPES: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
 
 pub(in crate::http) fn document(context: &RequestContext<'_>) -> Result<Reply, Status> {
-    let packed = |media_type: &str| ASKED.contains(&media_type);
+    let is_protobuf = |media_type: &str| PROTOBUF_MEDIA_TYPES.contains(&media_type);
     let json =
         |media_type: &str| matches!(media_type, "application/json" | "*/*" | "application/*");
     let mut wanted = accepted(context.headers).map(|entry| entry.media_type).peekable();
     let form = match wanted.peek().is_none() {
         true => Some("*/*".to_owned()),
-        false => wanted.find(|it| packed(it) || json(it)),
+        false => wanted.find(|it| is_protobuf(it) || json(it)),
     };
     let Some(form) = form else {
-        return Err(Status::not_acceptable(&format!("application/json, {}", ASKED[0])));
+        return Err(Status::not_acceptable(&format!(
+            "application/json, {}",
+            PROTOBUF_MEDIA_TYPES[0]
+        )));
     };
     // The ETag changes whenever a v3 document does.
     let hashes = documents(context.resources).iter().map(|document| document.hash.as_str());
-    let all = hashes.chain([if packed(&form) { "protobuf" } else { "json" }]).collect::<String>();
+    let all =
+        hashes.chain([if is_protobuf(&form) { "protobuf" } else { "json" }]).collect::<String>();
     let tag = response::tag(all.as_bytes());
-    let mut reply = if response::is_known(context.headers, &tag) {
+    let mut reply = if response::matches_etag(context.headers, &tag) {
         response::empty(304)
-    } else if packed(&form) {
-        response::bytes(HeaderValue::from_static(ASKED[1]), protobuf::document(context.resources))
+    } else if is_protobuf(&form) {
+        response::bytes(
+            HeaderValue::from_static(PROTOBUF_MEDIA_TYPES[1]),
+            protobuf::document(context.resources),
+        )
     } else {
         response::json_bytes(200, text(context.resources).into())
     };

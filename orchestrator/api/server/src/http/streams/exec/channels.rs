@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::http::streams::multiplex::PIECE_BYTES;
+use crate::http::streams::multiplex::CHUNK_BYTES;
 use crate::http::streams::websocket::{self, ChannelEncoding, ClientMessage, Socket};
 use crate::streams::{ExecRequest, ExecSession, Reader, TerminalSize, Writer};
 
@@ -48,7 +48,7 @@ pub(super) fn first(wanted: &ExecRequest) -> u8 {
 }
 
 /// Copies data in both directions until the process exits or the client disconnects.
-pub(super) async fn carry(socket: Socket, session: ExecSession, first: u8, protocol: &'static str) {
+pub(super) async fn relay(socket: Socket, session: ExecSession, first: u8, protocol: &'static str) {
     let letters = ChannelEncoding::of(protocol);
     let (mut sink, stream) = socket.split();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
@@ -96,9 +96,9 @@ async fn send_output(
 /// Reads a chunk into the empty buffer and returns true at EOF. Never completes without a reader.
 async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
     let Some(reader) = reader else { return std::future::pending().await };
-    buffer.reserve(PIECE_BYTES);
+    buffer.reserve(CHUNK_BYTES);
     // A PTY returns an error instead of EOF after its process exits.
-    reader.read_buf(&mut buffer.limit(PIECE_BYTES)).await.unwrap_or_default() == 0
+    reader.read_buf(&mut buffer.limit(CHUNK_BYTES)).await.unwrap_or_default() == 0
 }
 
 /// Forwards client input until it disconnects. Closing stdin does not terminate the process.

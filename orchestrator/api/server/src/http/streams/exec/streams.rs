@@ -13,7 +13,7 @@ use crate::streams::{ExecRequest, ExecSession, TerminalSize};
 use super::{ending, size_of};
 
 /// Timeout for the client to open its streams.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size limit for a JSON resize message.
 const SIZE_BYTES: usize = 256;
 
@@ -21,7 +21,7 @@ pub(super) const PROTOCOLS: [&str; 4] =
     ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
 
 /// Copies data in both directions until the process exits or the client disconnects.
-pub(super) async fn carry(
+pub(super) async fn relay(
     connection: impl AsyncRead + AsyncWrite,
     session: ExecSession,
     wanted: &ExecRequest,
@@ -31,8 +31,8 @@ pub(super) async fn carry(
     let flags = [wanted.stdin, wanted.stdout, wanted.stderr, resizes];
     let count = 1 + flags.iter().filter(|flag| **flag).count();
     let converse = |opened| async {
-        match tokio::time::timeout(PATIENCE, all(opened, count)).await {
-            Ok(streams) => converse(streams, session, protocol).await,
+        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, all(opened, count)).await {
+            Ok(streams) => run_session(streams, session, protocol).await,
             Err(_) => tracing::debug!("a client did not open all streams that it asked for"),
         }
     };
@@ -53,17 +53,17 @@ async fn all(mut opened: mpsc::Receiver<Stream>, count: usize) -> BTreeMap<Strin
     streams
 }
 
-async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, protocol: &str) {
+async fn run_session(mut streams: BTreeMap<String, Stream>, session: ExecSession, protocol: &str) {
     let mut take = |kind| streams.remove(kind).map(|it: Stream| (it.input, it.output)).unzip();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let (input, input_end) = take("stdin");
     let ((_, output), (_, errors)) = (take("stdout"), take("stderr"));
     let (sizes, sizes_end) = take("resize");
     let (_, ended) = take("error");
-    let say = async {
+    let send_output = async {
         let send = async |output: &Option<Output>, from| {
             if let Some(output) = output {
-                output.carry(from).await;
+                output.copy_from(from).await;
             }
         };
         tokio::join!(send(&output, stdout), send(&errors, stderr));
@@ -72,7 +72,7 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, p
             let _ = ended.send(ending.as_bytes()).await;
         }
     };
-    let hear = async {
+    let receive_input = async {
         let feed = async {
             if let Some(mut input) = input {
                 input.feed(stdin).await;
@@ -83,8 +83,8 @@ async fn converse(mut streams: BTreeMap<String, Stream>, session: ExecSession, p
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = say => {}
-        () = hear => {}
+        () = send_output => {}
+        () = receive_input => {}
     }
     for output in [output, errors, input_end, sizes_end, ended].into_iter().flatten() {
         output.finish().await;
@@ -117,7 +117,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     use super::*;
-    use crate::http::streams::spdy::client::{Encoder, hear, send};
+    use crate::http::streams::spdy::client::{Encoder, read_streams, send};
     use crate::streams::ExecExit;
 
     #[tokio::test]
@@ -144,7 +144,7 @@ mod tests {
         let (mut client, server) = duplex(1024);
         let wanted = ExecRequest { stdin: true, stdout: true, tty: true, ..ExecRequest::default() };
         let served =
-            tokio::spawn(async move { carry(server, session, &wanted, PROTOCOLS[0]).await });
+            tokio::spawn(async move { relay(server, session, &wanted, PROTOCOLS[0]).await });
         let mut encoder = Encoder::default();
         for (stream, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "resize")] {
             let open = encoder.open(stream, &[("streamtype", kind)]);
@@ -154,7 +154,7 @@ mod tests {
         let said =
             [send(7, &size[..9], false), send(7, &size[9..], false), send(3, b"hello", true)];
         client.write_all(&said.concat()).await.expect("sent");
-        let heard = hear(&mut client, &[1, 3, 5, 7]).await;
+        let heard = read_streams(&mut client, &[1, 3, 5, 7]).await;
         assert_eq!(heard[&5], "80: hello");
         assert!(heard[&1].contains("exit status 7"), "{}", heard[&1]);
         drop(client);
@@ -167,13 +167,13 @@ mod tests {
         let (mut client, server) = duplex(1024);
         let wanted = ExecRequest { stdout: true, tty: true, ..ExecRequest::default() };
         let served =
-            tokio::spawn(async move { carry(server, session, &wanted, "channel.k8s.io").await });
+            tokio::spawn(async move { relay(server, session, &wanted, "channel.k8s.io").await });
         let mut encoder = Encoder::default();
         for (stream, kind) in [(1, "error"), (3, "stdout")] {
             let open = encoder.open(stream, &[("streamtype", kind)]);
             client.write_all(&open).await.expect("sent");
         }
-        assert_eq!(hear(&mut client, &[1, 3]).await[&1], "not today");
+        assert_eq!(read_streams(&mut client, &[1, 3]).await[&1], "not today");
         drop(client);
         served.await.expect("it ends in order");
     }

@@ -20,10 +20,10 @@ use crate::status::Status;
 use crate::streams::LogOptions;
 
 /// Concurrent node queries across all requests. Each costs a handshake.
-const AT_ONCE: usize = 32;
-static ASKING: Semaphore = Semaphore::const_new(AT_ONCE);
+const CONCURRENCY: usize = 32;
+static QUERY_PERMITS: Semaphore = Semaphore::const_new(CONCURRENCY);
 /// Per-node timeout, so that a dead machine does not keep the user waiting.
-const PATIENCE: Duration = Duration::from_secs(5);
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough bytes for a line's timestamp prefix.
 const TIME_BYTES: u64 = 40;
 
@@ -36,12 +36,12 @@ impl Server {
     ) -> Result<Reply, Status> {
         let container = context.query.get("container").unwrap_or_default().to_owned();
         let mut options = options::parse(&context.query, self.pipeline.now().wall, container)?;
-        let (made, places) = self.places(target).await?;
+        let (created, candidates) = self.candidates(target).await?;
         // An earlier namespace with this name may have belonged to another tenant.
-        options.since = options.since.max(made);
+        options.since = options.since.max(created);
         let ask = |pod| self.last_line(pod, &options);
         let answers: Vec<_> =
-            stream::iter(places).map(ask).buffer_unordered(AT_ONCE).collect().await;
+            stream::iter(candidates).map(ask).buffer_unordered(CONCURRENCY).collect().await;
         if let Some((_, pod)) = answers.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
             // Any node can claim to have the log, so report its source.
             let source = format!("this is the log that node {} has", pod["spec"]["nodeName"]);
@@ -58,7 +58,10 @@ impl Server {
     }
 
     /// Returns the namespace's creation time and a pod stub for each node.
-    async fn places(&self, target: &Target<'_>) -> Result<(Option<Timestamp>, Vec<Value>), Status> {
+    async fn candidates(
+        &self,
+        target: &Target<'_>,
+    ) -> Result<(Option<Timestamp>, Vec<Value>), Status> {
         let view = self.pipeline.view_or_last().await?;
         let namespace = view.get(&ObjectKey::of_namespace(target.namespace).storage_key());
         let namespace = namespace.and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
@@ -67,8 +70,9 @@ impl Server {
         let metadata = json!({"namespace": target.namespace, "name": target.name});
         let prefix = ObjectKey::prefix(&resources::NODES, None);
         let nodes = view.range(&prefix).filter_map(|node| node.key.rsplit('/').next());
-        let places = nodes.map(|node| json!({"metadata": metadata, "spec": {"nodeName": node}}));
-        Ok((object::creation_timestamp(&namespace), places.collect()))
+        let candidates =
+            nodes.map(|node| json!({"metadata": metadata, "spec": {"nodeName": node}}));
+        Ok((object::creation_timestamp(&namespace), candidates.collect()))
     }
 
     /// Returns the time of the last log line on the pod's node, together with the pod.
@@ -87,12 +91,12 @@ impl Server {
         let first = async {
             self.streams.logs(&pod, options).await?.try_next().await.map_err(Status::internal)
         };
-        let _turn = ASKING.acquire().await.map_err(Status::internal)?;
+        let _turn = QUERY_PERMITS.acquire().await.map_err(Status::internal)?;
         let late = |_| {
             Status::service_unavailable(format!("node {} does not answer", pod["spec"]["nodeName"]))
         };
         let line: Bytes =
-            tokio::time::timeout(PATIENCE, first).await.map_err(late)??.unwrap_or_default();
+            tokio::time::timeout(NODE_TIMEOUT, first).await.map_err(late)??.unwrap_or_default();
         let time = String::from_utf8_lossy(&line).split(' ').next().and_then(|it| it.parse().ok());
         Ok(time.map(|time| (time, pod)))
     }

@@ -32,7 +32,7 @@ pub(super) async fn serve(
         .map(|(data, port)| {
             let (parts, input) = multiplex::input();
             let output =
-                |stream| Output { stream, frames: messages.clone(), frame: message, _place: None };
+                |stream| Output { stream, frames: messages.clone(), frame: message, _permit: None };
             (parts, forward(target, *port, input, [output(data), output(data.saturating_add(1))]))
         })
         .unzip();

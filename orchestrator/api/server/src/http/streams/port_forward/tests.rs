@@ -2,7 +2,7 @@ use futures::future::BoxFuture;
 use serde_json::json;
 use tokio::io::{AsyncWriteExt as _, duplex, split};
 
-use crate::http::streams::spdy::client::{Encoder, hear, send};
+use crate::http::streams::spdy::client::{Encoder, read_streams, send};
 
 use super::*;
 
@@ -45,7 +45,7 @@ async fn stream_pair_forms_a_connection_and_errors_match_the_kubelet() {
         client.write_all(&frames.concat()).await.expect("sent");
     }
     client.write_all(&send(3, b"hello", true)).await.expect("sent");
-    let heard = hear(&mut client, &[1, 3, 5, 7]).await;
+    let heard = read_streams(&mut client, &[1, 3, 5, 7]).await;
     assert_eq!((heard[&1].as_str(), heard[&3].as_str()), ("", "80 hello"));
     let refused = "error forwarding port 81 to pod p, uid u: connection refused";
     assert_eq!((heard[&5].as_str(), heard[&7].as_str()), (refused, ""));

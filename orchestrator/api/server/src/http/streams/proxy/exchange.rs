@@ -46,7 +46,7 @@ const HOP_BY_HOP: [HeaderName; 8] = [
     UPGRADE,
 ];
 /// CORS headers removed from responses, because pod content is served from the API's origin.
-const ABOUT_ORIGINS: [&str; 4] = [
+const CORS_HEADERS: [&str; 4] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
     "access-control-allow-methods",
@@ -58,7 +58,7 @@ const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 /// The path and client of a proxied request.
 pub(in crate::http) struct ProxyRoute<'a> {
     /// The API path prefix, up to `proxy`.
-    pub(in crate::http) front: String,
+    pub(in crate::http) prefix: String,
     /// The backend path.
     pub(in crate::http) rest: &'a str,
     /// The client's address.
@@ -72,17 +72,17 @@ pub(super) fn upgrades(headers: &HeaderMap) -> bool {
 }
 
 /// Proxies a request to a pod.
-pub(super) async fn pass_on(
+pub(super) async fn proxy_to_pod(
     streams: &dyn PodStreams,
     door: PodPort,
-    way: ProxyRoute<'_>,
+    route: ProxyRoute<'_>,
     mut request: Request<Incoming>,
 ) -> Result<Reply, Status> {
     let reached = streams.reach(&door.pod, door.port).await;
     let connection = reached.map_err(|status| unreachable(&status.message))?;
     let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
-    let request = outgoing(request, &way, client.is_some())?;
-    let links = LinkRewriter::new(way.front, [own_name(request.headers()), own_address(&door)]);
+    let request = outgoing(request, &route, client.is_some())?;
+    let links = LinkRewriter::new(route.prefix, [own_name(request.headers()), own_address(&door)]);
     let stream = tokio::io::join(connection.reader, connection.writer);
     let answered = if door.tls {
         let secured = timeout(HANDSHAKE_LIMIT, tls::connect(stream)).await;
@@ -93,7 +93,7 @@ pub(super) async fn pass_on(
     };
     let response = answered.map_err(unreachable)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(incoming(response, links, way.memory));
+        return Ok(incoming(response, links, route.memory));
     }
     switch(client, response)
 }
@@ -101,19 +101,19 @@ pub(super) async fn pass_on(
 /// Proxies a request to a connected API server. `add` edits the request headers; the response is unmodified.
 pub(in crate::http) async fn relay(
     connection: Connection,
-    way: &ProxyRoute<'_>,
+    route: &ProxyRoute<'_>,
     mut request: Request<Incoming>,
     add: impl FnOnce(&mut HeaderMap) -> Result<(), Status>,
 ) -> Result<Reply, Status> {
     let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
-    let mut request = outgoing(request, way, client.is_some())?;
+    let mut request = outgoing(request, route, client.is_some())?;
     add(request.headers_mut())?;
     let stream = tokio::io::join(connection.reader, connection.writer);
     let mut response = exchange(stream, request).await.map_err(unreachable)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         return switch(client, response);
     }
-    leave_hop(response.headers_mut());
+    strip_hop_by_hop(response.headers_mut());
     Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
 }
 
@@ -155,16 +155,16 @@ async fn join(client: OnUpgrade, pod: OnUpgrade) {
 /// Builds the request to the pod.
 fn outgoing(
     request: Request<Incoming>,
-    way: &ProxyRoute<'_>,
+    route: &ProxyRoute<'_>,
     upgrades: bool,
 ) -> Result<Request<Incoming>, Status> {
     let (parts, body) = request.into_parts();
     let mut headers = parts.headers;
     let protocol = headers.get(UPGRADE).filter(|_| upgrades).cloned();
-    leave_hop(&mut headers);
+    strip_hop_by_hop(&mut headers);
     // This server sends `100 Continue` itself once the pod reads the body.
     headers.remove(EXPECT);
-    keep_secrets(&mut headers);
+    strip_credentials(&mut headers);
     if let Some(protocol) = protocol {
         headers.insert(UPGRADE, protocol);
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -175,11 +175,11 @@ fn outgoing(
     }
     join_lines(&mut headers, COOKIE, b"; ");
     headers.insert(FORWARDED_URI, text(parts.uri.path())?);
-    if let Some(client) = way.client {
+    if let Some(client) = route.client {
         headers.append(FORWARDED_FOR, text(&client.to_canonical().to_string())?);
         join_lines(&mut headers, FORWARDED_FOR, b", ");
     }
-    let path = if way.rest.is_empty() { "/" } else { way.rest };
+    let path = if route.rest.is_empty() { "/" } else { route.rest };
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let uri = Uri::builder().path_and_query(format!("{path}{query}")).build();
     let mut request = Request::new(body);
@@ -191,7 +191,7 @@ fn outgoing(
 }
 
 /// Removes the client's credentials and impersonation headers.
-fn keep_secrets(headers: &mut HeaderMap) {
+fn strip_credentials(headers: &mut HeaderMap) {
     headers.remove(AUTHORIZATION);
     let impersonates = |name: &&HeaderName| name.as_str().starts_with("impersonate-");
     let impersonating: Vec<HeaderName> = headers.keys().filter(impersonates).cloned().collect();
@@ -224,7 +224,7 @@ fn join_lines(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
 }
 
 /// Removes hop-by-hop headers.
-fn leave_hop(headers: &mut HeaderMap) {
+fn strip_hop_by_hop(headers: &mut HeaderMap) {
     let named = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named: Vec<HeaderName> = named
         .flat_map(|text| text.split(','))
@@ -250,13 +250,13 @@ fn own_address(door: &PodPort) -> String {
 /// Builds the client's response, rewriting links to go through the proxy.
 fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPermit) -> Reply {
     let (mut parts, body) = response.into_parts();
-    leave_hop(&mut parts.headers);
-    for name in ABOUT_ORIGINS {
+    strip_hop_by_hop(&mut parts.headers);
+    for name in CORS_HEADERS {
         parts.headers.remove(name);
     }
     let body = body.map_err(io::Error::other).boxed_unsync();
     if let Some(location) = parts.headers.get_mut(LOCATION) {
-        let through = location.to_str().ok().and_then(|location| links.through(location));
+        let through = location.to_str().ok().and_then(|location| links.rewrite(location));
         if let Some(Ok(through)) = through.map(|through| HeaderValue::from_str(&through)) {
             *location = through;
         }
@@ -312,7 +312,7 @@ mod tests {
         ] {
             came.extend(headers(&[(name, value)]));
         }
-        leave_hop(&mut came);
+        strip_hop_by_hop(&mut came);
         assert_eq!(came, headers(&[("x-yours", "2")]));
     }
 
@@ -325,11 +325,11 @@ mod tests {
             ("sec-websocket-protocol", "chat, base64url.bearer.authorization.k8s.io.YQ,v2"),
             ("x-own", "1"),
         ]);
-        keep_secrets(&mut came);
+        strip_credentials(&mut came);
         assert_eq!(came, headers(&[("sec-websocket-protocol", "chat, v2"), ("x-own", "1")]));
         let token = ("sec-websocket-protocol", "base64url.bearer.authorization.k8s.io.YQ");
         let mut came = headers(&[token]);
-        keep_secrets(&mut came);
+        strip_credentials(&mut came);
         assert_eq!(came, HeaderMap::new());
     }
 

@@ -21,7 +21,7 @@ const PACKED_BYTES: usize = 256;
 /// Limit on one chunk's decompressed size, since it blocks the thread. Normal pages expand tenfold, and chunks are about 100 kB.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// Attributes that hold a URL on any element.
-const ADDRESSES: [&str; 15] = [
+const URL_ATTRIBUTES: [&str; 15] = [
     "action",
     "background",
     "cite",
@@ -59,22 +59,22 @@ pub(super) enum ContentEncoding {
 
 /// A gzip decoder and encoder. Each buffers its output until it is taken.
 pub(super) struct Gzip {
-    unpack: GzDecoder<Vec<u8>>,
-    pack: GzEncoder<Vec<u8>>,
+    decoder: GzDecoder<Vec<u8>>,
+    encoder: GzEncoder<Vec<u8>>,
 }
 
 impl ContentEncoding {
     pub(super) fn gzip() -> Self {
         Self::Gzip(Box::new(Gzip {
-            unpack: GzDecoder::new(Vec::new()),
-            pack: GzEncoder::new(Vec::new(), Compression::fast()),
+            decoder: GzDecoder::new(Vec::new()),
+            encoder: GzEncoder::new(Vec::new(), Compression::fast()),
         }))
     }
 }
 
 /// Wraps an HTML body to rewrite its links.
 pub(super) fn rewritten(body: Body, links: LinkRewriter, coding: ContentEncoding) -> Body {
-    let page = HtmlRewriter { links, kept: Vec::new(), until: None };
+    let page = HtmlRewriter { links, pending: Vec::new(), until: None };
     let passing = Some((body, RewriteStream { page, coding }));
     let pieces = stream::unfold(passing, |passing| async move {
         let (mut body, mut passing) = passing?;
@@ -112,28 +112,28 @@ impl RewriteStream {
         let ContentEncoding::Gzip(coding) = &mut self.coding else {
             return Ok(self.page.piece(piece));
         };
-        let Gzip { unpack, pack } = &mut **coding;
+        let Gzip { decoder, encoder } = &mut **coding;
         let mut unpacked_bytes = 0;
         for part in piece.chunks(PACKED_BYTES) {
-            unpack.write_all(part)?;
-            unpack.flush()?;
-            unpacked_bytes += unpack.get_ref().len();
+            decoder.write_all(part)?;
+            decoder.flush()?;
+            unpacked_bytes += decoder.get_ref().len();
             if unpacked_bytes > UNPACKED_BYTES_MAX {
                 return Err(io::Error::other("the decompressed page is too large"));
             }
-            pack.write_all(&self.page.piece(&take(unpack.get_mut())))?;
+            encoder.write_all(&self.page.piece(&take(decoder.get_mut())))?;
         }
-        Ok(take(pack.get_mut()))
+        Ok(take(encoder.get_mut()))
     }
 
     fn end(self) -> io::Result<Vec<u8>> {
         let Self { mut page, coding } = self;
-        let ContentEncoding::Gzip(coding) = coding else { return Ok(page.kept) };
-        let Gzip { unpack, mut pack } = *coding;
-        let last = page.piece(&unpack.finish()?);
-        pack.write_all(&last)?;
-        pack.write_all(&page.kept)?;
-        pack.finish()
+        let ContentEncoding::Gzip(coding) = coding else { return Ok(page.pending) };
+        let Gzip { decoder, mut encoder } = *coding;
+        let last = page.piece(&decoder.finish()?);
+        encoder.write_all(&last)?;
+        encoder.write_all(&page.pending)?;
+        encoder.finish()
     }
 }
 
@@ -141,7 +141,7 @@ impl RewriteStream {
 struct HtmlRewriter {
     links: LinkRewriter,
     /// An incomplete token from the previous chunk.
-    kept: Vec<u8>,
+    pending: Vec<u8>,
     /// Terminator of the current comment or raw text element.
     until: Option<&'static [u8]>,
 }
@@ -149,8 +149,8 @@ struct HtmlRewriter {
 impl HtmlRewriter {
     /// Consumes a chunk and returns the output that is ready.
     fn piece(&mut self, piece: &[u8]) -> Vec<u8> {
-        self.kept.extend_from_slice(piece);
-        let bytes = take(&mut self.kept);
+        self.pending.extend_from_slice(piece);
+        let bytes = take(&mut self.pending);
         let mut out = Vec::with_capacity(bytes.len());
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -160,7 +160,7 @@ impl HtmlRewriter {
             }
             rest = &rest[length..];
         }
-        self.kept = rest.to_vec();
+        self.pending = rest.to_vec();
         out
     }
 
@@ -216,11 +216,11 @@ impl HtmlRewriter {
         let mut written = 0;
         for (name, value) in &tag.attributes {
             let name = &bytes[name.clone()];
-            if !ADDRESSES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())) {
+            if !URL_ATTRIBUTES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())) {
                 continue;
             }
             let link = std::str::from_utf8(&bytes[value.clone()]).ok();
-            if let Some(through) = link.and_then(|link| self.links.through(link)) {
+            if let Some(through) = link.and_then(|link| self.links.rewrite(link)) {
                 out.extend_from_slice(&bytes[written..value.start]);
                 out.extend_from_slice(through.as_bytes());
                 written = value.end;
@@ -233,7 +233,7 @@ impl HtmlRewriter {
 /// Rewrites a page in chunks, for the fuzzer.
 pub(in crate::http) fn pass(pieces: &[&[u8]]) {
     let links = LinkRewriter::new("/folder".to_owned(), ["site".to_owned(), String::new()]);
-    let mut page = HtmlRewriter { links, kept: Vec::new(), until: None };
+    let mut page = HtmlRewriter { links, pending: Vec::new(), until: None };
     for piece in pieces {
         page.piece(piece);
     }
@@ -298,7 +298,7 @@ mod tests {
 
     fn page() -> HtmlRewriter {
         let links = LinkRewriter::new("/p".to_owned(), ["own".to_owned(), String::new()]);
-        HtmlRewriter { links, kept: Vec::new(), until: None }
+        HtmlRewriter { links, pending: Vec::new(), until: None }
     }
 
     /// Rewrites a page in chunks of `size` bytes.
@@ -351,7 +351,7 @@ mod tests {
         let mut page = page();
         let endless = format!("<a title=\"{}", "<a".repeat(TAG_BYTES_MAX));
         assert_eq!(page.piece(endless.as_bytes()), endless.as_bytes());
-        assert_eq!(page.kept, b"");
+        assert_eq!(page.pending, b"");
     }
 
     proptest! {

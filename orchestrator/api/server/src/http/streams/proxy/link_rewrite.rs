@@ -4,25 +4,25 @@
 #[derive(Debug, Clone)]
 pub(super) struct LinkRewriter {
     /// The path prefix, such as `/api/v1/namespaces/a/pods/b/proxy`.
-    front: String,
+    prefix: String,
     /// Host names that the pod may use for itself.
     hosts: [String; 2],
 }
 
 impl LinkRewriter {
-    pub(super) fn new(front: String, hosts: [String; 2]) -> Self {
-        Self { front, hosts }
+    pub(super) fn new(prefix: String, hosts: [String; 2]) -> Self {
+        Self { prefix, hosts }
     }
 
     /// Rewrites a link. Returns `None` if it is relative, external or already prefixed.
-    pub(super) fn through(&self, link: &str) -> Option<String> {
+    pub(super) fn rewrite(&self, link: &str) -> Option<String> {
         let path = self.own_path(link)?;
-        let knows = path.strip_prefix(&*self.front);
+        let knows = path.strip_prefix(&*self.prefix);
         if knows.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#'])) {
             return None;
         }
         let slash = if path.starts_with('/') { "" } else { "/" };
-        Some(format!("{}{slash}{path}", self.front))
+        Some(format!("{}{slash}{path}", self.prefix))
     }
 
     /// Returns the path of a link to the pod's own host.
@@ -64,7 +64,7 @@ mod tests {
             ("https://localhost/a", None),
             ("mailto:a@b", None),
         ] {
-            assert_eq!(links.through(link).as_deref(), expected, "{link}");
+            assert_eq!(links.rewrite(link).as_deref(), expected, "{link}");
         }
     }
 }

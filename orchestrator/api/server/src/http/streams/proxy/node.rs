@@ -69,7 +69,11 @@ impl Server {
         }
         if let Some(page) = page(path) {
             let text = response::text_stream(self.reached_machines()?.metrics(node, page).await?);
-            return Ok(compress::fit(prometheus::marked(text), context.headers, context.memory));
+            return Ok(compress::maybe_compress(
+                prometheus::marked(text),
+                context.headers,
+                context.memory,
+            ));
         }
         let parts = path.split('/').filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.map(|part| decode(part, false)).collect();
@@ -96,7 +100,7 @@ impl Server {
                 let pods = self.pipeline.collection(&resources::PODS, namespace)?;
                 let pod = self.pipeline.object(&Target { name: pod, ..pods }).await?;
                 if str_at(&pod, &["spec", "nodeName"]) != Some(node) {
-                    return Err(Status::nothing_there(format!("the pod is not on node {node}")));
+                    return Err(Status::path_not_found(format!("the pod is not on node {node}")));
                 }
                 let container = container(&pod, Some(*name))?;
                 self.log(context, &pod, container, request).await
@@ -112,7 +116,7 @@ impl Server {
                 Ok(response::text_stream(lines))
             }
             ["logs", LOG] => self.machine_log(context, node).await,
-            _ => Err(Status::nothing_there(format!(
+            _ => Err(Status::path_not_found(format!(
                 "nodes of Podium answer {SERVED}, and not {path:?}"
             ))),
         }

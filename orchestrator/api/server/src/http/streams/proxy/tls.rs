@@ -14,9 +14,9 @@ pub(super) async fn connect<S>(stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let manners = TlsOptions { certificate: None, trusts_anybody: true };
+    let manners = TlsOptions { certificate: None, insecure_skip_verify: true };
     let connector = connector(&[], "", &manners).map_err(io::Error::other)?;
     // An IP address as the server name suppresses SNI.
-    let nobody = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
-    connector.connect(nobody, stream).await
+    let no_sni = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
+    connector.connect(no_sni, stream).await
 }

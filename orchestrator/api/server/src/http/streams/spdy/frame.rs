@@ -11,7 +11,7 @@ use thiserror::Error;
 use super::headers::{HeaderReader, Headers};
 
 /// Size limit for control frames, which hold only a few short headers or numbers.
-const MOST_CONTROL_BYTES: usize = 16 * 1024;
+const CONTROL_BYTES_MAX: usize = 16 * 1024;
 
 const CONTROL: u32 = 0x8000_0000;
 const VERSION_3: u32 = 3 << 16;
@@ -89,7 +89,7 @@ impl Decoder {
                 }
                 return Ok(Some(Frame::Data { stream: word, part: Bytes::new(), last }));
             }
-            if length > MOST_CONTROL_BYTES {
+            if length > CONTROL_BYTES_MAX {
                 return Err(SpdyError::TooLarge);
             }
             if self.bytes.len() < 8 + length {
@@ -153,10 +153,10 @@ fn control(kind: u32, length: usize) -> BytesMut {
 ///
 /// The header block is stored uncompressed, so it needs no compression state.
 pub(super) fn reply(stream: u32, first: bool) -> Bytes {
-    const BEGINNING: &[u8] = &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2];
+    const ZLIB_HEADER: &[u8] = &[0x78, 0xbb, 0xe3, 0xc6, 0xa7, 0xc2];
     // A stored block with a zero pair count, then an empty block as a sync flush.
     const NO_HEADERS: &[u8] = &[0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
-    let block = [if first { BEGINNING } else { &[] }, NO_HEADERS].concat();
+    let block = [if first { ZLIB_HEADER } else { &[] }, NO_HEADERS].concat();
     let mut frame = control(SYN_REPLY, 4 + block.len());
     frame.put_u32(stream);
     frame.put_slice(&block);

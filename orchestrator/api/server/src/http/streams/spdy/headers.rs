@@ -8,7 +8,7 @@ use super::dictionary::DICTIONARY;
 use super::frame::SpdyError;
 
 /// Limit on decompressed size. A stream has three short headers, but compression can expand input a thousandfold.
-const MOST_BYTES: usize = 8 * 1024;
+const HEADER_BYTES_MAX: usize = 8 * 1024;
 
 /// Header values by lowercase name.
 pub(in super::super) type Headers = BTreeMap<String, String>;
@@ -26,7 +26,7 @@ impl Default for HeaderReader {
 impl HeaderReader {
     /// Decodes the next block. Errors are fatal.
     pub(super) fn read(&mut self, mut block: &[u8]) -> Result<Headers, SpdyError> {
-        let mut plain = Vec::with_capacity(MOST_BYTES);
+        let mut plain = Vec::with_capacity(HEADER_BYTES_MAX);
         while !block.is_empty() {
             let before = self.0.total_in();
             let done = self.0.decompress_vec(block, &mut plain, FlushDecompress::Sync);
@@ -38,7 +38,7 @@ impl HeaderReader {
                     self.0.set_dictionary(DICTIONARY).map_err(|_| SpdyError::Headers)?;
                 }
                 Err(_) => return Err(SpdyError::Headers),
-                Ok(_) if plain.len() >= MOST_BYTES => return Err(SpdyError::TooLarge),
+                Ok(_) if plain.len() >= HEADER_BYTES_MAX => return Err(SpdyError::TooLarge),
                 Ok(_) if taken == 0 => return Err(SpdyError::Headers),
                 Ok(_) => {}
             }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::http::streams::multiplex::{self, Input, LINGER, Output, PIECE_BYTES, StreamChunk};
+use crate::http::streams::multiplex::{self, CHUNK_BYTES, Input, LINGER, Output, StreamChunk};
 
 use super::frame::{self, Decoder, Frame, SpdyError};
 use super::headers::Headers;
 
 /// Maximum open streams; a forwarded connection uses two. With the per-stream queues, this bounds a client's memory.
-const MOST_STREAMS: usize = 512;
+const STREAMS_MAX: usize = 512;
 /// Length of the outgoing frame queue shared by all streams.
 const FRAMES_WAITING: usize = 8;
 
@@ -78,7 +78,7 @@ struct Incoming {
 
 impl Incoming {
     fn new(opened: mpsc::Sender<Stream>, frames: mpsc::Sender<Bytes>) -> Self {
-        let places = Arc::new(Semaphore::new(MOST_STREAMS));
+        let places = Arc::new(Semaphore::new(STREAMS_MAX));
         Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
     }
 
@@ -89,7 +89,7 @@ impl Incoming {
             while let Some(frame) = decoder.next()? {
                 self.frame(frame).await?;
             }
-            decoder.bytes.reserve(PIECE_BYTES);
+            decoder.bytes.reserve(CHUNK_BYTES);
             let read = reader.read_buf(&mut decoder.bytes).await;
             if read.map_err(|_| SpdyError::Broken)? == 0 {
                 return Err(SpdyError::Broken);
@@ -112,7 +112,7 @@ impl Incoming {
             }
             Frame::Reset { stream } => drop(self.streams.remove(&stream)),
             // Client pings have odd IDs. Even IDs would be replies to the server's.
-            Frame::Ping(id) if id % 2 == 1 => self.say(frame::ping(id)).await?,
+            Frame::Ping(id) if id % 2 == 1 => self.send_frame(frame::ping(id)).await?,
             Frame::Ping(_) => {}
         }
         Ok(())
@@ -122,21 +122,25 @@ impl Incoming {
         self.streams.retain(|_, parts| !parts.is_closed());
         let place = Arc::clone(&self.places).try_acquire_owned();
         let (Ok(place), false) = (place, self.streams.contains_key(&stream)) else {
-            return self.say(frame::refuse(stream)).await;
+            return self.send_frame(frame::refuse(stream)).await;
         };
         let (parts, input) = multiplex::input();
         if last {
             let _ = parts.send(StreamChunk::End).await;
         }
         self.streams.insert(stream, parts);
-        self.say(frame::reply(stream, !self.replied)).await?;
+        self.send_frame(frame::reply(stream, !self.replied)).await?;
         self.replied = true;
-        let output =
-            Output { stream, frames: self.frames.clone(), frame: frame::data, _place: Some(place) };
+        let output = Output {
+            stream,
+            frames: self.frames.clone(),
+            frame: frame::data,
+            _permit: Some(place),
+        };
         self.opened.send(Stream { headers, input, output }).await.map_err(|_| SpdyError::Broken)
     }
 
-    async fn say(&self, frame: Bytes) -> Result<(), SpdyError> {
+    async fn send_frame(&self, frame: Bytes) -> Result<(), SpdyError> {
         self.frames.send(frame).await.map_err(|_| SpdyError::Broken)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::schema::{must_be, resolve, says};
+use super::schema::{is_set, must_be, resolve};
 use crate::schema::structural::{
     EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE, RULES,
 };
@@ -13,66 +13,71 @@ use crate::validation::{Path, Report, items, text};
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Validates one node of the structural schema. `has_past` is whether a value there can be correlated with its old value.
-pub(super) fn validate(report: &mut Report, path: &Path<'_>, schema: &Value, has_past: bool) {
+/// Validates one node of the structural schema. `is_correlatable` is whether a value there can be correlated with its old value.
+pub(super) fn validate(
+    report: &mut Report,
+    path: &Path<'_>,
+    schema: &Value,
+    is_correlatable: bool,
+) {
     if schema[PRESERVE] == false {
         report.invalid(&path.child(PRESERVE), false, "must be true or undefined");
     }
-    for word in [PRESERVE, EMBEDDED] {
-        if says(schema, INT_OR_STRING) && says(schema, word) {
+    for keyword in [PRESERVE, EMBEDDED] {
+        if is_set(schema, INT_OR_STRING) && is_set(schema, keyword) {
             report.invalid(
-                &path.child(word),
+                &path.child(keyword),
                 true,
                 &format!("must be false if {INT_OR_STRING} is true"),
             );
         }
     }
-    if says(schema, EMBEDDED) {
+    if is_set(schema, EMBEDDED) {
         if schema.get("additionalProperties").is_some() {
             let detail = format!("must not be used if {EMBEDDED} is set");
             report.forbidden(&path.child("additionalProperties"), &detail);
         }
-        if !says(schema, PRESERVE) && !says(schema, "properties") {
+        if !is_set(schema, PRESERVE) && !is_set(schema, "properties") {
             let detail = format!("must not be empty if {EMBEDDED} is true without {PRESERVE}");
             report.required(&path.child("properties"), &detail);
         }
     }
-    for (word, of, known) in [
+    for (keyword, of, known) in [
         (MAP_TYPE, "object", &["atomic", "granular"][..]),
         (LIST_TYPE, "array", &["atomic", "set", "map"]),
     ] {
-        if !schema[word].is_null() {
-            must_be(report, path, schema, of, &format!("if {word} is specified"));
-            report.one_of(&path.child(word), &schema[word], known);
+        if !schema[keyword].is_null() {
+            must_be(report, path, schema, of, &format!("if {keyword} is specified"));
+            report.one_of(&path.child(keyword), &schema[keyword], known);
         }
     }
     list(report, path, schema);
     for (index, given) in items(schema, RULES).iter().enumerate() {
-        rule(report, &path.child(RULES).index(index), given, schema, has_past);
+        rule(report, &path.child(RULES).index(index), given, schema, is_correlatable);
     }
 }
 
 fn list(report: &mut Report, path: &Path<'_>, schema: &Value) {
     let (kind, item, item_path) = (text(schema, LIST_TYPE), &schema["items"], path.child("items"));
-    if kind != "map" && says(schema, LIST_KEYS) {
+    if kind != "map" && is_set(schema, LIST_KEYS) {
         report.invalid(
             &path.child(LIST_TYPE),
             kind,
             &format!("must be map if {LIST_KEYS} is non-empty"),
         );
     }
-    if matches!(kind, "set" | "map") && says(item, "nullable") {
+    if matches!(kind, "set" | "map") && is_set(item, "nullable") {
         let detail = format!("cannot be nullable when {LIST_TYPE} is {kind}");
         report.forbidden(&item_path.child("nullable"), &detail);
     }
     // By default, objects are granular and lists are atomic.
-    let with_parts = match text(item, "type") {
+    let non_atomic = match text(item, "type") {
         "object" => Some(MAP_TYPE).filter(|_| item[MAP_TYPE] != "atomic"),
-        _ => Some(LIST_TYPE).filter(|_| says(item, LIST_TYPE) && item[LIST_TYPE] != "atomic"),
+        _ => Some(LIST_TYPE).filter(|_| is_set(item, LIST_TYPE) && item[LIST_TYPE] != "atomic"),
     };
-    if let ("set", Some(word)) = (kind, with_parts) {
+    if let ("set", Some(keyword)) = (kind, non_atomic) {
         let detail = format!("must be atomic as item of a list with {LIST_TYPE}=set");
-        report.invalid(&item_path.child(word), item[word].clone(), &detail);
+        report.invalid(&item_path.child(keyword), item[keyword].clone(), &detail);
     }
     if kind == "map" {
         must_be(
@@ -114,20 +119,26 @@ fn keys(report: &mut Report, path: &Path<'_>, keys: &[Value], item: &Value) {
             let detail = format!("{since} must have a default or be a required property");
             report.required(&path.child("default"), &detail);
         }
-        if says(key, "nullable") {
+        if is_set(key, "nullable") {
             report.forbidden(&path.child("nullable"), &format!("{since} cannot be nullable"));
         }
     }
 }
 
-fn rule(report: &mut Report, path: &Path<'_>, given: &Value, schema: &Value, has_past: bool) {
+fn rule(
+    report: &mut Report,
+    path: &Path<'_>,
+    given: &Value,
+    schema: &Value,
+    is_correlatable: bool,
+) {
     let (rule, message) = (text(given, "rule").trim(), text(given, "message").trim());
     let has_lines = |text: &str| text.contains(['\n', '\r']);
     if rule.is_empty() {
         report.required(&path.child("rule"), "rule is not specified");
     }
     for field in ["message", "messageExpression"] {
-        if says(given, field) && text(given, field).trim().is_empty() {
+        if is_set(given, field) && text(given, field).trim().is_empty() {
             report.invalid(
                 &path.child(field),
                 text(given, field),
@@ -146,12 +157,12 @@ fn rule(report: &mut Report, path: &Path<'_>, given: &Value, schema: &Value, has
         report.invalid(&path.child("fieldPath"), text(given, "fieldPath"), "must be a valid path");
     }
     let mut words = rule.split(|it: char| !it.is_alphanumeric() && !"_'\"".contains(it));
-    if !words.any(|word| word == "oldSelf") {
+    if !words.any(|keyword| keyword == "oldSelf") {
         if let Some(optional) = given.get("optionalOldSelf") {
             let detail = "may not be set if oldSelf is not used in rule";
             report.invalid(&path.child("optionalOldSelf"), optional.clone(), detail);
         }
-    } else if !has_past {
+    } else if !is_correlatable {
         let detail = "oldSelf cannot be used on the uncorrelatable portion of the schema";
         report.invalid(&path.child("rule"), rule, detail);
     }

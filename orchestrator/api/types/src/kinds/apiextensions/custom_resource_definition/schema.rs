@@ -25,7 +25,7 @@ const UNSUPPORTED: [&str; 6] =
     ["$ref", "additionalItems", "definitions", "dependencies", "id", "patternProperties"];
 const LOGIC: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// Keywords allowed only in the structural skeleton, with the value that they must have elsewhere.
-const OF_SKELETON: [(&str, &str); 13] = [
+const SKELETON_ONLY: [(&str, &str); 13] = [
     ("type", "empty"),
     ("title", "empty"),
     ("description", "empty"),
@@ -41,7 +41,7 @@ const OF_SKELETON: [(&str, &str); 13] = [
     (RULES, "empty"),
 ];
 /// Root keywords that could couple the status to the rest of the object, which is validated separately.
-const NOT_BESIDE_STATUS: [&str; 10] = [
+const FORBIDDEN_WITH_STATUS: [&str; 10] = [
     "allOf",
     "anyOf",
     "oneOf",
@@ -69,7 +69,7 @@ struct SchemaPosition {
     /// Set within apiVersion, kind or metadata of the root object or of an embedded resource.
     in_head: Option<ObjectRoot>,
     /// Whether the value can be correlated with its old value.
-    has_past: bool,
+    is_correlatable: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ impl Schemas {
             report,
             path,
             schema,
-            SchemaPosition { name: ROOT, in_head: None, has_past: true },
+            SchemaPosition { name: ROOT, in_head: None, is_correlatable: true },
         );
     }
 
@@ -114,7 +114,7 @@ impl Schemas {
         }
         self.anywhere(report, path, schema);
         types(report, path, schema, place);
-        extensions::validate(report, path, schema, place.has_past);
+        extensions::validate(report, path, schema, place.is_correlatable);
         // Allow both ways of spelling out int-or-string.
         let either = json!([{"type": "integer"}, {"type": "string"}]);
         each_alternative(path, schema, &mut |path, nested| match path {
@@ -144,8 +144,9 @@ impl Schemas {
             self.skeleton(report, &path.child("additionalProperties"), below, field);
         }
         if let below @ Value::Object(_) = &schema["items"] {
-            let has_past = place.has_past && schema[LIST_TYPE] == "map";
-            let item = SchemaPosition { name: "for specified array items", has_past, ..place };
+            let is_correlatable = place.is_correlatable && schema[LIST_TYPE] == "map";
+            let item =
+                SchemaPosition { name: "for specified array items", is_correlatable, ..place };
             self.skeleton(report, &path.child("items"), below, item);
         }
         if report.count() == before && self.pattern_bytes <= PATTERNS_BYTES {
@@ -158,9 +159,10 @@ impl Schemas {
             return;
         }
         self.anywhere(report, path, schema);
-        for (word, wanted) in OF_SKELETON {
-            if says(schema, word) || wanted == "undefined" && !schema[word].is_null() {
-                report.forbidden(&path.child(word), &format!("must be {wanted} to be structural"));
+        for (keyword, wanted) in SKELETON_ONLY {
+            if is_set(schema, keyword) || wanted == "undefined" && !schema[keyword].is_null() {
+                report
+                    .forbidden(&path.child(keyword), &format!("must be {wanted} to be structural"));
             }
         }
         each_alternative(path, schema, &mut |path, schema| self.nested(report, path, schema));
@@ -178,19 +180,19 @@ impl Schemas {
     }
 
     fn anywhere(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
-        for word in UNSUPPORTED.into_iter().filter(|word| says(schema, word)) {
-            report.forbidden(&path.child(word), &format!("{word} is not supported"));
+        for keyword in UNSUPPORTED.into_iter().filter(|keyword| is_set(schema, keyword)) {
+            report.forbidden(&path.child(keyword), &format!("{keyword} is not supported"));
         }
         if schema["items"].is_array() {
             report
                 .forbidden(&path.child("items"), "items must be a schema object and not an array");
         }
-        if says(schema, "uniqueItems") {
+        if is_set(schema, "uniqueItems") {
             let detail =
                 "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
             report.forbidden(&path.child("uniqueItems"), detail);
         }
-        if says(schema, "properties")
+        if is_set(schema, "properties")
             && schema.get("additionalProperties").is_some_and(|it| *it != true)
         {
             let detail = "additionalProperties and properties are mutual exclusive";
@@ -262,12 +264,12 @@ pub(super) fn resolve<'a>(mut schema: &'a Value, mut path: &str) -> Option<&'a V
 }
 
 /// Whether a keyword is set to a value that Go's omitempty would keep.
-pub(super) fn says(schema: &Value, word: &str) -> bool {
-    match &schema[word] {
+pub(super) fn is_set(schema: &Value, keyword: &str) -> bool {
+    match &schema[keyword] {
         Value::Null | Value::Bool(false) => false,
         Value::String(text) => !text.is_empty(),
         Value::Array(items) => !items.is_empty(),
-        Value::Object(map) => !map.is_empty() || word == "not",
+        Value::Object(map) => !map.is_empty() || keyword == "not",
         Value::Bool(true) | Value::Number(_) => true,
     }
 }
@@ -289,9 +291,9 @@ pub(super) fn must_be(
 }
 
 fn each_alternative(path: &Path<'_>, schema: &Value, take: &mut dyn FnMut(&Path<'_>, &Value)) {
-    for word in LOGIC {
-        for (index, nested) in items(schema, word).iter().enumerate() {
-            take(&path.child(word).index(index), nested);
+    for keyword in LOGIC {
+        for (index, nested) in items(schema, keyword).iter().enumerate() {
+            take(&path.child(keyword).index(index), nested);
         }
     }
     if let Some(nested) = schema.get("not") {
@@ -300,24 +302,26 @@ fn each_alternative(path: &Path<'_>, schema: &Value, take: &mut dyn FnMut(&Path<
 }
 
 fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) {
-    if says(schema, "type") {
+    if is_set(schema, "type") {
         must_be(report, path, schema, "object", ROOT);
     }
-    if says(schema, "nullable") {
+    if is_set(schema, "nullable") {
         report.forbidden(&path.child("nullable"), "nullable cannot be true at the root");
     }
     if schema.get("additionalProperties").is_some() {
         report.forbidden(&path.child("additionalProperties"), "must not be used at the root");
     }
-    for word in NOT_BESIDE_STATUS.into_iter().filter(|word| has_status && says(schema, word)) {
+    for keyword in
+        FORBIDDEN_WITH_STATUS.into_iter().filter(|keyword| has_status && is_set(schema, keyword))
+    {
         let detail = "not allowed at the root of the schema if the status subresource is enabled";
-        report.forbidden(&path.child(word), detail);
+        report.forbidden(&path.child(keyword), detail);
     }
     let metadata = &schema["properties"]["metadata"];
     let words = metadata.as_object().into_iter().flat_map(|words| words.keys());
     let mut words =
         words.filter(|it| !["type", "properties", "default", "example"].contains(&it.as_str()));
-    if words.any(|word| says(metadata, word))
+    if words.any(|keyword| is_set(metadata, keyword))
         || entries(metadata, "properties")
             .any(|(name, _)| !["name", "generateName"].contains(&name))
     {
@@ -327,15 +331,15 @@ fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) 
 }
 
 fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosition) {
-    let is_embedded = says(schema, EMBEDDED);
+    let is_embedded = is_set(schema, EMBEDDED);
     if is_embedded {
         must_be(report, path, schema, "object", &format!("if {EMBEDDED} is true"));
         if place.in_head.is_some() {
             report.forbidden(&path.child(EMBEDDED), "must not be used inside of resource meta");
         }
-    } else if says(schema, "type") {
+    } else if is_set(schema, "type") {
         report.one_of(&path.child("type"), &schema["type"], &TYPES);
-    } else if !says(schema, INT_OR_STRING) && !says(schema, PRESERVE) {
+    } else if !is_set(schema, INT_OR_STRING) && !is_set(schema, PRESERVE) {
         report.required(&path.child("type"), &format!("must not be empty {}", place.name));
     }
     if schema["type"] == "array" && schema["items"].is_null() {

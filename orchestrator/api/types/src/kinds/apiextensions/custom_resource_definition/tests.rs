@@ -7,7 +7,7 @@ use crate::{strategy, validation};
 
 const SCHEMA: &str = "spec.versions[0].schema.openAPIV3Schema";
 
-fn made(crd: Value) -> Value {
+fn created(crd: Value) -> Value {
     let resource = of("CustomResourceDefinition");
     let mut crd = check(&resource.kind, crd, FieldValidation::Strict).expect("a definition").object;
     resource.rules().set_defaults(&mut crd);
@@ -16,7 +16,7 @@ fn made(crd: Value) -> Value {
 }
 
 fn causes(crd: Value) -> Vec<String> {
-    lines(&validation::create(&of("CustomResourceDefinition").definition, &made(crd)))
+    lines(&validation::create(&of("CustomResourceDefinition").definition, &created(crd)))
 }
 
 fn plain() -> Value {
@@ -38,7 +38,7 @@ fn assert_cause(found: &[String], beginning: &str) {
 }
 
 /// Each case is a spec schema and the expected error text after its path.
-fn assert_refused(cases: &Value) {
+fn assert_rejected(cases: &Value) {
     for case in cases.as_array().expect("cases") {
         let expected = format!("{SCHEMA}.properties[spec]{}", case[1].as_str().expect("a cause"));
         assert_cause(&causes(crd(case[0].clone())), &expected);
@@ -151,7 +151,7 @@ fn crd_schema_must_be_structural() {
     ] {
         assert_eq!(causes(crd(good)), [""; 0]);
     }
-    assert_refused(&json!([
+    assert_rejected(&json!([
         [{}, ".type: Required value: must not be empty for specified object fields"],
         [{"type": "null"}, ".type: Unsupported"],
         [{"type": "array"}, ".items: Required"],
@@ -176,7 +176,7 @@ fn crd_list_map_keys_and_cel_rules_are_validated() {
         causes(crd(ruled(json!({"rule": "self==oldSelf", "optionalOldSelf": true})))),
         [""; 0]
     );
-    assert_refused(&json!([
+    assert_rejected(&json!([
         [keyed(json!([])), ".x-kubernetes-list-map-keys: Required"],
         [keyed(json!(["b"])), ".x-kubernetes-list-map-keys: Invalid"],
         [keyed(json!(["a"])), ".items.properties[a].default: Required"],
@@ -199,7 +199,7 @@ fn crd_version_cannot_be_removed_while_in_stored_versions() {
         strategy::prepare_update(definition, &mut new, old, None);
         (lines(&validation::update(definition, &new, old)), new)
     };
-    let first = made(plain());
+    let first = created(plain());
     assert_eq!(first["status"]["storedVersions"], json!(["v1"]));
     let v1 = &first["spec"]["versions"][0];
     let v2 = with(v1.clone(), "name", &json!("v2"));

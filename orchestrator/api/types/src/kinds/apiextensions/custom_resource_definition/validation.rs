@@ -37,7 +37,7 @@ pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
         None => name(report, crd),
     }
     group(report, &path.child("group"), text(spec, "group"));
-    word(report, &path.child("scope"), &spec["scope"], &["Cluster", "Namespaced"]);
+    required_enum(report, &path.child("scope"), &spec["scope"], &["Cluster", "Namespaced"]);
     let (names_path, names) = (path.child("names"), &spec["names"]);
     for field in ["plural", "singular", "kind", "listKind"] {
         if text(names, field).is_empty() {
@@ -111,23 +111,26 @@ fn group(report: &mut Report, path: &Path<'_>, group: &str) {
 
 fn approval(report: &mut Report, crd: &Value, old: Option<&Value>) {
     let group = format!(".{}", text(&crd["spec"], "group"));
-    let said = object::annotation(crd, APPROVAL);
+    let approved = object::annotation(crd, APPROVAL);
     if ![".k8s.io", ".kubernetes.io"].iter().any(|own| group.ends_with(own))
-        || old.is_some_and(|old| object::annotation(old, APPROVAL) == said)
+        || old.is_some_and(|old| object::annotation(old, APPROVAL) == approved)
     {
         return;
     }
     let metadata = Path::Root.child("metadata");
     let annotations = metadata.child("annotations");
     let detail = format!("protected groups must have approval annotation {APPROVAL:?}");
-    match said.unwrap_or_default() {
+    match approved.unwrap_or_default() {
         "" => report.required(&annotations.key(APPROVAL), &detail),
-        said if said.starts_with("unapproved") => {}
-        said if said.split_once("://").is_some_and(|it| !it.0.is_empty() && !it.1.is_empty()) => {}
-        said => {
+        approved if approved.starts_with("unapproved") => {}
+        approved
+            if approved
+                .split_once("://")
+                .is_some_and(|it| !it.0.is_empty() && !it.1.is_empty()) => {}
+        approved => {
             let detail =
                 format!("{detail} with either a URL or a reason starting with \"unapproved\"");
-            report.invalid(&annotations.key(APPROVAL), said, &detail);
+            report.invalid(&annotations.key(APPROVAL), approved, &detail);
         }
     }
 }
@@ -244,7 +247,7 @@ fn selectable(report: &mut Report, path: &Path<'_>, version: &Value) {
 }
 
 fn conversion(report: &mut Report, path: &Path<'_>, conversion: &Value) {
-    word(report, &path.child("strategy"), &conversion["strategy"], &["None", "Webhook"]);
+    required_enum(report, &path.child("strategy"), &conversion["strategy"], &["None", "Webhook"]);
     let (path, webhook) = (path.child("webhook"), &conversion["webhook"]);
     let reviews = items(webhook, "conversionReviewVersions");
     if conversion["strategy"] != "Webhook" {
@@ -283,7 +286,7 @@ fn stored_versions(report: &mut Report, crd: &Value) {
 }
 
 /// Requires a string that is one of `supported`.
-fn word(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
+fn required_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
     if value.as_str().is_none_or(str::is_empty) {
         report.required(path, "");
     } else {

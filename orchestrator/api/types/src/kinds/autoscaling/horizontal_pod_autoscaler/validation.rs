@@ -48,7 +48,7 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     );
     let path = path.child(field);
     if matches!(field, "pods" | "object" | "external") {
-        return of_others(report, &path, field, source);
+        return custom_metric(report, &path, field, source);
     }
     report.one_of(&path.child("name"), &text(source, "name").into(), &["cpu", "memory"]);
     if field == "containerResource" {
@@ -66,7 +66,7 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
 }
 
 /// Validates a custom or external metric. Its names become URL path segments.
-fn of_others(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
+fn custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
     let (within, metric) = (path.child("metric"), &source["metric"]);
     report.name(&within.child("name"), &metric["name"], names::path_segment);
     label_selector(report, &within.child("selector"), &metric["selector"]);

@@ -12,7 +12,7 @@ use crate::{defaults, workload};
 
 /// Kubernetes' limits. They keep the status, which lists indexes, within the object size limit.
 const MOST_INDEXES_AT_ONCE: i64 = 100_000;
-const MOST_RULES: usize = 20;
+const RULES_MAX: usize = 20;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
 
 const COUNTS: [&str; 7] = [
@@ -24,7 +24,7 @@ const COUNTS: [&str; 7] = [
     "maxFailedIndexes",
     "ttlSecondsAfterFinished",
 ];
-const FIXED: [&str; 6] = [
+const IMMUTABLE: [&str; 6] = [
     "selector",
     "completionMode",
     "podFailurePolicy",
@@ -34,18 +34,19 @@ const FIXED: [&str; 6] = [
 ];
 
 pub(super) fn job(report: &mut Report, job: &Value) {
-    let (path, wish) = (Path::Root.child("spec"), at(job, &["spec"]));
-    let selector = workload::selector(report, &path.child("selector"), "job", &wish["selector"]);
-    let is_generated = wish["selector"]["matchLabels"][UID] == object::uid(job);
-    if !bool_at(wish, &["manualSelector"]) && !is_generated {
+    let (path, job_spec) = (Path::Root.child("spec"), at(job, &["spec"]));
+    let selector =
+        workload::selector(report, &path.child("selector"), "job", &job_spec["selector"]);
+    let is_generated = job_spec["selector"]["matchLabels"][UID] == object::uid(job);
+    if !bool_at(job_spec, &["manualSelector"]) && !is_generated {
         let detail = "`selector` not auto-generated";
-        report.invalid(&path.child("selector"), wish["selector"].clone(), detail);
+        report.invalid(&path.child("selector"), job_spec["selector"].clone(), detail);
     }
-    if is_indexed(wish) {
-        let end = i64_at(wish, &["completions"]).unwrap_or_default();
+    if is_indexed(job_spec) {
+        let end = i64_at(job_spec, &["completions"]).unwrap_or_default();
         workload::numbered_hosts(report, object::name(job), end);
     }
-    spec(report, &path, selector.as_ref(), wish);
+    spec(report, &path, selector.as_ref(), job_spec);
 }
 
 /// Validates a defaulted Job spec at any path.
@@ -62,14 +63,15 @@ pub(crate) fn spec(
         report.not_yet(&path.child("scheduling"));
     }
     indexes(report, path, spec);
-    let judges = !spec["podFailurePolicy"].is_null();
-    let ways: &[&str] = if judges { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    report.one_of(&path.child("podReplacementPolicy"), &spec["podReplacementPolicy"], ways);
+    let has_failure_policy = !spec["podFailurePolicy"].is_null();
+    let allowed: &[&str] =
+        if has_failure_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
+    report.one_of(&path.child("podReplacementPolicy"), &spec["podReplacementPolicy"], allowed);
     rules(report, path, spec, ("podFailurePolicy", failure_rule));
     rules(report, path, spec, ("successPolicy", success_rule));
     let (path, template) = (path.child("template"), &spec["template"]);
     workload::selected_template(report, &path, selector, template);
-    let counts_pods = judges || !spec["backoffLimitPerIndex"].is_null();
+    let counts_pods = has_failure_policy || !spec["backoffLimitPerIndex"].is_null();
     let restarts: &[&str] = if counts_pods { &["Never"] } else { &["OnFailure", "Never"] };
     let policy = &template["spec"]["restartPolicy"];
     report.one_of(&path.child("spec").child("restartPolicy"), policy, restarts);
@@ -116,8 +118,8 @@ type Check = fn(&mut Report, &Path<'_>, &Value, &Value);
 fn rules(report: &mut Report, path: &Path<'_>, spec: &Value, (policy, check): (&str, Check)) {
     let path = path.child(policy);
     let (path, rules) = (path.child("rules"), items(&spec[policy], "rules"));
-    if rules.len() > MOST_RULES {
-        return report.too_many(&path, rules.len(), MOST_RULES);
+    if rules.len() > RULES_MAX {
+        return report.too_many(&path, rules.len(), RULES_MAX);
     }
     for (index, rule) in rules.iter().enumerate() {
         check(report, &path.index(index), rule, spec);
@@ -198,20 +200,20 @@ pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
     let [new, old] = [new, old].map(|job| {
         let mut spec = without_zeros(&schema, job)["spec"].take();
         if is_idle {
-            forget_placement(&mut spec["template"]);
+            strip_scheduling_fields(&mut spec["template"]);
         }
         spec
     });
     // Elastic Indexed Jobs: completions may change while it equals parallelism.
     let is_elastic = is_indexed(&new) && new["completions"] == new["parallelism"];
     let size = (!is_elastic).then_some("completions");
-    for field in FIXED.into_iter().chain(["template"]).chain(size) {
+    for field in IMMUTABLE.into_iter().chain(["template"]).chain(size) {
         report.immutable(&path.child(field), &new[field], &old[field]);
     }
 }
 
 /// Removes the template fields that Job queue controllers change before they resume a Job.
-fn forget_placement(template: &mut Value) {
+fn strip_scheduling_fields(template: &mut Value) {
     map_of(template).remove("metadata");
     let spec = child_mut(map_of(template), "spec");
     for field in ["affinity", "nodeSelector", "tolerations", "schedulingGates"] {

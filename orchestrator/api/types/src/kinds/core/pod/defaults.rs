@@ -26,7 +26,7 @@ pub(super) fn pod(object: &mut Value) {
     for list in ["initContainers", "containers"] {
         for container in each(spec, list) {
             if let Some(Value::Object(resources)) = container.get_mut("resources") {
-                request_what_is_limited(resources);
+                default_requests_to_limits(resources);
             }
             if host_network {
                 for port in each(container, "ports") {
@@ -51,7 +51,7 @@ fn pod_spec(spec: &mut Map<String, Value>) {
     text(spec, "schedulerName", "default-scheduler");
     absent(spec, "securityContext", json!({}));
     absent(spec, "terminationGracePeriodSeconds", 30);
-    one_service_account(spec);
+    sync_service_account(spec);
     for list in CONTAINER_LISTS {
         for item in each(spec, list) {
             container(item);
@@ -69,7 +69,7 @@ fn pod_spec(spec: &mut Map<String, Value>) {
 }
 
 /// Keeps `serviceAccountName` and its deprecated alias `serviceAccount` in sync.
-fn one_service_account(spec: &mut Map<String, Value>) {
+fn sync_service_account(spec: &mut Map<String, Value>) {
     let named = |field: &str| {
         spec.get(field).filter(|name| name.as_str().is_some_and(|name| !name.is_empty())).cloned()
     };
@@ -190,7 +190,7 @@ fn references(source: &mut Map<String, Value>) {
     }
 }
 
-fn request_what_is_limited(resources: &mut Map<String, Value>) {
+fn default_requests_to_limits(resources: &mut Map<String, Value>) {
     let Some(Value::Object(limits)) = resources.get("limits").cloned() else { return };
     if limits.is_empty() {
         return;

@@ -28,7 +28,7 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
     } else {
         keep(spec, &new["spec"], "ephemeralContainers");
     }
-    if said(&changed) == said(old) {
+    if normalized_spec(&changed) == normalized_spec(old) {
         new.clone_from(old);
         return;
     }
@@ -38,7 +38,7 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
 }
 
 /// The pod's spec without zero values, which clients may send or omit.
-pub(super) fn said(pod: &Value) -> Value {
+pub(super) fn normalized_spec(pod: &Value) -> Value {
     let kind = Kind::built_in("", "v1", "Pod");
     without_zeros(&kind.schema, pod)["spec"].clone()
 }

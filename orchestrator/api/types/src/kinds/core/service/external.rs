@@ -25,22 +25,22 @@ pub fn source_range(text: &str) -> Option<(IpAddr, u8)> {
 /// Whether this `spec` needs a health check node port, on which nodes report local endpoints to the load balancer.
 #[must_use]
 pub fn needs_health_port(spec: &Value) -> bool {
-    is_balanced(spec) && spec["externalTrafficPolicy"] == "Local"
+    is_load_balancer(spec) && spec["externalTrafficPolicy"] == "Local"
 }
 
-fn is_balanced(spec: &Value) -> bool {
+fn is_load_balancer(spec: &Value) -> bool {
     spec["type"] == "LoadBalancer"
 }
 
 fn is_reached_from_outside(spec: &Value) -> bool {
     let has_addresses = spec["type"] == "ClusterIP" && !items(spec, "externalIPs").is_empty();
-    is_balanced(spec) || spec["type"] == "NodePort" || has_addresses
+    is_load_balancer(spec) || spec["type"] == "NodePort" || has_addresses
 }
 
 /// Clears fields that no longer apply to the Service, unless this update changes them. Keeps the health check node port while it is needed.
-pub(super) fn follow_type(new: &mut Value, old: &Value) {
+pub(super) fn drop_unused_fields(new: &mut Value, old: &Value) {
     let (spec, old_spec) = (at(new, &["spec"]), at(old, &["spec"]));
-    let (is_balanced, has_health_port) = (is_balanced(spec), needs_health_port(spec));
+    let (is_balanced, has_health_port) = (is_load_balancer(spec), needs_health_port(spec));
     let fields = [
         (HEALTH_PORT, has_health_port),
         ("externalTrafficPolicy", is_reached_from_outside(spec)),
@@ -87,7 +87,7 @@ pub(super) fn validate(report: &mut Report, object: &Value, old: Option<&Value>)
         report.invalid(&path.child("externalTrafficPolicy"), policy, why);
     }
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
-        if !spec[field].is_null() && !is_balanced(spec) {
+        if !spec[field].is_null() && !is_load_balancer(spec) {
             report.forbidden(&path.child(field), BALANCED);
         }
     }
@@ -116,7 +116,7 @@ fn source_ranges(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let spec = at(object, &["spec"]);
     let mut check = |path: &Path<'_>, ranges: Vec<&str>| {
-        if !ranges.is_empty() && !is_balanced(spec) {
+        if !ranges.is_empty() && !is_load_balancer(spec) {
             report.forbidden(path, BALANCED);
         }
         for range in ranges.into_iter().filter(|range| source_range(range).is_none()) {
@@ -136,7 +136,7 @@ pub(super) fn validate_status(report: &mut Report, object: &Value) {
     let balancer = status.child("loadBalancer");
     let list = balancer.child("ingress");
     let points = list_at(object, &["status", "loadBalancer", "ingress"]);
-    if !points.is_empty() && !is_balanced(at(object, &["spec"])) {
+    if !points.is_empty() && !is_load_balancer(at(object, &["spec"])) {
         report.forbidden(&list, "may only be used when `spec.type` is 'LoadBalancer'");
     }
     for (index, point) in points.iter().enumerate() {
@@ -158,7 +158,7 @@ pub(super) fn validate_status(report: &mut Report, object: &Value) {
 mod tests {
     use super::*;
 
-    fn refused(spec: Value) -> Vec<String> {
+    fn invalid_fields(spec: Value) -> Vec<String> {
         let mut report = Report::default();
         validate(&mut report, &json!({"spec": spec}), None);
         report.into_causes().into_iter().map(|cause| cause.field).collect()
@@ -173,11 +173,11 @@ mod tests {
             ("loadBalancerClass", json!("example.com/ours")),
         ] {
             let spec = |kind| json!({"type": kind, "externalTrafficPolicy": "Local", field: value});
-            assert_eq!(refused(spec("NodePort")), [format!("spec.{field}")]);
-            assert_eq!(refused(spec("LoadBalancer")), Vec::<String>::new());
+            assert_eq!(invalid_fields(spec("NodePort")), [format!("spec.{field}")]);
+            assert_eq!(invalid_fields(spec("LoadBalancer")), Vec::<String>::new());
         }
         let wrong = json!({"type": "LoadBalancer", "externalIPs": ["127.0.0.1"], "loadBalancerSourceRanges": ["10.0.0.0/33"]});
-        assert_eq!(refused(wrong), ["spec.externalIPs[0]", "spec.loadBalancerSourceRanges"]);
+        assert_eq!(invalid_fields(wrong), ["spec.externalIPs[0]", "spec.loadBalancerSourceRanges"]);
     }
 
     #[test]
@@ -187,10 +187,10 @@ mod tests {
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
         let mut applied = old.clone();
         map_of(&mut applied["spec"]).remove(HEALTH_PORT);
-        follow_type(&mut applied, &old);
+        drop_unused_fields(&mut applied, &old);
         assert_eq!(applied, old);
         applied["spec"]["type"] = json!("ClusterIP");
-        follow_type(&mut applied, &old);
+        drop_unused_fields(&mut applied, &old);
         assert_eq!(applied, json!({"spec": {"type": "ClusterIP"}, "status": {"loadBalancer": {}}}));
     }
 }

@@ -28,7 +28,10 @@ impl AddressRange {
         let host_bits = width.checked_sub(prefix.parse().ok()?)?;
         let hosts = u128::MAX.checked_shr(128_u32.saturating_sub(host_bits)).unwrap_or_default();
         let bits = bits(address);
-        Some(Self { first: like(address, bits & !hosts), last: like(address, bits | hosts) })
+        Some(Self {
+            first: in_family_of(address, bits & !hosts),
+            last: in_family_of(address, bits | hosts),
+        })
     }
 
     /// The host addresses of a network, excluding the network address and the IPv4 broadcast address. A two-address network has neither
@@ -40,8 +43,8 @@ impl AddressRange {
         }
         let last = bits(self.last).saturating_sub(u128::from(self.last.is_ipv4()));
         Self {
-            first: like(self.first, bits(self.first).saturating_add(1)),
-            last: like(self.last, last),
+            first: in_family_of(self.first, bits(self.first).saturating_add(1)),
+            last: in_family_of(self.last, last),
         }
     }
 
@@ -68,7 +71,7 @@ impl AddressRange {
 
     /// Iterates over the addresses in ascending order.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
-        (bits(self.first)..=bits(self.last)).map(move |bits| like(self.first, bits))
+        (bits(self.first)..=bits(self.last)).map(move |bits| in_family_of(self.first, bits))
     }
 }
 
@@ -102,7 +105,7 @@ fn bits(address: IpAddr) -> u128 {
 }
 
 /// Converts `bits` to an address of the same family as `family`.
-fn like(family: IpAddr, bits: u128) -> IpAddr {
+fn in_family_of(family: IpAddr, bits: u128) -> IpAddr {
     match family {
         IpAddr::V4(_) => Ipv4Addr::from_bits(u32::try_from(bits).unwrap_or(u32::MAX)).into(),
         IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),

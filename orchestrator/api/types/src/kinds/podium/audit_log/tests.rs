@@ -1,12 +1,12 @@
 use serde_json::json;
 
-use crate::kinds::podium::identity_provider::tests::refused;
+use crate::kinds::podium::identity_provider::tests::invalid_fields;
 
 #[test]
 fn audit_log_validation_names_the_invalid_field() {
     let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "Metadata"}]});
     let spec = json!({"policy": policy, "machineLog": true});
-    let refused = |place, value| refused("AuditLog", spec.clone(), place, value);
+    let refused = |place, value| invalid_fields("AuditLog", spec.clone(), place, value);
     assert_eq!(refused("file", json!({})), [""; 0]);
     for (place, value, field) in [
         ("machineLog", json!(false), "spec"),

@@ -5,8 +5,13 @@ use crate::schema::{FieldValidation, check};
 use crate::validation::create;
 
 /// Returns the invalid fields of `spec` after setting one field path to `value`.
-pub(crate) fn refused(kind: &str, mut spec: Value, place: &str, value: Value) -> Vec<String> {
-    *place.split('.').fold(&mut spec, |at, field| &mut at[field]) = value;
+pub(crate) fn invalid_fields(
+    kind: &str,
+    mut spec: Value,
+    field_path: &str,
+    value: Value,
+) -> Vec<String> {
+    *field_path.split('.').fold(&mut spec, |at, field| &mut at[field]) = value;
     let kind = kinds::of_kind("podium.dev", "v1", kind).expect("served");
     let object = json!({"metadata": {"name": "cluster"}, "spec": spec});
     let mut object = check(&kind.kind, object, FieldValidation::Strict).expect("its shape").object;
@@ -20,9 +25,10 @@ fn identity_provider_rejects_invalid_and_unsupported_fields() {
         "issuer": {"url": "https://id.example.com/realm", "audiences": ["podium"]},
         "claimMappings": {"username": {"claim": "email", "prefix": ""}},
     });
-    let refused = |place, value| refused("IdentityProvider", spec.clone(), place, value);
+    let refused =
+        |field_path, value| invalid_fields("IdentityProvider", spec.clone(), field_path, value);
     assert_eq!(refused("claimMappings.uid.claim", json!("sub")), [""; 0]);
-    for (place, value, field) in [
+    for (field_path, value, field) in [
         ("issuer.url", json!("http://id.example.com"), ""),
         ("issuer.url", json!("https://me@id.example.com"), ""),
         ("issuer.discoveryURL", json!("https://id.example.com/?a=b"), ""),
@@ -48,7 +54,7 @@ fn identity_provider_rejects_invalid_and_unsupported_fields() {
         ),
         ("userValidationRules", json!([{"expression": "true"}]), ""),
     ] {
-        let field = if field.is_empty() { place } else { field };
-        assert_eq!(refused(place, value), [format!("spec.{field}")]);
+        let field = if field.is_empty() { field_path } else { field };
+        assert_eq!(refused(field_path, value), [format!("spec.{field}")]);
     }
 }

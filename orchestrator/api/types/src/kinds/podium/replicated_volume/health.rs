@@ -21,9 +21,9 @@ pub enum VolumeHealth {
 }
 
 impl VolumeHealth {
-    /// `is_there` reports whether the named machine is available.
-    pub fn of(volume: &ReplicatedVolume, is_there: impl Fn(&str) -> bool) -> Self {
-        match volume.in_sync().filter(|copy| is_there(&copy.node_name)).count() {
+    /// `is_available` reports whether the named machine is available.
+    pub fn of(volume: &ReplicatedVolume, is_available: impl Fn(&str) -> bool) -> Self {
+        match volume.in_sync().filter(|copy| is_available(&copy.node_name)).count() {
             _ if volume.spec.erase => Self::Erasing,
             0 if volume.status.bytes == 0 => Self::Making,
             0 => Self::Closed,

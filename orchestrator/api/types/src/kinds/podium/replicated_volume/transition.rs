@@ -16,7 +16,7 @@ use crate::kinds::podium::allotment::AllotmentPhase;
 ///
 /// # Errors
 /// The reason, phrased to follow the node's name.
-pub fn check_record(
+pub fn check_status(
     old: &ReplicatedVolume,
     node: &str,
     new: &ReplicatedVolumeStatus,
@@ -36,7 +36,7 @@ pub fn check_record(
 ///
 /// # Errors
 /// The offending spec field and the reason.
-pub fn check_order(
+pub fn check_spec(
     old: Option<&ReplicatedVolume>,
     new: &ReplicatedVolumeSpec,
 ) -> Result<(), (&'static str, &'static str)> {
@@ -85,33 +85,33 @@ struct Transition<'a> {
 }
 
 impl Transition<'_> {
-    fn takes(&self) -> bool {
+    fn is_promotion(&self) -> bool {
         self.new.epoch != self.old.status.epoch
     }
 
-    fn writes(&self) -> bool {
-        self.takes() || self.old.status.writer == Some(self.me)
+    fn is_primary(&self) -> bool {
+        self.is_promotion() || self.old.status.writer == Some(self.me)
     }
 
     fn accepts_loss(&self) -> bool {
-        self.takes() && self.old.is_loss_accepted(self.me)
+        self.is_promotion() && self.old.is_loss_accepted(self.me)
     }
 
     fn is_alone(&self) -> bool {
         self.new.in_sync.iter().eq([&self.me])
     }
 
-    fn founds(&self) -> bool {
+    fn is_initial_sync(&self) -> bool {
         let (was, is) = (self.old.status.copy(self.me), self.new.copy(self.me));
         matches!(was.phase, None | Some(AllotmentPhase::Refused))
             && is.phase == Some(AllotmentPhase::Ready)
-            && self.old.is_founder(self.me, is.bytes)
+            && self.old.is_initially_in_sync(self.me, is.bytes)
             && self.new.bytes == is.bytes
     }
 
     fn check_writer(&self) -> Result<(), &'static str> {
         let (old, new) = (&self.old.status, self.new);
-        if self.takes() {
+        if self.is_promotion() {
             let next = old.epoch.checked_add(1) == Some(new.epoch);
             let taken = next && new.writer == Some(self.me) && !new.open;
             require(
@@ -121,10 +121,10 @@ impl Transition<'_> {
             let may = self.old.is_in_sync(self.me) || self.accepts_loss();
             return require(may, "cannot become the primary: its replica is not in sync");
         }
-        if !self.writes() {
+        if !self.is_primary() {
             let same = (old.writer, old.open, old.serving) == (new.writer, new.open, new.serving);
             return require(
-                same && (old.bytes == new.bytes || self.founds()),
+                same && (old.bytes == new.bytes || self.is_initial_sync()),
                 "is not the primary",
             );
         }
@@ -147,12 +147,12 @@ impl Transition<'_> {
                 "can only accept data loss if all other replicas are reset for a full resync",
             );
         }
-        let has_it_open = self.writes() && new.open;
+        let has_it_open = self.is_primary() && new.open;
         for &id in new.in_sync.difference(&old.in_sync) {
             let joined = has_it_open && old.copy(id).lag.joining && self.old.spec.is_member(id);
-            let founds = id == self.me && self.founds();
+            let is_initial_sync = id == self.me && self.is_initial_sync();
             require(
-                joined || founds,
+                joined || is_initial_sync,
                 "cannot mark a replica as in sync without resynchronizing it",
             )?;
         }
@@ -171,7 +171,7 @@ impl Transition<'_> {
         require(earned, "cannot mark a replica as previously in sync")?;
         let joins = is.lag.joining && !was.lag.joining;
         require(
-            !joins || (self.writes() && self.new.open),
+            !joins || (self.is_primary() && self.new.open),
             "cannot start a resync unless it is the primary of the open volume",
         )?;
         if id == self.me {
@@ -183,10 +183,10 @@ impl Transition<'_> {
             );
         }
         require(
-            said(was) == said(is),
+            self_reported(was) == self_reported(is),
             "cannot change the self-reported status of another replica",
         )?;
-        if !self.writes() {
+        if !self.is_primary() {
             let same = (&was.offer, &was.snapshot, was.was_in_sync, &was.lag)
                 == (&is.offer, &is.snapshot, is.was_in_sync, &is.lag);
             return require(same, "is not the primary");
@@ -199,6 +199,6 @@ impl Transition<'_> {
 }
 
 /// The status fields that only a replica's own node may set.
-fn said(copy: &CopyStatus) -> (Option<AllotmentPhase>, u64, &str, bool, &str) {
+fn self_reported(copy: &CopyStatus) -> (Option<AllotmentPhase>, u64, &str, bool, &str) {
     (copy.phase, copy.bytes, &copy.message, copy.wanted, &copy.boot)
 }

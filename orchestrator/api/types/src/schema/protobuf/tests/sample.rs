@@ -125,11 +125,14 @@ impl Generator {
     fn object(&mut self, fields: &[Field]) -> (Value, Vec<u8>) {
         let (mut object, mut message) = (Map::new(), Vec::new());
         for field in fields {
-            let mut way = field.wire.way.to_le_bytes().into_iter().filter(|number| *number != 0);
-            let Some(innermost) = way.next().filter(|_| self.roll() % 5 != 0) else { continue };
+            let mut number_path =
+                field.wire.number_path.to_le_bytes().into_iter().filter(|number| *number != 0);
+            let Some(innermost) = number_path.next().filter(|_| self.roll() % 5 != 0) else {
+                continue;
+            };
             let (value, encoded) = self.field(&field.shape, innermost);
             object.insert(field.name.to_string(), value);
-            message.extend(way.fold(encoded, |inner, around| bytes(around, inner)));
+            message.extend(number_path.fold(encoded, |inner, around| bytes(around, inner)));
         }
         (Value::Object(object), message)
     }

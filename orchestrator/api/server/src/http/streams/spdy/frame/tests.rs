@@ -33,7 +33,7 @@ pub(in crate::http) fn send(stream: u32, bytes: &[u8], last: bool) -> Vec<u8> {
 }
 
 /// Collects server output until every stream in `ends` has finished.
-pub(in crate::http) async fn hear(
+pub(in crate::http) async fn read_streams(
     connection: &mut (impl AsyncRead + Unpin),
     ends: &[u32],
 ) -> BTreeMap<u32, String> {
@@ -57,7 +57,7 @@ pub(in crate::http) async fn hear(
 }
 
 /// Decodes frames, merging consecutive data parts.
-fn said(decoder: &mut Decoder, frames: &mut Vec<Frame>) -> Result<(), SpdyError> {
+fn decode_all(decoder: &mut Decoder, frames: &mut Vec<Frame>) -> Result<(), SpdyError> {
     while let Some(frame) = decoder.next()? {
         let joined = match (frames.last_mut(), &frame) {
             (
@@ -86,7 +86,7 @@ enum ClientFrame {
     Window,
 }
 
-fn sayings() -> impl Strategy<Value = Vec<ClientFrame>> {
+fn frame_sequences() -> impl Strategy<Value = Vec<ClientFrame>> {
     let stream = 1u32..1000;
     let one = prop_oneof![
         (stream.clone(), "[a-z0-9]{0,30}")
@@ -100,9 +100,9 @@ fn sayings() -> impl Strategy<Value = Vec<ClientFrame>> {
     prop::collection::vec(one, 0..20)
 }
 
-fn encode(sayings: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
+fn encode(frame_sequences: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
     let (mut encoder, mut bytes, mut frames) = (Encoder::default(), Vec::new(), Vec::new());
-    for say in sayings {
+    for say in frame_sequences {
         match say.clone() {
             ClientFrame::Open(stream, value) => {
                 bytes.extend(encoder.open(stream, &[("port", &value)]));
@@ -131,12 +131,12 @@ fn encode(sayings: &[ClientFrame]) -> (Vec<u8>, Vec<Frame>) {
 
 proptest! {
     #[test]
-    fn decoding_is_independent_of_chunking(sayings in sayings(), piece in 1usize..400) {
+    fn decoding_is_independent_of_chunking(sayings in frame_sequences(), piece in 1usize..400) {
         let (bytes, expected) = encode(&sayings);
         let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
         for piece in bytes.chunks(piece) {
             decoder.bytes.extend_from_slice(piece);
-            prop_assert_eq!(said(&mut decoder, &mut frames), Ok(()));
+            prop_assert_eq!(decode_all(&mut decoder, &mut frames), Ok(()));
         }
         prop_assert_eq!(frames, expected);
     }
@@ -145,12 +145,12 @@ proptest! {
     fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         let mut decoder = Decoder::default();
         decoder.bytes.extend_from_slice(&bytes);
-        let _ = said(&mut decoder, &mut Vec::new());
+        let _ = decode_all(&mut decoder, &mut Vec::new());
     }
 
     #[test]
     fn corrupted_byte_yields_an_error_or_another_frame(
-        sayings in sayings(), at in any::<prop::sample::Index>(), byte in any::<u8>(),
+        sayings in frame_sequences(), at in any::<prop::sample::Index>(), byte in any::<u8>(),
     ) {
         let (mut bytes, _) = encode(&sayings);
         if !bytes.is_empty() {
@@ -159,7 +159,7 @@ proptest! {
         }
         let mut decoder = Decoder::default();
         decoder.bytes.extend_from_slice(&bytes);
-        let _ = said(&mut decoder, &mut Vec::new());
+        let _ = decode_all(&mut decoder, &mut Vec::new());
     }
 }
 

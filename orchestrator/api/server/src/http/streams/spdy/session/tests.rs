@@ -59,7 +59,7 @@ async fn streams_are_independent_and_flushed_before_close() {
 async fn excess_stream_is_refused_until_one_is_reset() {
     let (client, _served) = client();
     let (mut reader, mut writer) = split(client);
-    let most = MOST_STREAMS as u32;
+    let most = STREAMS_MAX as u32;
     let mut encoder = Encoder::default();
     let mut opens: Vec<Vec<u8>> =
         (0..=most).map(|index| encoder.open(2 * index + 1, &[("kind", "echo")])).collect();

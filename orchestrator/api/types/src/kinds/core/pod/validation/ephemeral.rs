@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::super::subresources::said;
+use super::super::subresources::normalized_spec;
 use crate::validation::{Path, Report, items, text};
 
 const LIST: &str = "ephemeralContainers";
 /// Ephemeral containers are never removed, and each adds 500 bytes to the status. This many use half of the status size that a node may
 /// write.
-const MOST: usize = 64;
-const NOT_THEIRS: [&str; 9] = [
+const CONTAINERS_MAX: usize = 64;
+const FORBIDDEN_FIELDS: [&str; 9] = [
     "lifecycle",
     "livenessProbe",
     "ports",
@@ -31,9 +31,13 @@ pub(in super::super) fn none(report: &mut Report, path: &Path<'_>, spec: &Value)
 
 /// Rejects changes to existing ephemeral containers.
 pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
-    let (new, old) = (said(new), said(old));
-    if items(&new, LIST).len() > MOST {
-        report.too_many(&Path::Root.child("spec").child(LIST), items(&new, LIST).len(), MOST);
+    let (new, old) = (normalized_spec(new), normalized_spec(old));
+    if items(&new, LIST).len() > CONTAINERS_MAX {
+        report.too_many(
+            &Path::Root.child("spec").child(LIST),
+            items(&new, LIST).len(),
+            CONTAINERS_MAX,
+        );
     }
     for container in items(&old, LIST).iter().filter(|it| !items(&new, LIST).contains(it)) {
         let detail = format!("{:?} may not be changed or removed", text(container, "name"));
@@ -44,7 +48,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
 /// Applies the rules specific to ephemeral containers. `targets` are the names of the pod's regular containers.
 pub(super) fn container(report: &mut Report, path: &Path<'_>, item: &Value, targets: &[&str]) {
     let detail = "may not be set for ephemeral containers";
-    for field in NOT_THEIRS.into_iter().filter(|field| says_something(&item[*field])) {
+    for field in FORBIDDEN_FIELDS.into_iter().filter(|field| says_something(&item[*field])) {
         report.forbidden(&path.child(field), detail);
     }
     for (index, mount) in items(item, "volumeMounts").iter().enumerate() {

@@ -19,8 +19,8 @@ pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value) {
     lifecycle(report, &path.child("lifecycle"), &container["lifecycle"]);
 }
 
-/// `fails_once` marks a probe whose failure kills the container. Its success threshold must be 1.
-fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, fails_once: bool) {
+/// `kills_container` marks a probe whose failure kills the container. Its success threshold must be 1.
+fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, kills_container: bool) {
     if probe.is_null() {
         return;
     }
@@ -35,12 +35,12 @@ fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, fails_once: bool) 
         report.not_negative(&path.child(field), &probe[field]);
     }
     let successes = i64_at(probe, &["successThreshold"]).unwrap_or(1);
-    if fails_once && successes != 1 {
+    if kills_container && successes != 1 {
         report.invalid(&path.child("successThreshold"), successes, "must be 1");
     }
     if let Some(seconds) = i64_at(probe, &["terminationGracePeriodSeconds"]) {
         let path = path.child("terminationGracePeriodSeconds");
-        if !fails_once {
+        if !kills_container {
             report.invalid(&path, seconds, "must not be set for readinessProbes");
         } else if seconds <= 0 {
             report.invalid(&path, seconds, "must be greater than 0");

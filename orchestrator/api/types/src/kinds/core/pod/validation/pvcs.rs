@@ -13,17 +13,17 @@ pub(super) fn named(report: &mut Report, path: &Path<'_>, source: &Value) {
 }
 
 /// Validates an `ephemeral` source.
-pub(super) fn made(report: &mut Report, path: &Path<'_>, source: &Value) {
+pub(super) fn ephemeral(report: &mut Report, path: &Path<'_>, source: &Value) {
     let (path, template) = (path.child("volumeClaimTemplate"), &source["volumeClaimTemplate"]);
     if template.is_null() {
         return report.required(&path, "");
     }
-    let marks = path.child("metadata");
-    metadata::labels(report, &marks.child("labels"), &template["metadata"]["labels"]);
-    metadata::annotations(report, &marks.child("annotations"), &template["metadata"]);
+    let meta_path = path.child("metadata");
+    metadata::labels(report, &meta_path.child("labels"), &template["metadata"]["labels"]);
+    metadata::annotations(report, &meta_path.child("annotations"), &template["metadata"]);
     for (field, value) in entries(template, "metadata") {
         if !["annotations", "labels"].contains(&field) && !value.is_null() {
-            report.forbidden(&marks.child(field), "cannot be set");
+            report.forbidden(&meta_path.child(field), "cannot be set");
         }
     }
     validate_spec(report, &path.child("spec"), &template["spec"]);
@@ -62,9 +62,13 @@ fn of_container(report: &mut Report, list: &Path<'_>, container: &Value, spec: &
                 report.invalid(&path, value, "must not already exist in volumeMounts");
             }
         }
-        let (name, place) = (text(device, "name"), text(device, "devicePath"));
-        if place.split('/').any(|part| part == "..") {
-            report.invalid(&path.child("devicePath"), place, "can not contain backsteps ('..')");
+        let (name, device_path) = (text(device, "name"), text(device, "devicePath"));
+        if device_path.split('/').any(|part| part == "..") {
+            report.invalid(
+                &path.child("devicePath"),
+                device_path,
+                "can not contain backsteps ('..')",
+            );
         }
         match items(spec, "volumes").iter().find(|volume| text(volume, "name") == name) {
             None => report.not_found(&path.child("name"), name),

@@ -43,8 +43,8 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
             return;
         }
         for (index, (new, old)) in new.iter().zip(old).enumerate() {
-            let lasts = list == "containers" || old["restartPolicy"] == "Always";
-            container(report, &path.index(index).child("resources"), new, old, lasts);
+            let is_long_running = list == "containers" || old["restartPolicy"] == "Always";
+            container(report, &path.index(index).child("resources"), new, old, is_long_running);
         }
     }
     let (class, before) = (qos::class_of(new), qos::class_of(old));
@@ -54,12 +54,18 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-fn container(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value, lasts: bool) {
+fn container(
+    report: &mut Report,
+    path: &Path<'_>,
+    new: &Value,
+    old: &Value,
+    is_long_running: bool,
+) {
     for bound in [RequirementKind::Limits, RequirementKind::Requests] {
         let (new, old) = (bound.of_container(new), bound.of_container(old));
         let names: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
         for name in names.into_iter().filter(|name| new.get(*name) != old.get(*name)) {
-            let detail = if !lasts {
+            let detail = if !is_long_running {
                 "of init containers, only sidecars can be resized"
             } else if !RESIZABLE.contains(&name.as_str()) {
                 "only cpu and memory can be resized"

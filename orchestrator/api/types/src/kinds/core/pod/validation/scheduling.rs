@@ -66,12 +66,13 @@ pub(super) fn affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
             pod_term(report, &path.child(REQUIRED).index(index), term);
         }
         let list = path.child(PREFERRED);
-        for (index, wish) in items(&affinity[kind], PREFERRED).iter().enumerate() {
-            let (path, weight) = (list.index(index), i64_at(wish, &["weight"]).unwrap_or_default());
+        for (index, preferred) in items(&affinity[kind], PREFERRED).iter().enumerate() {
+            let (path, weight) =
+                (list.index(index), i64_at(preferred, &["weight"]).unwrap_or_default());
             if !(1..=100).contains(&weight) {
                 report.invalid(&path.child("weight"), weight, "must be in the range 1-100");
             }
-            pod_term(report, &path.child("podAffinityTerm"), &wish["podAffinityTerm"]);
+            pod_term(report, &path.child("podAffinityTerm"), &preferred["podAffinityTerm"]);
         }
     }
 }

@@ -35,7 +35,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
         }
     }
     let mut changed = Vec::new();
-    differences("spec", &fixed_part(new), &fixed_part(old), &mut changed);
+    differences("spec", &immutable_part(new), &immutable_part(old), &mut changed);
     if !changed.is_empty() {
         changed.truncate(NAMED);
         report.forbidden(&path, &format!("{UPDATES}\nchanged: {}", changed.join(", ")));
@@ -76,7 +76,7 @@ fn deadline(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
 }
 
 /// The spec without its mutable fields.
-fn fixed_part(spec: &Value) -> Value {
+fn immutable_part(spec: &Value) -> Value {
     let mut spec = spec.as_object().cloned().unwrap_or_default();
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
         spec.remove(field);

@@ -99,7 +99,7 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
         }
         "hostPath" => host_path(report, path, source),
         "persistentVolumeClaim" => pvcs::named(report, path, source),
-        "ephemeral" => pvcs::made(report, path, source),
+        "ephemeral" => pvcs::ephemeral(report, path, source),
         "csi" => pvcs::inline(report, path, source),
         "nfs" => validate_nfs(report, path, source),
         "image" => {
@@ -121,11 +121,11 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
 
 /// Validates the host path source of a pod or a PersistentVolume.
 pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
-    let folder = text(source, "path");
-    if folder.is_empty() {
+    let directory = text(source, "path");
+    if directory.is_empty() {
         report.required(&path.child("path"), "");
-    } else if folder.split('/').any(|part| part == "..") {
-        report.invalid(&path.child("path"), folder, "must not contain '..'");
+    } else if directory.split('/').any(|part| part == "..") {
+        report.invalid(&path.child("path"), directory, "must not contain '..'");
     }
     report.one_of(&path.child("type"), &source["type"], &HOST_PATH_TYPES);
 }
@@ -232,27 +232,28 @@ fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&st
         signer::name(report, &path.child("signerName"), name);
         label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
     }
-    own_file(report, &path.child("path"), text(source, "path"), all);
+    unique_file(report, &path.child("path"), text(source, "path"), all);
     report.not_yet_if_set(path, source, "user");
 }
 
 fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
-    pod_certificate_request::validate_wish(report, path, source, "userAnnotations");
-    let (key, made) = (path.child("keyType"), ["ECDSAP256", "ECDSAP384", "ED25519"]);
+    pod_certificate_request::validate_parameters(report, path, source, "userAnnotations");
+    let (key, supported) = (path.child("keyType"), ["ECDSAP256", "ECDSAP384", "ED25519"]);
     match text(source, "keyType") {
         "" => report.required(&key, ""),
         other @ ("ECDSAP521" | "RSA3072" | "RSA4096") => {
-            let why = format!("{other} is not supported by Podium yet; {} are", made.join(", "));
+            let why =
+                format!("{other} is not supported by Podium yet; {} are", supported.join(", "));
             report.forbidden(&key, &why);
         }
-        _ => report.one_of(&key, &source["keyType"], &made),
+        _ => report.one_of(&key, &source["keyType"], &supported),
     }
     let mut named =
         CREDENTIAL_FILES.into_iter().filter(|it| !text(source, it).is_empty()).peekable();
     if named.peek().is_none() {
         report.required(path, &format!("must specify one of {}", CREDENTIAL_FILES.join(", ")));
     }
-    named.for_each(|field| own_file(report, &path.child(field), text(source, field), all));
+    named.for_each(|field| unique_file(report, &path.child(field), text(source, field), all));
     report.not_yet_if_set(path, source, "user");
 }
 
@@ -266,7 +267,7 @@ fn projected_files(volume: &Value) -> Vec<&str> {
 }
 
 /// Validates a path that must be unique among `all` paths of its volume.
-fn own_file(report: &mut Report, path: &Path<'_>, file: &str, all: &[&str]) {
+fn unique_file(report: &mut Report, path: &Path<'_>, file: &str, all: &[&str]) {
     file_path(report, path, file);
     if all.iter().filter(|other| **other == file).count() > 1 {
         report.duplicate(path, file);
@@ -315,13 +316,13 @@ pub(super) fn mounts(
         } else if !volumes.contains(name) {
             report.not_found(&path.child("name"), name);
         }
-        let place = text(mount, "mountPath");
-        if place.is_empty() {
+        let mount_path = text(mount, "mountPath");
+        if mount_path.is_empty() {
             report.required(&path.child("mountPath"), "");
-        } else if taken.contains(&place) {
-            report.invalid(&path.child("mountPath"), place, "must be unique");
+        } else if taken.contains(&mount_path) {
+            report.invalid(&path.child("mountPath"), mount_path, "must be unique");
         }
-        taken.push(place);
+        taken.push(mount_path);
         for field in ["subPath", "subPathExpr"] {
             stays_below(report, &path.child(field), text(mount, field));
         }
@@ -332,8 +333,12 @@ pub(super) fn mounts(
                 "subPathExpr and subPath are mutually exclusive",
             );
         }
-        let ways = ["Bidirectional", "HostToContainer", "None"];
-        report.one_of(&path.child("mountPropagation"), &mount["mountPropagation"], &ways);
+        let propagation_modes = ["Bidirectional", "HostToContainer", "None"];
+        report.one_of(
+            &path.child("mountPropagation"),
+            &mount["mountPropagation"],
+            &propagation_modes,
+        );
         report.ratcheted().not_yet_if_set(&path, mount, "bindMountOptions");
         // Kubernetes reports this field without the mount's index.
         recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
