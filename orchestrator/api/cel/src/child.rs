@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use crate::Limits;
 use crate::interpreter::{Interpreter, Scope, values};
+use crate::rule_analysis;
 use crate::sandbox::{CpuTimer, confine};
 use crate::validation_rules::{self, Node};
 use crate::wire::{self, EvaluationResult, Request};
@@ -66,6 +67,9 @@ fn answer(
             }
             let values = expressions.iter().map(|it| values::to_json(&scope.run(it)?)).collect();
             wire::frame(&EvaluationResult { values, questions: scope.into_questions() })
+        }
+        Request::Analyze { schema, expressions } => {
+            wire::frame(&rule_analysis::analyze(language, &schema, &expressions))
         }
         Request::Learn { number, schema, alone } => {
             if alone {

@@ -18,6 +18,12 @@ pub trait CelEngine: Send + Sync {
         variables: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>>;
 
+    /// Checks the types and the estimated costs of a schema's `x-kubernetes-validations`. Field paths are relative to the schema.
+    fn check_rules<'a>(
+        &'a self,
+        schema: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>>;
+
     /// Returns the value or the evaluation error of each expression.
     fn evaluate<'a>(
         &'a self,
@@ -77,6 +83,13 @@ impl NoCelEngine {
 }
 
 impl CelEngine for NoCelEngine {
+    fn check_rules<'a>(
+        &'a self,
+        _: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
+        Self::refuse()
+    }
+
     fn check<'a>(
         &'a self,
         _: &'a [String],

@@ -4,17 +4,20 @@
 //! because the library's deep-copies a field on every selection, returns `false` for a field of a value that has no fields, and lacks type
 //! values, object literals (`JSONPatch{…}`), two-variable macros and lazy evaluation.
 //!
-//! There is no static type checking: selecting a field that is not in the schema fails at run time.
+//! Only the rules of CRDs are type-checked ([`type_check`]). Other expressions report type errors at run time.
 
 mod authorizer;
 mod check;
 mod functions;
 mod macros;
 mod operators;
+mod overloads;
 mod preprocess;
 mod scope;
 #[cfg(test)]
 mod tests;
+mod type_check;
+pub(crate) mod types;
 pub(crate) mod values;
 
 use std::cell::RefCell;

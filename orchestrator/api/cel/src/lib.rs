@@ -15,6 +15,7 @@ mod child;
 pub mod expressions;
 mod interpreter;
 mod pool;
+mod rule_analysis;
 mod sandbox;
 mod validation_rules;
 mod wire;

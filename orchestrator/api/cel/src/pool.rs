@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Limits;
 use crate::expressions::{CelAuthorizer, CelEngine, Evaluation, EvaluationAborted};
+use crate::rule_analysis::{self, Analysis};
 use crate::wire::{self, EvaluationResult, Request, RuleViolation};
 
 use fair_queue::{FairQueue, FlowKey};
@@ -204,6 +205,28 @@ impl CelEngine for Pool {
         variables: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
         Box::pin(async move { Ok(self.check_all(expressions, variables).await?) })
+    }
+
+    fn check_rules<'a>(
+        &'a self,
+        schema: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
+        Box::pin(async move {
+            let mut results = Vec::new();
+            for (schema, expressions) in rule_analysis::collect(schema) {
+                for batch in expressions.chunks(CHECK_BATCH_SIZE) {
+                    let flow =
+                        FlowKey::of(batch.iter().map(|it| &it.source).collect::<Vec<_>>(), "");
+                    let request = Request::Analyze {
+                        schema: Cow::Borrowed(schema),
+                        expressions: batch.into(),
+                    };
+                    let analyses: Vec<Analysis> = self.ask(flow, &request, None).await?;
+                    results.extend(batch.iter().cloned().zip(analyses));
+                }
+            }
+            Ok(rule_analysis::causes(results))
+        })
     }
 
     fn evaluate<'a>(

@@ -7,6 +7,8 @@ use podium_types::validation::{Cause, CauseReason};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::rule_analysis::Expression;
+
 /// Maximum response size: twice the largest object.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 6 << 20;
 
@@ -22,6 +24,8 @@ pub(crate) enum Request<'a> {
         /// The authorization checks decided so far, with their results. `None` if there is no authorizer.
         decisions: Option<Cow<'a, [(Value, Value)]>>,
     },
+    /// The response is a `Vec<Analysis>`.
+    Analyze { schema: Cow<'a, Value>, expressions: Cow<'a, [Expression]> },
     /// Caches a schema under `number`. With `alone`, clears the cache first. The response is `()`.
     Learn { number: usize, schema: Cow<'a, Value>, alone: bool },
     /// The response is a `Vec<Objection>`.

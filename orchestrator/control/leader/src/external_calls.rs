@@ -74,6 +74,13 @@ impl CelEngine for WaitNotifier {
         self.during(self.outside.expressions.check(expressions, variables))
     }
 
+    fn check_rules<'a>(
+        &'a self,
+        schema: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
+        self.during(self.outside.expressions.check_rules(schema))
+    }
+
     fn evaluate<'a>(
         &'a self,
         evaluation: &'a Evaluation,

@@ -62,7 +62,11 @@ async fn check(
 ) -> Result<Vec<Cause>, EvaluationAborted> {
     let known: BTreeSet<_> =
         review.old.into_iter().flat_map(crd::expressions).map(|it| it.1).collect();
-    let new = crd::expressions(definition).into_iter().filter(|(_, text)| !known.contains(text));
+    let all = crd::expressions(definition);
+    if all.is_empty() {
+        return Ok(Vec::new());
+    }
+    let new = all.into_iter().filter(|(_, text)| !known.contains(text));
     let (fields, texts): (Vec<_>, Vec<_>) = new.unzip();
     let mut causes = Vec::new();
     // The CEL time limit applies per evaluator call.
@@ -74,5 +78,55 @@ async fn check(
             Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
         }));
     }
+    if causes.is_empty() {
+        causes = check_types_and_costs(review, definition).await?;
+    }
+    let versions = object::list_at(definition, &["spec", "versions"]);
+    if versions.iter().all(|version| schema_of(version) == schema_of(&versions[0])) {
+        // Kubernetes reports a schema that all versions share once, under this path.
+        let shared = |cause: Cause| {
+            let rest = cause.field.strip_prefix("spec.versions[0].schema")?;
+            Some(Cause { field: format!("spec.validation{rest}"), ..cause })
+        };
+        let first: Vec<_> = causes.iter().cloned().filter_map(shared).collect();
+        if !first.is_empty() {
+            causes = first;
+        }
+    }
     Ok(causes)
+}
+
+fn schema_of(version: &Value) -> &Value {
+    &version["schema"]["openAPIV3Schema"]
+}
+
+/// Returns the type errors and exceeded budgets of a CRD, except those that its stored version also has.
+async fn check_types_and_costs(
+    review: AdmissionRequest<'_>,
+    definition: &Value,
+) -> Result<Vec<Cause>, EvaluationAborted> {
+    let engine = &review.pipeline.outside().expressions;
+    let stored = review.old.map_or(&[][..], |old| object::list_at(old, &["spec", "versions"]));
+    let mut all = Vec::new();
+    for (index, version) in object::list_at(definition, &["spec", "versions"]).iter().enumerate() {
+        let old = stored.iter().find(|old| old["name"] == version["name"]).map(schema_of);
+        if old == Some(schema_of(version)) {
+            continue;
+        }
+        let mut causes = engine.check_rules(schema_of(version)).await?;
+        if let Some(old) = old.filter(|_| !causes.is_empty()) {
+            let known: BTreeSet<_> = engine
+                .check_rules(old)
+                .await?
+                .into_iter()
+                .map(|it| (it.field, it.message))
+                .collect();
+            causes.retain(|it| !known.contains(&(it.field.clone(), it.message.clone())));
+        }
+        let root = format!("spec.versions[{index}].schema.openAPIV3Schema");
+        all.extend(
+            causes.into_iter().map(|it| Cause { field: format!("{root}{}", it.field), ..it }),
+        );
+    }
+    Ok(all)
 }

@@ -1,0 +1,226 @@
+//! Static type checker and worst-case cost estimator for CEL expressions.
+//!
+//! Both err towards accepting: a type that cannot be inferred is `dyn`, and a size that cannot be inferred is 0.
+
+use std::num::Saturating;
+
+use kube_cel::cel::IdedExpr;
+use kube_cel::cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, operators as op,
+};
+
+use super::macros::Macro;
+use super::types::Type;
+use super::{Interpreter, overloads, truncate_error, values};
+
+type Cost = Saturating<u64>;
+/// The type and the cost of an expression, or its first type error.
+type Checked = Result<(Type, Cost), String>;
+
+const FREE: Cost = Saturating(0);
+const ACCESS_COST: Cost = Saturating(1);
+const LIST_COST: Cost = Saturating(10);
+const MAP_COST: Cost = Saturating(30);
+
+impl Interpreter {
+    /// Returns the type and the estimated cost of an expression with these variables.
+    pub(crate) fn type_check(
+        &self,
+        expression: &str,
+        variables: Vec<(&str, Type)>,
+    ) -> Result<(Type, u64), String> {
+        let program = self.program(expression)?;
+        let mut checker = Checker { interpreter: self, variables, allows_mixed_literals: false };
+        match checker.check(&program.tree) {
+            Ok((ty, cost)) => Ok((ty, cost.0)),
+            Err(error) => {
+                Err(truncate_error(&format!("compilation failed: ERROR: <input>: {error}")))
+            }
+        }
+    }
+}
+
+struct Checker<'a> {
+    interpreter: &'a Interpreter,
+    /// The variables in scope, the innermost last.
+    variables: Vec<(&'a str, Type)>,
+    /// Whether list and map literals may mix types, as in the arguments of `format`.
+    allows_mixed_literals: bool,
+}
+
+#[allow(clippy::arithmetic_side_effects, reason = "costs saturate")]
+impl<'a> Checker<'a> {
+    fn check(&mut self, tree: &'a IdedExpr) -> Checked {
+        match &tree.expr {
+            Expr::Unspecified | Expr::Struct(_) => Ok((Type::Dyn, FREE)),
+            Expr::Literal(value) => Ok((literal(value), FREE)),
+            Expr::Ident(name) => {
+                let variable = self.variables.iter().rfind(|it| it.0 == name);
+                Ok((variable.map_or(Type::Dyn, |it| it.1.clone()), ACCESS_COST))
+            }
+            Expr::Select(select) => {
+                let (operand, cost) = self.check(&select.operand)?;
+                let ty = field(&operand, &select.field)?;
+                Ok(match operand {
+                    _ if select.test => (Type::BOOL, cost),
+                    Type::Optional(_) => (Type::Optional(ty.into()), cost),
+                    Type::Dyn => (ty, cost),
+                    _ => (ty, cost + ACCESS_COST),
+                })
+            }
+            Expr::List(list) => {
+                let items = list.elements.iter().enumerate();
+                let (item, cost) = self.elements(
+                    items.map(|(index, it)| (it, list.optional_indices.contains(&index))),
+                )?;
+                Ok((Type::List(item.into(), list.elements.len() as u64), cost + LIST_COST))
+            }
+            Expr::Map(map) => {
+                let entries = map.entries.iter().filter_map(|entry| match &entry.expr {
+                    EntryExpr::MapEntry(entry) => Some(entry),
+                    EntryExpr::StructField(_) => None,
+                });
+                let (key, key_cost) = self.elements(entries.clone().map(|it| (&it.key, false)))?;
+                let (value, cost) = self.elements(entries.map(|it| (&it.value, it.optional)))?;
+                let ty = Type::Map(key.into(), value.into(), map.entries.len() as u64);
+                Ok((ty, key_cost + cost + MAP_COST))
+            }
+            Expr::Call(call) => match Macro::of(call) {
+                Some(it) => self.macro_call(&call.func_name, &it),
+                None => self.call(call),
+            },
+            Expr::Comprehension(it) => self.comprehension(it),
+        }
+    }
+
+    /// Returns the common type of a literal's elements. The flag marks an optional element.
+    fn elements(&mut self, elements: impl Iterator<Item = (&'a IdedExpr, bool)>) -> Checked {
+        let (mut common, mut total) = (None::<Type>, FREE);
+        for (element, is_optional) in elements {
+            let (ty, cost) = self.check(element)?;
+            let ty = if is_optional { ty.element() } else { ty };
+            let expected = common.unwrap_or_else(|| ty.clone());
+            let unified = expected.unify(&ty).or(self.allows_mixed_literals.then_some(Type::Dyn));
+            common = Some(
+                unified.ok_or_else(|| format!("expected type '{expected}' but found '{ty}'"))?,
+            );
+            total += cost;
+        }
+        Ok((common.unwrap_or(Type::Dyn).with_size(0), total))
+    }
+
+    fn call(&mut self, call: &'a CallExpr) -> Checked {
+        if let (op::OPT_SELECT, [operand, name]) = (call.func_name.as_str(), &call.args[..])
+            && let Expr::Literal(LiteralValue::String(name)) = &name.expr
+        {
+            let (operand, cost) = self.check(operand)?;
+            return Ok((Type::Optional(field(&operand, name.inner())?.into()), cost + ACCESS_COST));
+        }
+        let qualified = self.interpreter.qualified(call);
+        let function = qualified.as_deref().unwrap_or(&call.func_name);
+        let receiver = call.target.as_deref().filter(|_| qualified.is_none());
+        let outer = self.allows_mixed_literals;
+        self.allows_mixed_literals |= function == "format";
+        let arguments = receiver.into_iter().chain(&call.args).map(|it| self.check(it));
+        let (types, costs): (Vec<Type>, Vec<Cost>) = arguments.collect::<Result<_, _>>()?;
+        self.allows_mixed_literals = outer;
+        let ty = overloads::result(function, &types).ok_or_else(|| {
+            let types = types.iter().map(Type::to_string).collect::<Vec<_>>().join(", ");
+            format!("found no matching overload for '{function}' applied to '({types})'")
+        })?;
+        let cost = match costs[..] {
+            [condition, a, b] if function == op::CONDITIONAL => condition + a.max(b),
+            _ => costs.iter().fold(FREE, |sum, cost| sum + cost),
+        };
+        Ok((ty, cost + Saturating(overloads::cost(function, &types))))
+    }
+
+    fn comprehension(&mut self, it: &'a ComprehensionExpr) -> Checked {
+        let (range, range_cost) = self.check(&it.iter_range)?;
+        let [key, value] = iteration_types(&range)?;
+        let item = if matches!(range, Type::Map(..)) { key } else { value };
+        let (accumulator, initial_cost) = self.check(&it.accu_init)?;
+        let outer = self.variables.len();
+        self.variables.extend([(&*it.accu_var, accumulator), (&*it.iter_var, item)]);
+        let step_cost = self.check(&it.loop_cond)?.1 + self.check(&it.loop_step)?.1;
+        let (mut ty, result_cost) = self.check(&it.result)?;
+        if let Some(appended) = appended_list(&it.loop_step) {
+            ty = self.check(appended)?.0.with_size(range.size());
+        }
+        self.variables.truncate(outer);
+        Ok((ty, range_cost + initial_cost + result_cost + step_cost * Saturating(range.size())))
+    }
+
+    fn macro_call(&mut self, name: &str, it: &Macro<'a>) -> Checked {
+        let (range, range_cost) = self.check(it.target)?;
+        let ([key, value], size) = match name {
+            "optMap" | "optFlatMap" => ([Type::Dyn, range.element().with_size(0)], 0),
+            _ => (iteration_types(&range)?, range.size()),
+        };
+        let outer = self.variables.len();
+        self.variables.extend(it.binds.iter().rev().copied().zip([value, key.clone()]));
+        let (filter, filter_cost) =
+            it.filter.map_or(Ok((Type::BOOL, FREE)), |it| self.check(it))?;
+        let (body, body_cost) = self.check(it.body)?;
+        self.variables.truncate(outer);
+        let (ty, condition) = match name {
+            "sortBy" => (range, filter),
+            "optMap" => (Type::Optional(body.into()), filter),
+            "optFlatMap" | "transformMapEntry" => (body, filter),
+            "transformList" => (Type::List(body.with_size(0).into(), size), filter),
+            "transformMap" => (Type::Map(key.into(), body.with_size(0).into(), size), filter),
+            _ => (Type::BOOL, body),
+        };
+        if !condition.may_be("bool") {
+            return Err(format!("expected type 'bool' but found '{condition}'"));
+        }
+        Ok((ty, range_cost + (filter_cost + body_cost + ACCESS_COST) * Saturating(size)))
+    }
+}
+
+fn literal(value: &LiteralValue) -> Type {
+    match value {
+        LiteralValue::Boolean(_) => Type::BOOL,
+        LiteralValue::Bytes(_) => Type::Scalar("bytes", 0),
+        LiteralValue::Double(_) => Type::Scalar("double", 1),
+        LiteralValue::Int(_) => Type::INT,
+        LiteralValue::Null => Type::Scalar("null", 1),
+        LiteralValue::String(text) => Type::Scalar("string", text.inner().chars().count() as u64),
+        LiteralValue::UInt(_) => Type::Scalar("uint", 1),
+    }
+}
+
+fn field(operand: &Type, name: &str) -> Result<Type, String> {
+    match operand {
+        Type::Optional(inner) => field(inner, name),
+        Type::Dyn | Type::Map(..) => Ok(operand.element()),
+        Type::Object(fields) => fields
+            .get(&values::unescaped(name))
+            .cloned()
+            .ok_or_else(|| format!("undefined field '{name}'")),
+        _ => Err(format!("type '{operand}' does not support field selection")),
+    }
+}
+
+/// Returns the types of a range's indexes or keys, and of its values.
+fn iteration_types(range: &Type) -> Result<[Type; 2], String> {
+    let key = match range {
+        Type::List(..) => Type::INT,
+        Type::Map(key, ..) => (**key).clone(),
+        Type::Dyn => Type::Dyn,
+        _ => {
+            return Err(format!("expression of type '{range}' cannot be range of a comprehension"));
+        }
+    };
+    Ok([key, range.element()])
+}
+
+/// Returns the list literal that a step of `map` or `filter` appends to the result.
+fn appended_list(step: &IdedExpr) -> Option<&IdedExpr> {
+    let Expr::Call(call) = &step.expr else { return None };
+    match (call.func_name.as_str(), &call.args[..]) {
+        (op::CONDITIONAL, [_, then, _]) => appended_list(then),
+        (op::ADD, [_, list]) => matches!(list.expr, Expr::List(_)).then_some(list),
+        _ => None,
+    }
+}
