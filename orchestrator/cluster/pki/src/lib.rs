@@ -9,3 +9,4 @@ pub mod csr_signer;
 pub mod node_credential;
 pub mod pod_certificates;
 pub mod service_account_tokens;
+pub mod token_secrets;

@@ -6,6 +6,7 @@ use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::{Server, tls_config_from_store};
 use podium_leader::ControllerManager;
 use podium_pki::ca::{RotationController, RotationHandler, ServingCertificate};
+use podium_pki::token_secrets::TokenController;
 use tokio_rustls::TlsAcceptor;
 
 use super::NodeContext;
@@ -29,7 +30,15 @@ impl NodeContext {
                 // Controllers restart when the CA changes, as they do when the API server addresses change.
                 let changed = authority.changed();
                 leading.settings.root_ca_pem = authority.pem();
-                let lead = || podium_control_plane::run_controllers(leading.clone(), here.clone());
+                let tokens = TokenController {
+                    pipeline: leading.pipeline.clone(),
+                    root_ca_pem: authority.pem(),
+                };
+                let lead = || {
+                    let controllers =
+                        podium_control_plane::run_controllers(leading.clone(), here.clone());
+                    futures::future::join(controllers, tokens.clone().run())
+                };
                 tokio::select! {
                     () = podium_backup_service::unless_restoring(Arc::clone(&state), lead) => {}
                     () = changed => {}
