@@ -155,7 +155,7 @@ fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut
 }
 
 /// Writes the new ReplicaSet's revision on the Deployment. It comes after the status, and without resourceVersion, so that
-/// both can be in one plan.
+/// both can be in one plan. The status subresource leaves the generation unchanged.
 fn number(object: &Object, deployment: &Deployment, sets: &ReplicaSets) -> Option<Step> {
     let revision = sets.new.as_ref()?.annotations.get(revision::REVISION)?;
     let notes = deployment.metadata.annotations.as_ref();
@@ -165,5 +165,5 @@ fn number(object: &Object, deployment: &Deployment, sets: &ReplicaSets) -> Optio
     let patch = json!({"metadata": {
         "uid": object.uid(), "annotations": {revision::REVISION: revision},
     }});
-    Some(Step::Patch { key: (*object.key).clone(), subresource: None, patch })
+    Some(Step::Patch { key: (*object.key).clone(), subresource: Some("status"), patch })
 }

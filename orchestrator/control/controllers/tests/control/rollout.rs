@@ -81,7 +81,7 @@ fn first_rollout_reports_what_kubectl_waits_for() {
     let cluster = rolled_out(3, 1, 0);
     let found = deployment(&cluster);
     let status = found.status.clone().expect("a status");
-    assert_eq!(status.observed_generation, found.metadata.generation);
+    assert_eq!([status.observed_generation, found.metadata.generation], [Some(1); 2]);
     assert_eq!(
         (
             status.replicas,
