@@ -4,8 +4,9 @@
 
 use std::fmt;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
+use serde_saphyr::options::DuplicateKeyPolicy;
 
 use super::source_map::SourceMap;
 use super::yaml;
@@ -22,8 +23,11 @@ pub struct Manifests(String);
 impl Manifests {
     /// Deserializes every non-empty document as `T`. An error gives the cause and its position.
     pub fn documents<T: DeserializeOwned>(&self) -> Result<Vec<T>, String> {
-        // YAML 1.2, as in the API server: `y` and `on` are strings.
-        let options = serde_saphyr::options! { strict_booleans: true };
+        // kubectl reads YAML 1.1, in which `on` is a boolean and `0644` is octal.
+        let options = serde_saphyr::options! {
+            legacy_octal_numbers: true,
+            duplicate_keys: DuplicateKeyPolicy::LastWins,
+        };
         serde_saphyr::from_multiple_with_options(&self.0, options).map_err(|error| {
             format!("in the manifests, {}", yaml::problem(&error, &SourceMap::of(&self.0)))
         })
@@ -36,11 +40,9 @@ impl Manifests {
         }
         let manifests = Self(text);
         let heads: Vec<ObjectHeader> = manifests.documents()?;
-        if heads.len() > DOCUMENTS_MAX {
-            return Err(format!(
-                "must be at most {DOCUMENTS_MAX} documents, found {}",
-                heads.len()
-            ));
+        let count: usize = heads.iter().map(|head| head.items().map_or(1, <[_]>::len)).sum();
+        if count > DOCUMENTS_MAX {
+            return Err(format!("must be at most {DOCUMENTS_MAX} documents, found {count}"));
         }
         match (1..).zip(&heads).find_map(|(number, head)| Some((number, head.problem()?))) {
             Some((number, problem)) => Err(format!("document {number} {problem}")),
@@ -62,6 +64,15 @@ struct ObjectHeader {
     api_version: Option<String>,
     kind: Option<String>,
     metadata: Option<Metadata>,
+    items: Option<Items>,
+}
+
+/// The `items` field, which can hold anything in an object that is not a list.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Items {
+    Objects(Vec<ObjectHeader>),
+    Other(IgnoredAny),
 }
 
 #[derive(Deserialize)]
@@ -70,7 +81,22 @@ struct Metadata {
 }
 
 impl ObjectHeader {
-    fn problem(&self) -> Option<&'static str> {
+    /// Returns the items of a `List`, or of a typed list such as `PodList`.
+    fn items(&self) -> Option<&[Self]> {
+        let Some(Items::Objects(items)) = &self.items else { return None };
+        let is_list = self.kind.as_deref().is_some_and(|kind| kind.ends_with("List"));
+        let has_name = self.metadata.as_ref().is_some_and(|it| it.name.is_some());
+        (is_list && !has_name).then_some(items)
+    }
+
+    fn problem(&self) -> Option<String> {
+        let Some(items) = self.items() else { return self.object_problem().map(str::to_owned) };
+        (1..)
+            .zip(items)
+            .find_map(|(number, item)| Some(format!("item {number} {}", item.object_problem()?)))
+    }
+
+    fn object_problem(&self) -> Option<&'static str> {
         let name = self.metadata.as_ref().and_then(|metadata| metadata.name.as_deref());
         let is_missing = |text: Option<&str>| text.is_none_or(str::is_empty);
         if is_missing(self.api_version.as_deref()) {
@@ -78,7 +104,7 @@ impl ObjectHeader {
         } else if is_missing(self.kind.as_deref()) {
             Some("has no kind")
         } else if self.kind.as_deref() == Some("List") {
-            Some("is a List: write its items as documents of their own")
+            Some("is a List that is nested, has a name, or lacks a list of objects in items")
         } else if is_missing(name) {
             // A generated name would differ on every retry.
             Some("has no metadata.name")

@@ -309,6 +309,12 @@ fn manifests_are_parsed_and_errors_reported() {
         problem("apiVersion: v1\nkind: Pod\nmetadata: {generateName: a}\n"),
         "cluster.manifests (line 8): document 1 has no metadata.name"
     );
+    let list = "kind: List\nitems:\n- {apiVersion: v1, kind: Namespace, metadata: {name: a}}\n";
+    assert!(decode(&with(&format!("{list}---\n"))).is_ok());
+    assert_eq!(
+        problem(&format!("{list}- kind: Pod\n")),
+        "cluster.manifests (line 8): document 1 item 2 has no apiVersion"
+    );
     assert!(problem("apiVersion: [\n").starts_with("cluster.manifests (line 8): "));
 }
 

@@ -20,6 +20,7 @@ use crate::status::Status;
 use crate::step_executor;
 
 const SERVICE: &str = "kubernetes";
+const DNS_SERVICE: &str = "kube-dns";
 /// RBAC reconcile passes: delete a binding with the wrong role, recreate it, and retry once after concurrent changes.
 const ROLE_ROUNDS: usize = 3;
 
@@ -74,6 +75,37 @@ async fn ensure_service(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> R
     put(pipeline, &key, endpoint_slice(servers, port)).await?;
     let key = ObjectKey::new(resources::ENDPOINTS, namespace::DEFAULT, SERVICE);
     put(pipeline, &key, endpoints::of_servers(SERVICE, labels(), servers, port)).await
+}
+
+/// Creates the `kube-dns` Service for the cluster DNS address, unless a Service has that name.
+///
+/// Every node serves the address itself, without NAT, so the address is also the only endpoint.
+///
+/// # Errors
+/// Returns the error of a failed write. The caller should retry.
+pub async fn ensure_dns_service(pipeline: &Pipeline) -> Result<(), Status> {
+    let pipeline = &pipeline.without_dynamic_admission();
+    let key = |resource| ObjectKey::new(resource, namespace::SYSTEM, DNS_SERVICE);
+    let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
+    let is_missing = state.get(&key(resources::SERVICES).storage_key()).is_none();
+    let Some(address) = pipeline.config().reserved.first().filter(|_| is_missing) else {
+        return Ok(());
+    };
+    let ports = json!([
+        {"name": "dns", "port": 53, "protocol": "UDP"},
+        {"name": "dns-tcp", "port": 53, "protocol": "TCP"},
+    ]);
+    let slice = json!({
+        "metadata": {"name": DNS_SERVICE, "labels": {"kubernetes.io/service-name": DNS_SERVICE}},
+        "addressType": "IPv4", "ports": ports,
+        "endpoints": [{"addresses": [address], "conditions": {"ready": true}}],
+    });
+    put(pipeline, &key(resources::ENDPOINT_SLICES), slice).await?;
+    let service = json!({
+        "metadata": {"name": DNS_SERVICE, "labels": {"k8s-app": DNS_SERVICE}},
+        "spec": {"clusterIP": address, "ports": ports},
+    });
+    create(pipeline, &key(resources::SERVICES), service).await.map(drop)
 }
 
 /// Creates or completes the default roles and bindings.

@@ -25,6 +25,7 @@ mod diagnostics;
 #[doc(hidden)]
 pub mod fuzz;
 mod impersonation;
+pub mod kubelet;
 mod non_resource;
 mod priority_and_fairness;
 mod request_body;
@@ -267,11 +268,15 @@ impl Server {
         };
         let (parts, incoming) = request.into_parts();
         let (resources, route) = self.route(&user, parts.uri.path()).await;
+        let mut query = Query::parse(parts.uri.query().unwrap_or_default());
+        if matches!(&route, Route::Resource(path) if path.is_watch) {
+            query.set_flag("watch");
+        }
         let context = RequestContext {
             user: &user,
             method: &parts.method,
             path: parts.uri.path(),
-            query: Query::parse(parts.uri.query().unwrap_or_default()),
+            query,
             asked,
             headers: &parts.headers,
             memory,

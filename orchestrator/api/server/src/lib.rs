@@ -45,6 +45,7 @@ pub mod step_executor;
 mod stored_objects;
 pub mod streams;
 pub mod webhook_client;
+pub mod yaml;
 
 pub use authentication::User;
 pub use pipeline::{Pipeline, Target};

@@ -24,7 +24,7 @@ pub use managers::{FieldManager, Managers};
 pub use strategic::apply as apply_strategic;
 
 pub(crate) use compare::differ;
-pub(crate) use merge::{added, duplicate};
+pub(crate) use merge::{added, duplicate, restore_nulls};
 
 /// The field manager of objects bundled with the image. It yields its fields without a conflict.
 pub(crate) const IMAGE_MANAGER: &str = "podium-image";

@@ -34,6 +34,11 @@ impl Query {
         self.all(name).next().is_some_and(is_yes)
     }
 
+    /// Sets a boolean parameter to true.
+    pub(crate) fn set_flag(&mut self, name: &str) {
+        self.pairs.insert(0, (name.to_owned(), String::new()));
+    }
+
     /// Parses a numeric parameter.
     pub(crate) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Status> {
         let parse = |text: &str| {

@@ -48,9 +48,12 @@ impl RequestInfo {
         let parts = uri.path().split('/').filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
         let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
-        // Legacy verb-in-path form, which aggregated servers still accept.
-        let path_verb =
-            matches!(parts[..], ["apis", _, _, "watch" | "proxy", _, ..]).then(|| parts.remove(3));
+        // Legacy paths contain the verb.
+        let path_verb = match parts[..] {
+            ["api", _, "watch", _, ..] => Some(parts.remove(2)),
+            ["apis", _, _, "watch" | "proxy", _, ..] => Some(parts.remove(3)),
+            _ => None,
+        };
         let Some(mut object) = object(&parts, reader) else {
             return Self {
                 verb: non_resource_verb(method),
@@ -169,6 +172,7 @@ mod tests {
             ("DELETE /api/v1/namespaces/a", "delete |namespaces||a|a"),
             ("DELETE /apis/a.b/v1/namespaces/a/status", "deletecollection a.b|status||a|"),
             ("GET /apis/a.b/v1/watch/fish", "watch a.b|fish|||"),
+            ("GET /api/v1/watch/namespaces/a/pods/b", "watch |pods||a|b"),
             ("POST /apis/apps/v1", "post"),
             ("HEAD /healthz", "get"),
         ] {

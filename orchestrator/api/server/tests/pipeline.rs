@@ -517,7 +517,7 @@ fn watch_list_ends_initial_events_with_a_bookmark() {
     block_on(async {
         let world = Fixture::new().await;
         let options = WatchOptions {
-            send_initial_events: true,
+            send_initial_events: Some(true),
             resource_version_match: Some(ResourceVersionMatch::NotOlderThan),
             allow_bookmarks: true,
             ..WatchOptions::default()

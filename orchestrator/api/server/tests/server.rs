@@ -89,6 +89,8 @@ mod schemas;
 mod storage;
 #[path = "server/tokens.rs"]
 mod tokens;
+#[path = "server/verbs.rs"]
+mod verbs;
 #[path = "server/webhook_client.rs"]
 mod webhook_client;
 #[path = "server/webhooks.rs"]

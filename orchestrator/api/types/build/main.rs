@@ -26,6 +26,7 @@ use serde_json::Value;
 const REFERENCE: &str = "#/$defs/";
 const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
 const PROTOBUF: &str = include_str!("protobuf.txt");
+const ENUMS: &str = include_str!("enums.txt");
 
 fn main() {
     println!("cargo::rerun-if-changed=build");
@@ -72,8 +73,25 @@ fn definitions() -> BTreeMap<String, Value> {
     kinds::add(&mut generator);
     let mut definitions: BTreeMap<_, _> = generator.take_definitions(true).into_iter().collect();
     definitions.extend(podium_kinds::definitions());
+    add_enums(&mut definitions);
     adjust_crd_schemas(&mut definitions);
     definitions
+}
+
+/// Adds the values of enum fields, which k8s-openapi lacks.
+fn add_enums(definitions: &mut BTreeMap<String, Value>) {
+    for line in ENUMS.lines() {
+        let (name, rest) = line.split_once(' ').expect("a type");
+        let (field, values) = rest.split_once(' ').expect("a field");
+        let schema = definitions.get_mut(name).and_then(|it| it["properties"].get_mut(field));
+        let Some(mut schema) = schema else { continue };
+        for element in ["items", "additionalProperties"] {
+            if schema.get(element).is_some() {
+                schema = &mut schema[element];
+            }
+        }
+        schema["enum"] = serde_json::from_str(values).expect("a JSON array");
+    }
 }
 
 /// Publishes the union types in a CRD schema as untyped values, and the status subresource marker as an object without fields.

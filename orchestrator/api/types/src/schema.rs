@@ -35,7 +35,7 @@ pub use merge::{Merge, MergeMarker};
 pub use ownership::{Granularity, ItemKey};
 pub use protobuf::{ProtobufError, read_protobuf};
 pub use unknown_fields::UnknownFields;
-pub use zero_values::without_zeros;
+pub use zero_values::{omit_empty, without_zeros};
 
 pub(crate) use decode::custom_resource::prune;
 pub(crate) use merge::{SET, by, merge_of, retain, retaining};

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use podium_limits::{QuotaLimits, UnauthenticatedPool};
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -32,6 +32,16 @@ pub async fn run(
     listener: TcpListener,
     voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
 ) -> ! {
+    run_with_preamble(listener, voters, "").await
+}
+
+/// Forwards connections like [`run`], and sends `preamble` to the voter before the bytes of each client.
+pub async fn run_with_preamble(
+    listener: TcpListener,
+    voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
+    preamble: &str,
+) -> ! {
+    let preamble: Arc<str> = preamble.into();
     let voters = Arc::new(voters);
     let next_voter = Arc::new(AtomicUsize::new(0));
     let clients = UnauthenticatedPool::new(CONNECTIONS);
@@ -52,6 +62,7 @@ pub async fn run(
         let (closer, displaced) = oneshot::channel::<Infallible>();
         let slot = clients.enter(from.ip(), closer);
         let (voters, next_voter) = (Arc::clone(&voters), Arc::clone(&next_voter));
+        let preamble = Arc::clone(&preamble);
         tokio::spawn(async move {
             let _place = slot;
             let first = next_voter.fetch_add(1, Ordering::Relaxed);
@@ -60,6 +71,9 @@ pub async fn run(
             };
             // Disable Nagle's algorithm, so that small watch frames are not delayed.
             let _ = (client.set_nodelay(true), voter.set_nodelay(true));
+            if voter.write_all(preamble.as_bytes()).await.is_err() {
+                return;
+            }
             tokio::select! {
                 // The client and the voter handle connection errors.
                 _ = copy_bidirectional(&mut client, &mut voter) => {}
@@ -87,7 +101,7 @@ async fn connect(voters: &[SocketAddr], first: usize) -> Option<TcpStream> {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use podium_api::bootstrap::ensure_dns_service;
 use podium_api::{Pipeline, Status};
 use tokio::sync::Mutex;
 
@@ -24,9 +25,9 @@ pub(crate) async fn run(pipeline: Pipeline) -> ! {
     loop {
         let standing = pipeline.store().standing();
         if standing.leads
-            && let Err(status) = ensure(&pipeline).await
+            && let Err(status) = ensure_dns_service(&pipeline).await.and(ensure(&pipeline).await)
         {
-            tracing::warn!("cannot install a built-in resource type: {}", status.message);
+            tracing::warn!("cannot install a built-in object: {}", status.message);
             tokio::time::sleep(wait).await;
             wait = wait.saturating_mul(2).min(RETRY_MAX);
             continue;

@@ -5,6 +5,7 @@ mod cidrs;
 mod console_status;
 mod crash_log;
 mod gateway;
+mod kubelet;
 mod load_balancer;
 mod membership;
 mod netboot;
@@ -328,6 +329,7 @@ impl NodeContext {
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
         tokio::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
         tokio::spawn(self.registration(agent.clone(), &os).run(registered));
+        self.start_kubelet_port();
         let (close, closed) = watch::channel(false);
         let server = match &self.voter {
             Some(voter) => {
@@ -418,13 +420,7 @@ impl NodeContext {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, API_PORT));
         let listener = podium_peer::bind(address)
             .with_context(|| format!("cannot bind the API proxy to {address}"))?;
-        let (directory, own) = (self.directory.clone(), self.machine.addresses.clone());
-        let voters = move || {
-            let (directory, own) = (directory.borrow(), own.borrow());
-            let voters = directory.values().filter(|entry| entry.voter);
-            let first = voters.filter_map(|entry| entry.address_for(&own));
-            first.map(|address| SocketAddr::new(address, API_PORT)).collect()
-        };
+        let voters = self.voter_addresses();
         Ok(tokio::spawn(async move {
             tokio::select! {
                 never = api_proxy::run(listener, voters) => never,

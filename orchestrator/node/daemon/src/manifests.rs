@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use podium_api::client::SharedClient;
 use podium_api::pipeline::{FieldValidation, WriteOptions};
+use podium_api::yaml::Json;
 use podium_api::{Pipeline, Status, Target, User, builtin_objects};
 use podium_init::config::Manifests;
 use podium_node_common::events;
@@ -130,10 +131,11 @@ impl ManifestInstaller {
 
     /// Enqueues the manifests in the store for any leader. If configs differ, the first leader's wins.
     async fn enqueue(&self, mark: &str) -> Result<(), StoreError> {
-        let documents = self.manifests.documents::<Value>().unwrap_or_else(|reason| {
+        let documents = self.manifests.documents::<Json>().unwrap_or_else(|reason| {
             tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
         });
+        let documents: Vec<Value> = documents.into_iter().flat_map(flatten_list).collect();
         let documents = match mark {
             STANDARD => defaults::documents(&documents, self.default_class(&documents).await?),
             REPLICATED => defaults::replicated(&documents, self.default_class(&documents).await?),
@@ -257,6 +259,14 @@ impl ManifestInstaller {
         let id = TransactionId(u128::from_le_bytes(id));
         // A failed guard means that another leader already did this.
         self.pipeline.store().submit(Transaction { id, guards, operations }).await.map(drop)
+    }
+}
+
+/// Returns the objects in a document. In a validated config, only lists have no name.
+fn flatten_list(Json(document): Json) -> Vec<Value> {
+    match document["items"].as_array() {
+        Some(items) if object::name(&document).is_empty() => items.clone(),
+        _ => vec![document],
     }
 }
 

@@ -297,7 +297,7 @@ impl Registration {
                 "allocatable": facts.allocatable,
                 "conditions": self.conditions(facts),
                 "declaredFeatures": [podium_pki::ca::FEATURE, service_account_tokens::FEATURE],
-                "daemonEndpoints": {"kubeletEndpoint": {"Port": 6443}},
+                "daemonEndpoints": {"kubeletEndpoint": {"Port": podium_api::http::kubelet::PORT}},
                 "features": {"supplementalGroupsPolicy": true},
                 "runtimeHandlers": [{"name": "", "features": {"recursiveReadOnlyMounts": true, "userNamespaces": true}}],
                 "images": images,

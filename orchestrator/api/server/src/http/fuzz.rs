@@ -39,8 +39,8 @@ pub fn object(bytes: &[u8]) {
     let [kind, form, object @ ..] = bytes else { return };
     let Some((kind, headers)) = chosen(*kind, *form, OBJECTS) else { return };
     // Other tests check the result.
-    let _ = body::input(&headers, &kind, Bytes::copy_from_slice(object))
-        .and_then(|input| decode(&kind, input, FieldValidation::Strict));
+    let _ = body::input(&headers, &kind, Bytes::copy_from_slice(object), FieldValidation::Warn)
+        .and_then(|(input, _)| decode(&kind, input, FieldValidation::Strict));
 }
 
 /// Fuzzes a PATCH. Input: kind byte, content type byte, existing object, NUL, patch.

@@ -38,6 +38,7 @@ impl Server {
         let view = self.view(context, &target)?;
         match *context.method {
             Method::GET | Method::HEAD => self.read_newest(context, target, view).await,
+            _ if path.is_watch => Err(Status::method_not_allowed_on_path()),
             Method::POST | Method::PUT | Method::PATCH => {
                 self.write(context, target, view, incoming).await
             }
@@ -139,11 +140,14 @@ impl Server {
         if verb == "patch" {
             return self.patch(context, target, &bytes, options).await;
         }
-        let (user, input) = (context.user, body::input(context.headers, target.kind(), bytes)?);
-        Ok(match verb {
-            "create" => (201, self.pipeline.create(user, target, input, options).await?),
-            _ => (200, self.pipeline.update(user, target, input, options).await?),
-        })
+        let (input, warning) =
+            body::input(context.headers, target.kind(), bytes, options.field_validation)?;
+        let (mut written, is_new) = match verb {
+            "create" => (self.pipeline.create(context.user, target, input, options).await?, true),
+            _ => self.pipeline.put(context.user, target, input, options).await?,
+        };
+        written.warnings.extend(warning);
+        Ok((if is_new { 201 } else { 200 }, written))
     }
 
     async fn patch(
@@ -223,7 +227,9 @@ impl Server {
             field_selector,
             resource_version,
             resource_version_match: version_match(context)?,
-            send_initial_events: query.flag("sendInitialEvents"),
+            send_initial_events: query
+                .get("sendInitialEvents")
+                .map(|_| query.flag("sendInitialEvents")),
             allow_bookmarks: query.flag("allowWatchBookmarks"),
         };
         let collection = Target { name: "", ..target };
@@ -297,6 +303,14 @@ fn version_match(context: &RequestContext<'_>) -> Result<Option<ResourceVersionM
 
 pub(super) fn list_options(context: &RequestContext<'_>) -> Result<ListOptions, Status> {
     let query = &context.query;
+    if query.get("sendInitialEvents").is_some() {
+        return Err(Status::invalid_field(
+            "ListOptions.meta.k8s.io \"\"",
+            "sendInitialEvents",
+            "FieldValueForbidden",
+            "Forbidden: sendInitialEvents is forbidden for list",
+        ));
+    }
     let text = |name| query.get(name).unwrap_or_default().to_owned();
     Ok(ListOptions {
         label_selector: text("labelSelector"),

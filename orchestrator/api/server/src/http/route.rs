@@ -48,6 +48,8 @@ pub(super) struct ResourcePath {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) subresource: Option<Subresource>,
+    /// Whether the path has the legacy `watch/` prefix.
+    pub(super) is_watch: bool,
 }
 
 impl PartialEq for ResourcePath {
@@ -174,6 +176,10 @@ impl Route {
             return Self::NotFound;
         }
         let find = |resource: &str| resources.find(group, version, resource);
+        let (is_watch, rest) = match rest {
+            ["watch", rest @ ..] if !rest.is_empty() && find("watch").is_none() => (true, rest),
+            rest => (false, rest),
+        };
         let (namespace, rest) = match rest {
             [] => return Self::GroupVersion(group.to_owned(), version.to_owned()),
             ["namespaces", namespace, resource, rest @ ..]
@@ -196,7 +202,7 @@ impl Route {
         }
         let misplaced = (!row.namespaced() && !namespace.is_empty())
             || (row.namespaced() && namespace.is_empty() && !name.is_empty());
-        if misplaced || (part.is_some() && subresource.is_none()) {
+        if misplaced || (part.is_some() && (is_watch || subresource.is_none())) {
             return Self::NoResource;
         }
         Self::Resource(ResourcePath {
@@ -204,6 +210,7 @@ impl Route {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             subresource,
+            is_watch,
         })
     }
 }
@@ -283,6 +290,7 @@ mod tests {
         assert_eq!(parse("/metrics/more"), Route::NotFound);
         for path in [
             "/api/v1/gadgets",
+            "/api/v1/watch/nodes/n/proxy",
             "/api/v1/pods/p",
             "/api/v1/namespaces/a/nodes",
             "/api/v1/namespaces/a/pods/p/nope",

@@ -6,6 +6,7 @@ use podium_types::Kind;
 use podium_types::schema::{Cursor, Granularity};
 use serde_json::Value;
 
+use super::field_set::serialize::UNOWNED_METADATA;
 use super::field_set::{FieldSet, path_element};
 
 /// Merges an applied value into a live one. Structs, maps and non-atomic lists are merged; everything else is replaced.
@@ -22,11 +23,24 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
                     if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
                 let value = match (below, live.get(name)) {
                     (Some(cursor), Some(live)) => merge(cursor, live, applied),
+                    (_, None)
+                        if applied.is_null()
+                            && parts == Granularity::Fields
+                            && !cursor.is_custom() =>
+                    {
+                        continue;
+                    }
                     _ => applied.clone(),
                 };
                 merged.insert(name.clone(), value);
             }
             Value::Object(merged)
+        }
+        // A null does not remove the fields and items of other managers.
+        (parts, _, Value::Null)
+            if !cursor.is_custom() && !matches!(parts, Granularity::Atomic | Granularity::Any) =>
+        {
+            live.clone()
         }
         (Granularity::Values, Value::Array(live), Value::Array(applied)) => {
             Value::Array(merge_lists(live, applied, path_element::value, |_, applied| {
@@ -41,6 +55,31 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
             Value::Array(merge_lists(live, applied, |item| path_element::item(keys, item), both))
         }
         _ => applied.clone(),
+    }
+}
+
+/// Copies the null fields of a raw configuration, which decoding drops, into the decoded one. Skips the fields in `except`.
+pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value, except: &[&str]) {
+    match (cursor.parts(), decoded, raw) {
+        (Granularity::Fields, Value::Object(decoded), Value::Object(raw)) => {
+            for (name, raw) in raw.iter().filter(|(name, _)| !except.contains(&name.as_str())) {
+                if raw.is_null() {
+                    decoded.entry(name).or_insert(Value::Null);
+                } else if let Some((cursor, value)) = cursor.field(name).zip(decoded.get_mut(name))
+                {
+                    let except = if name == "metadata" { &UNOWNED_METADATA[..] } else { &[] };
+                    restore_nulls(cursor, value, raw, except);
+                }
+            }
+        }
+        (Granularity::Items(keys), Value::Array(decoded), Value::Array(raw)) => {
+            let Some(cursor) = cursor.item() else { return };
+            let keys: Vec<&str> = keys.iter().map(|key| &*key.name).collect();
+            for (item, raw) in decoded.iter_mut().zip(raw) {
+                restore_nulls(cursor, item, raw, &keys);
+            }
+        }
+        _ => {}
     }
 }
 

@@ -71,7 +71,13 @@ pub(super) fn fill(
 
 fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128) -> Vec<Cause> {
     let stored = stored(resources::SERVICES, service, view);
-    let owned = of(&resources::SERVICES, &stored);
+    let mut owned = of(&resources::SERVICES, &stored);
+    if (object::namespace(service), object::name(service))
+        == (podium_types::namespace::SYSTEM, "kube-dns")
+    {
+        let reserved = config.reserved.iter().map(|it| cluster_ips::claim(&it.to_string()));
+        owned.extend(reserved.filter(|claim| view.get(claim).is_none()));
+    }
     let allocator = Allocator::new(config, view, random, &owned);
     let mut causes = allocator.fill(service, &stored["spec"]);
     let free = |port| allocator.is_unclaimed(&node_ports::key(u64::from(port)));

@@ -1,7 +1,7 @@
 //! The server-side apply verb, which creates or updates an object.
 
 use podium_types::resource::{Action, Verb};
-use podium_types::schema::{Decoded, FieldValidation};
+use podium_types::schema::{Cursor, Decoded, FieldValidation};
 use podium_types::{Kind, object};
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ impl Pipeline {
     ) -> Result<(WriteResult, bool), Status> {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
-        let said = configuration(target, input, options)?;
+        let said = configuration(user, target, input, options)?;
         let mut refused = Status::modified(&target.resource.names, target.name);
         for _ in 0..ATTEMPTS_MAX {
             let present = self.view().await?.get(&target.key()).is_some();
@@ -98,7 +98,7 @@ impl Pipeline {
         let owners =
             patch::owner_of_new(definition, &author, &of_part(target, &configuration.object));
         let mut wanted = configuration.clone();
-        complete(target, &mut wanted.object)?;
+        complete(user, target, &mut wanted.object)?;
         let noted = owners.to_json(definition.forms[0].kind.api_version());
         managed_fields::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
         self.make_object(user, target, wanted, options).await
@@ -107,11 +107,16 @@ impl Pipeline {
 
 /// Decodes the applied configuration. Unknown fields cannot be owned, so they are always rejected.
 fn configuration(
+    user: &User,
     target: &Target<'_>,
     input: Input,
     options: &WriteOptions,
 ) -> Result<Decoded, Status> {
     let kind = target.kind();
+    let raw = match &input {
+        Input::Json(bytes) => serde_json::from_slice(bytes).unwrap_or_default(),
+        Input::Object(object) => object.clone(),
+    };
     let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
     let unknown: Vec<String> = warnings
         .iter()
@@ -139,6 +144,12 @@ fn configuration(
     }
     if let Some(twice) = patch::duplicate(kind, &object) {
         return Err(untyped(target, kind, &twice));
+    }
+    // Nulls claim their fields. Defaulting removes them, but only from built-in objects that a user writes.
+    let is_converted =
+        target.resource.conversion().is_some() || target.action() == Some(Action::Scale);
+    if !is_converted && !kind.schema.is_custom() && !user.is_cluster() {
+        patch::restore_nulls(Cursor::root(&kind.schema), &mut object, &raw, &[]);
     }
     Ok(Decoded { object, warnings })
 }

@@ -7,7 +7,7 @@ use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Verb};
 use podium_types::schema::Decoded;
-use podium_types::{ObjectKey, Resource, object, strategy, validation};
+use podium_types::{ObjectKey, Resource, object, schema, strategy, validation};
 use serde_json::{Value, json};
 
 use super::read::check_verb;
@@ -84,7 +84,7 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
-        let wanted = self.wanted(target, input, options)?;
+        let wanted = self.wanted(user, target, input, options)?;
         self.make_object(user, target, wanted, options).await
     }
 
@@ -244,13 +244,14 @@ impl Pipeline {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let options = WriteOptions::default();
-        let wanted = self.wanted(target, object.clone().into(), &options)?;
+        let wanted = self.wanted(user, target, object.clone().into(), &options)?;
         self.admit_new(user, target, &wanted.object, view, &options).await
     }
 
     /// Decodes the request, converts it to storage version and applies defaults.
     fn wanted(
         &self,
+        user: &User,
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
@@ -258,7 +259,7 @@ impl Pipeline {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
         managed_fields::take(&mut decoded.object);
-        complete(target, &mut decoded.object)?;
+        complete(user, target, &mut decoded.object)?;
         Ok(decoded)
     }
 
@@ -431,13 +432,21 @@ impl Pipeline {
 }
 
 /// Sets the namespace from the path, converts to storage version and applies defaults.
-pub(super) fn complete(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+pub(super) fn complete(user: &User, target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     reconcile_with_path(target, object)?;
     if let Some(conversion) = target.resource.conversion() {
         *object = (conversion.to_storage)(object);
     }
-    target.resource.rules().set_defaults(object);
+    set_defaults(user, &target.resource, object, &Value::Null);
     Ok(())
+}
+
+/// Drops zero values and applies defaults. Controllers keep their zero values, because a ReplicaSet must match the stored template.
+pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value, stored: &Value) {
+    if !user.is_cluster() {
+        schema::omit_empty(&resource.definition.forms[0].kind.schema, object, stored);
+    }
+    resource.rules().set_defaults(object);
 }
 
 /// Rejects an object whose name or namespace differs from the path.

@@ -64,6 +64,24 @@ pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, present: &
     note(present, managers.to_json(definition.forms[0].kind.api_version()));
 }
 
+/// Restores the stored entries if only their times differ, as when an applied value is dropped or defaulted again.
+pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
+    let untimed = |object: &Value| {
+        let mut entries = object::list_at(object, &["metadata", FIELD]).to_vec();
+        for entry in &mut entries {
+            object::map_of(entry).remove("time");
+        }
+        entries.sort_by_cached_key(Value::to_string);
+        entries
+    };
+    if noted(object) != noted(stored)
+        && !differ(stored, object)
+        && untimed(object) == untimed(stored)
+    {
+        note(object, noted(stored).cloned());
+    }
+}
+
 /// Returns an object's raw managed fields.
 pub(super) fn noted(object: &Value) -> Option<&Value> {
     object.get("metadata")?.get(FIELD)
@@ -113,8 +131,11 @@ impl Pipeline {
             part: target.subresource_name(),
             time: &time,
         };
+        // A status update can change annotations, which a compact status entry cannot own.
+        let annotations = |object| object::at(object, &["metadata", "annotations"]);
         if user.is_cluster()
             && let Some(present) = present
+            && (author.part.is_empty() || annotations(stored) == annotations(object))
             && let Some(touched) =
                 compact_managers::touched(present, &author, || differ(stored, object))
         {

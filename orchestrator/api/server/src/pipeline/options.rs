@@ -62,7 +62,7 @@ pub struct WatchOptions {
     /// Has to be `NotOlderThan` with `send_initial_events`, and absent without.
     pub resource_version_match: Option<ResourceVersionMatch>,
     /// Start with an event for each object, followed by an end marker if bookmarks are allowed.
-    pub send_initial_events: bool,
+    pub send_initial_events: Option<bool>,
     /// Whether the client accepts bookmarks.
     pub allow_bookmarks: bool,
 }
@@ -75,7 +75,7 @@ impl WatchOptions {
             let field = "resourceVersionMatch";
             Err(Status::invalid_field(subject, field, "FieldValueForbidden", message))
         };
-        match (self.send_initial_events, self.resource_version_match) {
+        match (self.send_initial_events.is_some(), self.resource_version_match) {
             (true, Some(ResourceVersionMatch::NotOlderThan)) | (false, None) => Ok(()),
             (true, _) => refuse(
                 "Forbidden: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kinds::resources;
 use podium_types::resource::{Action, Verb};
-use podium_types::{Kind, object, schema, strategy, validation};
+use podium_types::{GroupResource, Kind, object, schema, strategy, validation};
 use serde_json::Value;
 
-use super::create::{check_namespace, other_name};
+use super::create::{check_namespace, complete, other_name, set_defaults};
 use super::managed_fields::Owners;
 use super::read::check_verb;
 use super::served_object::parse;
@@ -28,6 +28,20 @@ use crate::pipeline::admission_chain::{
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
+/// The resources for which a PUT creates a missing object.
+const CREATED_ON_UPDATE: [GroupResource; 10] = [
+    resources::CLUSTER_ROLES,
+    resources::CLUSTER_ROLE_BINDINGS,
+    resources::ENDPOINTS,
+    resources::EVENTS,
+    resources::LEASES,
+    resources::LIMIT_RANGES,
+    resources::ROLES,
+    resources::ROLE_BINDINGS,
+    resources::RUNTIME_CLASSES,
+    resources::SERVICES,
+];
+
 /// The desired state of an object.
 pub(super) struct UpdatedObject {
     /// In the served version, or in storage version if `managers` is set.
@@ -45,6 +59,41 @@ pub(super) type UpdateFn<'a> =
 pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
 
 impl Pipeline {
+    /// Handles a PUT: updates an object, or creates it if its resource allows that. Also returns whether it was created.
+    pub(crate) async fn put(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        input: Input,
+        options: &WriteOptions,
+    ) -> Result<(WriteResult, bool), Status> {
+        if target.subresource.is_some() || !CREATED_ON_UPDATE.contains(target.resource.stored_as())
+        {
+            return Ok((self.update(user, target, input, options).await?, false));
+        }
+        let names = &target.resource.names;
+        for _ in 0..ATTEMPTS_MAX {
+            match self.update(user, target, input.clone(), options).await {
+                Err(status) if status == Status::not_found(names, target.name) => {}
+                done => return Ok((done?, false)),
+            }
+            self.authorize_target(user, "create", target).await?;
+            let mut new = decode::decode(target.kind(), input.clone(), options.field_validation)?;
+            let uid = object::uid(&new.object);
+            if !uid.is_empty() {
+                return Err(Status::uid_mismatch(names, target.name, uid, ""));
+            }
+            object::set_resource_version(&mut new.object, None);
+            managed_fields::take(&mut new.object);
+            complete(user, target, &mut new.object)?;
+            match self.make_object(user, target, new, options).await {
+                Err(status) if status.reason == "AlreadyExists" => {}
+                done => return Ok((done?, true)),
+            }
+        }
+        Err(Status::modified(names, target.name))
+    }
+
     /// Replaces an object or subresource. A resourceVersion acts as a precondition.
     ///
     /// # Errors
@@ -218,16 +267,18 @@ impl Pipeline {
     ) -> Result<(Value, Vec<String>), Status> {
         let (resource, warnings) = (&target.resource, Warnings::default());
         let (part, mut object) = (part_of(target), wanted.object);
-        resource.rules().set_defaults(&mut object);
+        let sent = managed_fields::take(&mut object);
+        set_defaults(user, resource, &mut object, stored);
         for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
         {
             let value = object::at(stored, &["metadata", field]);
             object::set_metadata(&mut object, field, (!value.is_null()).then(|| value.clone()));
         }
         object::set_metadata(&mut object, "selfLink", None);
-        let sent = managed_fields::take(&mut object);
+
         strategy::prepare_update(&resource.definition, &mut object, stored, part);
         self.authorize_signer(user, target, Some(stored), &object).await?;
+        let is_apply = wanted.managers.is_some();
         let mut owners = match wanted.managers {
             Some(managers) => Owners::Known(managers),
             None => self.owners_of_change(user, target, options, sent, (stored, &object)),
@@ -267,6 +318,9 @@ impl Pipeline {
         }
         self.admit(review, &object).await?;
         owners.note(&resource.definition, &mut object);
+        if is_apply {
+            managed_fields::keep_times_if_unchanged(&mut object, stored);
+        }
         // The resourceVersion comes from the record and is not stored in the object.
         object::set_resource_version(&mut object, None);
         Ok((object, warnings.take()))

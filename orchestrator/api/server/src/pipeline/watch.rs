@@ -98,11 +98,15 @@ impl Pipeline {
         let prefix = selection.prefix(target.namespace);
         let (mut initial, mut announce) = (VecDeque::new(), None);
         let mut start = Revision(options.resource_version.unwrap_or_default());
-        if options.send_initial_events || start == Revision(0) {
+        let is_watch_list = options.send_initial_events == Some(true);
+        if is_watch_list || start == Revision(0) {
             let view = self.view_for(options.resource_version, None).await?;
-            initial = view.range(&prefix).filter(|it| selection.may_match(it)).cloned().collect();
+            if options.send_initial_events != Some(false) {
+                initial =
+                    view.range(&prefix).filter(|it| selection.may_match(it)).cloned().collect();
+            }
             start = view.revision();
-            announce = (options.send_initial_events && options.allow_bookmarks).then_some(start);
+            announce = (is_watch_list && options.allow_bookmarks).then_some(start);
         }
         let watch = match self.store.watch(&prefix, start) {
             Ok(watch) => Ok(watch),

@@ -89,3 +89,25 @@ async fn managed_fields_appear_in_every_response() {
     assert_eq!(parsed(&going)["metadata"]["managedFields"][0]["fieldsType"], "FieldsV1");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn applied_null_conflicts_on_scalars_and_keeps_other_entries() {
+    let server = server().await;
+    assert_eq!(apply(&server, "one", "", "{immutable: false, data: {a: b}}").await.0, 201);
+    let (code, status) = apply(&server, "two", "", "immutable: null").await;
+    assert_eq!((code, &status["details"]["causes"][0]["field"]), (409, &json!(".immutable")));
+    let (_, forced) = apply(&server, "two", "&force=true", "{immutable: null, data: null}").await;
+    assert_eq!((forced.get("immutable"), &forced["data"]), (None, &json!({"a": "b"})));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reapplied_zero_value_writes_nothing() {
+    let server = server().await;
+    let (_, mut object) = apply(&server, "one", "", "data: {}").await;
+    assert_eq!(object.get("data"), None);
+    object["metadata"]["managedFields"][0]["time"] = json!("2020-01-01T00:00:00Z");
+    let backdated = parsed(&server.call("PUT", ONE, &[], &object.to_string()).await.2);
+    assert_eq!(apply(&server, "one", "", "data: {}").await, (200, backdated));
+    server.stop().await;
+}

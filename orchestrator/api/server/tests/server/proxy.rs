@@ -291,3 +291,43 @@ async fn node_proxy_serves_the_supported_kubelet_endpoints() {
     assert!(get("n/proxy/logs/machine.log?boot=-1").await.1.starts_with("n BootLog { boot: -1"));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kubelet_port_authorizes_each_path_for_its_node() {
+    let server = sites().await;
+    server.create(NODES, &json!({"metadata": {"name": "n"}})).await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rule = json!({"apiGroups": [""], "resources": ["nodes/pods"], "resourceNames": ["n"], "verbs": ["get"]});
+    server
+        .create(
+            &format!("{rbac}/clusterroles"),
+            &json!({"metadata": {"name": "r"}, "rules": [rule]}),
+        )
+        .await;
+    let binding = json!({
+        "metadata": {"name": "r"}, "roleRef": {"kind": "ClusterRole", "name": "r"}, "subjects": [{"kind": "User", "name": "bob"}],
+    });
+    server.create(&format!("{rbac}/clusterrolebindings"), &binding).await;
+    for (user, node, path, expected) in [
+        (Some("bob"), "n", "/pods", Some("200")),
+        (Some("bob"), "m", "/pods", Some("403")),
+        (Some("bob"), "n", "/stats/summary", Some("403")),
+        (Some("bob"), "n", "/version", Some("403")),
+        (Some("bob"), "n", "/pods/../containerLogs/default/p/c", Some("404")),
+        (Some("bob"), "n/status?", "/pods", None),
+        (None, "n", "/metrics", Some("401")),
+    ] {
+        let mut stream = server.reach([127, 0, 0, 1]).await;
+        stream.write_all(podium_api::http::kubelet::preamble(node).as_bytes()).await.expect("sent");
+        let mut response = String::new();
+        if let Ok(mut stream) =
+            server.secure(user.map(|it| server.pki.identity(it, &[])), stream).await
+        {
+            let request = format!("GET {path} HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.expect("sent");
+            stream.read_to_string(&mut response).await.expect("a response");
+        }
+        assert_eq!(response.split(' ').nth(1), expected, "{node} {path}: {response}");
+    }
+    server.stop().await;
+}

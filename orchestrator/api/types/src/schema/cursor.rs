@@ -21,13 +21,20 @@ pub struct Cursor<'a> {
     shape: &'a FieldType,
     merge: Option<Merge>,
     owners: &'a Owners,
+    is_always_serialized: bool,
 }
 
 impl<'a> Cursor<'a> {
     /// A cursor at the root object.
     #[must_use]
     pub fn root(schema: &'a Schema) -> Self {
-        Self { tree: schema.tree(), shape: schema.root(), merge: None, owners: &Owners::Usual }
+        Self {
+            tree: schema.tree(),
+            shape: schema.root(),
+            merge: None,
+            owners: &Owners::Usual,
+            is_always_serialized: false,
+        }
     }
 
     /// Descends to an object's field, if it exists, or to a map's value.
@@ -38,7 +45,8 @@ impl<'a> Cursor<'a> {
                 let ty = self.tree.ty(*index);
                 let field = ty.field(name).or(ty.additional.as_deref())?;
                 let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
-                Some(Self { shape, merge, owners, ..self })
+                let is_always_serialized = field.is_always_serialized();
+                Some(Self { shape, merge, owners, is_always_serialized, ..self })
             }
             FieldType::Map(_) => self.item(),
             _ => None,
@@ -49,9 +57,13 @@ impl<'a> Cursor<'a> {
     #[must_use]
     pub fn item(self) -> Option<Self> {
         match self.shape {
-            FieldType::List(items) | FieldType::Map(items) => {
-                Some(Self { shape: items, merge: None, owners: &Owners::Usual, ..self })
-            }
+            FieldType::List(items) | FieldType::Map(items) => Some(Self {
+                shape: items,
+                merge: None,
+                owners: &Owners::Usual,
+                is_always_serialized: false,
+                ..self
+            }),
             _ => None,
         }
     }
@@ -76,6 +88,18 @@ impl<'a> Cursor<'a> {
     pub(crate) fn field_names(self) -> Vec<&'a str> {
         let FieldType::Object(index) = self.shape else { return Vec::new() };
         self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
+    }
+
+    /// Returns true if this field is present in Kubernetes whenever its parent is, so that no update adds it.
+    #[must_use]
+    pub fn is_always_serialized(self) -> bool {
+        self.is_always_serialized
+    }
+
+    /// Returns true if the schema comes from a CRD.
+    #[must_use]
+    pub fn is_custom(self) -> bool {
+        !std::ptr::eq(self.tree, Tree::built_in())
     }
 
     /// The granularity of field ownership at this position.

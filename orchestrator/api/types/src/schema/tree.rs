@@ -52,6 +52,14 @@ pub(crate) struct Field {
     pub(crate) wire: ProtobufField,
 }
 
+impl Field {
+    /// Returns true if Go serializes the field even when it is unset: it lacks `omitempty`, or is a struct and not a pointer.
+    pub(crate) fn is_always_serialized(&self) -> bool {
+        let is_struct = self.wire.zero_is_none && matches!(self.shape, FieldType::Object(_));
+        self.wire.number_path != 0 && (is_struct || !self.wire.omit_empty)
+    }
+}
+
 /// The protobuf encoding of a field.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ProtobufField {
@@ -59,16 +67,18 @@ pub(crate) struct ProtobufField {
     pub(crate) number_path: u32,
     /// Whether the zero value means unset.
     pub(crate) zero_is_none: bool,
+    /// Whether the Go field has the tag `omitempty`.
+    pub(crate) omit_empty: bool,
 }
 
 impl ProtobufField {
     /// Reads `2.19?`.
     fn parse(text: &str) -> Self {
-        let numbers = text.trim_end_matches('?').split('.');
+        let numbers = text.trim_end_matches(['?', '!']).split('.');
         let number_path = numbers.fold(0, |number_path, number| {
             number_path << u8::BITS | u32::from(number.parse::<u8>().expect("a small number"))
         });
-        Self { number_path, zero_is_none: text.ends_with('?') }
+        Self { number_path, zero_is_none: text.ends_with('?'), omit_empty: !text.ends_with('!') }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Semantic equality of objects, ignoring Go zero values.
+//! Go zero values: their removal from written objects (`omitempty`), and semantic equality that ignores them.
 //!
 //! A typed Go client that reads an object and writes it back omits zero values and adds empty structs. Change detection therefore compares
 //! objects with both removed.
@@ -17,6 +17,59 @@ pub fn without_zeros(schema: &Schema, object: &Value) -> Value {
         return object.clone();
     }
     strip(schema.tree(), schema.root(), object)
+}
+
+/// Removes the null fields and the zero values that Kubernetes drops when it decodes and encodes a built-in object.
+///
+/// Zero values that `stored` contains remain, because removing one would change a template hash or an immutable field. `stored` is null
+/// for a new object.
+pub fn omit_empty(schema: &Schema, object: &mut Value, stored: &Value) {
+    if !schema.is_custom() {
+        omit(schema.tree(), schema.root(), object, stored);
+    }
+}
+
+fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
+    match (shape, value) {
+        (FieldType::Object(index) | FieldType::Either(index, _), Value::Object(object)) => {
+            let ty = tree.ty(*index);
+            object.retain(|name, value| {
+                let Some(field) = ty.field(name) else { return true };
+                omit(tree, &field.shape, value, &stored[name]);
+                !value.is_null() && !is_omitted(field, value)
+            });
+            for (name, value) in stored.as_object().into_iter().flatten() {
+                if ty.field(name).is_some_and(|field| is_omitted(field, value)) {
+                    object.entry(name).or_insert_with(|| value.clone());
+                }
+            }
+        }
+        (FieldType::List(shape), Value::Array(items)) => {
+            for (index, item) in items.iter_mut().enumerate() {
+                let stored = stored.get(index).filter(|it| it.get("name") == item.get("name"));
+                omit(tree, shape, item, stored.unwrap_or(&Value::Null));
+            }
+        }
+        (FieldType::Map(shape), Value::Object(entries)) => {
+            for (key, value) in entries {
+                omit(tree, shape, value, &stored[key]);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn is_omitted(field: &Field, value: &Value) -> bool {
+    field.wire.omit_empty
+        && match field.shape {
+            // These are structs in Go, on which `omitempty` has no effect.
+            FieldType::Object(_)
+            | FieldType::Quantity
+            | FieldType::IntOrString
+            | FieldType::Any => false,
+            FieldType::Bytes => value == "",
+            _ => is_unset(field, value),
+        }
 }
 
 fn strip(tree: &Tree, shape: &FieldType, value: &Value) -> Value {
@@ -48,5 +101,44 @@ fn is_unset(field: &Field, value: &Value) -> bool {
         }
         (FieldType::Quantity, quantity) => field.wire.zero_is_none && quantity == "0",
         (_, value) => field.wire.zero_is_none && is_zero(value),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn written(mut pod: Value, stored: &Value) -> Value {
+        omit_empty(&Schema::built_in("io.k8s.api.core.v1.PodSpec".to_owned()), &mut pod, stored);
+        pod
+    }
+
+    fn verbose() -> Value {
+        json!({
+            "hostNetwork": false, "nodeSelector": {}, "securityContext": {"sysctls": [], "runAsUser": 0},
+            "containers": [{"name": "", "resources": {"limits": {}}, "env": [{"name": "A", "value": ""}]}],
+        })
+    }
+
+    #[test]
+    fn new_object_keeps_zeros_only_in_pointers_and_required_fields() {
+        let expected = json!({
+            "securityContext": {"runAsUser": 0},
+            "containers": [{"name": "", "resources": {}, "env": [{"name": "A"}]}],
+        });
+        assert_eq!(written(verbose(), &Value::Null), expected);
+    }
+
+    #[test]
+    fn equivalent_update_reproduces_the_stored_template() {
+        let forms = [verbose(), written(verbose(), &Value::Null)];
+        for stored in &forms {
+            for sent in &forms {
+                assert_eq!(written(sent.clone(), stored), *stored);
+            }
+        }
+        assert_eq!(written(json!({"hostNetwork": true}), &verbose())["hostNetwork"], true);
     }
 }

@@ -13,7 +13,7 @@ const APPLICATION: &str = "
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: settings, namespace: shop}
-data: {on: 'yes'}
+data: {'on': 'yes'}
 ---
 apiVersion: v1
 kind: Namespace
@@ -189,4 +189,13 @@ async fn local_storage_class_is_created_once_and_stays_deleted() {
     first.transact(Vec::new(), vec![delete]).await.expect("deleted");
     leader(&store, APPLICATION).round_of(STANDARD, 0).await.expect("a round");
     assert!(store.local().get(&key).is_none());
+}
+
+#[test]
+fn list_yields_its_items_with_yaml_1_1_scalars() {
+    let text =
+        "kind: List\nitems:\n- {apiVersion: v1, kind: A, metadata: {name: a}, spec: [0644, yes]}\n";
+    let documents = manifests(text).documents().expect("YAML").into_iter();
+    let specs: Vec<_> = documents.flat_map(flatten_list).map(|it| it["spec"].to_string()).collect();
+    assert_eq!(specs, ["[420,true]"]);
 }

@@ -32,7 +32,7 @@ use crate::authentication::User;
 use crate::authentication::client_certificate::{AdminKey, CertificateError, ClientVerifier};
 use crate::http::browser::Requester;
 use crate::http::watch_stream::closed;
-use crate::http::{Reply, Server, audit_filter, request_body, request_metrics, response};
+use crate::http::{Reply, Server, audit_filter, kubelet, request_body, request_metrics, response};
 use crate::panics::COMPONENT;
 use crate::status::Status;
 
@@ -80,6 +80,13 @@ struct ConnectionAcceptor {
     server: Arc<Server>,
     /// Runtime for unauthenticated clients, on which every connection starts.
     aside: Handle,
+}
+
+/// A connection after its TLS handshake.
+struct Accepted {
+    stream: TlsStream<TcpStream>,
+    /// The node whose kubelet port the client connected to, if any.
+    kubelet_node: Option<String>,
 }
 
 /// Builds the API server's TLS configuration: HTTP/2 and HTTP/1.1, with optional client certificates.
@@ -211,17 +218,21 @@ async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: Pendin
 /// Performs the TLS handshake. Returns `None` on timeout or eviction.
 async fn handshake(
     ConnectionAcceptor { acceptor, warrants, server, .. }: &ConnectionAcceptor,
-    stream: TcpStream,
+    mut stream: TcpStream,
     mut arrival: PendingConnection,
-) -> Option<(TlsStream<TcpStream>, (User, ConnectionCredential), PendingConnection)> {
+) -> Option<(Accepted, (User, ConnectionCredential), PendingConnection)> {
     let interval = KEEPALIVE_INTERVAL.checked_div(3).unwrap_or_default();
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(interval);
     // Send small watch events immediately and detect dead peers. If the options cannot be set, both are merely slower.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive.with_retries(3));
     let mut closing = server.closing.subscribe();
+    let accepting = async {
+        let kubelet_node = kubelet::read_preamble(&mut stream).await?;
+        acceptor.accept(stream).await.map(|stream| Accepted { stream, kubelet_node })
+    };
     let shaken = tokio::select! {
-        shaken = timeout(server.clients.limits.handshake, acceptor.accept(stream)) => shaken,
+        shaken = timeout(server.clients.limits.handshake, accepting) => shaken,
         () = arrival.displaced() => {
             tracing::debug!("evicted a connection during its TLS handshake");
             return None;
@@ -229,9 +240,9 @@ async fn handshake(
         () = closed(&mut closing) => return None,
     };
     match shaken {
-        Ok(Ok(stream)) => {
-            let user = warrants.authenticate(stream.get_ref().1.peer_certificates())?;
-            Some((stream, user, arrival))
+        Ok(Ok(accepted)) => {
+            let user = warrants.authenticate(accepted.stream.get_ref().1.peer_certificates())?;
+            Some((accepted, user, arrival))
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
@@ -246,7 +257,7 @@ async fn handshake(
 
 /// Serves requests until the connection closes or times out.
 async fn connection(
-    stream: TlsStream<TcpStream>,
+    Accepted { stream, kubelet_node }: Accepted,
     (user, arrival): (User, PendingConnection),
     (warrant, dismissal): (Arc<ConnectionCredential>, DisconnectSignal),
     server: &Arc<Server>,
@@ -280,6 +291,14 @@ async fn connection(
                 return Either::Left(ready(Ok::<_, Infallible>(reply)));
             }
         };
+        if let Some(node) = &kubelet_node {
+            let Some(uri) = kubelet::proxy_uri(node, request.uri()) else {
+                let reply =
+                    response::not_found().map(|body| ResponseBody::new(body, under_way, None));
+                return Either::Left(ready(Ok(reply)));
+            };
+            *request.uri_mut() = uri;
+        }
         // The client address is forwarded to proxy backends.
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&warrant));
@@ -301,10 +320,21 @@ async fn connection(
             CloseReason::Idle => close(connection, &guest, &mut displaced).await,
             CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
         },
+        () = kubelet_idle(&activity), if kubelet_node.is_some() => close(connection, &guest, &mut displaced).await,
         () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
     if let Err(error) = ended {
         tracing::debug!(error, "a connection ended");
+    }
+}
+
+/// Completes when a periodic check finds no request in flight.
+async fn kubelet_idle(activity: &Activity) {
+    loop {
+        tokio::time::sleep(kubelet::IDLE_CHECK_INTERVAL).await;
+        if activity.in_flight() == 0 {
+            return;
+        }
     }
 }
 

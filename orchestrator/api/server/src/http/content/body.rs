@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Method};
 use podium_types::Kind;
-use podium_types::schema::{ProtobufError, decoded_size, read_protobuf};
+use podium_types::schema::{DecodeError, ProtobufError, decoded_size, read_protobuf};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::options::DuplicateKeyPolicy;
@@ -14,6 +14,7 @@ use crate::http::connection::limits::BODY_BYTES;
 use crate::patch::Patch;
 use crate::pipeline::{FieldValidation, Input};
 use crate::status::Status;
+use crate::yaml::Json;
 
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const OBJECTS: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
@@ -29,16 +30,19 @@ fn media_type(headers: &HeaderMap) -> String {
     text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-/// Returns the object in a body. The default content type is JSON.
+/// Returns the object in a body, and a warning if it has a duplicate YAML key. The default content type is JSON.
 pub(in crate::http) fn input(
     headers: &HeaderMap,
     kind: &Kind,
     body: Bytes,
-) -> Result<Input, Status> {
+    validation: FieldValidation,
+) -> Result<(Input, Option<String>), Status> {
     match media_type(headers).as_str() {
-        "" | "application/json" => Ok(Input::Json(body)),
-        "application/yaml" | "application/x-yaml" => Ok(Input::Object(yaml(&body)?)),
-        PROTOBUF if kind.schema.has_protobuf() => Ok(Input::Object(protobuf(kind, &body)?)),
+        "" | "application/json" => Ok((Input::Json(body), None)),
+        "application/yaml" | "application/x-yaml" => {
+            yaml_input(&body, validation, |why| DecodeError::Strict(vec![why]).message(kind))
+        }
+        PROTOBUF if kind.schema.has_protobuf() => Ok((Input::Object(protobuf(kind, &body)?), None)),
         PROTOBUF => Err(Status::unsupported_media_type(CUSTOM_OBJECTS)),
         _ => Err(Status::unsupported_media_type(OBJECTS)),
     }
@@ -88,18 +92,24 @@ pub(in crate::http) fn applied(
     if serde_json::from_slice::<IgnoredAny>(body).is_ok() {
         return Ok((Input::Json(body.clone()), None));
     }
-    let refused = match yaml(body) {
+    yaml_input(body, validation, |why| format!("error strict decoding patch: {why}"))
+}
+
+/// Decodes a YAML object. The last of duplicate keys wins, unless validation is strict.
+fn yaml_input(
+    body: &Bytes,
+    validation: FieldValidation,
+    strict_message: impl FnOnce(String) -> String,
+) -> Result<(Input, Option<String>), Status> {
+    let duplicate = match first_document(body, DuplicateKeyPolicy::Error) {
         Ok(object) => return Ok((Input::Object(object), None)),
-        Err(refused) => refused,
+        Err(error) => error,
     };
-    let Some(object) = lenient_yaml(body) else { return Err(refused) };
+    let input = Input::Object(yaml(body)?);
     match validation {
-        FieldValidation::Strict => {
-            let why = refused.message;
-            Err(Status::bad_request(format!("error strict decoding patch: {why}")))
-        }
-        FieldValidation::Warn => Ok((Input::Object(object), Some(refused.message))),
-        FieldValidation::Ignore => Ok((Input::Object(object), None)),
+        FieldValidation::Strict => Err(Status::bad_request(strict_message(duplicate))),
+        FieldValidation::Warn => Ok((input, Some(duplicate))),
+        FieldValidation::Ignore => Ok((input, None)),
     }
 }
 
@@ -119,12 +129,13 @@ pub(in crate::http) fn any(
 
 /// Parses YAML, allowing duplicate keys.
 pub(in crate::http) fn lenient_yaml(body: &Bytes) -> Option<Value> {
-    serde_saphyr::from_slice_with_options(body, yaml_options(DuplicateKeyPolicy::LastWins)).ok()
+    yaml(body).ok()
 }
 
-/// The documents of a YAML stream; none if it is malformed.
+/// Parses the documents of a machine config, in which `on` and `0644` can be strings. Returns none if it is malformed.
 pub(in crate::http) fn yaml_documents(text: &str) -> Vec<Value> {
-    let options = yaml_options(DuplicateKeyPolicy::LastWins);
+    let mut options = yaml_options(DuplicateKeyPolicy::LastWins);
+    (options.strict_booleans, options.legacy_octal_numbers) = (true, false);
     serde_saphyr::from_multiple_with_options(text, options).unwrap_or_default()
 }
 
@@ -145,11 +156,11 @@ fn json_or_yaml(body: &Bytes) -> Result<Value, Status> {
     serde_json::from_slice(body).or_else(|_| yaml(body))
 }
 
-/// YAML 1.2 options: `y` and `on` are strings. Aliases cannot expand beyond what a plain body could hold, and at most every second node is
-/// a map.
+/// Returns the options for YAML 1.1, in which `on` is a boolean and `0644` is octal. Aliases cannot expand beyond what a plain body could
+/// hold, and at most every second node is a map.
 fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
     serde_saphyr::options! {
-        strict_booleans: true,
+        legacy_octal_numbers: true,
         duplicate_keys: duplicate_keys,
         budget: serde_saphyr::budget! {
             max_nodes: 2 * decoded_size::BYTES_MAX / decoded_size::MAP_BYTES,
@@ -159,22 +170,59 @@ fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
 }
 
 fn yaml(body: &Bytes) -> Result<Value, Status> {
-    let options = yaml_options(DuplicateKeyPolicy::Error);
-    serde_saphyr::from_slice_with_options(body, options).map_err(|error| {
-        let why = match error.without_snippet() {
-            // Clients match on this wording.
-            serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
-                format!("line {}: key {key:?} already set in map", location.line())
-            }
-            _ => error.to_string(),
-        };
+    first_document(body, DuplicateKeyPolicy::LastWins).map_err(|why| {
         Status::bad_request(format!("error decoding the body of the request: {why}"))
     })
 }
 
+/// Returns the first document of a YAML stream. Kubernetes ignores the others.
+fn first_document(body: &Bytes, duplicate_keys: DuplicateKeyPolicy) -> Result<Value, String> {
+    let text = str::from_utf8(body).map_err(|error| error.to_string())?;
+    let documents: Vec<Json> =
+        serde_saphyr::from_multiple_with_options(text, yaml_options(duplicate_keys)).map_err(
+            |error| match error.without_snippet() {
+                // Clients match on this wording.
+                serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
+                    format!("line {}: key {key:?} already set in map", location.line())
+                }
+                _ => error.to_string(),
+            },
+        )?;
+    Ok(documents.into_iter().next().map(|Json(document)| document).unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn yaml_is_read_as_kubernetes_reads_it() {
+        for (text, expected) in [
+            (
+                "[0644, 0o17, 0x1f, 0b11, 1_000, -010, 08, 0]",
+                json!([420, 15, 31, 3, 1000, -8, 8, 0]),
+            ),
+            ("[1.0, 1e3, 0.5]", json!([1, 1000, 0.5])),
+            ("[yes, No, ON, off, y, ~]", json!([true, false, true, false, true, null])),
+            ("['no', !!str 1, 1:30, 2001-01-01]", json!(["no", "1", "1:30", "2001-01-01"])),
+            ("[inf, nan, Infinity, 1.2.3]", json!(["inf", "nan", "Infinity", "1.2.3"])),
+            ("{on: a, 'off': b, 80: c}", json!({"true": "a", "off": "b", "80": "c"})),
+            ("a: &x {b: 1}\nc: {<<: *x}", json!({"a": {"b": 1}, "c": {"b": 1}})),
+            ("a: 1\na: 2\n---\n", json!({"a": 2})),
+            ("---\na: 1\n---\nb: 2\n", json!({"a": 1})),
+        ] {
+            assert_eq!(yaml(&text.into()), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn yaml_responses_read_back_unchanged() {
+        let object = json!({"on": "off", "y": "n", "0644": "0644", "1.0": "1_000", "null": "~"});
+        let text = serde_saphyr::to_string(&object).expect("YAML");
+        assert_eq!(yaml(&text.into()), Ok(object));
+    }
 
     #[test]
     fn small_yaml_and_protobuf_do_not_become_huge_objects() {

@@ -131,7 +131,7 @@ impl Server {
         }
     }
 
-    /// As with the kubelet, `nodes/metrics` suffices for metrics. `nodes/proxy` would also expose all pod logs.
+    /// As with the kubelet, a subresource such as `nodes/metrics` suffices for its paths. `nodes/proxy` would also expose all pod logs.
     async fn may_scrape(
         &self,
         context: &RequestContext<'_>,
@@ -140,10 +140,9 @@ impl Server {
     ) -> bool {
         let is_node = path.subresource.as_ref().is_some_and(|it| it.action == Action::NodeProxy);
         let (resource, name) = (&*path.resource, path.name.as_str());
-        let subject = Subject::Object { resource, subresource: "metrics", namespace: "", name };
-        is_node
-            && node::is_metrics(path.split(context.path).1)
-            && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
+        let Some(subresource) = node::subresource(path.split(context.path).1) else { return false };
+        let subject = Subject::Object { resource, subresource, namespace: "", name };
+        is_node && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
     }
 
     /// Picks a ready pod of a Service. EndpointSlices are untrusted: the pod must be in the Service's namespace and have the listed

@@ -34,8 +34,15 @@ pub(in crate::patch) const UNOWNED_METADATA: [&str; 11] = [
 pub(in crate::patch) enum ManagerOperation {
     /// Apply: the manager owns the fields that it specifies.
     Applied,
-    /// Update: the manager also owns the maps and lists themselves.
+    /// Update: the manager also owns the structs, maps and lists that it adds.
     Written,
+}
+
+impl ManagerOperation {
+    /// Returns true if the manager owns this field itself, and not only its children.
+    fn owns_container(self, field: Cursor<'_>, is_parent_new: bool) -> bool {
+        self == Self::Written && (is_parent_new || !field.is_always_serialized())
+    }
 }
 
 /// The fields of an object, as FieldsV1.
@@ -65,6 +72,7 @@ pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
 pub(super) fn value_field_set(cursor: Cursor<'_>, entry: bool, value: &Value) -> Option<String> {
     let mut out = String::new();
     let manner = ManagerOperation::Written;
+    let entry = entry || manner.owns_container(cursor, false);
     let seed = Seed { cursor, entry, keys: None, metadata: false, manner, out: &mut out };
     seed.deserialize(value).is_ok_and(|is_member| is_member).then_some(out)
 }
@@ -94,8 +102,8 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
             let status = self.apart && name == "status";
             let out = if status { &mut self.told.status } else { &mut self.told.main };
             let metadata = name == "metadata";
-            let seed =
-                Seed { cursor, entry: false, keys: None, metadata, manner: self.manner, out };
+            let entry = !metadata && self.manner.owns_container(cursor, false);
+            let seed = Seed { cursor, entry, keys: None, metadata, manner: self.manner, out };
             seed.behind(&name, 0, &mut map)?;
         }
         Ok(())
@@ -130,7 +138,7 @@ impl<'de> Deserialize<'de> for Key<'de> {
 /// Writes a value's field set: `{}` or its children. Returns whether it wrote anything.
 struct Seed<'o, 'a> {
     cursor: Cursor<'a>,
-    /// Whether the value is a map or list entry, and so a member itself.
+    /// Whether the value is a member itself: a map or list entry, or a field that an update adds.
     entry: bool,
     /// The merge keys of a list item. Its path element is written before it.
     keys: Option<&'a [ItemKey]>,
@@ -158,6 +166,7 @@ impl<'a> Seed<'_, 'a> {
     }
 
     fn child(&mut self, cursor: Cursor<'a>, entry: bool) -> Seed<'_, 'a> {
+        let entry = entry || self.manner.owns_container(cursor, self.entry);
         let (manner, out) = (self.manner, &mut *self.out);
         Seed { cursor, entry, keys: None, metadata: false, manner, out }
     }
@@ -165,8 +174,7 @@ impl<'a> Seed<'_, 'a> {
     /// Opens a container. Returns its offset and whether it is a member itself.
     fn open(&mut self) -> (usize, bool) {
         let start = self.out.len();
-        let is_struct = self.cursor.parts() == Granularity::Fields;
-        let itself = self.entry || (self.manner == ManagerOperation::Written && !is_struct);
+        let itself = self.entry;
         self.out.push_str(if itself { r#"{".":{}"# } else { "{" });
         (start, itself)
     }
@@ -276,7 +284,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let (parts, keys, metadata) = (self.cursor.parts(), self.keys, self.metadata);
         let front = self.out.len();
         let (open, mut empty) = (self.open(), true);
-        let mut is_member = Vec::new();
+        let mut key_values = Vec::new();
         while let Some(Key(name)) = map.next_key()? {
             empty = false;
             if keys.into_iter().flatten().any(|key| key.name == name) {
@@ -284,7 +292,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
                     push_name(self.out, open.0, &name);
                     self.out.push_str("{}");
                 }
-                is_member.push((name, map.next_value::<Value>()?));
+                key_values.push((name, map.next_value::<Value>()?));
                 continue;
             }
             let cursor = match parts {
@@ -300,7 +308,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
             self.child(cursor, parts != Granularity::Fields).behind(&name, open.0, &mut map)?;
         }
         if let Some(keys) = keys {
-            let value = |name: &str| is_member.iter().find(|it| it.0 == name).map(|it| &it.1);
+            let value = |name: &str| key_values.iter().find(|it| it.0 == name).map(|it| &it.1);
             let step = Value::from(path_element::keyed(keys, value)).to_string();
             let bare = self.out.len() == open.0 + r#"{".":{}"#.len();
             if bare {
@@ -310,7 +318,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
             self.out.insert_str(front, &format!("{step}:"));
             return Ok(true);
         }
-        Ok(self.close(open, empty.then_some(true)))
+        let is_owned = self.entry || self.manner == ManagerOperation::Applied;
+        Ok(self.close(open, empty.then_some(is_owned)))
     }
 }
 
@@ -371,9 +380,9 @@ mod tests {
                 "f:ownerReferences": {".": {}, "k:{\"uid\":\"1\"}": {}},
             },
             "f:spec": {
-                "f:containers": {".": {}, "k:{\"name\":\"c\"}": {
+                "f:containers": {"k:{\"name\":\"c\"}": {
                     ".": {}, "f:args": {}, "f:env": {}, "f:image": {}, "f:name": {}, "f:securityContext": {},
-                    "f:resources": {"f:limits": {".": {}, "f:cpu": {}}},
+                    "f:resources": {".": {}, "f:limits": {".": {}, "f:cpu": {}}},
                     "f:ports": {".": {}, "k:{\"containerPort\":80,\"protocol\":\"TCP\"}": {".": {}, "f:containerPort": {}}},
                 }},
                 "f:imagePullSecrets": {".": {}, "k:{\"name\":\"s\"}": {}}, "f:nodeSelector": {}, "f:tolerations": {},

@@ -51,9 +51,13 @@ fn page(path: &str) -> Option<MetricsEndpoint> {
     }
 }
 
-/// Returns true if a node path serves only metrics.
-pub(super) fn is_metrics(path: &str) -> bool {
-    page(path).is_some() || path == "/metrics/resource"
+/// Returns the Node subresource with which the kubelet authorizes a path, if it is not `proxy`.
+pub(super) fn subresource(path: &str) -> Option<&str> {
+    match path.split('/').nth(1)? {
+        name @ ("healthz" | "metrics" | "pods" | "stats") => Some(name),
+        "logs" => Some("log"),
+        _ => None,
+    }
 }
 
 impl Server {

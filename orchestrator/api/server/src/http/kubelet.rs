@@ -1,0 +1,57 @@
+//! The kubelet API on port 10250 of every node.
+//!
+//! ```text
+//!  client ── TLS ──► node:10250 ── preamble, then the TLS bytes ──► API server ──► nodes/NAME/proxy
+//! ```
+//!
+//! A worker has no serving certificate and must not see its clients' tokens, so it only forwards the connection. The preamble names the
+//! node. It needs no authentication, because every request is authorized for that node as if the client had put the name in the path.
+
+use std::io;
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::PathAndQuery;
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+/// The port that nodes listen on and advertise.
+pub const PORT: u16 = 10250;
+/// The interval at which an idle connection is closed. A scraper connects once per node and job, which would exhaust its connection limit.
+pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The start of a preamble. Its first byte is not a TLS record type.
+const PREFIX: &str = "podium-kubelet/1 ";
+const PREAMBLE_BYTES_MAX: usize = PREFIX.len() + 253;
+
+/// Returns the line that a node sends to the API port before the bytes of its client.
+#[must_use]
+pub fn preamble(node: &str) -> String {
+    format!("{PREFIX}{node}\n")
+}
+
+/// Consumes the preamble, if the connection has one, and returns the node name.
+pub(super) async fn read_preamble(stream: &mut TcpStream) -> io::Result<Option<String>> {
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if !PREFIX.as_bytes().starts_with(&first) {
+        return Ok(None);
+    }
+    let mut line = String::new();
+    while !line.ends_with('\n') && line.len() <= PREAMBLE_BYTES_MAX {
+        line.push(stream.read_u8().await?.into());
+    }
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
+    match line.strip_prefix(PREFIX).and_then(|rest| rest.strip_suffix('\n')) {
+        Some(node) if !node.is_empty() && node.bytes().all(is_valid) => Ok(Some(node.to_owned())),
+        _ => Err(io::Error::other("malformed kubelet preamble")),
+    }
+}
+
+/// Maps a kubelet URI to the node's proxy subresource. Returns `None` if the result is not a valid URI.
+pub(super) fn proxy_uri(node: &str, uri: &Uri) -> Option<Uri> {
+    let path = uri.path_and_query().map(PathAndQuery::as_str)?.strip_prefix('/')?;
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(format!("/api/v1/nodes/{node}/proxy/{path}").parse().ok()?);
+    Uri::from_parts(parts).ok()
+}

@@ -1,0 +1,65 @@
+//! Tests of create on update, legacy watch paths and request options.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn put_creates_only_the_resources_that_allow_it() {
+    let server = server().await;
+    for (resource, uid, code) in [
+        ("endpoints", "1", 409),
+        ("endpoints", "", 201),
+        ("endpoints", "", 200),
+        ("configmaps", "", 404),
+    ] {
+        let path = format!("/api/v1/namespaces/default/{resource}/a");
+        let body = json!({"metadata": {"name": "a", "uid": uid}}).to_string();
+        assert_eq!(server.call("PUT", &path, &[], &body).await.0, code, "{resource}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn legacy_path_watches_with_or_without_initial_events() {
+    let server = server().await;
+    let path = "/api/v1/watch/namespaces/default/configmaps";
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "old"}})).await;
+    let mut watches = Vec::new();
+    for (rest, first) in [
+        ("", "old"),
+        ("/young", "young"),
+        ("?sendInitialEvents=false&resourceVersionMatch=NotOlderThan", "young"),
+    ] {
+        watches.push((
+            Lines::of(server.admin(request("GET", &format!("{path}{rest}"), &[], "")).await),
+            first,
+        ));
+    }
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "young"}})).await;
+    for (mut watch, first) in watches {
+        assert_eq!(object::name(&watch.next().await.expect("an event")["object"]), first);
+    }
+    assert_eq!(server.call("DELETE", path, &[], "").await.0, 405);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_kube_dns_gets_the_cluster_dns_address() {
+    let server = server().await;
+    let path = "/api/v1/namespaces/kube-system/services";
+    let other = json!({"metadata": {"name": "a"}, "spec": {"clusterIP": "10.96.0.10", "ports": [{"port": 53}]}});
+    assert_eq!(server.call("POST", path, &[], &other.to_string()).await.0, 422);
+    podium_api::bootstrap::ensure_dns_service(&server.pipeline).await.expect("created");
+    let service = parsed(&server.get(&format!("{path}/kube-dns"), &[]).await.2);
+    assert_eq!(service["spec"]["clusterIP"], "10.96.0.10");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openapi_lists_enum_values() {
+    let server = server().await;
+    let document = parsed(&server.get("/openapi/v3/api/v1", &[]).await.2);
+    let claim = &document["components"]["schemas"]["io.k8s.api.core.v1.PersistentVolumeClaimSpec"];
+    assert_eq!(claim["properties"]["volumeMode"]["enum"], json!(["Block", "Filesystem"]));
+    assert_eq!(claim["properties"]["accessModes"]["items"]["enum"][0], "ReadOnlyMany");
+    server.stop().await;
+}
