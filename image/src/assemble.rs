@@ -12,6 +12,7 @@ use crate::built_image::PACKAGES;
 use crate::bytes::sha256_hex;
 use crate::cpio::{self, Node};
 use crate::deb::{self, Tree};
+use crate::extension::Extensions;
 use crate::fetch::{self, FetchError};
 use crate::initramfs::{self, CompressionLevel, Contents};
 use crate::lock::{Lock, Role};
@@ -102,8 +103,8 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let os_release = os_release(version, built);
     let built_in =
         modules::built_in(single_match(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
-    let wanted = modules::list(variant.hardware, &variant.modules, &built_in);
-    let modules = modules::select(kernel_tree, &wanted, variant.hardware)?;
+    let extensions = Extensions::read(&variant.extensions, uname)?;
+    let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in)?;
     let mut tree = initramfs::tree(&Contents {
         init: &read_static_binary(options, "init")?,
         node: &read_static_binary(options, "node")?,
@@ -113,7 +114,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         certificates: &certificates(&certificate_package)?,
         boot_manager,
         os_release: &os_release,
-        extra_files: &extra_files(options, boot_manager, &enrolment)?,
+        extra_files: &extra_files(options, boot_manager, &enrolment, extensions.files)?,
     });
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built);
@@ -155,8 +156,23 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     }
     let mut files = disk::esp_files(version, &uki, boot_manager);
     files.extend(enrolment);
-    disk::write(&artifacts.disk, &files, variant.hardware.esp_bytes())?;
+    disk::write(&artifacts.disk, &files, variant.esp_bytes())?;
     Ok(artifacts)
+}
+
+fn select_modules(
+    mut package: Tree,
+    variant: &Variant,
+    extensions: &Extensions,
+    built_in: &[String],
+) -> Result<modules::Modules> {
+    package.extend(extensions.module_files.clone());
+    let mut wanted = modules::list(variant.hardware, &variant.modules, built_in);
+    wanted.extend(modules::on_demand(package.keys()));
+    let added = extensions.modules.iter().filter(|it| !built_in.contains(&modules::canonical(it)));
+    let when = modules::LoadStage::OnDemand;
+    wanted.extend(added.map(|name| modules::ModuleSpec { name, when, reason: "an extension" }));
+    Ok(modules::select(&package, &wanted, variant.hardware)?)
 }
 
 /// Returns the remaining root file system files by path: file system templates and variant-specific files.
@@ -164,14 +180,14 @@ fn extra_files(
     options: &BuildOptions,
     boot_manager: &[u8],
     enrolment: &disk::EspFiles<'_>,
+    mut files: Tree,
 ) -> Result<BTreeMap<String, Vec<u8>>> {
     let variant = &options.variant;
     let firmware = variant.firmware_files()?.into_iter();
-    let mut files: BTreeMap<_, _> =
-        firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)).collect();
+    files.extend(firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)));
     let mut loader = disk::loader_files(boot_manager);
     loader.extend(enrolment.clone());
-    let esp = disk::esp(&loader, &[1; 32], variant.hardware.esp_bytes())?;
+    let esp = disk::esp(&loader, &[1; 32], variant.esp_bytes())?;
     files.insert("lib/podium/esp.template".to_owned(), ext4_template::pack(&esp));
     for volume in podium_init::ext4::VOLUMES {
         let template = ext4_template::make_volume(&options.out, volume)?;

@@ -1,9 +1,11 @@
 //! initramfs builder. The initramfs is the machine's entire root file system:
 //!
-//! - `/init`, `/node`, `/shim`: the only executables
-//! - `/lib/modules/NAME.ko`, `/lib/modules/index`: kernel modules (see [`crate::modules`])
+//! - `/init`, `/node`, `/shim`: the only executables, except for the runtimes of [extensions](crate::extension)
+//! - `/lib/modules/NAME.ko`, `/lib/modules/{pack,index,aliases}`: kernel modules (see [`crate::modules`])
 //! - `/lib/podium/state.template`: the empty STATE file system (see [`crate::ext4_template`])
-//! - `/lib/modules/NAME.ko.xz`, `/lib/firmware/`: on bare metal, rarely loaded drivers and their device firmware
+//! - `/lib/firmware/`: device firmware
+//! - `/usr/sbin/modprobe`: a symlink to `/init`
+//! - `/etc/machine-id`, `/opt` and the like: see [`podium_init::host_files`]
 //! - `/lib/podium/{small,medium,large}.template`: empty file systems for volumes
 //! - `/lib/podium/esp.template`: an EFI system partition without an OS image, for the installer
 //! - `/lib/podium/signer`: the public key, if the image is signed
@@ -15,6 +17,8 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+
+use podium_init::host_files;
 
 use crate::cpio::{self, Node, Tree};
 use crate::modules::Modules;
@@ -43,6 +47,7 @@ pub struct Contents<'a> {
 }
 
 const DIRECTORIES: &[&str] = &[
+    "boot",
     "dev",
     "etc",
     "etc/ssl",
@@ -56,8 +61,23 @@ const DIRECTORIES: &[&str] = &[
     "run",
     "sys",
     "tmp",
+    "usr",
+    "usr/lib",
+    "usr/sbin",
+    "usr/src",
     "var",
 ];
+
+/// The UTC time zone in version 1 of TZif (RFC 8536): no transitions, one local time type, and its designation.
+fn utc_zone() -> Vec<u8> {
+    [&b"TZif"[..], &[0; 32], &1_u32.to_be_bytes(), &4_u32.to_be_bytes(), &[0; 6], b"UTC\0"].concat()
+}
+
+/// Adds a relative symlink, which also resolves in a pod that mounts the host's root.
+fn link(tree: &mut Tree, path: &str, target: &str) {
+    let to_root = "../".repeat(path.matches('/').count());
+    tree.insert(path.to_owned(), Node::Link(to_root + target));
+}
 
 /// zstd compression level. The kernel decompresses all levels at the same speed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,14 +111,15 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     tree.insert("dev/console".to_owned(), Node::Device(0o600, 5, 1));
     tree.insert("dev/null".to_owned(), Node::Device(0o666, 1, 3));
     let mut file = |path: &str, bytes: &[u8]| {
-        tree.insert(path.to_owned(), Node::File(0o644, bytes.to_vec()));
+        let mode = if crate::extension::is_executable(path) { 0o755 } else { 0o644 };
+        tree.insert(path.to_owned(), Node::File(mode, bytes.to_vec()));
     };
     for (name, bytes) in &contents.modules.files {
         file(&format!("lib/modules/{name}.ko"), bytes);
     }
-    for (name, bytes) in &contents.modules.packed {
-        file(&format!("lib/modules/{name}.ko.xz"), bytes);
-    }
+    let packed: Vec<&[u8]> = contents.modules.packed.values().map(Vec::as_slice).collect();
+    file("lib/modules/pack", &packed.concat());
+    file("lib/modules/aliases", contents.modules.aliases.as_bytes());
     contents.extra_files.iter().for_each(|(path, bytes)| file(path, bytes));
     file("lib/modules/index", contents.modules.index.as_bytes());
     file("lib/podium/state.template", contents.template);
@@ -109,6 +130,16 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     file("etc/nsswitch.conf", b"hosts: files dns\n");
     file("etc/passwd", b"root:x:0:0:root:/root:/\n");
     file("etc/group", b"root:x:0:\n");
+    file("etc/localtime", &utc_zone());
+    file("etc/timezone", b"Etc/UTC\n");
+    file("etc/hostname", b"");
+    file("etc/machine-id", b"");
+    for path in host_files::WRITABLE {
+        link(&mut tree, path, &format!("{}/{path}", host_files::WRITABLE_ROOT));
+    }
+    link(&mut tree, "usr/lib/modules", "lib/modules");
+    link(&mut tree, "usr/lib/os-release", "etc/os-release");
+    link(&mut tree, "usr/sbin/modprobe", "init");
     tree.insert("etc/resolv.conf".to_owned(), Node::Link("/run/podium/resolv.conf".to_owned()));
     tree
 }

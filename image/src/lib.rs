@@ -22,6 +22,7 @@ pub mod disk;
 pub mod elf;
 pub mod export;
 pub mod ext4_template;
+pub mod extension;
 pub mod fetch;
 pub mod initramfs;
 pub mod lock;

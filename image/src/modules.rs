@@ -2,8 +2,7 @@
 //!
 //! Debian's package has no modules.dep, so dependencies come from each module's `.modinfo`. Modules are stored decompressed, because the
 //! initramfs is compressed as a whole and the kernel's xz decoder is slow under emulation. `init` deletes each module file after loading
-//! it, which frees the memory. Most bare-metal drivers are never loaded but remain in memory for hotplug, so they stay compressed, as do
-//! volume drivers in every image.
+//! it, which frees the memory. Modules that most machines never load stay compressed in one file, the pack, which `init` moves to disk.
 //!
 //! The index is a text file with one record per line:
 //!
@@ -11,19 +10,25 @@
 //! module NAME DEPENDENCY…      names as in file names; transitive dependencies in load order
 //! alias PATTERN NAME           a glob on a device's modalias
 //! load WHEN NAME               WHEN is a `LoadStage` keyword
+//! packed NAME OFFSET:LENGTH:SHA256
 //! ```
+//!
+//! A second file has a line `PATTERN NAME` for each name by which the kernel may request a module. NAME is `-` for a built-in module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use crate::Hardware;
+use crate::bytes::sha256_hex;
 use crate::deb::{self, DebError};
 use crate::elf::{self, ElfError};
 
 mod list;
 mod metal;
+mod on_demand;
 
 pub use list::{BUSES, LoadStage, ModuleSpec, WANTED};
+pub use on_demand::on_demand;
 
 /// Error selecting kernel modules.
 #[derive(Debug, thiserror::Error)]
@@ -71,10 +76,12 @@ pub struct ModuleInfo {
 pub struct Modules {
     /// The files by canonical name (dashes as underscores), decompressed.
     pub files: BTreeMap<String, Vec<u8>>,
-    /// Modules that keep Debian's xz compression.
+    /// Modules that keep Debian's xz compression. The pack is their concatenation.
     pub packed: BTreeMap<String, Vec<u8>>,
     /// The module index that `init` reads.
     pub index: String,
+    /// The names and aliases that `modprobe` resolves.
+    pub aliases: String,
 }
 
 /// The kernel treats `-` and `_` alike; files use either.
@@ -170,9 +177,31 @@ pub fn select(
     }
     let rare = files.extract_if(.., |name, _| !always.contains(name));
     let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
-    let packed = packed.collect();
+    let packed: BTreeMap<String, Vec<u8>> = packed.collect();
     let buses = [BUSES, if is_metal { metal::BUSES } else { &[] }].concat();
-    Ok(Modules { files, packed, index: index(&infos, wanted, &buses)? })
+    let mut index = index(&infos, wanted, &buses)?;
+    let mut offset = 0;
+    for (name, bytes) in &packed {
+        let _ = writeln!(index, "packed {name} {offset}:{}:{}", bytes.len(), sha256_hex(bytes));
+        offset += bytes.len();
+    }
+    Ok(Modules { files, packed, index, aliases: aliases(package, &infos) })
+}
+
+/// Generates the table for `modprobe`. It omits device aliases, which have a colon: `init` loads drivers itself.
+fn aliases(package: &deb::Tree, infos: &BTreeMap<String, ModuleInfo>) -> String {
+    let mut text = String::new();
+    for (name, info) in infos {
+        let aliases = info.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
+        for alias in aliases.chain([name]).collect::<BTreeSet<_>>() {
+            let _ = writeln!(text, "{alias} {name}");
+        }
+    }
+    let lists = package.iter().filter(|(path, _)| path.ends_with("/modules.builtin"));
+    for name in lists.flat_map(|(_, list)| built_in(list)) {
+        let _ = writeln!(text, "{name} -");
+    }
+    text
 }
 
 /// Generates the module index, with aliases for the given buses only. Fails on a dependency cycle.
@@ -198,7 +227,10 @@ pub fn index(
             let _ = writeln!(text, "alias {} {name}", alias.replace(' ', "?"));
         }
     }
-    for wanted in wanted.iter().filter(|wanted| wanted.when != LoadStage::Hardware) {
+    for wanted in wanted
+        .iter()
+        .filter(|wanted| !matches!(wanted.when, LoadStage::Hardware | LoadStage::OnDemand))
+    {
         let _ = writeln!(text, "load {} {}", wanted.when.word(), canonical(wanted.name));
     }
     Ok(text)

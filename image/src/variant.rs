@@ -45,6 +45,8 @@ pub struct Variant {
     pub firmware: Option<PathBuf>,
     /// Additional modules from the kernel package.
     pub modules: Vec<String>,
+    /// The files that describe the [extensions](crate::extension).
+    pub extensions: Vec<PathBuf>,
     /// URL from which an unconfigured machine fetches its config.
     pub config_url: Option<String>,
     /// Key for the Secure Boot and TPM policy signatures.
@@ -54,6 +56,11 @@ pub struct Variant {
 }
 
 impl Variant {
+    /// Returns the size of the EFI system partition. Extensions get as much space as bare-metal firmware.
+    pub(crate) fn esp_bytes(&self) -> u64 {
+        if self.extensions.is_empty() { self.hardware } else { Hardware::Metal }.esp_bytes()
+    }
+
     pub(crate) fn command_line(&self) -> anyhow::Result<String> {
         let Some(url) = &self.config_url else { return Ok(CMDLINE.to_owned()) };
         let is_url = url.starts_with("https://") || url.starts_with("http://");
@@ -74,7 +81,11 @@ impl Variant {
 }
 
 /// Reads a directory recursively. Follows symlinks, because many firmware files have several names.
-fn gather(folder: &Path, at: &str, files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<()> {
+pub(crate) fn gather(
+    folder: &Path,
+    at: &str,
+    files: &mut BTreeMap<String, Vec<u8>>,
+) -> anyhow::Result<()> {
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let entry = entry?;
         let (path, name) = (entry.path(), format!("{at}{}", entry.file_name().display()));

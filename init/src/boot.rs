@@ -39,6 +39,8 @@ const RECORDER: Phase = Phase::new("recorder", recorder_supervisor::start);
 const SLOTS: Phase = Phase::new("slots", phases::settle_slots);
 // After STATE, which may hold the only usable config.
 const HOSTNAME: Phase = Phase::new("hostname", phases::set_hostname);
+// Before tuning, which may disable autoloading, and before any pod starts.
+const HOST: Phase = Phase::new("host", phases::prepare_host);
 // After the modules, because tuning may set their parameters.
 const TUNING: Phase = Phase::new("tuning", phases::tune);
 const NODE: Phase = Phase::new("node", phases::start_node);
@@ -67,6 +69,7 @@ pub(crate) const PHASES: &[Phase] = &[
     HOSTNAME,
     // The node programs the data path as soon as it starts.
     Phase::new("modules", phases::finish_data_modules),
+    HOST,
     TUNING,
     // Before the node, which connects to the socket at startup.
     Phase::new("socket", phases::open_control_socket),
@@ -91,13 +94,15 @@ pub(crate) const NATIVE_PHASES: &[Phase] = &[
     RECORDER,
     SLOTS,
     HOSTNAME,
+    HOST,
     TUNING,
     Phase::new("socket", phases::open_control_socket),
     NODE,
 ];
 
 /// Phases to rerun when a disk, an initial config or the STATE key becomes available after boot.
-pub(crate) const LATE_PHASES: &[Phase] = &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, TUNING, NODE];
+pub(crate) const LATE_PHASES: &[Phase] =
+    &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, HOST, TUNING, NODE];
 
 /// Phases to run after installing to a disk.
 pub(crate) const INSTALLED_PHASES: &[Phase] = &[STATE, RECORDER];

@@ -9,6 +9,7 @@
 //! - [`maintenance`]: the protocol for machines that have no config or cannot unlock their disk.
 //! - [`sealing`]: key derivation for an encrypted STATE.
 //! - [`heap`]: allocator tuning for `node`.
+//! - [`host_files`]: the files and directories that add-ons expect on a node.
 //! - [`log_filter`]: the log filter of `node`, set on the kernel command line.
 //! - [`native`]: machines that run in namespaces on a host's kernel.
 //! - [`os_image`]: OS image metadata, readable without booting the image.
@@ -28,6 +29,7 @@ pub mod ext4;
 pub mod flight_recorder;
 pub mod hardware;
 pub mod heap;
+pub mod host_files;
 pub mod log_filter;
 pub mod maintenance;
 pub mod native;

@@ -1,8 +1,8 @@
 //! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One binary has five roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
+//! One binary has six roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
 //! ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record` saves logs ([`recorder_supervisor`]), and
-//! `init install` installs Podium to a disk ([`install::child`]).
+//! `init install` installs Podium to a disk ([`install::child`]). As `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
 //!
 //! Layers of PID 1. No module depends on one above it:
 //!
@@ -65,6 +65,9 @@ use podium_init::{native, stderr};
 fn main() -> ExitCode {
     // Applies to the helper processes; PID 1 replaces the hook.
     stderr::abort_on_panic();
+    if modules::modprobe::is_invoked() {
+        return modules::modprobe::run();
+    }
     let role = std::env::args().nth(1);
     match role.as_deref() {
         Some("net") => network::child::run(),

@@ -9,6 +9,8 @@ use crate::hardware_wait;
 
 pub(crate) mod child;
 mod loader;
+pub(crate) mod modprobe;
+pub(crate) mod pack;
 
 use child::ModulesChild;
 pub(crate) use loader::{ModuleList, ModuleLoader};

@@ -74,6 +74,12 @@ const MOUNTS: &[Mount] = &[
         // container or exec probe. The cost is that fork and exit take a lock's slow path.
         options: c"nsdelegate,memory_recursiveprot,favordynmods",
     },
+    // eBPF agents pin their objects and find tracepoints in these.
+    Mount { kind: "bpf", target: "/sys/fs/bpf", flags: DATA, options: c"mode=0700" },
+    Mount { kind: "tracefs", target: "/sys/kernel/tracing", flags: DATA, options: c"" },
+    Mount { kind: "debugfs", target: "/sys/kernel/debug", flags: DATA, options: c"" },
+    Mount { kind: "securityfs", target: "/sys/kernel/security", flags: DATA, options: c"" },
+    Mount { kind: "hugetlbfs", target: "/dev/hugepages", flags: DATA, options: c"" },
 ];
 
 /// cgroup controllers used for pod limits. A kernel may lack some.
@@ -130,4 +136,16 @@ pub(crate) fn delegate_controllers() -> String {
 /// Remounts the root read-only. Other mounts (`/dev`, `/run`, `/tmp`, `/var`) are unaffected.
 pub(crate) fn read_only_root() -> Result<(), MountError> {
     mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, c"").map_err(MountError::ReadOnly)
+}
+
+/// Deletes a file of the initramfs to free its memory, also if the root is already read-only.
+pub(crate) fn remove_from_root(path: &str) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+            mount_remount("/", MountFlags::BIND, c"")?;
+            let removed = fs::remove_file(path);
+            read_only_root().map_err(io::Error::other).and(removed)
+        }
+        removed => removed,
+    }
 }

@@ -35,7 +35,7 @@ impl Settings {
     pub(crate) fn set_hostname(&mut self, name: &str) -> io::Result<()> {
         rustix::system::sethostname(name.as_bytes())?;
         self.hostname = name.to_owned();
-        Ok(())
+        podium_init::host_files::publish("hostname", name)
     }
 }
 

@@ -57,6 +57,9 @@ pub(crate) struct BuildArgs {
     /// Additional module from the kernel package. Repeatable.
     #[arg(long)]
     module: Vec<String>,
+    /// YAML file that lists kernel modules, firmware and container runtimes to include. Repeatable.
+    #[arg(long, value_name = "FILE")]
+    extension: Vec<PathBuf>,
     /// URL from which an unconfigured machine downloads its config. {mac}, {serial} and {uuid} are substituted.
     #[arg(long)]
     config_url: Option<String>,
@@ -274,6 +277,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
             },
             firmware: options.firmware,
             modules: options.module,
+            extensions: options.extension,
             config_url: options.config_url,
             signer: options.secure_boot.as_deref().map(Signer::open).transpose()?,
             enrols: options.enrol,

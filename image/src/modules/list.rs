@@ -1,7 +1,7 @@
 //! List of the kernel modules in the image, with the reason for each. Dependencies are added automatically.
 //!
-//! Debian's kernel builds nearly everything as a module, and there is no modprobe for autoloading (`kernel.modprobe` is empty). Device
-//! drivers are therefore loaded on uevents, and `init` preloads the modules that the kernel would otherwise request by name.
+//! Debian's kernel builds nearly everything as a module. Device drivers are loaded on uevents, and `init` preloads the
+//! modules that every node uses. The kernel requests the others when it needs them.
 
 /// When `init` loads a module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +26,7 @@ pub enum LoadStage {
     Medium,
     /// When STATE is encrypted.
     Encryption,
-    /// On request from the node or `machine.modules`. Until then the module stays compressed in memory.
+    /// On request from the kernel, the node or `machine.modules`.
     OnDemand,
 }
 

@@ -15,7 +15,7 @@ use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
 use crate::hardware_wait;
 use crate::init::Init;
-use crate::modules::ModuleList;
+use crate::modules::{ModuleList, modprobe, pack};
 use crate::mounts;
 use crate::node_supervisor::Role;
 use crate::release::Release;
@@ -191,6 +191,25 @@ pub(super) fn finish_data_modules(init: &mut Init) -> Outcome {
     let failed = init.modules.finish(ModuleList::Data);
     let loaded = init.modules.loader.count().saturating_sub(before);
     if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(failed.join("; ")) }
+}
+
+pub(super) fn prepare_host(init: &mut Init) -> Outcome {
+    if !init.state.is_mounted() {
+        return Ok("waits for STATE".to_owned());
+    }
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    // A full disk must not fail the boot: only some pods need these files.
+    if let Err(error) = podium_init::host_files::create() {
+        warn(&format!("cannot create the host files for add-ons: {error}"));
+    }
+    if podium_init::native::is_native() {
+        return Ok("host files".to_owned());
+    }
+    if let Err(error) = pack::move_to_state() {
+        warn(&format!("cannot move unused modules to STATE, so they stay in memory: {error}"));
+    }
+    modprobe::enable().map_err(|error| format!("cannot enable module autoloading: {error}"))?;
+    Ok("host files; modules load on demand".to_owned())
 }
 
 pub(super) fn open_control_socket(init: &mut Init) -> Outcome {

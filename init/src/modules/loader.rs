@@ -1,7 +1,7 @@
 //! Kernel module loader (the counterpart of modprobe), driven by the image's module index.
 //!
-//! The index and module files are generated at image build time (see the image crate's `modules`). The image has no modprobe, and kernel
-//! autoloading is disabled. While the root is still writable, each module file is deleted after loading to free initramfs memory.
+//! The index and module files are generated at image build time (see the image crate's `modules`).
+//! While the root is still writable, each module file is deleted after loading to free initramfs memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use podium_init::hardware::matches;
 use serde::{Deserialize, Serialize};
 
+use super::pack;
 use crate::hardware_wait;
 
 /// A group of modules that are loaded by name at the same stage. Corresponds to a keyword in the index.
@@ -53,6 +54,8 @@ pub(crate) struct Index {
     aliases: Vec<(String, String)>,
     /// Modules to be loaded by name.
     listed: Vec<(ModuleList, String)>,
+    /// The modules that are in the pack instead of a file of their own.
+    packed: BTreeMap<String, pack::Entry>,
 }
 
 impl Index {
@@ -66,6 +69,9 @@ impl Index {
                     index.dependencies.insert(name, first.into_iter().chain(words).collect());
                 }
                 (Some("alias"), Some(pattern), Some(name)) => index.aliases.push((pattern, name)),
+                (Some("packed"), Some(name), Some(entry)) => {
+                    index.packed.extend(pack::Entry::parse(&entry).map(|entry| (name, entry)));
+                }
                 (Some("load"), Some(list), Some(name)) => {
                     let list = match list.as_str() {
                         "early" => ModuleList::Early,
@@ -185,14 +191,22 @@ impl ModuleLoader {
 
     fn insert(&self, module: &str) -> io::Result<()> {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-        let packed = self.folder.join(format!("{module}.ko.xz"));
-        let (path, flags) = match packed.exists() {
-            true => (packed, COMPRESSED),
-            false => (self.folder.join(format!("{module}.ko")), 0),
+        let state = fs::read(format!("/sys/module/{module}/initstate"));
+        if state.is_ok_and(|state| state == b"live\n") {
+            return Ok(());
+        }
+        let path = self.folder.join(format!("{module}.ko"));
+        let (file, flags) = match self.index.packed.get(module) {
+            Some(entry) => (entry.open(), COMPRESSED),
+            None => (fs::File::open(&path), 0),
         };
-        // By default the bonding module creates a bond, whose name the config is likely to use.
-        let parameters = if module == "bonding" { c"max_bonds=0" } else { c"" };
-        let file = match fs::File::open(&path) {
+        // By default these modules create interfaces, whose names the config or a pod is likely to use.
+        let parameters = match module {
+            "bonding" => c"max_bonds=0",
+            "ifb" => c"numifbs=0",
+            _ => c"",
+        };
+        let file = match file {
             // Another init process has loaded the module and deleted its file, as /sys/module confirms.
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound

@@ -10,7 +10,7 @@ const FOLDER: &str = "/proc/sys";
 struct Sysctl(&'static str, &'static str);
 
 const SYSCTLS: &[Sysctl] = &[
-    // There is no modprobe; a request for a module fails at once instead of after a fork.
+    // Until the boot enables autoloading, a request for a module fails at once instead of after a fork.
     Sysctl("kernel/modprobe", "\n"),
     // Reboot after a kernel panic or oops.
     Sysctl("kernel/panic", "10"),

@@ -27,11 +27,7 @@ $b mount -t proc proc /proc
 $b mount -t sysfs sys /sys
 $b mount -t devtmpfs dev /dev
 cd /lib/modules
-for wanted in @MODULES@; do
-  for name in $($b sed -n "s/^module $wanted\( \|\$\)//p" index) $wanted; do
-    [ -d /sys/module/$name ] || $b insmod $name.ko*
-  done
-done
+/usr/sbin/modprobe -a @MODULES@
 $b mkdir -p /bin /tmp
 $b mount -t tmpfs tmp /tmp
 for program in ip losetup; do $b ln -s $b /bin/$program; done

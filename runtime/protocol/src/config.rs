@@ -13,7 +13,7 @@ pub struct PodConfig {
     pub namespace: String,
     /// Host name inside the pod, at most 64 bytes. Not used with `host_network`, which keeps the node's name.
     pub hostname: String,
-    /// The pod's cgroup, as an absolute path below the cgroup2 mount, such as `/podium/pods/<uid>`.
+    /// The pod's cgroup, as an absolute path below the cgroup2 mount, such as `/kubepods/pod<uid>`.
     pub cgroup: String,
     /// The limits of the pod's cgroup.
     pub resources: Resources,
@@ -95,15 +95,33 @@ pub struct ContainerConfig {
     /// The ID of a running container whose PID namespace this one joins, and with which it exits. Otherwise creation fails with
     /// [`crate::FailureKind::NotFound`] or [`crate::FailureKind::WrongState`]. Ignored if all containers already share a PID namespace.
     pub pid_namespace_of: Option<String>,
-    /// The container's block devices. Not supported with a user namespace.
+    /// The container's devices. Not supported with a user namespace.
     pub devices: Vec<Device>,
     /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's content.
     pub anonymous_volumes: Vec<String>,
     /// Directory for those copies, created if needed. Never used by two attempts.
     pub anonymous_volume_dir: String,
+    /// The name of the container's cgroup within the pod's, under the same rules as `id`. It defaults to `id`.
+    pub cgroup_name: Option<String>,
+    /// The OCI hooks, in the order in which each stage runs them.
+    pub hooks: Vec<Hook>,
 }
 
-/// A block device of the node that a container may use.
+/// An OCI hook, as a CDI spec requests it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hook {
+    /// `prestart`, `createRuntime`, `createContainer`, `startContainer`, `poststart` or `poststop`.
+    pub stage: String,
+    /// The absolute path of the executable.
+    pub path: String,
+    /// The arguments, starting with `argv[0]`.
+    pub args: Vec<String>,
+    /// The environment, as `NAME=value`.
+    pub env: Vec<String>,
+    pub timeout_seconds: Option<u32>,
+}
+
+/// A block or character device of the node that a container may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     /// Absolute path on the node.

@@ -14,7 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
 /// The protocol's version. Agent and shim always come from one image, since an upgrade reboots.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 
 /// The maximum frame length. A container's environment may contain several ConfigMaps of 1 MiB.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;

@@ -16,7 +16,7 @@
 //! - `<dir>/pod.bin`: the `PodConfig`.
 //! - `<dir>/shim.sock`, `shim.pid` and `shim.log`: the shim's socket, PID and error log.
 //! - `<dir>/containers/<id>/exit`: the `ExitRecord`. It is written before clients are notified, and outlives the shim.
-//! - `/sys/fs/cgroup<cgroup>/`: the pod's cgroup, which the shim creates, with the children `shim` and one per container ID.
+//! - `/sys/fs/cgroup<cgroup>/`: the pod's cgroup, which the shim creates, with the children `shim` and one per container.
 //!
 //! If the shim dies, nothing records the exits of its containers. The agent detects this from end-of-file or a failed connection, and
 //! writes to the pod's `cgroup.kill`. Containers without an exit record then count as killed (137). Mounts disappear with the shim's mount
@@ -35,10 +35,11 @@ mod config;
 pub mod frame;
 pub mod paths;
 pub mod record;
+pub mod runtimes;
 mod status;
 
 pub use config::{
-    Capabilities, ContainerConfig, CpuQuota, Device, ExecConfig, LogLimits, Mount, POD_IDS,
+    Capabilities, ContainerConfig, CpuQuota, Device, ExecConfig, Hook, LogLimits, Mount, POD_IDS,
     PodConfig, Propagation, Resources, RunAs, Seccomp, Security, Stdio, TerminalSize, cpu_quota,
     cpu_weight,
 };

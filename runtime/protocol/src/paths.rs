@@ -8,6 +8,12 @@ pub fn pod_config(dir: &Path) -> PathBuf {
     dir.join("pod.bin")
 }
 
+/// A symlink to the directory of the pod's [runtime](crate::runtimes). It is absent for the built-in runtime.
+#[must_use]
+pub fn runtime(dir: &Path) -> PathBuf {
+    dir.join("runtime")
+}
+
 /// The shim's socket.
 #[must_use]
 pub fn socket(dir: &Path) -> PathBuf {

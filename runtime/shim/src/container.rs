@@ -19,6 +19,7 @@ use podium_shim_protocol::{
 
 use crate::attach::{Attachment, Input};
 use crate::cgroup::ManagedCgroup;
+use crate::external_runtime::SandboxedContainer;
 use crate::failure;
 use crate::log::{Log, Stream};
 
@@ -39,6 +40,12 @@ pub(crate) struct ProcessExit {
     pub(crate) signal: Option<i32>,
 }
 
+/// A container's state in the runtime that created it.
+pub(crate) enum Runtime {
+    BuiltIn(Box<RuntimeContainer>),
+    External(SandboxedContainer),
+}
+
 pub(crate) struct Container {
     /// The container's number in the poll set.
     pub(crate) number: u64,
@@ -50,7 +57,7 @@ pub(crate) struct Container {
     pub(crate) state: State,
     created_at: WallTime,
     pub(crate) group: ManagedCgroup,
-    pub(crate) runtime: RuntimeContainer,
+    pub(crate) runtime: Runtime,
     pub(crate) log: Log,
     pub(crate) outputs: Vec<Output>,
     pub(crate) input: Option<Input>,
@@ -72,7 +79,7 @@ impl Container {
     pub(crate) fn new(
         number: u64,
         config: ContainerConfig,
-        created: (i32, User, ManagedCgroup, RuntimeContainer),
+        created: (i32, User, ManagedCgroup, Runtime),
         log: Log,
         now: WallTime,
     ) -> Self {
@@ -135,9 +142,32 @@ impl Container {
                 format!("container {} is not waiting to be started", self.id),
             ));
         };
-        self.runtime.start().map_err(|error| failure::of_runtime(&error))?;
+        match &mut self.runtime {
+            Runtime::BuiltIn(it) => it.start().map_err(|error| failure::of_runtime(&error))?,
+            Runtime::External(it) => {
+                it.start(&self.group).map_err(|error| failure::of_runtime(&error))?
+            }
+        }
         self.state = State::Running { pid, started_at: now };
         Ok(())
+    }
+
+    /// Signals the init process, if it may be alive.
+    pub(crate) fn signal(&self, number: i32) -> io::Result<()> {
+        match (&self.runtime, self.state) {
+            (Runtime::External(it), State::Running { .. }) => it.signal(number, false),
+            _ => self.first_process().map_or(Ok(()), |pid| signal(pid, number)),
+        }
+    }
+
+    /// Kills all of the container's processes.
+    pub(crate) fn kill(&self) -> Result<(), Failure> {
+        let _ = match (&self.runtime, self.state) {
+            (Runtime::External(it), State::Running { .. }) => it.signal(nix::libc::SIGKILL, true),
+            // The init process of a privileged container can leave its cgroup.
+            _ => self.signal(nix::libc::SIGKILL),
+        };
+        self.group.kill().map_err(|error| failure::of(FailureKind::System, &error))
     }
 
     /// Handles the exit of the init process, and kills the container's remaining processes.
@@ -151,6 +181,10 @@ impl Container {
         // Processes can outlive init only in a shared PID namespace. If the kill fails, the cgroup stays populated and no exit is
         // reported.
         let _ = self.group.kill();
+        match &mut self.runtime {
+            Runtime::BuiltIn(it) => crate::hooks::run_poststop(it),
+            Runtime::External(it) => it.delete(),
+        }
     }
 
     /// The record of a container whose last process is gone.
@@ -214,7 +248,7 @@ pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<ProcessExit>
 }
 
 /// Sends a signal by number, including real-time signals. A missing process is not an error.
-pub(crate) fn signal(pid: i32, number: i32) -> io::Result<()> {
+fn signal(pid: i32, number: i32) -> io::Result<()> {
     if !(1..=SIGNAL_LAST).contains(&number) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,

@@ -8,7 +8,6 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use libcontainer::container::Container as RuntimeContainer;
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::syscall::syscall::SyscallType;
 use podium_shim_protocol::{ContainerConfig, Failure, FailureKind, Propagation, User, paths};
@@ -17,6 +16,8 @@ use rustix::process::Uid;
 use serde_json::Value;
 
 use crate::cgroup::{CgroupError, ManagedCgroup};
+use crate::container::Runtime;
+use crate::external_runtime;
 use crate::failure;
 use crate::identity::Identity;
 use crate::log::Stream;
@@ -32,7 +33,7 @@ pub(crate) struct CreatedContainer {
     pub(crate) pid: i32,
     pub(crate) user: User,
     pub(crate) group: ManagedCgroup,
-    pub(crate) runtime: RuntimeContainer,
+    pub(crate) runtime: Runtime,
     /// The non-blocking output descriptors, each with its log stream.
     pub(crate) outputs: Vec<(Stream, OwnedFd)>,
     /// The non-blocking write end of the container's standard input.
@@ -49,10 +50,6 @@ pub(crate) struct ContainerDir {
 impl ContainerDir {
     pub(crate) fn of(pod: &Pod, id: &str) -> Self {
         Self { path: paths::container(&pod.dir, id) }
-    }
-
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
     }
 
     fn root(&self) -> PathBuf {
@@ -124,14 +121,19 @@ pub(crate) fn create(
 fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     let invalid = |message: String| Err(failure::new(FailureKind::InvalidConfig, message));
     let named = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    let id = &config.id;
-    if id.is_empty()
-        || id.len() > 64
-        || !id.bytes().all(named)
-        || id.starts_with('.')
-        || id == "shim"
+    for id in config.cgroup_name.iter().chain([&config.id]) {
+        let is_reserved = id.starts_with('.') || id == "shim" || id == external_runtime::SANDBOX;
+        if id.is_empty() || id.len() > 64 || !id.bytes().all(named) || is_reserved {
+            return invalid(format!("{id:?} is not a container id"));
+        }
+    }
+    if pod.external.is_some()
+        && let Some(setting) = external_runtime::unsupported_in_container(config)
     {
-        return invalid(format!("{id:?} is not a container id"));
+        return invalid(pod::SetUpError::Unsupported(setting).to_string());
+    }
+    if let Some(hook) = config.hooks.iter().find(|it| !crate::hooks::STAGES.contains(&&*it.stage)) {
+        return invalid(format!("hook {:?}: {:?} is not an OCI hook name", hook.path, hook.stage));
     }
     if config.args.is_empty() {
         return Err(failure::new(FailureKind::CannotExecute, "no command specified"));
@@ -151,7 +153,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
         return invalid(format!("the working directory {:?} is not absolute", config.working_dir));
     }
     if pod.users.is_some() && !config.devices.is_empty() {
-        return invalid("a pod with hostUsers: false cannot use block devices".to_owned());
+        return invalid("a pod with hostUsers: false cannot use devices".to_owned());
     }
     for mount in &config.mounts {
         let has_source = mount.source.starts_with('/') || !mount.layers.is_empty();
@@ -194,11 +196,15 @@ fn build(
         failure::with_context(FailureKind::InvalidConfig, "securityContext.capabilities", &error)
     })?;
 
-    let group =
-        made_group.insert(pod.group.child(&config.id).map_err(|error| group_failure(&error))?);
-    group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
-    let nodes = grant_devices(pod, config, &identity, group)?;
-    let value = spec::build(&SpecInputs {
+    let name = config.cgroup_name.as_ref().unwrap_or(&config.id);
+    let group = made_group.insert(pod.group.child(name).map_err(|error| group_failure(&error))?);
+    let mut nodes = Vec::new();
+    // The cgroup of a sandboxed container has only the runtime's helper processes. The pod's limits bound the sandbox.
+    if pod.external.is_none() {
+        group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
+        nodes = grant_devices(pod, config, &identity, group, capabilities.contains("NET_ADMIN"))?;
+    }
+    let mut value = spec::build(&SpecInputs {
         pod: &pod.config,
         container: config,
         root: &root,
@@ -210,6 +216,12 @@ fn build(
         processes: processes.map(Namespace::path),
         users: pod.users.as_ref().map(|users| users.namespace.path()),
     });
+    if pod.external.is_some() {
+        external_runtime::adapt(&mut value, &pod.config, config);
+        write_specification(folder, &value, None).map_err(|error| system(&error))?;
+        // The runtime reads the staged mounts only when the container starts.
+        return run(pod, config, None, group.clone(), identity);
+    }
     let filter = spec::is_filtered(config).then(|| Filter::of(&capabilities, &pod.filter_dir()));
     let filter = filter.transpose().map_err(|error| system(&error))?;
     write_specification(folder, &value, filter.as_ref()).map_err(|error| system(&error))?;
@@ -226,6 +238,7 @@ fn grant_devices(
     config: &ContainerConfig,
     identity: &Identity,
     group: &ManagedCgroup,
+    allow_tun: bool,
 ) -> Result<Vec<devices::Node>, Failure> {
     let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
     let mut nodes = given
@@ -238,7 +251,7 @@ fn grant_devices(
         others.retain(|other| !spec::is_mounted_over(config, &other.path));
         nodes.extend(others);
     } else {
-        devices::restrict(group.path(), &nodes)
+        devices::restrict(group.path(), &nodes, allow_tun)
             .map_err(|error| failure::of(FailureKind::System, &error))?;
     }
     nodes.retain(|node| node.path.starts_with("/dev"));
@@ -262,42 +275,23 @@ fn run(
     identity: Identity,
 ) -> Result<CreatedContainer, Failure> {
     let uid = pod.host_id(identity.uid);
-    let runtime = |error: &dyn std::error::Error| failure::of_runtime(error);
     let system = |error: &io::Error| failure::of(FailureKind::System, error);
-    let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::Linux)
-        .with_executor(
-            Workload::new(filter, None).with_deferred_mounts(spec::deferred_mounts(config)),
-        )
-        .with_root_path(state_root(pod))
-        .map_err(|error| runtime(&error))?;
-    let mut outputs = Vec::new();
-    let mut input = None;
-    let mut console = None;
+    let (mut outputs, mut input, mut stdio, mut console) = (Vec::new(), None, None, None);
     if config.stdio.terminal {
-        let listening = Console::listen(&pod.dir).map_err(|error| system(&error))?;
-        builder = builder.with_console_socket(Some(listening.path().to_owned()));
-        console = Some(listening);
+        console = Some(Console::listen(&pod.dir).map_err(|error| system(&error))?);
     } else {
         let pipes = Pipes::make(config.stdio.stdin, uid).map_err(|error| system(&error))?;
-        builder =
-            builder.with_stdin(pipes.stdin).with_stdout(pipes.stdout).with_stderr(pipes.stderr);
-        outputs = pipes.outputs;
-        input = pipes.input;
+        stdio = Some([pipes.stdin, pipes.stdout, pipes.stderr]);
+        (outputs, input) = (pipes.outputs, pipes.input);
     }
-    let folder = ContainerDir::of(pod, &config.id);
-    let first = builder.as_init(folder.path()).with_systemd(false).with_detach(true);
-    let (built, cause) = runtime_log::capture(|| fd_leaks::closed_on_failure(|| first.build()))
-        .map_err(|error| system(&error))?;
-    // libcontainer sets the shim's own score to the container's as a side effect.
-    pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
-    let container = built.map_err(|error| match (runtime(&error), cause) {
-        (Failure { kind: FailureKind::System, .. }, Some(cause)) => {
-            failure::new(FailureKind::System, cause)
+    let streams = (stdio, console.as_ref().map(Console::path));
+    let (pid, runtime) = match &pod.external {
+        Some(external) => {
+            let (pid, container) =
+                external.create(pod, config, &group, streams).map_err(|error| system(&error))?;
+            (pid, Runtime::External(container))
         }
-        (failure, _) => failure,
-    })?;
-    let Some(pid) = container.pid() else {
-        return Err(failure::new(FailureKind::System, "the container has no init process"));
+        None => create_with_libcontainer(pod, config, filter, streams)?,
     };
     let mut terminal = None;
     if let Some(console) = console {
@@ -316,15 +310,42 @@ fn run(
         terminal = Some(master);
     }
     let user = User { uid: identity.uid, gid: identity.gid, groups: identity.groups };
-    Ok(CreatedContainer {
-        pid: pid.as_raw(),
-        user,
-        group,
-        runtime: container,
-        outputs,
-        input,
-        terminal,
-    })
+    Ok(CreatedContainer { pid, user, group, runtime, outputs, input, terminal })
+}
+
+/// Creates the init process and returns its PID.
+fn create_with_libcontainer(
+    pod: &Pod,
+    config: &ContainerConfig,
+    filter: Option<Filter>,
+    (stdio, console): (Option<[OwnedFd; 3]>, Option<&Path>),
+) -> Result<(i32, Runtime), Failure> {
+    let mut builder = ContainerBuilder::new(config.id.clone(), SyscallType::Linux)
+        .with_executor(
+            Workload::new(filter, None).with_deferred_mounts(spec::deferred_mounts(config)),
+        )
+        .with_console_socket(console)
+        .with_root_path(state_root(pod))
+        .map_err(|error| failure::of_runtime(&error))?;
+    if let Some([stdin, stdout, stderr]) = stdio {
+        builder = builder.with_stdin(stdin).with_stdout(stdout).with_stderr(stderr);
+    }
+    let bundle = paths::container(&pod.dir, &config.id);
+    let init = builder.as_init(bundle).with_systemd(false).with_detach(true);
+    let (built, cause) = runtime_log::capture(|| fd_leaks::closed_on_failure(|| init.build()))
+        .map_err(|error| failure::of(FailureKind::System, &error))?;
+    // libcontainer sets the shim's own score to the container's as a side effect.
+    pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
+    let container = built.map_err(|error| match (failure::of_runtime(&error), cause) {
+        (Failure { kind: FailureKind::System, .. }, Some(cause)) => {
+            failure::new(FailureKind::System, cause)
+        }
+        (failure, _) => failure,
+    })?;
+    let Some(pid) = container.pid() else {
+        return Err(failure::new(FailureKind::System, "the container has no init process"));
+    };
+    Ok((pid.as_raw(), Runtime::BuiltIn(Box::new(container))))
 }
 
 /// The standard streams of a container without a terminal.

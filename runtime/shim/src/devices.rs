@@ -1,7 +1,7 @@
 //! Container device access: the cgroup v2 eBPF device filter, and the device nodes of privileged containers and block volumes.
 //!
 //! libcontainer's own filter is not used. It raises the memlock limit, which is unnecessary since Linux 5.11 and needs CAP_SYS_RESOURCE.
-//! Unlike containerd, it also allows `/dev/net/tun`.
+//! It also allows `/dev/net/tun` to every container, where this filter requires CAP_NET_ADMIN.
 
 use std::fs;
 use std::io;
@@ -26,8 +26,8 @@ pub(crate) enum DeviceError {
     /// The rule cannot be expressed; a bug.
     #[error("cannot express a device rule")]
     Rule(#[from] oci_spec::OciSpecError),
-    /// The source is missing or is not a block device.
-    #[error("{0:?} is no block device")]
+    /// The source is missing or is not a device.
+    #[error("{0:?} is not a block or character device")]
     NoDevice(String),
 }
 
@@ -46,10 +46,14 @@ const DEFAULT_DEVICES: [(i64, Option<i64>); 9] = [
 ];
 
 /// Restricts a cgroup to the default devices and the `given` ones. Privileged containers have no filter.
-pub(crate) fn restrict(group: &Path, given: &[Node]) -> Result<(), DeviceError> {
+pub(crate) fn restrict(group: &Path, given: &[Node], allow_tun: bool) -> Result<(), DeviceError> {
     // The kernel reads the licence up to its NUL, which the binding does not add.
     const LICENSE: &str = "Apache-2.0\0";
-    let program = program::Program::from_rules(&rules(given)?, false)?;
+    let mut rules = rules(given)?;
+    if allow_tun {
+        rules.push(rule(LinuxDeviceType::C, Some(10), Some(200), "rw")?);
+    }
+    let program = program::Program::from_rules(&rules, false)?;
     let group = fs::File::open(group)?;
     let filter = bpf::prog::load(LICENSE, program.bytecodes())?;
     let attached = bpf::prog::attach(filter, group.as_raw_fd());
@@ -73,7 +77,8 @@ fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecErro
     for node in given {
         let access = if node.mode & WRITABLE == 0 { "r" } else { "rw" };
         let (major, minor) = (Some(node.major.into()), Some(node.minor.into()));
-        rules.push(rule(LinuxDeviceType::B, major, minor, access)?);
+        let kind = if node.kind == 'b' { LinuxDeviceType::B } else { LinuxDeviceType::C };
+        rules.push(rule(kind, major, minor, access)?);
     }
     Ok(rules)
 }
@@ -110,13 +115,16 @@ pub(crate) struct Node {
 /// The bits of a mode that let owner and group write.
 const WRITABLE: u32 = 0o220;
 
-/// The container's node for a block device, owned by this user and group.
+/// The container's node for a device, owned by this user and group.
 pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceError> {
-    let found = fs::metadata(&device.source).ok().filter(|it| it.file_type().is_block_device());
-    let number = found.ok_or_else(|| DeviceError::NoDevice(device.source.clone()))?.rdev();
+    let found = fs::metadata(&device.source)
+        .ok()
+        .filter(|it| it.file_type().is_block_device() || it.file_type().is_char_device());
+    let found = found.ok_or_else(|| DeviceError::NoDevice(device.source.clone()))?;
+    let number = found.rdev();
     Ok(Node {
         path: PathBuf::from(&device.destination),
-        kind: 'b',
+        kind: if found.file_type().is_block_device() { 'b' } else { 'c' },
         major: rustix::fs::major(number),
         minor: rustix::fs::minor(number),
         mode: if device.read_only { 0o440 } else { 0o440 | WRITABLE },
@@ -181,7 +189,10 @@ mod tests {
             let wanted = rule(LinuxDeviceType::B, Some(7), Some(300), access).unwrap();
             assert_eq!(rules(&[node]).unwrap().last(), Some(&wanted));
         }
-        let refused = given(&device(Path::new("/dev/null"), false), 0, 0).unwrap_err();
-        assert_eq!(refused.to_string(), "\"/dev/null\" is no block device");
+        let refused = given(&device(Path::new("/dev"), false), 0, 0).unwrap_err();
+        assert_eq!(refused.to_string(), "\"/dev\" is not a block or character device");
+        let null = given(&device(Path::new("/dev/null"), false), 0, 0).unwrap();
+        let expected = rule(LinuxDeviceType::C, Some(1), Some(3), "rw").unwrap();
+        assert_eq!(rules(&[null]).unwrap().last(), Some(&expected));
     }
 }

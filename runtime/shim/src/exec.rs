@@ -31,6 +31,7 @@ use podium_shim_protocol::{ExecConfig, Failure, FailureKind};
 use rustix::process::{PidfdFlags, pidfd_open};
 
 use crate::cgroup::ManagedCgroup;
+use crate::container::{Container, Runtime, State};
 use crate::create::{self, ContainerDir};
 use crate::pause_process::fork;
 use crate::pod::{self, Pod};
@@ -50,13 +51,17 @@ pub(crate) struct StartedProcess {
     pub(crate) terminal: Option<OwnedFd>,
 }
 
-/// Starts a process in the container whose init process is `first`. `stdio` has three descriptors unless a terminal is requested.
+/// Starts a process in a running container. `stdio` has three descriptors unless a terminal is requested.
 pub(crate) fn start(
     pod: &Pod,
-    first: i32,
+    container: &Container,
     config: &ExecConfig,
     stdio: Vec<OwnedFd>,
 ) -> Result<StartedProcess, Failure> {
+    let State::Running { pid: first, .. } = container.state else {
+        let message = format!("container {:?} is not running", container.id);
+        return Err(failure::new(FailureKind::WrongState, message));
+    };
     if config.args.is_empty() {
         return Err(failure::new(FailureKind::CannotExecute, "no command specified"));
     }
@@ -64,7 +69,12 @@ pub(crate) fn start(
         let message = "exec needs three descriptors or a terminal";
         return Err(failure::new(FailureKind::InvalidConfig, message));
     }
-    let started = ExecProcess::of(pod, first, config).and_then(|guest| {
+    if let Runtime::External(sandboxed) = &container.runtime {
+        return sandboxed
+            .exec(config, &container.group, stdio)
+            .map_err(|error| failure::of_runtime(&error));
+    }
+    let started = ExecProcess::of(pod, first, &container.group, config).and_then(|guest| {
         if config.terminal.is_some() {
             return guest.start_with_terminal();
         }
@@ -89,7 +99,7 @@ struct ExecProcess {
 }
 
 impl ExecProcess {
-    fn of(pod: &Pod, first: i32, config: &ExecConfig) -> Outcome<Self> {
+    fn of(pod: &Pod, first: i32, group: &ManagedCgroup, config: &ExecConfig) -> Outcome<Self> {
         let folder = ContainerDir::of(pod, &config.container);
         let mut spec: Spec = serde_json::from_slice(&std::fs::read(folder.specification())?)?;
         let mut process = spec.process().clone().ok_or("the container has no process")?;
@@ -112,7 +122,7 @@ impl ExecProcess {
             process,
             spec,
             workload: Workload::new(filter, config.terminal),
-            group: pod.group.child(&config.container)?,
+            group: group.clone(),
             first: pidfd_open(first, PidfdFlags::empty())?,
             namespaces,
         })

@@ -26,8 +26,10 @@ mod container;
 mod create;
 mod devices;
 mod exec;
+mod external_runtime;
 mod failure;
 mod fd_leaks;
+mod hooks;
 mod identity;
 mod launch;
 mod log;
@@ -50,6 +52,7 @@ mod time;
 mod user_namespace;
 mod workload;
 
+pub use external_runtime::{monitor, pause};
 pub use launch::{ShimError, launch, serve};
 pub use pod::SetUpError;
 pub use process::abort_on_panic;

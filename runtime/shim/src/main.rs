@@ -1,4 +1,5 @@
 //! The shim binary. `shim --dir <dir>` starts a pod's supervisor and exits when it is ready; `shim --serve <dir>` is the supervisor.
+//! `--pause` and `--monitor` are the helper processes of pods with an external runtime.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 use std::error::Error as _;
@@ -12,6 +13,8 @@ fn main() -> ExitCode {
     let result = match arguments.as_slice() {
         [flag, dir] if flag == "--dir" => podium_shim::launch(Path::new(dir)),
         [flag, dir] if flag == "--serve" => podium_shim::serve(Path::new(dir)),
+        [flag] if flag == "--pause" => podium_shim::pause(),
+        [flag, dir, id] if flag == "--monitor" => return podium_shim::monitor(Path::new(dir), id),
         _ => {
             let _ = writeln!(stderr(), "usage: shim --dir <pod directory>");
             return ExitCode::from(2);

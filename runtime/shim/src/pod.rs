@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use nix::sched::{CloneFlags, setns, unshare};
 use podium_shim_protocol::record::RecordError;
@@ -13,6 +14,7 @@ use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use thiserror::Error;
 
 use crate::cgroup::{CgroupError, ManagedCgroup};
+use crate::external_runtime::{self, ExternalRuntime};
 use crate::loopback;
 use crate::pause_process::{Namespace, PauseProcess};
 use crate::seccomp::Filter;
@@ -49,6 +51,9 @@ pub enum SetUpError {
     /// The sysctl is not confined to the pod's namespaces.
     #[error("sysctl {0:?} is not allowed: it would affect the node, not only the pod")]
     Sysctl(String),
+    /// The pod's external runtime cannot provide this setting.
+    #[error("the pod's runtime handler does not support {0}")]
+    Unsupported(&'static str),
     /// The namespace options conflict.
     #[error("a pod with {0} of its own cannot have the node's {1}")]
     Namespaces(&'static str, &'static str),
@@ -71,6 +76,8 @@ pub(crate) struct Pod {
     pub(crate) users: Option<UserNamespace>,
     /// PID 1 of a shared PID namespace.
     pub(crate) pause: Option<PauseProcess>,
+    /// The runtime that replaces libcontainer, if any.
+    pub(crate) external: Option<Rc<ExternalRuntime>>,
     interfaces_configured: Cell<bool>,
 }
 
@@ -100,6 +107,12 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
     let path = paths::pod_config(dir);
     let config: PodConfig = record::read(&path)?.ok_or(SetUpError::NoConfig(path))?;
     check(&config)?;
+    let external = ExternalRuntime::open(dir).map_err(failed("open the pod's runtime handler"))?;
+    if external.is_some()
+        && let Some(setting) = external_runtime::unsupported_in_pod(&config)
+    {
+        return Err(SetUpError::Unsupported(setting));
+    }
     let group = ManagedCgroup::pod(&config.cgroup)?;
     group.limit(&config.resources, false)?;
     group.child("shim")?.enter()?;
@@ -134,6 +147,7 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         shm,
         users,
         pause,
+        external,
         interfaces_configured: Cell::new(false),
     })
 }

@@ -204,6 +204,8 @@ impl Server {
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
         self.ending |= self.pod.pause.as_ref().is_some_and(|founder| founder.pid == pid);
+        self.ending |=
+            self.pod.external.as_ref().is_some_and(|it| it.child_exited(pid, end.signal.is_some()));
         let now = time::now();
         if let Some(container) =
             self.containers.iter_mut().find(|container| container.first_process() == Some(pid))

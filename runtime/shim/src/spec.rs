@@ -95,6 +95,7 @@ pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
         "process": process(parts),
         "mounts": mounts(parts),
         "linux": linux,
+        "hooks": (!parts.container.hooks.is_empty()).then(|| crate::hooks::spec(&parts.container.hooks)),
     })
 }
 
@@ -137,8 +138,16 @@ fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     }
 }
 
+/// Privileged containers see the node's cgroups, as with containerd. Monitors and eBPF agents rely on that.
+fn has_host_cgroups(parts: &SpecInputs<'_>) -> bool {
+    parts.container.security.privileged && parts.users.is_none()
+}
+
 fn namespaces(parts: &SpecInputs<'_>) -> Vec<Value> {
-    let mut all = vec![json!({ "type": "mount" }), json!({ "type": "cgroup" })];
+    let mut all = vec![json!({ "type": "mount" })];
+    if !has_host_cgroups(parts) {
+        all.push(json!({ "type": "cgroup" }));
+    }
     if let Some(path) = &parts.processes {
         all.push(json!({ "type": "pid", "path": path }));
     } else if !parts.pod.host_pid {
@@ -242,12 +251,17 @@ fn kernel_mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
         json!({ "destination": "/dev/shm", "type": "bind", "source": parts.shm, "options": ["rbind", "rw"] }),
         one("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         one("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access]),
-        one(
-            "/sys/fs/cgroup",
-            "cgroup",
-            "cgroup",
-            &["nosuid", "noexec", "nodev", "relatime", access],
-        ),
+        if has_host_cgroups(parts) {
+            // A new mount in the initial cgroup namespace would reset the node's mount options, such as `nsdelegate`.
+            one("/sys/fs/cgroup", "bind", "/sys/fs/cgroup", &["rbind", "rw", "rprivate"])
+        } else {
+            one(
+                "/sys/fs/cgroup",
+                "cgroup",
+                "cgroup",
+                &["nosuid", "noexec", "nodev", "relatime", access],
+            )
+        },
     ]
 }
 
@@ -331,7 +345,7 @@ mod tests {
         );
         assert_eq!(spec["process"]["capabilities"]["permitted"], json!(["CAP_KILL"]));
         assert_eq!(spec["linux"]["maskedPaths"], json!([]));
-        assert_eq!(spec["linux"]["namespaces"], json!([{ "type": "mount" }, { "type": "cgroup" }]));
+        assert_eq!(spec["linux"]["namespaces"], json!([{ "type": "mount" }]));
     }
 
     #[test]

@@ -5,7 +5,9 @@
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use libcontainer::workload::{
     Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError,
@@ -20,6 +22,7 @@ use rustix::thread::{
     CapabilitySet, capabilities, capability_is_in_bounding_set, set_capabilities,
 };
 
+use crate::cgroup::ManagedCgroup;
 use crate::seccomp::Filter;
 use crate::terminal;
 
@@ -174,6 +177,27 @@ fn check(path: &Path) -> Result<(), Errno> {
         return Err(Errno::EISDIR);
     }
     access(path, Access::EXEC_OK).map_err(|error| Errno::from_raw(error.raw_os_error()))
+}
+
+/// Makes a helper process start in `group`, with default signals, as a session leader that controls the terminal on its standard input.
+pub(crate) fn prepare_child(
+    command: &mut Command,
+    group: Option<&ManagedCgroup>,
+) -> std::io::Result<()> {
+    let open = |it: &ManagedCgroup| {
+        std::fs::File::options().write(true).open(it.path().join("cgroup.procs"))
+    };
+    let mut processes = group.map(open).transpose()?;
+    let prepare = move || {
+        restore_signals();
+        rustix::process::setsid()?;
+        // Standard input is usually not a terminal.
+        let _ = rustix::process::ioctl_tiocsctty(rustix::stdio::stdin());
+        processes.as_mut().map_or(Ok(()), |file| file.write_all(b"0"))
+    };
+    // SAFETY: `prepare` only makes system calls. It neither allocates nor takes a lock.
+    unsafe { command.pre_exec(prepare) };
+    Ok(())
 }
 
 /// The shim blocks the signals that it reads from a descriptor, and Rust's start-up code ignores SIGPIPE; a program would inherit both.

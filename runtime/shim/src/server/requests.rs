@@ -6,7 +6,7 @@ use podium_shim_protocol::{
 
 use super::Server;
 use crate::client::Mode;
-use crate::container::{Container, State, signal};
+use crate::container::{Container, State};
 use crate::create::{ContainerDir, state_root};
 use crate::log::Log;
 use crate::pause_process::Namespace;
@@ -46,9 +46,7 @@ impl Server {
     }
 
     pub(super) fn container(&mut self, id: &str) -> Result<&mut Container, Failure> {
-        self.containers.iter_mut().find(|container| container.id == id).ok_or_else(|| {
-            failure::new(FailureKind::NotFound, format!("there is no container {id:?}"))
-        })
+        self.containers.iter_mut().find(|container| container.id == id).ok_or_else(|| not_found(id))
     }
 
     fn create(&mut self, config: ContainerConfig) -> Result<Reply, Failure> {
@@ -111,9 +109,11 @@ impl Server {
     fn signal(&mut self, id: &str, number: i32, all: bool) -> Result<Reply, Failure> {
         let container = self.container(id)?;
         if all {
-            container.group.kill().map_err(|error| failure::of(FailureKind::System, &error))?;
-        } else if let Some(pid) = container.first_process() {
-            signal(pid, number).map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
+            container.kill()?;
+        } else {
+            container
+                .signal(number)
+                .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
         }
         Ok(Reply::Done)
     }
@@ -139,15 +139,9 @@ impl Server {
     fn exec(&mut self, number: u64, config: &ExecConfig) -> bool {
         let Some(client) = self.clients.get_mut(&number) else { return false };
         let stdio = client.take_fds();
-        let started = match self.container(&config.container).map(|container| container.state) {
-            Ok(State::Running { pid, .. }) => exec::start(&self.pod, pid, config, stdio),
-            Ok(State::Created { .. } | State::Ending { .. } | State::Exited(_)) => {
-                Err(failure::new(
-                    FailureKind::WrongState,
-                    format!("container {:?} is not running", config.container),
-                ))
-            }
-            Err(failure) => Err(failure),
+        let started = match self.containers.iter().find(|it| it.id == config.container) {
+            Some(container) => exec::start(&self.pod, container, config, stdio),
+            None => Err(not_found(&config.container)),
         };
         let Some(client) = self.clients.get_mut(&number) else { return false };
         match started {
@@ -173,7 +167,7 @@ impl Server {
 
     fn stop_pod(&mut self) -> Result<Reply, Failure> {
         for container in &self.containers {
-            container.group.kill().map_err(|error| failure::of(FailureKind::System, &error))?;
+            container.kill()?;
         }
         Ok(Reply::Done)
     }
@@ -193,4 +187,8 @@ impl Server {
         self.ending = true;
         Ok(Reply::Done)
     }
+}
+
+fn not_found(id: &str) -> Failure {
+    failure::new(FailureKind::NotFound, format!("there is no container {id:?}"))
 }

@@ -338,3 +338,33 @@ fn many_containers_and_execs_leave_nothing_behind_in_the_shim() {
     let grown_kib = dirty_kib().saturating_sub(before_kib);
     assert!(grown_kib < 1024, "the shim grew by {grown_kib} KiB");
 }
+
+#[test]
+fn hooks_run_in_stage_order_and_receive_the_state() {
+    let pod = TestPod::start();
+    let log = pod.dir().join("hooks");
+    let stages = ["createRuntime", "createContainer", "poststart", "poststop"];
+    let script = format!("grep -q ociVersion && echo $STAGE >>{}", log.display());
+    let hook = |stage: &str| podium_shim_protocol::Hook {
+        stage: stage.to_owned(),
+        path: "/bin/sh".to_owned(),
+        args: ["sh", "-c", &script].map(str::to_owned).into(),
+        env: vec![format!("STAGE={stage}")],
+        timeout_seconds: None,
+    };
+    let mut config = pod.container("a", "true");
+    config.hooks = stages.into_iter().rev().map(hook).collect();
+    pod.output(config);
+    assert_eq!(std::fs::read_to_string(log).unwrap().lines().collect::<Vec<_>>(), stages);
+}
+
+#[test]
+fn privileged_container_sees_its_named_cgroup_in_the_host_namespace() {
+    let pod = TestPod::start();
+    let mut config = pod.container("a", "sleep 1000");
+    (config.security.privileged, config.cgroup_name) = (true, Some("0123abcd".to_owned()));
+    pod.run(config);
+    let path = format!("{}/0123abcd", pod.config.cgroup);
+    let script = format!("[ -d /sys/fs/cgroup{path} ] && grep ^0: /proc/self/cgroup");
+    assert_eq!(pod.exec("a", &script, "").stdout, format!("0::{path}\n"));
+}

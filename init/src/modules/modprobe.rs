@@ -1,0 +1,121 @@
+//! Module autoloading. The kernel runs [`PROGRAM`], a symlink to `init`, when it needs a module. CSI drivers run it in the host's root.
+//!
+//! Any pod can choose the requested name, so the name is only ever compared with the image's index and aliases.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::{fs, io};
+
+use podium_init::hardware::matches;
+use rustix::fs::{CWD, FileType, Mode, chmod, makedev, mknodat};
+use rustix::thread::CapabilitySet;
+
+use super::ModuleLoader;
+use crate::console::chain;
+
+/// This is not the kernel's default path, so that the requests of early boot fail without starting a process.
+const PROGRAM: &str = "/usr/sbin/modprobe";
+const ALIASES: &str = "/lib/modules/aliases";
+
+/// The path, mode and minor number of the misc devices whose driver the kernel requests when they are opened.
+const STATIC_NODES: [(&str, u32, u32); 4] = [
+    ("/dev/net/tun", 0o666, 200),
+    ("/dev/mapper/control", 0o600, 236),
+    ("/dev/loop-control", 0o600, 237),
+    ("/dev/vhost-net", 0o600, 238),
+];
+const MISC_MAJOR: u32 = 10;
+
+/// Lets the kernel request modules.
+pub(crate) fn enable() -> io::Result<()> {
+    fs::write("/proc/sys/kernel/modprobe", PROGRAM)?;
+    for (path, mode, minor) in STATIC_NODES {
+        Path::new(path).parent().map_or(Ok(()), fs::create_dir_all)?;
+        match mknodat(
+            CWD,
+            path,
+            FileType::CharacterDevice,
+            Mode::empty(),
+            makedev(MISC_MAJOR, minor),
+        ) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => chmod(path, Mode::from_raw_mode(mode))?,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if this process was started as `modprobe`.
+pub(crate) fn is_invoked() -> bool {
+    std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with("modprobe"))
+}
+
+/// Runs `modprobe [-a] [-q] [-v] [--] NAME...`.
+pub(crate) fn run() -> ExitCode {
+    match load_arguments() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            podium_init::stderr::write_last_line(&format!("modprobe: {message}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn load_arguments() -> Result<(), String> {
+    crate::spawn::keep_capabilities(CapabilitySet::SYS_MODULE)
+        .map_err(|error| error.to_string())?;
+    let aliases = fs::read_to_string(ALIASES).map_err(|error| format!("{ALIASES}: {error}"))?;
+    for argument in std::env::args_os().skip(1) {
+        let request = argument.to_string_lossy();
+        match request.strip_prefix('-') {
+            Some(flags) if flags.chars().all(|flag| "aqv-".contains(flag)) => {}
+            Some(_) => return Err(format!("the option {request} is not supported")),
+            None => load(&aliases, &request)?,
+        }
+    }
+    Ok(())
+}
+
+fn load(aliases: &str, request: &str) -> Result<(), String> {
+    let names = resolve(aliases, request);
+    if names.is_empty() {
+        return Err(format!("the image has no module {request:?}"));
+    }
+    let mut loader = ModuleLoader::open("/lib/modules".as_ref());
+    let loadable = names.into_iter().filter(|name| *name != "-");
+    let errors: Vec<String> =
+        loadable.filter_map(|name| loader.load(name).err()).map(|it| chain(&it)).collect();
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let message = errors.join("; ");
+    // The kernel discards the output of the processes that it starts.
+    let _ = fs::write("/dev/kmsg", format!("<4>modprobe: {message}\n"));
+    Err(message)
+}
+
+/// Returns the modules that provide a name or alias. `-` stands for a built-in module.
+fn resolve<'a>(aliases: &'a str, request: &str) -> Vec<&'a str> {
+    let canonical = request.replace('-', "_");
+    let all = aliases.lines().filter_map(|line| line.split_once(' '));
+    all.filter(|(pattern, _)| *pattern == canonical || matches(pattern, request))
+        .map(|(_, name)| name)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn module_requests_resolve_only_to_modules_of_the_image() {
+        let aliases = "dm_crypt dm_crypt\nblock-major-7-* loop\nipt_owner xt_owner\ncrypto-aes a\ncrypto-aes b\n";
+        assert_eq!(resolve(aliases, "dm-crypt"), ["dm_crypt"]);
+        assert_eq!(resolve(aliases, "block-major-7-3"), ["loop"]);
+        assert_eq!(resolve(aliases, "ipt_owner"), ["xt_owner"]);
+        assert_eq!(resolve(aliases, "crypto-aes"), ["a", "b"]);
+        for request in ["", "*", "../../var/dm_crypt", "net-pf-21"] {
+            assert!(resolve(aliases, request).is_empty(), "{request}");
+        }
+    }
+}
