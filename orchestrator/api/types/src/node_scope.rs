@@ -15,7 +15,7 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Resources that every node reads in full.
-pub const CLUSTER_WIDE: [GroupResource; 23] = [
+pub const CLUSTER_WIDE: [GroupResource; 24] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
@@ -31,6 +31,7 @@ pub const CLUSTER_WIDE: [GroupResource; 23] = [
     resources::BGP_PEERS,
     resources::TELEMETRY_EXPORTS,
     resources::CSI_DRIVERS,
+    resources::RUNTIME_CLASSES,
     resources::INGRESS_CLASSES,
     resources::INGRESSES,
     crate::gateway::GATEWAY_CLASSES,

@@ -47,7 +47,8 @@ impl fmt::Display for QosClass {
 /// Computes the QoS class from the containers' CPU and memory, or from pod-level resources if they are set.
 #[must_use]
 pub fn class_of(spec: &Value) -> QosClass {
-    let whole = spec.get("resources").filter(|resources| !resources.is_null());
+    let is_set = |list: &Value| list.as_object().is_some_and(|it| !it.is_empty());
+    let whole = spec.get("resources").filter(|it| is_set(&it["limits"]) || is_set(&it["requests"]));
     let lists =
         ["initContainers", "containers"].into_iter().flat_map(|list| list_at(spec, &[list]));
     let parts: Vec<Option<&Value>> = match whole {

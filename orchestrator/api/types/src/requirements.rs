@@ -34,10 +34,9 @@ impl RequirementKind {
         amounts(at(container, &["resources", self.as_str()]))
     }
 
-    /// A pod's effective requests or limits: the sum over its containers or, if larger, an init container plus the sidecars started before
-    /// it; plus the overhead. Pod-level resources replace the sum.
+    /// Combines the containers as [`Self::of_pod`] does, without pod-level resources and overhead.
     #[must_use]
-    pub fn of_pod(self, spec: &Value) -> ResourceAmounts {
+    pub fn of_containers(self, spec: &Value) -> ResourceAmounts {
         let mut total = ResourceAmounts::new();
         for container in list_at(spec, &["containers"]) {
             add(&mut total, self.of_container(container));
@@ -54,6 +53,14 @@ impl RequirementKind {
         }
         add(&mut total, sidecars);
         raise(&mut total, largest);
+        total
+    }
+
+    /// A pod's effective requests or limits: the sum over its containers or, if larger, an init container plus the sidecars started before
+    /// it; plus the overhead. Pod-level resources replace the sum.
+    #[must_use]
+    pub fn of_pod(self, spec: &Value) -> ResourceAmounts {
+        let mut total = self.of_containers(spec);
         total.extend(amounts(at(spec, &["resources", self.as_str()])));
         let overhead = amounts(at(spec, &["overhead"]));
         // Overhead is not added to an unset limit.
@@ -96,6 +103,16 @@ pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
 pub fn amounts(map: &Value) -> ResourceAmounts {
     let entries = map.as_object().into_iter().flatten();
     entries.filter_map(|(name, amount)| Some((name.clone(), quantity::of(amount)?))).collect()
+}
+
+/// The prefix of huge page resources, such as `hugepages-2Mi`.
+pub const HUGE_PAGES: &str = "hugepages-";
+
+/// Returns the page size of a huge page resource.
+#[must_use]
+pub fn huge_page_bytes(resource: &str) -> Option<i64> {
+    let size = Quantity::parse(resource.strip_prefix(HUGE_PAGES)?).ok()?;
+    Some(size.value()).filter(|bytes| *bytes > 0)
 }
 
 /// Adds `more` to `to`, per resource.

@@ -78,7 +78,7 @@ impl AgentConfig {
             kubelet_dir: PathBuf::from("/var/lib/kubelet"),
             log_dir: PathBuf::from("/var/log/pods"),
             cgroup_root: PathBuf::from("/sys/fs/cgroup"),
-            cgroup_parent: "/podium/pods".to_owned(),
+            cgroup_parent: "/kubepods".to_owned(),
             cluster_dns,
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
@@ -117,7 +117,7 @@ impl AgentConfig {
     /// A pod's cgroup in the shim's format: an absolute path within the cgroup2 mount.
     #[must_use]
     pub fn pod_cgroup(&self, uid: &str) -> String {
-        format!("{}/{uid}", self.cgroup_parent)
+        format!("{}/pod{uid}", self.cgroup_parent)
     }
 
     /// The file system path of a pod's cgroup.

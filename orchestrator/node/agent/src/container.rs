@@ -160,6 +160,8 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
         devices,
         anonymous_volumes: image.volumes.clone(),
         anonymous_volume_dir: text(paths.root.join("volumes")),
+        cgroup_name: Some(instance.runtime_id(uid)),
+        hooks: Vec::new(),
     })
 }
 
@@ -363,16 +365,20 @@ pub(crate) fn container_resources(
     let limits = given.and_then(|given| given.limits.as_ref());
     let cpu_request = amount(requests, "cpu").or_else(|| amount(limits, "cpu"));
     let memory_request = amount(requests, "memory").or_else(|| amount(limits, "memory"));
+    // Language runtimes size themselves by the container's cgroup, so it shows a pod-level limit too.
+    let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
+    let limit = |name| {
+        [limits, pod_limits]
+            .into_iter()
+            .filter_map(|list| amount(list, name))
+            .find(|it| !it.is_zero())
+    };
     Resources {
         cpu_weight: Some(cpu_weight(
             cpu_request.map_or(0, |request| unsigned(request.milli_value())),
         )),
-        cpu_quota: amount(limits, "cpu")
-            .filter(|limit| !limit.is_zero())
-            .map(|limit| cpu_quota(unsigned(limit.milli_value()))),
-        memory_max_bytes: amount(limits, "memory")
-            .filter(|limit| !limit.is_zero())
-            .map(|limit| unsigned(limit.value())),
+        cpu_quota: limit("cpu").map(|limit| cpu_quota(unsigned(limit.milli_value()))),
+        memory_max_bytes: limit("memory").map(|limit| unsigned(limit.value())),
         pids_max: None,
         oom_score_adj: Some(oom_score_adj(
             qos_class(pod),
@@ -387,17 +393,17 @@ pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
     pod_resources(pod).memory_max_bytes
 }
 
-/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if every container has one. These
-/// are the only limits on ephemeral containers.
+/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if the pod or every container
+/// has one. These are the only limits on ephemeral containers.
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
     let limits = RequirementKind::Limits.of_pod(&spec);
     let whole = |name: &str, unit: fn(Quantity) -> i64| -> Option<u64> {
         let mut all =
             ["initContainers", "containers"].into_iter().flat_map(|it| list_at(&spec, &[it]));
-        let is_limited = all.all(|it| {
-            RequirementKind::Limits.of_container(it).get(name).is_some_and(|it| !it.is_zero())
-        });
+        let has_limit =
+            |it| RequirementKind::Limits.of_container(it).get(name).is_some_and(|it| !it.is_zero());
+        let is_limited = has_limit(&spec) || all.all(has_limit);
         limits.get(name).filter(|_| is_limited).map(|limit| unsigned(unit(*limit)))
     };
     let requests = podium_pod_lifecycle::resources::pod_requests(pod);
@@ -603,7 +609,7 @@ mod tests {
         assert!(both.host_network);
         assert_eq!(
             (both.cgroup.as_str(), both.log_dir.as_str()),
-            ("/podium/pods/u", "/var/log/pods/ns_p_u")
+            ("/kubepods/podu", "/var/log/pods/ns_p_u")
         );
         let one =
             pod_config(&config(), &pod(json!({"containers": [limited, {"name": "b"}]})), None);

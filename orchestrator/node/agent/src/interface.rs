@@ -84,6 +84,10 @@ pub trait ObjectReader: Send + Sync + 'static {
     fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle>;
     /// The Services of a namespace that have a cluster IP, and `default/kubernetes` with them.
     fn services(&self, namespace: &str) -> Vec<ServiceAddress>;
+    /// Returns the handler of a RuntimeClass, if the class exists.
+    fn runtime_handler(&self, _class: &str) -> Option<String> {
+        None
+    }
 }
 
 /// A failed pod status write.

@@ -34,6 +34,7 @@ mod grpc;
 mod hooks;
 mod host;
 mod http;
+mod huge_pages;
 mod interface;
 mod logs;
 mod mounts;
@@ -45,6 +46,7 @@ mod port_forward;
 mod probes;
 mod records;
 mod remove_dir;
+mod runtime_class;
 mod sandbox;
 mod shim;
 mod signals;
@@ -69,6 +71,7 @@ pub use interface::{
 pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};
+pub use runtime_class::runtime_handlers;
 pub use sandbox::ProcessLauncher;
 pub use stats::inventory::PodInventory;
 pub use streams::{

@@ -11,6 +11,7 @@ use podium_types::quantity::Quantity;
 
 use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
+use crate::huge_pages::HugePages;
 
 /// MemoryPressure threshold, which leaves the kernel headroom for reclaim. The kubelet's default, scaled down on small machines.
 const MEMORY_LOW_BYTES: u64 = 100 << 20;
@@ -27,6 +28,8 @@ pub(crate) struct Capacity {
     pub(crate) storage_bytes: u64,
     /// Maximum processes and threads. Zero if the kernel lacks the pids controller.
     pub(crate) pids: u64,
+    /// The pools are known once the cgroups are set up.
+    pub(crate) huge_pages: HugePages,
 }
 
 /// Machine information for the Node status, in API format.
@@ -69,6 +72,7 @@ impl Capacity {
             storage_bytes: rustix::fs::statvfs(state_dir)
                 .map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize)),
             pids: pids_max().unwrap_or(0),
+            huge_pages: HugePages::default(),
         }
     }
 
@@ -82,6 +86,7 @@ impl Capacity {
         if missing.contains(&"pids") {
             self.pids = 0;
         }
+        self.huge_pages = HugePages::observe(root);
         cgroup::limit(root, parent, self.pod_cgroup_limits(config), &missing)
     }
 
@@ -102,19 +107,24 @@ impl Capacity {
     }
 
     pub(crate) fn allocatable_memory_bytes(&self, config: &AgentConfig) -> u64 {
-        self.memory_bytes.saturating_sub(config.reserved.memory_bytes)
+        self.memory_bytes
+            .saturating_sub(config.reserved.memory_bytes)
+            .saturating_sub(self.huge_pages.total_bytes())
     }
 
     /// `status.capacity` and `status.allocatable`.
     pub(crate) fn lists(&self, config: &AgentConfig) -> [BTreeMap<String, String>; 2] {
         let bytes = |amount: u64| amount.to_string();
         let list = |cpu_milli: u64, memory: u64, storage: u64| {
-            BTreeMap::from([
+            let mut list = BTreeMap::from([
                 ("cpu".to_owned(), print_cpu(cpu_milli)),
                 ("memory".to_owned(), format!("{}Ki", memory >> 10)),
                 ("ephemeral-storage".to_owned(), bytes(storage)),
                 ("pods".to_owned(), config.pods_max.to_string()),
-            ])
+            ]);
+            let pools = self.huge_pages.pools();
+            list.extend(pools.map(|(name, _, size)| (name.to_owned(), print_pool(size))));
+            list
         };
         [
             list(self.cpus.saturating_mul(1000), self.memory_bytes, self.storage_bytes),
@@ -186,6 +196,11 @@ fn memory_field(name: &str) -> Option<u64> {
     Some(kibibytes << 10)
 }
 
+/// Prints a size in the canonical form in which the API stores it.
+fn print_pool(bytes: u64) -> String {
+    Quantity::parse(&format!("{}Mi", bytes >> 20)).unwrap_or_default().to_string()
+}
+
 fn print_cpu(milli: u64) -> String {
     Quantity::from_milli(i64::try_from(milli).unwrap_or(i64::MAX)).to_string()
 }
@@ -207,8 +222,13 @@ mod tests {
     #[test]
     fn allocatable_is_capacity_minus_reserved() {
         let config = AgentConfig::production("n".to_owned(), Vec::new(), Vec::new());
-        let capacity =
-            Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids: 10_000 };
+        let capacity = Capacity {
+            cpus: 2,
+            memory_bytes: 1 << 30,
+            storage_bytes: 10 << 30,
+            pids: 10_000,
+            huge_pages: super::HugePages::default(),
+        };
         let [all, allocatable] = capacity.lists(&config);
         assert_eq!(
             (all["cpu"].as_str(), all["memory"].as_str(), all["pods"].as_str()),
@@ -224,8 +244,13 @@ mod tests {
     #[test]
     fn pod_cgroup_limits_match_allocatable_and_reserve_pids() {
         let config = AgentConfig::production("n".to_owned(), Vec::new(), Vec::new());
-        let machine =
-            |pids| Capacity { cpus: 2, memory_bytes: 1 << 30, storage_bytes: 10 << 30, pids };
+        let machine = |pids| Capacity {
+            cpus: 2,
+            memory_bytes: 1 << 30,
+            storage_bytes: 10 << 30,
+            pids,
+            huge_pages: super::HugePages::default(),
+        };
         let pod_cgroup_limits = machine(10_000).pod_cgroup_limits(&config);
         assert_eq!(
             (pod_cgroup_limits.memory_bytes, pod_cgroup_limits.pids),

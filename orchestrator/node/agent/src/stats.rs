@@ -91,7 +91,12 @@ impl StatsCollector {
     fn sample(&self) {
         let mut groups = vec![self.host.config.cgroup_root.clone()];
         for resident in self.residents() {
-            groups.extend(resident.instances.iter().map(|it| resident.group.join(it.id())));
+            groups.extend(
+                resident
+                    .instances
+                    .iter()
+                    .map(|it| resident.group.join(it.runtime_id(&resident.name.uid))),
+            );
             groups.push(resident.group);
         }
         let read =
@@ -153,7 +158,7 @@ impl StatsCollector {
             Some(ContainerStats {
                 name: instance.container.clone(),
                 start_time: started(&resident.pod, &instance.container).unwrap_or_default(),
-                load: self.load(&resident.group.join(instance.id()))?,
+                load: self.load(&resident.group.join(instance.runtime_id(&resident.name.uid)))?,
                 ..ContainerStats::default()
             })
         };
@@ -165,7 +170,9 @@ impl StatsCollector {
             ..PodStats::default()
         };
         if depth == StatsDetail::All {
-            let process = |it: &Instance| cgroup::any_process(&resident.group.join(it.id()));
+            let process = |it: &Instance| {
+                cgroup::any_process(&resident.group.join(it.runtime_id(&resident.name.uid)))
+            };
             stats.network = resident
                 .instances
                 .iter()

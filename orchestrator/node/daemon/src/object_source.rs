@@ -7,6 +7,7 @@ use podium_store::StoreHandle;
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
 use podium_types::k8s::api::core::v1::{ConfigMap, Secret, Service};
 use podium_types::kind::resources;
+use podium_types::version_gate::Version;
 use podium_types::{GroupResource, ObjectKey};
 use serde::de::DeserializeOwned;
 
@@ -45,6 +46,23 @@ impl ObjectReader for Replica {
         let prefix = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", prefix).storage_key();
         let view = self.store.local();
         view.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect()
+    }
+
+    fn runtime_handler(&self, class: &str) -> Option<String> {
+        if let Some(class) = self.get::<serde_json::Value>(resources::RUNTIME_CLASSES, "", class) {
+            return class["handler"].as_str().map(str::to_owned);
+        }
+        // An older voter sends no RuntimeClasses to workers. While the cluster has one, admission allows only the built-in runtime.
+        let view = self.store.local();
+        let [classes, machines] = [resources::RUNTIME_CLASSES, resources::MACHINES]
+            .map(|it| ObjectKey::prefix(&it, None));
+        let mut versions = view.range(&machines).filter_map(|it| {
+            let machine: serde_json::Value = serde_json::from_slice(&it.value).ok()?;
+            Version::parse(machine["status"]["os"]["running"]["version"].as_str()?)
+        });
+        let is_withheld = view.range(&classes).next().is_none()
+            && versions.any(|it| it < Version::RUNTIME_HANDLERS);
+        is_withheld.then(|| "podium".to_owned())
     }
 
     fn services(&self, namespace: &str) -> Vec<ServiceAddress> {

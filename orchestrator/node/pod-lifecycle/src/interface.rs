@@ -27,6 +27,14 @@ pub struct Instance {
 }
 
 impl Instance {
+    /// Returns the 64 hexadecimal digits by which monitors match a container's `containerID`, log symlink and cgroup.
+    #[must_use]
+    pub fn runtime_id(&self, pod_uid: &str) -> String {
+        let digest = Sha256::digest(format!("{pod_uid}.{self}"));
+        let digits = digest.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+        digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    }
+
     /// The name of this instance in its pod's shim: unique within the pod, readable in a directory listing, and at most
     /// 64 bytes, for which the longest container names are cut and told apart by a hash.
     #[must_use]

@@ -67,10 +67,10 @@ impl Phase {
     }
 }
 
-/// The `containerID` of an instance: unique in the cluster, and built from searchable names.
+/// The `containerID` of an instance, which is unique in the cluster.
 #[must_use]
 pub fn container_id(pod_uid: &str, instance: &Instance) -> String {
-    format!("podium://{pod_uid}.{}", instance.id())
+    format!("podium://{}", instance.runtime_id(pod_uid))
 }
 
 /// Merges the node-owned fields in `ours` into the current status. Preserves other writers' fields and conditions, and a Ready condition

@@ -209,8 +209,8 @@ spec:
 
 fn what_pods_take_is_bounded(rig: &mut Rig) -> anyhow::Result<()> {
     let uid = rig.kubectl.run(&["get", "pod", "mounts", "-o", "jsonpath={.metadata.uid}"])?;
-    let groups = "/proc/1/root/sys/fs/cgroup/podium/pods";
-    for file in ["memory.max", "pids.max", &format!("{uid}/pids.max")] {
+    let groups = "/proc/1/root/sys/fs/cgroup/kubepods";
+    for file in ["memory.max", "pids.max", &format!("pod{uid}/pids.max")] {
         let most = host(rig, &format!("cat {groups}/{file}"))?;
         ensure!(most.trim().parse::<u64>().is_ok_and(|most| most > 0), "{file} is {most}");
     }

@@ -6,9 +6,10 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at, str_at};
 use podium_types::requirements::amounts;
+use podium_types::version_gate::{Requirement, Version};
 use serde_json::Value;
 
-use super::{AdmissionRequest, MutatingPlugin};
+use super::{AdmissionRequest, MutatingPlugin, VersionGate};
 use crate::status::Status;
 
 /// Handler names of Podium's runtime and its equivalents. Any other handler implies a sandbox, and the pod must not run without it.
@@ -39,12 +40,14 @@ fn class(name: &str, state: &View) -> Result<Value, String> {
     let record = state.get(&ObjectKey::new(resources::RUNTIME_CLASSES, "", name).storage_key());
     let class = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     let class = class.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
-    match str_at(&class, &["handler"]).unwrap_or_default() {
-        handler if HANDLERS.contains(&handler) => Ok(class),
-        handler => Err(format!(
-            "RuntimeClass {name:?} has the handler {handler:?}, and nodes have only {HANDLERS:?}"
-        )),
+    let handler = str_at(&class, &["handler"]).unwrap_or_default();
+    if HANDLERS.contains(&handler) {
+        return Ok(class);
     }
+    // Unlike other gates, this one also stops controllers: an older node would run the pod without its sandbox.
+    let subject = format!("the handler {handler:?} of RuntimeClass {name:?}");
+    let requirement = Requirement { subject, since: Version::RUNTIME_HANDLERS };
+    VersionGate::default().unmet(state, &[requirement]).map_or(Ok(class), Err)
 }
 
 fn apply_class(class: &Value, spec: &mut Value) -> Result<(), String> {

@@ -65,7 +65,7 @@ impl VersionGate {
     }
 
     /// Describes the requirements that a machine does not meet, if there are any.
-    fn unmet(&self, state: &View, requirements: &[Requirement]) -> Option<String> {
+    pub(super) fn unmet(&self, state: &View, requirements: &[Requirement]) -> Option<String> {
         if requirements.is_empty() {
             return None;
         }

@@ -138,7 +138,7 @@ fn empty_data_key_is_rejected() {
 }
 
 #[test]
-fn runtime_class_is_applied_and_needs_a_supported_handler() {
+fn runtime_class_is_applied_whatever_its_handler() {
     block_on(async {
         let world = Fixture::new().await;
         let scheduling = json!({"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k", "operator": "Exists"}]});
@@ -163,7 +163,8 @@ fn runtime_class_is_applied_and_needs_a_supported_handler() {
         let plain = ObjectKey::new(resources::RUNTIME_CLASSES, "", "plain");
         assert_eq!(error_of(world.merge(&plain, "", json!({"handler": "crun"})).await).0, 422);
         world.delete(&plain, &DeleteOptions::default()).await.expect("deleted");
-        for class in ["plain", "kata", "never"] {
+        run("d", "kata").await.expect("only the node knows its handlers");
+        for class in ["plain", "never"] {
             assert_eq!(error_of(run("c", class).await).0, 403, "{class}");
         }
     });

@@ -12,6 +12,8 @@ impl Version {
     /// Builds that predate the first release, although they report its number.
     pub(super) const PRE_RELEASE: Self = Self([0, 0, 0]);
     const FIRST: Self = Self([0, 1, 0]);
+    /// Older nodes do not receive RuntimeClasses, and run every pod with the built-in runtime.
+    pub const RUNTIME_HANDLERS: Self = Self([0, 2, 0]);
 
     /// The version of this build.
     #[must_use]
@@ -20,7 +22,8 @@ impl Version {
     }
 
     /// Ignores a suffix that starts with `+` or `-`.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split(['+', '-']).next()?.split('.').map(|it| it.parse().ok());
         Some(Self([numbers.next()??, numbers.next()??, numbers.next()??]))
     }

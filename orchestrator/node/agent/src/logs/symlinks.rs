@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use podium_pod_lifecycle::Instance;
-use podium_types::names::derived::digest;
 
 use crate::interface::PodRef;
 
@@ -14,8 +13,7 @@ fn link_dir(logs: &Path) -> PathBuf {
 
 /// Creates the symlink for an existing log under `logs`.
 pub(crate) fn create(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -> io::Result<()> {
-    // Log shippers' patterns expect a 64-character container ID.
-    let id = digest(&[&pod.uid]) + &digest(&[&instance.id()]);
+    let id = instance.runtime_id(&pod.uid);
     let name = format!("{}_{}_{}-{id}.log", pod.name, pod.namespace, instance.container);
     fs::create_dir_all(link_dir(logs))?;
     match std::os::unix::fs::symlink(log, link_dir(logs).join(name)) {

@@ -22,7 +22,7 @@ use crate::shim::{Shim, Subscription};
 use crate::streams::StreamError;
 use crate::volume_manager::BlockReason;
 use crate::volumes::{PublishedVolumes, VolumeDirs};
-use crate::{container, dns, pod_cleanup, user_namespaces};
+use crate::{container, dns, pod_cleanup, runtime_class, user_namespaces};
 
 /// A pod as it runs on this node.
 pub(crate) struct PodRuntime {
@@ -240,6 +240,7 @@ impl PodRuntime {
             let pids_max = runtime.host.capacity.pod_pids();
             let config = container::pod_config(&runtime.host.config, &runtime.pod(), pids_max);
             fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
+            runtime_class::select(&*runtime.host.env.objects, &runtime.pod(), &runtime.dir())?;
             fs::create_dir_all(runtime.log_dir()).map_err(|error| error.to_string())?;
             if runtime.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
                 return user_namespaces::write_with_ids(&runtime.host.config.run_dir, config);

@@ -67,7 +67,8 @@ fn groups(RunningPod { name, pod, group: path, instances }: &RunningPod) -> Vec<
     let own = Cgroup { path: path.clone(), namespace, pod: pod_name, ..Cgroup::default() };
     let container = |instance: &Instance| {
         let image = spec::container(pod, &instance.container).and_then(|it| it.image.clone());
-        let (path, container) = (path.join(instance.id()), instance.container.clone());
+        let (path, container) =
+            (path.join(instance.runtime_id(&name.uid)), instance.container.clone());
         Cgroup { path, container, image: image.unwrap_or_default(), ..own.clone() }
     };
     let mut all: Vec<Cgroup> = instances.iter().map(container).collect();

@@ -1,4 +1,4 @@
-//! `emptyDir` volumes: scratch space on the node's disk or on a tmpfs, deleted with the pod.
+//! `emptyDir` volumes: scratch space on the node's disk, on a tmpfs or in huge pages, deleted with the pod.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use rustix::mount::MountFlags;
 use super::driver::Driver;
 use super::local::FileSystem;
 use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
-use crate::container;
+use crate::{container, huge_pages};
 
 /// Any user of any of the pod's containers may write.
 const MODE: u32 = 0o777;
@@ -37,7 +37,15 @@ impl Driver for EmptyDirDriver {
         let source = Request::source(request.volume.empty_dir.as_ref())?;
         match source.medium.as_deref().unwrap_or_default() {
             "" => create_volume_dir(&local.on_disk(), request.fs_group()),
-            "Memory" => mount_tmpfs(source, request, local),
+            "Memory" => {
+                let size = memory_size(source, request).map(|size| format!("size={size}"));
+                mount_in_memory("tmpfs", size, request, local)
+            }
+            medium if medium.starts_with("HugePages") => {
+                let size =
+                    huge_pages::page_size(request.pod, medium).map_err(VolumeError::Invalid)?;
+                mount_in_memory("hugetlbfs", Some(format!("pagesize={size}")), request, local)
+            }
             other => Err(VolumeError::Invalid(format!("emptyDir medium {other} is not supported"))),
         }
     }
@@ -48,7 +56,7 @@ impl Driver for EmptyDirDriver {
         local: &mut LocalVolume<'_>,
     ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.empty_dir.as_ref())?;
-        let in_memory = source.medium.as_deref() == Some("Memory");
+        let in_memory = source.medium.as_deref().is_some_and(|medium| !medium.is_empty());
         let path: PathBuf = if in_memory { local.in_memory() } else { local.on_disk() };
         Ok(PublishedVolume { path, pod_owned: true, ..PublishedVolume::default() })
     }
@@ -76,8 +84,9 @@ fn create_volume_dir(path: &Path, group: Option<u32>) -> Result<(), VolumeError>
     fs::rename(&new, path).map_err(failed("name", path))
 }
 
-fn mount_tmpfs(
-    source: &EmptyDirVolumeSource,
+fn mount_in_memory(
+    kind: &'static str,
+    size_option: Option<String>,
     request: &Request<'_>,
     local: &mut LocalVolume<'_>,
 ) -> Result<(), VolumeError> {
@@ -86,11 +95,11 @@ fn mount_tmpfs(
     if let Some(group) = group {
         options.push_str(&format!(",gid={group}"));
     }
-    if let Some(size) = memory_size(source, request) {
-        options.push_str(&format!(",size={size}"));
+    if let Some(size) = size_option {
+        options.push_str(&format!(",{size}"));
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    let what = FileSystem { kind: "tmpfs", source: "tmpfs", flags, options: &options };
+    let what = FileSystem { kind, source: kind, flags, options: &options };
     local.mount(&local.in_memory(), &what)
 }
 

@@ -36,6 +36,13 @@ async fn change(machine: &Machine, agent: &Agent, spec: Value) {
     agent.take(Change::Pod(Arc::new(pod))).await;
 }
 
+const POD_CGROUP: &str = "cgroup/kubepods/podu";
+
+fn cgroup(machine: &Machine, container: &str, attempt: u32) -> std::path::PathBuf {
+    let instance = podium_pod_lifecycle::Instance { container: container.to_owned(), attempt };
+    machine.path(POD_CGROUP).join(instance.runtime_id("u"))
+}
+
 #[tokio::test]
 async fn ephemeral_container_joins_running_target_instance() {
     let machine = Machine::new();
@@ -55,7 +62,7 @@ async fn ephemeral_container_joins_running_target_instance() {
     let session = agent.exec("ns", "u", "d", vec!["true".to_owned()], ExecOptions::default()).await;
     assert_eq!(session.expect("a session").exit.await.expect("an end").code, 0);
 
-    for group in ["", "c0.1", "d.0"].map(|it| machine.path("cgroup/podium/pods/u").join(it)) {
+    for group in [machine.path(POD_CGROUP), cgroup(&machine, "c0", 1), cgroup(&machine, "d", 0)] {
         fs::create_dir_all(&group).expect("a group");
         fs::write(group.join("cpu.stat"), "usage_usec 7\n").expect("a file");
     }
@@ -68,8 +75,8 @@ async fn ephemeral_container_joins_running_target_instance() {
 async fn resize_updates_container_and_pod_cgroups() {
     let machine = Machine::new();
     let agent = running(&machine, &[50, 50, 50]).await;
-    let groups =
-        ["c0.0", "c1.0", "c2.0", ""].map(|it| machine.path("cgroup/podium/pods/u").join(it));
+    let mut groups = ["c0", "c1", "c2"].map(|it| cgroup(&machine, it, 0)).to_vec();
+    groups.push(machine.path(POD_CGROUP));
     groups.iter().for_each(|group| fs::create_dir_all(group).expect("a group"));
     for sizes in [[70, 70, 40], [80, 30, 30]] {
         change(&machine, &agent, sized(&sizes)).await;

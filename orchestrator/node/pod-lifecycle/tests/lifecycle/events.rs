@@ -52,7 +52,10 @@ fn first_start_pulls_creates_and_starts() {
         (container.ready, container.started, container.restart_count),
         (true, Some(true), 0)
     );
-    assert_eq!(container.container_id.as_deref(), Some("podium://u.redis.0"));
+    assert_eq!(
+        container.container_id.as_deref(),
+        Some("podium://7d287e096e2a213fbc039d63b40c21c2c1558dc714c0bf91c89ae7af4235a794")
+    );
     assert_eq!(container.image_id, "docker.io/library/img:1@sha256:00");
 }
 
@@ -131,7 +134,10 @@ fn crashing_container_backs_off() {
     );
     let last = container.last_state.and_then(|state| state.terminated).expect("an end");
     assert_eq!((last.exit_code, last.reason.as_deref()), (3, Some("Error")));
-    assert_eq!(last.container_id.as_deref(), Some("podium://u.c.1"));
+    assert_eq!(
+        last.container_id.as_deref(),
+        Some("podium://5ed3c1d3221167ae3ccbc8a78075ab83411f80b13321c1c4bbf931ef2cfcba37")
+    );
     assert_eq!(
         node.event_lines().last().map(String::as_str),
         Some("Warning BackOff: Back-off restarting failed container c in pod p_ns(u)")

@@ -82,3 +82,23 @@ fn job_node_selector_is_mutable_only_while_suspended() {
         );
     }
 }
+
+#[test]
+fn pod_level_resources_and_huge_pages_are_validated() {
+    let none = || json!({});
+    let pages = |amount: &str| json!({"limits": {"cpu": "1", "hugepages-2Mi": amount}});
+    let cpu = |list: &str, amount: &str| json!({list: {"cpu": amount}});
+    for (of_pod, of_container, invalid) in [
+        (cpu("limits", "2"), cpu("limits", "1"), ""),
+        (pages("4Mi"), pages("2Mi"), ""),
+        (cpu("requests", "1"), cpu("requests", "2"), "spec.resources.requests[cpu]"),
+        (cpu("limits", "1"), cpu("requests", "2"), "spec.resources.requests[cpu]"),
+        (json!({"requests": {"a.b/c": "1"}}), none(), "spec.resources.requests[a.b/c]"),
+        (none(), pages("3Mi"), "spec.containers[0].resources.limits[hugepages-2Mi]"),
+        (none(), json!({"limits": {"hugepages-2Mi": "2Mi"}}), "spec.containers[0].resources"),
+    ] {
+        let mut object = container(json!({"resources": of_container}));
+        object["spec"]["resources"] = of_pod;
+        assert_eq!(fields(&create_errors(of("Pod"), object)), invalid);
+    }
+}

@@ -68,6 +68,11 @@ impl PodRuntime {
         {
             tracing::warn!(pod = %self.name, %error, "cannot create the container log symlink; log shippers may miss the log");
         }
+        let (root, huge_pages) = (&self.host.config.cgroup_root, self.host.capacity.huge_pages);
+        let group = self.group().join(instance.runtime_id(&self.name.uid));
+        if let Err(error) = huge_pages.limit(root, &group, &self.pod(), &instance.container) {
+            return failed(StartStage::Start, format!("cannot limit huge pages: {error}"));
+        }
         match shim.start(&id).await {
             Ok(()) => None,
             Err(error) => failed(StartStage::Start, describe(&error)),

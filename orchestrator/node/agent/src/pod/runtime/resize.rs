@@ -30,7 +30,7 @@ impl PodRuntime {
         let containers = instances.iter().filter_map(|instance| {
             let spec = spec::container(&pod, &instance.container)?;
             Some(CgroupResize {
-                path: self.group().join(instance.id()),
+                path: self.group().join(instance.runtime_id(&self.name.uid)),
                 owner: format!("container {}", instance.container),
                 size: container_resources(&pod, &spec, self.host.capacity.memory_bytes),
             })

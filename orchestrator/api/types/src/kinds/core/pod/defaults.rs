@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::defaults::{absent, each, nonzero, text};
 use crate::object::{child_mut, map_of};
 use crate::quantity;
+use crate::requirements::RequirementKind;
 
 /// Default file mode, `0644`: writable only by the owner.
 const VOLUME_MODE: i64 = 0o644;
@@ -38,6 +39,21 @@ pub(super) fn pod(object: &mut Value) {
         }
     }
     text(child_mut(map_of(object), "status"), "phase", "Pending");
+    pod_level_requests(&mut object["spec"]);
+}
+
+/// A pod with pod-level limits requests the CPU and memory that its containers request, and otherwise its limits.
+fn pod_level_requests(spec: &mut Value) {
+    let mut defaults = RequirementKind::Limits.of_container(spec);
+    if defaults.is_empty() {
+        return;
+    }
+    let sums = RequirementKind::Requests.of_containers(spec).into_iter();
+    defaults.extend(sums.filter(|(name, _)| name == "cpu" || name == "memory"));
+    let requests = child_mut(map_of(&mut spec["resources"]), "requests");
+    for (name, amount) in defaults {
+        requests.entry(name).or_insert_with(|| amount.to_string().into());
+    }
 }
 
 pub(crate) fn template(template: &mut Map<String, Value>) {

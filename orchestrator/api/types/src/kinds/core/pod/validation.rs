@@ -3,6 +3,7 @@
 mod container;
 mod environment;
 pub(super) mod ephemeral;
+mod pod_resources;
 mod probe;
 mod pvcs;
 pub(super) mod resize;
@@ -46,6 +47,7 @@ fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let volumes = volume::volumes(report, &path.child("volumes"), spec);
     container::containers(report, path, spec, &volumes);
     pvcs::devices(report, path, spec);
+    pod_resources::validate(report, path, spec);
     report.one_of(
         &path.child("restartPolicy"),
         &spec["restartPolicy"],
@@ -244,7 +246,7 @@ fn profile(report: &mut Report, path: &Path<'_>, profile: &Value) {
 
 /// Rejects unimplemented fields that would change how the pod runs.
 fn not_yet(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    for field in ["resourceClaims", "resources", "schedulingGroup", "evictionResponders"] {
+    for field in ["resourceClaims", "schedulingGroup", "evictionResponders"] {
         report.not_yet_if_set(path, spec, field);
     }
     report.ratcheted().one_of(&path.child("os"), &spec["os"]["name"], &["linux", "windows"]);

@@ -218,9 +218,8 @@ fn exceeds(report: &mut Report, path: &Path<'_>, name: &str, request: Quantity, 
 
 fn resource_name(report: &mut Report, path: &Path<'_>, name: &str) {
     report.reasons(path, name, names::qualified_name(name));
-    if name.starts_with("hugepages-") {
-        report.not_yet(path);
-    } else if !name.contains('/') && !STANDARD_RESOURCES.contains(&name) {
+    if !name.starts_with("hugepages-") && !name.contains('/') && !STANDARD_RESOURCES.contains(&name)
+    {
         report.invalid(path, name, "must be a standard resource type or fully qualified");
         report.invalid(path, name, "must be a standard resource for containers");
     }

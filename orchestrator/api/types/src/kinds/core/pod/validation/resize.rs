@@ -36,6 +36,12 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
         report.forbidden(&path, "the pod's node runs a version that cannot resize it");
     }
     let (new, old) = (&new["spec"], &old["spec"]);
+    if [RequirementKind::Limits, RequirementKind::Requests]
+        .iter()
+        .any(|it| it.of_container(new) != it.of_container(old))
+    {
+        report.forbidden(&path.child("resources"), "pod-level resources cannot be resized");
+    }
     for list in ["containers", "initContainers"] {
         let (path, new, old) = (path.child(list), items(new, list), items(old, list));
         if !new.iter().map(|it| &it["name"]).eq(old.iter().map(|it| &it["name"])) {

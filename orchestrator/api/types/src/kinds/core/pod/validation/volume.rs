@@ -87,7 +87,13 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
             if source["mode"] != 0o777 {
                 report.ratcheted().not_yet_if_set(path, source, "mode");
             }
-            report.one_of(&path.child("medium"), &source["medium"], &["", "Memory"]);
+            if !text(source, "medium").starts_with("HugePages-") {
+                report.one_of(
+                    &path.child("medium"),
+                    &source["medium"],
+                    &["", "HugePages", "Memory"],
+                );
+            }
             let limit = quantity::of(&source["sizeLimit"]);
             if let Some(limit) = limit.filter(|limit| limit.is_negative()) {
                 report.invalid(

@@ -1,0 +1,85 @@
+//! Validation of pod-level resources (KEP-2837) and huge pages.
+
+use serde_json::Value;
+
+use crate::requirements::RequirementKind::{Limits, Requests};
+use crate::requirements::{HUGE_PAGES, huge_page_bytes};
+use crate::validation::{Path, Report, items};
+
+/// Validates `spec.resources` against the containers, and the huge pages of both.
+pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let (own, pod_limits) = (path.child("resources"), Limits.of_container(spec));
+    for list in ["initContainers", "containers"] {
+        let path = path.child(list);
+        for (index, container) in items(spec, list).iter().enumerate() {
+            let path = path.index(index);
+            let path = path.child("resources");
+            huge_pages(report, &path, container);
+            for (name, limit) in Limits.of_container(container) {
+                if let Some(max) = pod_limits.get(&name).filter(|max| limit > **max) {
+                    let detail = format!("must be less than or equal to pod limits of {max}");
+                    report.invalid(&path.child("limits").key(&name), limit.to_string(), &detail);
+                }
+            }
+        }
+    }
+    if spec["resources"].is_null() {
+        return;
+    }
+    if !items(&spec["resources"], "claims").is_empty() {
+        report.forbidden(&own.child("claims"), "claims may not be set for Resources at pod-level");
+    }
+    huge_pages(report, &own, spec);
+    for kind in [Limits, Requests] {
+        let (path, sums) = (own.child(kind.as_str()), kind.of_containers(spec));
+        for (name, amount) in kind.of_container(spec) {
+            let is_reserved = kind == Requests || name.starts_with(HUGE_PAGES);
+            let detail = if name != "cpu" && name != "memory" && !name.starts_with(HUGE_PAGES) {
+                "only cpu, memory and hugepages-* are supported at pod level".to_owned()
+            } else if amount.is_negative() {
+                "must be greater than or equal to 0".to_owned()
+            } else if let Some(limit) = pod_limits.get(&name).filter(|limit| amount > **limit) {
+                format!("must be less than or equal to {name} limit of {limit}")
+            } else if let Some(sum) = sums.get(&name).filter(|sum| is_reserved && amount < **sum) {
+                format!(
+                    "must be greater than or equal to aggregate container {} of {sum}",
+                    kind.as_str()
+                )
+            } else {
+                continue;
+            };
+            report.invalid(&path.key(&name), amount.to_string(), &detail);
+        }
+    }
+}
+
+/// Huge pages come in whole pages and cannot be overcommitted. `owner` is a container or a pod spec.
+fn huge_pages(report: &mut Report, path: &Path<'_>, owner: &Value) {
+    let (limits, requests) = (Limits.of_container(owner), Requests.of_container(owner));
+    let names = || limits.keys().chain(requests.keys());
+    if names().any(|it| it.starts_with(HUGE_PAGES))
+        && !names().any(|it| it == "cpu" || it == "memory")
+    {
+        report.forbidden(path, "HugePages require cpu or memory");
+    }
+    for (name, limit) in limits.iter().filter(|(name, _)| name.starts_with(HUGE_PAGES)) {
+        if huge_page_bytes(name).and_then(|size| limit.value().checked_rem(size)) != Some(0) {
+            let detail = format!("{limit} is not positive integer multiple of {name}");
+            report.invalid(&path.child("limits").key(name), limit.to_string(), &detail);
+        }
+    }
+    for (name, request) in requests.iter().filter(|(name, _)| name.starts_with(HUGE_PAGES)) {
+        match limits.get(name) {
+            None => report.required(
+                &path.child("limits"),
+                "Limit must be set for non overcommitable resources",
+            ),
+            // A larger request is reported as for any resource.
+            Some(limit) if request < limit => {
+                let detail = format!("must be equal to {name} limit of {limit}");
+                report.invalid(&path.child("requests"), request.to_string(), &detail);
+            }
+            Some(_) => {}
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Huge pages: the node's pools, and the hugetlb limits of pods and containers.
+
+use std::path::Path;
+use std::{fs, io};
+
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::object::list_at;
+use podium_types::requirements::RequirementKind::Limits;
+use podium_types::requirements::{ResourceAmounts, huge_page_bytes};
+
+/// Each page size of x86-64 has a resource name, a name in cgroup files, and a size in KiB.
+const SIZES: [(&str, &str, u64); 2] =
+    [("hugepages-2Mi", "2MB", 2 << 10), ("hugepages-1Gi", "1GB", 1 << 20)];
+
+/// The bytes that the kernel has reserved for each of [`SIZES`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct HugePages([u64; 2]);
+
+impl HugePages {
+    /// Reads the pools. A node without the hugetlb controller offers none, because it could not enforce limits.
+    pub(crate) fn observe(cgroup_root: &Path) -> Self {
+        let controllers = fs::read_to_string(cgroup_root.join("cgroup.controllers"));
+        if !controllers.is_ok_and(|all| all.contains("hugetlb")) {
+            return Self::default();
+        }
+        Self(SIZES.map(|(_, _, kibibytes)| {
+            let path = format!("/sys/kernel/mm/hugepages/hugepages-{kibibytes}kB/nr_hugepages");
+            let pages: u64 =
+                fs::read_to_string(path).unwrap_or_default().trim().parse().unwrap_or(0);
+            pages.saturating_mul(kibibytes << 10)
+        }))
+    }
+
+    pub(crate) fn total_bytes(self) -> u64 {
+        self.0.iter().sum()
+    }
+
+    /// Returns the resource name, cgroup name and bytes of each pool that is not empty.
+    pub(crate) fn pools(self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+        let all = SIZES.into_iter().zip(self.0).filter(|(_, bytes)| *bytes > 0);
+        all.map(|((resource, name, _), bytes)| (resource, name, bytes))
+    }
+
+    /// Limits the cgroup of a created container, and its pod's. A container gets no pages unless it or the pod has a limit.
+    pub(crate) fn limit(
+        self,
+        root: &Path,
+        group: &Path,
+        pod: &Pod,
+        container: &str,
+    ) -> io::Result<()> {
+        if self.total_bytes() == 0 {
+            return Ok(());
+        }
+        let parents: Vec<_> = group.ancestors().skip(1).filter(|it| it.starts_with(root)).collect();
+        parents
+            .iter()
+            .rev()
+            .try_for_each(|it| fs::write(it.join("cgroup.subtree_control"), "+hugetlb"))?;
+        let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
+        let all = ["initContainers", "containers"].into_iter().flat_map(|it| list_at(&spec, &[it]));
+        let mut own = Limits.of_container(&spec);
+        own.extend(all.filter(|it| it["name"] == container).flat_map(|it| Limits.of_container(it)));
+        group
+            .ancestors()
+            .zip([own, Limits.of_pod(&spec)])
+            .try_for_each(|(group, limits)| self.write(group, &limits))
+    }
+
+    fn write(self, group: &Path, limits: &ResourceAmounts) -> io::Result<()> {
+        for (resource, name, _) in self.pools() {
+            let bytes = limits.get(resource).map_or(0, |limit| limit.value());
+            // With a limit on reservations, mmap(2) fails instead of the process getting SIGBUS later.
+            for file in ["max", "rsvd.max"] {
+                fs::write(group.join(format!("hugetlb.{name}.{file}")), bytes.to_string())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the page size in bytes for an `emptyDir` with the medium `HugePages` or `HugePages-<size>`.
+pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
+    let requests = podium_pod_lifecycle::resources::pod_requests(pod);
+    let named = huge_page_bytes(&medium.replacen("HugePages", "hugepages", 1));
+    let sizes = requests.iter().filter_map(|(name, _)| huge_page_bytes(name));
+    match sizes.filter(|size| medium == "HugePages" || named == Some(*size)).collect::<Vec<_>>()[..]
+    {
+        [size] => Ok(size),
+        [] => Err(format!("emptyDir medium {medium}: the pod requests no such huge pages")),
+        _ => Err(format!(
+            "emptyDir medium {medium}: the pod requests several page sizes; name one, as in HugePages-2Mi"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pod() -> Pod {
+        let pages = json!({"hugepages-2Mi": "4Mi"});
+        let containers = json!([{"name": "a", "resources": {"limits": pages, "requests": pages}}, {"name": "b"}]);
+        serde_json::from_value(json!({"spec": {"containers": containers}})).expect("a pod")
+    }
+
+    #[test]
+    fn container_gets_only_the_huge_pages_that_it_requests() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        for (container, expected) in [("a", "4194304"), ("b", "0")] {
+            let group = root.path().join("pod").join(container);
+            fs::create_dir_all(&group)?;
+            HugePages([8 << 20, 0]).limit(root.path(), &group, &pod(), container)?;
+            assert_eq!(fs::read_to_string(group.join("hugetlb.2MB.rsvd.max"))?, expected);
+            assert_eq!(fs::read_to_string(group.join("../hugetlb.2MB.max"))?, "4194304");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn huge_page_volume_needs_a_requested_size() {
+        assert_eq!(page_size(&pod(), "HugePages"), Ok(2 << 20));
+        assert_eq!(page_size(&pod(), "HugePages-2Mi"), Ok(2 << 20));
+        assert!(page_size(&pod(), "HugePages-1Gi").is_err());
+        assert!(page_size(&Pod::default(), "HugePages").is_err());
+    }
+}
