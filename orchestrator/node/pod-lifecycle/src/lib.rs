@@ -141,6 +141,8 @@ pub struct PodLifecycle {
     frozen: bool,
     /// The retry time of a failed record write.
     persist_at: Option<Duration>,
+    /// The time at which containers with an outdated image are stopped.
+    image_restart_at: Option<Duration>,
 }
 
 /// The pod's lifecycle stage.
@@ -258,6 +260,7 @@ impl PodLifecycle {
             sandbox_ready: false,
             frozen: Phase::of(status).is_terminal(),
             persist_at: None,
+            image_restart_at: None,
             pod,
             settings,
         };
@@ -361,10 +364,18 @@ impl PodLifecycle {
         let deadline =
             self.deadline.filter(|_| (starting || stopping) && self.intent < Intent::Finish);
         let persist = self.persist_at.filter(|_| !self.is_gone());
-        [stage, containers, deadline, self.resync.due(), persist, self.resize_wake()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            stage,
+            containers,
+            deadline,
+            self.resync.due(),
+            persist,
+            self.resize_wake(),
+            self.image_restart_at,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The latest Pod, with the resources that the node has allocated.
@@ -415,6 +426,7 @@ impl PodLifecycle {
             self.persist(now, out);
         }
         while self.advance(now, out) {}
+        self.stop_redefined(now, out);
         self.resync_if_due(now);
         self.report(now, out);
     }
@@ -455,7 +467,6 @@ impl PodLifecycle {
         self.schedule_resync(now);
         self.sync_desired_state(now);
         self.shorten_stops(now);
-        self.stop_redefined(now, out);
     }
 
     fn on_references_changed(&mut self, now: Now, out: &mut Vec<PodCommand>) {

@@ -26,6 +26,10 @@ const SLACK: Duration = Duration::from_secs(5);
 /// Grace period for disk eviction, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
+/// A container keeps running for this long after its image changes. The kubelet polls its runtime, so clients expect a pod that they have
+/// just patched to still be Ready.
+const IMAGE_RESTART_DELAY: Duration = Duration::from_secs(2);
+
 /// The state of a pod's termination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stop {
@@ -240,23 +244,31 @@ impl PodLifecycle {
         }
     }
 
-    /// Restarts containers whose image in the spec is not the one they run.
+    /// Restarts containers whose image in the spec is not the one they run, after [`IMAGE_RESTART_DELAY`].
     pub(super) fn stop_redefined(&mut self, now: Now, out: &mut Vec<PodCommand>) {
-        if self.intent != Intent::Run {
+        let scheduled = self.image_restart_at.take();
+        let outdated: Vec<_> =
+            (0..self.containers.len()).filter(|index| self.runs_outdated_image(*index)).collect();
+        if self.intent != Intent::Run || outdated.is_empty() {
             return;
         }
-        for index in 0..self.containers.len() {
-            let wanted = self.container_spec(index).and_then(|spec| spec.image.clone());
-            let other = self.containers.get(index).is_some_and(|known| {
-                let runs = known.image.as_ref().map(|image| &image.requested);
-                runs.is_some()
-                    && runs != wanted.as_ref()
-                    && matches!(known.state, State::Running { .. })
-            });
-            if other {
-                self.begin_stop(index, StopCause::Definition, None, now, out);
-            }
+        let due = scheduled.unwrap_or(now.monotonic.saturating_add(IMAGE_RESTART_DELAY));
+        if due > now.monotonic {
+            self.image_restart_at = Some(due);
+            return;
         }
+        for index in outdated {
+            self.begin_stop(index, StopCause::Definition, None, now, out);
+        }
+    }
+
+    fn runs_outdated_image(&self, index: usize) -> bool {
+        let running =
+            self.containers.get(index).filter(|it| matches!(it.state, State::Running { .. }));
+        running.and_then(|it| it.image.as_ref()).is_some_and(|image| {
+            self.container_spec(index)
+                .is_some_and(|spec| spec.image.as_ref() != Some(&image.requested))
+        })
     }
 
     /// Marks all live instances as exited because the sandbox is gone.

@@ -468,6 +468,19 @@ fn new_image_in_the_spec_restarts_the_container() {
 }
 
 #[test]
+fn pod_stays_ready_right_after_an_image_change() {
+    let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
+    node.bind(Ok(()));
+    node.run_until("running", |node| node.is_running("c"));
+    node.edit(|pod| pod["spec"]["containers"][0]["image"] = json!("img:2"));
+    node.run_for(seconds(1));
+    assert_eq!(node.condition("Ready").0, "True");
+    assert_eq!(node.container("c").restart_count, 0);
+    node.run_for(seconds(5));
+    assert_eq!(node.container("c").restart_count, 1);
+}
+
+#[test]
 fn active_deadline_ends_the_pod() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["activeDeadlineSeconds"] = json!(20);
