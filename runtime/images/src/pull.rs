@@ -116,8 +116,8 @@ impl Pull<'_> {
         let login_at = |endpoint: &Endpoint| credential.filter(|_| !endpoint.is_mirror());
         let is_cached =
             |endpoint: &Endpoint, image: &Digest| self.has_for(image, login_at(endpoint));
-        let mut remote = RemoteRepository::new(self.config, self.reference, credential)?;
-        let root = remote.root(&is_cached).await?;
+        let (remote, root) =
+            RemoteRepository::open(self.config, self.reference, credential, &is_cached).await?;
         let _image = self.leases.take([&root.digest]);
         self.signed(&remote, &root.endpoint, &root.digest).await?;
         let here = self.store.image(&root.digest);

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use podium_tls::Proxy;
 
 use super::remote::{RemoteRepository, Success};
 use super::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX, PullError};
-use crate::config::Platform;
+use crate::config::{Config, Credential, Platform};
 use crate::manifest::{ACCEPT, Configuration, DOCUMENTS_MAX, Document, Manifest};
-use crate::reference::Digest;
-use crate::registry::Endpoint;
+use crate::reference::{Digest, Reference};
+use crate::registry::{Endpoint, RegistryError};
 
 /// The manifest or index that a reference names.
 pub(super) struct Root {
@@ -29,12 +30,36 @@ pub(super) struct ResolvedImage {
     pub(super) documents: Vec<Bytes>,
 }
 
-impl RemoteRepository<'_> {
+impl<'a> RemoteRepository<'a> {
+    /// Selects the endpoints and calls [`Self::root`]. As with containerd and Docker, a registry on loopback that has no settings of its
+    /// own may use plain HTTP.
+    pub(super) async fn open(
+        config: &Config,
+        reference: &'a Reference,
+        credential: Option<&Credential>,
+        is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
+    ) -> Result<(Self, Root), PullError> {
+        let host = reference.host();
+        let mut remote = Self::new(config, reference, credential)?;
+        let mut root = remote.root(is_cached).await;
+        let error = root.as_ref().err().and_then(PullError::last_registry_error);
+        if matches!(error, Some(RegistryError::PlainHttp { .. }))
+            && !config.registries.contains_key(host)
+            && format!("http://{host}").parse().is_ok_and(|it| Proxy::is_loopback(&it))
+        {
+            let mut config = config.clone();
+            config.registries.entry("*".to_owned()).or_default().plain_http = true;
+            remote = Self::new(&config, reference, credential)?;
+            root = remote.root(is_cached).await;
+        }
+        Ok((remote, root?))
+    }
+
     /// Finds the reference's digest, and drops faulty endpoints from the rest of the pull.
     ///
     /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must deliver the
     /// manifest, because knowing a private image's digest must not grant access to it.
-    pub(super) async fn root(
+    async fn root(
         &mut self,
         is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
     ) -> Result<Root, PullError> {

@@ -7,14 +7,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::{TryStreamExt as _, stream};
-use podium_tls::Proxy;
 use serde_json::{Value, json};
 
 use super::remote::RemoteRepository;
 use super::{PullError, blocking};
 use crate::config::{Config, Credential, Platform};
 use crate::reference::{Digest, Reference};
-use crate::registry::RegistryError;
 use crate::store::StoreError;
 
 /// Writes one platform of an image to `archive`, named `reference`, and returns the reference's digest.
@@ -31,16 +29,9 @@ pub async fn save(
     mut credentials: &[Credential],
     archive: &Path,
 ) -> Result<Digest, PullError> {
-    let (mut config, host) = (config.clone(), reference.host());
-    let mut may_use_http = format!("http://{host}").parse().is_ok_and(|it| Proxy::is_loopback(&it));
     loop {
-        let remote = RemoteRepository::new(&config, reference, credentials.first())?;
-        let result = save_from(remote, &config, platform, archive).await;
+        let result = save_with(config, reference, credentials.first(), platform, archive).await;
         match result.as_ref().err().and_then(PullError::last_registry_error) {
-            Some(RegistryError::PlainHttp { .. }) if may_use_http => {
-                config.registries.entry(host.to_owned()).or_default().plain_http = true;
-                may_use_http = false;
-            }
             Some(error) if error.depends_on_credentials() && credentials.len() > 1 => {
                 credentials = &credentials[1..];
             }
@@ -49,13 +40,15 @@ pub async fn save(
     }
 }
 
-async fn save_from(
-    mut remote: RemoteRepository<'_>,
+async fn save_with(
     config: &Config,
+    reference: &Reference,
+    credential: Option<&Credential>,
     platform: &Platform,
     archive: &Path,
 ) -> Result<Digest, PullError> {
-    let root = remote.root(&|_, _| false).await?;
+    let (remote, root) =
+        RemoteRepository::open(config, reference, credential, &|_, _| false).await?;
     let resolved = remote.resolve(&root, platform).await?;
     let layers: BTreeMap<_, _> = (resolved.manifest.layers.iter())
         .map(|layer| (archive.with_file_name(layer.digest.hex()), layer))

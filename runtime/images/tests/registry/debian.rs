@@ -151,6 +151,15 @@ async fn plain_http_must_be_enabled_for_the_registry() {
 }
 
 #[tokio::test]
+async fn loopback_registry_without_settings_may_use_plain_http() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_registry, host) = start_registry(folder.path());
+    let name = format!("{host}/team/app:1").replace("127.0.0.1", "localhost");
+    let image = Machine::with(|_| {}, Mirror::default()).pull(&name).await.unwrap();
+    assert_eq!(image.defaults.entrypoint, ["/srv/hello"]);
+}
+
+#[tokio::test]
 async fn saved_archive_loads_and_skopeo_reads_it() {
     let folder = tempfile::tempdir().unwrap();
     let (_registry, host) = start_registry(folder.path());
