@@ -113,8 +113,8 @@ fn a_field_that_is_not_supported(rig: &mut Rig) -> anyhow::Result<()> {
     refusal(
         rig,
         &CREATE,
-        "{apiVersion: v1, kind: Pod, metadata: {name: x}, spec: {os: {name: windows}, containers: [{name: c, image: busybox}]}}",
-        "The Pod \"x\" is invalid: spec.os.name: Forbidden: not supported by Podium yet",
+        "{apiVersion: v1, kind: Pod, metadata: {name: x}, spec: {containers: [{name: c, image: busybox, ports: [{containerPort: 80, hostPort: 80, hostIP: '::1'}]}]}}",
+        "The Pod \"x\" is invalid: spec.containers[0].ports[0].hostIP: Forbidden: not supported by Podium yet",
     )
 }
 

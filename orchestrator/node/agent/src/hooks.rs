@@ -25,7 +25,7 @@ pub(crate) async fn run(handler: &LifecycleHandler, target: &Target<'_>) -> Resu
     }
     if let Some(action) = &handler.http_get {
         let request = http::Request::from_action(action, target.container, target.address)?;
-        return match http::get(&request, HTTP_TIMEOUT).await? {
+        return match http::get(&request, HTTP_TIMEOUT).await?.status {
             200..=399 => Ok(()),
             status => Err(format!("HTTP status {status}")),
         };

@@ -1,11 +1,11 @@
-//! HTTP GET client for probes and lifecycle hooks. Sends one request and uses only the status code.
+//! HTTP GET client for probes and lifecycle hooks. Like the kubelet's prober, it follows redirects only to the same host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Empty;
+use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use podium_tls::TrustStore;
 use podium_types::k8s::api::core::v1::{Container, HTTPGetAction};
@@ -14,6 +14,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
+use url::{Position, Url};
+
+/// A chain of redirects fails after this many requests, as in the kubelet.
+const REQUESTS_MAX: usize = 10;
+
+/// A redirect's body is reported in an Event if it has at most this size.
+const BODY_BYTES_MAX: usize = 900;
+
+/// The parts of a response that probes and hooks use.
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    /// The body is read only for 3xx responses.
+    pub(crate) body: String,
+    location: Option<String>,
+}
 
 /// A request that is ready to be sent.
 #[derive(Debug, Clone)]
@@ -56,14 +71,31 @@ impl Request {
         })
     }
 
+    /// Returns the request for a redirect's location, or `None` if that is on another host.
+    fn redirected(&self, location: &str) -> Option<Self> {
+        let base = Url::parse(&self.url()).ok()?;
+        let url = base.join(location).ok()?;
+        if url.host() != base.host() || !matches!(url.scheme(), "http" | "https") {
+            return None;
+        }
+        let address = SocketAddr::new(self.address.ip(), url.port_or_known_default()?);
+        Some(Self {
+            tls: url.scheme() == "https",
+            address,
+            path: url[Position::BeforePath..Position::AfterQuery].to_owned(),
+            host: if address == self.address { self.host.clone() } else { address.to_string() },
+            headers: self.headers.clone(),
+        })
+    }
+
     fn url(&self) -> String {
         format!("{}://{}{}", if self.tls { "https" } else { "http" }, self.address, self.path)
     }
 }
 
-/// Sends the request and returns the status code. Errors use the kubelet's wording.
-pub(crate) async fn get(request: &Request, limit: Duration) -> Result<u16, String> {
-    let answer = tokio::time::timeout(limit, send(request)).await;
+/// Sends the request and returns the final response. Errors use the kubelet's wording.
+pub(crate) async fn get(request: &Request, limit: Duration) -> Result<Response, String> {
+    let answer = tokio::time::timeout(limit, follow_redirects(request.clone())).await;
     let wrap = |cause: String| format!("Get \"{}\": {cause}", request.url());
     match answer {
         Ok(result) => result.map_err(wrap),
@@ -99,7 +131,18 @@ pub(crate) fn dial_error(address: SocketAddr, error: &std::io::Error) -> String 
     format!("dial tcp {address}: connect: {cause}")
 }
 
-async fn send(request: &Request) -> Result<u16, String> {
+async fn follow_redirects(mut request: Request) -> Result<Response, String> {
+    for _ in 0..REQUESTS_MAX {
+        let response = send(&request).await?;
+        match response.location.as_deref().and_then(|location| request.redirected(location)) {
+            Some(next) => request = next,
+            None => return Ok(response),
+        }
+    }
+    Err(format!("stopped after {REQUESTS_MAX} redirects"))
+}
+
+async fn send(request: &Request) -> Result<Response, String> {
     let stream = TcpStream::connect(request.address)
         .await
         .map_err(|error| dial_error(request.address, &error))?;
@@ -118,10 +161,12 @@ async fn send(request: &Request) -> Result<u16, String> {
 async fn exchange(
     request: &Request,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<u16, String> {
+) -> Result<Response, String> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
-    let driver = tokio::spawn(connection);
+    // Dropping the set closes the connection, also on a timeout.
+    let mut driver = tokio::task::JoinSet::new();
+    driver.spawn(connection);
     let mut builder = hyper::Request::get(&request.path)
         .header("host", &request.host)
         .header("connection", "close")
@@ -133,7 +178,16 @@ async fn exchange(
         builder = builder.header(name, value);
     }
     let message = builder.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let answer = sender.send_request(message).await.map(|response| response.status().as_u16());
-    driver.abort();
-    answer.map_err(|error| error.to_string())
+    let response = sender.send_request(message).await.map_err(|error| error.to_string())?;
+    let status = response.status().as_u16();
+    let location = (response.headers().get("location"))
+        .filter(|_| matches!(status, 301..=303 | 307 | 308))
+        .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let body = if response.status().is_redirection() {
+        let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
+        String::from_utf8_lossy(&body.unwrap_or_default().to_bytes()).into_owned()
+    } else {
+        String::new()
+    };
+    Ok(Response { status, body, location })
 }

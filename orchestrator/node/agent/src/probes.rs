@@ -66,8 +66,13 @@ async fn by_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -
         Err(message) => return ProbeOutcome::Unknown(message),
     };
     match http::get(&request, limit).await {
-        Ok(200..=399) => ProbeOutcome::Success,
-        Ok(status) => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {status}")),
+        Ok(http::Response { status, body, .. }) => match status {
+            200..=299 => ProbeOutcome::Success,
+            300..=399 => {
+                ProbeOutcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
+            }
+            _ => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {status}")),
+        },
         Err(message) => ProbeOutcome::Failure(message),
     }
 }
@@ -152,6 +157,30 @@ mod tests {
             probe(get("/bad"), port).await,
             ProbeOutcome::Failure("HTTP probe failed with statuscode: 503".to_owned())
         );
+    }
+
+    #[tokio::test]
+    async fn http_probe_follows_redirects_only_to_the_same_host() {
+        let port = server(|request| {
+            let location = match request.split(' ').nth(1) {
+                Some("/a/local") => "../broken?x=1",
+                Some("/remote") => "http://127.0.0.2/",
+                Some("/loop") => "/loop",
+                Some("/broken?x=1") => return status(500),
+                _ => return status(404),
+            };
+            format!("HTTP/1.1 302 X\r\nlocation: {location}\r\ncontent-length: 5\r\n\r\nFound")
+        })
+        .await;
+        let get = |path: &str| {
+            probe(json!({"httpGet": {"path": path, "port": port}, "timeoutSeconds": 60}), port)
+        };
+        let failure = "HTTP probe failed with statuscode: 500".to_owned();
+        assert_eq!(get("/a/local").await, ProbeOutcome::Failure(failure));
+        let warning = "Probe terminated redirects, Response body: Found".to_owned();
+        assert_eq!(get("/remote").await, ProbeOutcome::Warning(warning));
+        let failure = format!("Get \"http://127.0.0.1:{port}/loop\": stopped after 10 redirects");
+        assert_eq!(get("/loop").await, ProbeOutcome::Failure(failure));
     }
 
     #[tokio::test]

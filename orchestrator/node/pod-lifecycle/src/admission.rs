@@ -27,9 +27,15 @@ pub struct NodeAllocatable {
 /// Admits or rejects a pod.
 ///
 /// # Errors
-/// Rejects the pod for insufficient resources, or otherwise for a host port conflict.
+/// Rejects the pod for another operating system, insufficient resources or a host port conflict.
 pub fn admit(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     let Some(spec) = &pod.spec else { return Ok(()) };
+    if spec.os.as_ref().is_some_and(|os| os.name == "windows") {
+        return Err(Rejection {
+            reason: "PodOSNotSupported".to_owned(),
+            message: "Failed to admit pod as the OS field doesn't match node OS".to_owned(),
+        });
+    }
     fits(pod, node)?;
     ports_free(spec, node)
 }
@@ -111,6 +117,13 @@ mod tests {
             used.add(other);
         }
         NodeAllocatable { allocatable: Resources::from(&list), used }
+    }
+
+    #[test]
+    fn admission_rejects_windows_pods() {
+        let admit = |os| admit(&pod(json!({"os": {"name": os}, "containers": []})), &node(&[]));
+        assert_eq!(admit("linux"), Ok(()));
+        assert_eq!(admit("windows").expect_err("a rejection").reason, "PodOSNotSupported");
     }
 
     #[test]

@@ -23,7 +23,7 @@ use podium_types::Now;
 use podium_types::k8s::api::core::v1 as core;
 
 use super::back_off::{BackOff, Bounds, RESTART};
-use super::interface::{ImageInfo, Instance, ProbeKind};
+use super::interface::{ImageInfo, Instance, PodCommand, ProbeKind};
 use super::probe::Probes;
 use super::record::{ContainerRecord, Termination};
 use super::resources::ContainerRole;
@@ -111,7 +111,8 @@ pub(super) enum State {
         cause: StopCause,
         step: StopStep,
         deadline: Duration,
-        ready: bool,
+        /// The container is unready if this is `None`.
+        probes: Option<Probes>,
     },
     /// Exited, and waiting for the restart backoff.
     CrashLoop {
@@ -286,7 +287,9 @@ impl Container {
             State::Running { probes, .. } => {
                 Readiness { started: probes.started(), ready: probes.ready() }
             }
-            State::Stopping { ready, .. } => Readiness { started: true, ready: *ready },
+            State::Stopping { probes, .. } => {
+                Readiness { started: true, ready: probes.as_ref().is_some_and(Probes::ready) }
+            }
             State::Done => Readiness {
                 started: false,
                 ready: self.role == ContainerRole::Init && self.succeeded(),
@@ -304,6 +307,34 @@ impl Container {
         }
     }
 
+    /// Starts the probes that are due.
+    pub(super) fn run_due_probes(&mut self, now: Now, out: &mut Vec<PodCommand>) {
+        if let State::Running { run, probes } | State::Stopping { run, probes: Some(probes), .. } =
+            &mut self.state
+        {
+            for probe in probes.due(now.monotonic) {
+                let instance = Instance { container: self.name.clone(), attempt: run.attempt };
+                out.push(PodCommand::RunProbe { instance, probe });
+            }
+        }
+    }
+
+    /// Clears every backoff and ends a wait in progress.
+    pub(super) fn reset_back_offs(&mut self) {
+        self.crash.reset();
+        self.pull.reset();
+        self.create.reset();
+        if matches!(
+            self.state,
+            State::CrashLoop { .. }
+                | State::PullFailed { .. }
+                | State::PullBackOff { .. }
+                | State::CreateFailed { .. }
+        ) {
+            self.state = State::Waiting;
+        }
+    }
+
     /// The next timer deadline.
     pub(super) fn next_wake(&self) -> Option<Duration> {
         match &self.state {
@@ -312,11 +343,14 @@ impl Container {
                 Some(*retry_at)
             }
             State::Running { probes, .. } => probes.next_wake(),
-            State::Stopping { step, deadline, .. } => Some(match step {
-                StopStep::PreStop | StopStep::Held => *deadline,
-                StopStep::Signalled { kill_at } => *kill_at,
-                StopStep::Killed { again_at } => *again_at,
-            }),
+            State::Stopping { step, deadline, probes, .. } => {
+                let step = match step {
+                    StopStep::PreStop | StopStep::Held => *deadline,
+                    StopStep::Signalled { kill_at } => *kill_at,
+                    StopStep::Killed { again_at } => *again_at,
+                };
+                probes.iter().filter_map(Probes::next_wake).chain([step]).min()
+            }
             State::Waiting
             | State::Inspecting
             | State::Pulling

@@ -106,6 +106,8 @@ impl ProbeKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeOutcome {
     Success,
+    /// The probe passed, and this message is reported as an Event.
+    Warning(String),
     /// The probe failed or timed out, with details.
     Failure(String),
     /// The probe itself could not be run; counts neither way.

@@ -460,6 +460,12 @@ impl PodLifecycle {
     fn on_desired(&mut self, pod: Arc<Pod>, now: Now, out: &mut Vec<PodCommand>) {
         let (old, new) = (&self.pod.metadata, &pod.metadata);
         let renamed = old.labels != new.labels || old.annotations != new.annotations;
+        for container in &mut self.containers {
+            let image = |pod| container_named(pod, &container.name).map(|it| it.image.clone());
+            if image(&self.pod) != image(&pod) {
+                container.reset_back_offs();
+            }
+        }
         self.take_object(pod);
         if renamed && setup::has_downward_api_volume(&self.pod) {
             self.refresh_volumes(out);

@@ -113,6 +113,12 @@ impl Probes {
         }
     }
 
+    /// Returns the probes that continue while the pod terminates: the readiness probe of a container that has started.
+    pub(super) fn for_termination(&self) -> Option<Self> {
+        let readiness = self.others.iter().filter(|probe| probe.kind == ProbeKind::Readiness);
+        self.started().then(|| Self { startup: None, others: readiness.cloned().collect() })
+    }
+
     /// The startup probe passed, or there is none.
     pub(super) fn started(&self) -> bool {
         self.startup.as_ref().is_none_or(|probe| probe.verdict == Some(true))
@@ -162,7 +168,7 @@ impl Probes {
         };
         probe.in_flight = false;
         let success = match outcome {
-            ProbeOutcome::Success => true,
+            ProbeOutcome::Success | ProbeOutcome::Warning(_) => true,
             ProbeOutcome::Failure(_) => false,
             ProbeOutcome::Unknown(_) => return ProbeAction::None,
         };

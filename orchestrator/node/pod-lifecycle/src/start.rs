@@ -99,12 +99,8 @@ impl PodLifecycle {
             {
                 container.crash.raise(*failed_at, now.monotonic);
                 container.state = State::Waiting;
-            } else if let State::Running { run, probes } = &mut container.state {
-                let instance = Instance { container: container.name.clone(), attempt: run.attempt };
-                let due = probes.due(now.monotonic).into_iter();
-                out.extend(
-                    due.map(|probe| PodCommand::RunProbe { instance: instance.clone(), probe }),
-                );
+            } else {
+                container.run_due_probes(now, out);
             }
         }
     }
@@ -395,10 +391,18 @@ impl PodLifecycle {
     ) {
         let Some(index) = self.index_of_instance(instance) else { return };
         let Some(container) = self.containers.get_mut(index) else { return };
-        let State::Running { probes, .. } = &mut container.state else { return };
+        let (State::Running { probes, .. } | State::Stopping { probes: Some(probes), .. }) =
+            &mut container.state
+        else {
+            return;
+        };
         let finding = probes.record_result(kind, outcome, now.monotonic);
         match outcome {
             ProbeOutcome::Success => {}
+            ProbeOutcome::Warning(text) => {
+                let message = format!("{} probe warning: {text}", kind.title());
+                out.push(container.warning("ProbeWarning", message));
+            }
             ProbeOutcome::Failure(text) => {
                 out.push(
                     container

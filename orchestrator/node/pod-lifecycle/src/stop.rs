@@ -108,6 +108,11 @@ impl PodLifecycle {
             }
             self.tick_stop(index, now, out);
         }
+        for container in &mut self.containers {
+            if matches!(container.state, State::Stopping { .. }) {
+                container.run_due_probes(now, out);
+            }
+        }
         if self.containers.iter().any(Container::is_waited_for) && stop.limit > now.monotonic {
             return false;
         }
@@ -159,7 +164,12 @@ impl PodLifecycle {
         let hook = hook.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
         let is_held = self.is_sidecar_needed(index) && !grace.is_zero();
         let Some(container) = self.containers.get_mut(index) else { return };
-        let ready = cause == StopCause::Pod && container.readiness().ready;
+        let probes =
+            if let (State::Running { probes, .. }, StopCause::Pod) = (&container.state, cause) {
+                probes.for_termination()
+            } else {
+                None
+            };
         let (State::PostStart { run } | State::Running { run, .. }) = &container.state else {
             return;
         };
@@ -175,7 +185,7 @@ impl PodLifecycle {
         } else {
             signal(instance, deadline, grace, now, out)
         };
-        container.state = State::Stopping { run, cause, step, deadline, ready };
+        container.state = State::Stopping { run, cause, step, deadline, probes };
     }
 
     /// Advances a container's stop sequence when its timer expires.

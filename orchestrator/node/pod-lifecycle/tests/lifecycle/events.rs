@@ -481,6 +481,42 @@ fn pod_stays_ready_right_after_an_image_change() {
 }
 
 #[test]
+fn image_change_ends_the_crash_and_pull_backoffs() {
+    let crashing = script("c", vec![Behaviour::exit(1, 1)]);
+    let missing = Script { pulls: [Err("not found".to_owned())].into(), ..Script::default() };
+    for (script, reason) in [(crashing, "CrashLoopBackOff"), (missing, "ImagePullBackOff")] {
+        let mut node = Node::new(pod(&[], &["c"], "Always"), script);
+        node.bind(Ok(()));
+        node.run_for(seconds(400));
+        assert_eq!(node.waiting_reason("c").as_deref(), Some(reason));
+        node.script = Script::default();
+        node.edit(|pod| pod["spec"]["containers"][0]["image"] = json!("img:2"));
+        node.run_for(seconds(5));
+        assert!(node.is_running("c"), "{reason}");
+    }
+}
+
+#[test]
+fn terminating_pod_runs_only_its_readiness_probe() {
+    let mut spec = pod(&[], &["c"], "Always");
+    for probe in ["readinessProbe", "livenessProbe"] {
+        spec["spec"]["containers"][0][probe] =
+            json!({"tcpSocket": {"port": 1}, "periodSeconds": 1});
+    }
+    let ignores_sigterm = Behaviour { stops_after: None, ..Behaviour::default() };
+    let mut node = Node::new(spec, script("c", vec![ignores_sigterm]));
+    node.bind(Ok(()));
+    node.run_for(seconds(5));
+    node.delete(30);
+    node.run_for(seconds(5));
+    assert_eq!(node.condition("Ready").0, "True");
+    node.script.probes.insert("c".to_owned(), ProbeOutcome::Failure("refused".to_owned()));
+    node.run_for(seconds(5));
+    assert_eq!((node.condition("Ready").0.as_str(), node.live_count()), ("False", 1));
+    assert!(!node.event_lines().iter().any(|line| line.contains("Liveness")));
+}
+
+#[test]
 fn active_deadline_ends_the_pod() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["activeDeadlineSeconds"] = json!(20);
