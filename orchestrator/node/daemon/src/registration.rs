@@ -299,7 +299,7 @@ impl Registration {
                 "declaredFeatures": [podium_pki::ca::FEATURE, service_account_tokens::FEATURE],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": 6443}},
                 "features": {"supplementalGroupsPolicy": true},
-                "runtimeHandlers": [{"name": "", "features": {"recursiveReadOnlyMounts": true, "userNamespaces": true}}],
+                "runtimeHandlers": podium_agent::runtime_handlers(),
                 "images": images,
                 "nodeInfo": {
                     "architecture": facts.architecture,
@@ -308,7 +308,7 @@ impl Registration {
                     "kernelVersion": facts.kernel_version,
                     "kubeProxyVersion": "",
                     "kubeletVersion": podium_api::http::GIT_VERSION,
-                    "machineID": self.machine.boot_id,
+                    "machineID": std::fs::read_to_string("/etc/machine-id").unwrap_or_default().trim(),
                     "operatingSystem": "linux",
                     "osImage": format!("Podium {}", self.machine.version),
                     "systemUUID": self.machine.boot_id,
