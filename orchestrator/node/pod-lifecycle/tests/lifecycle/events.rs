@@ -52,7 +52,10 @@ fn first_start_pulls_creates_and_starts() {
         (container.ready, container.started, container.restart_count),
         (true, Some(true), 0)
     );
-    assert_eq!(container.container_id.as_deref(), Some("podium://u.redis.0"));
+    assert_eq!(
+        container.container_id.as_deref(),
+        Some("podium://7d287e096e2a213fbc039d63b40c21c2c1558dc714c0bf91c89ae7af4235a794")
+    );
     assert_eq!(container.image_id, "docker.io/library/img:1@sha256:00");
 }
 
@@ -131,7 +134,10 @@ fn crashing_container_backs_off() {
     );
     let last = container.last_state.and_then(|state| state.terminated).expect("an end");
     assert_eq!((last.exit_code, last.reason.as_deref()), (3, Some("Error")));
-    assert_eq!(last.container_id.as_deref(), Some("podium://u.c.1"));
+    assert_eq!(
+        last.container_id.as_deref(),
+        Some("podium://5ed3c1d3221167ae3ccbc8a78075ab83411f80b13321c1c4bbf931ef2cfcba37")
+    );
     assert_eq!(
         node.event_lines().last().map(String::as_str),
         Some("Warning BackOff: Back-off restarting failed container c in pod p_ns(u)")
@@ -465,6 +471,55 @@ fn new_image_in_the_spec_restarts_the_container() {
             &"Normal Killing: Container c definition changed, will be restarted".to_owned()
         )
     );
+}
+
+#[test]
+fn pod_stays_ready_right_after_an_image_change() {
+    let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
+    node.bind(Ok(()));
+    node.run_until("running", |node| node.is_running("c"));
+    node.edit(|pod| pod["spec"]["containers"][0]["image"] = json!("img:2"));
+    node.run_for(seconds(1));
+    assert_eq!(node.condition("Ready").0, "True");
+    assert_eq!(node.container("c").restart_count, 0);
+    node.run_for(seconds(5));
+    assert_eq!(node.container("c").restart_count, 1);
+}
+
+#[test]
+fn image_change_ends_the_crash_and_pull_backoffs() {
+    let crashing = script("c", vec![Behaviour::exit(1, 1)]);
+    let missing = Script { pulls: [Err("not found".to_owned())].into(), ..Script::default() };
+    for (script, reason) in [(crashing, "CrashLoopBackOff"), (missing, "ImagePullBackOff")] {
+        let mut node = Node::new(pod(&[], &["c"], "Always"), script);
+        node.bind(Ok(()));
+        node.run_for(seconds(400));
+        assert_eq!(node.waiting_reason("c").as_deref(), Some(reason));
+        node.script = Script::default();
+        node.edit(|pod| pod["spec"]["containers"][0]["image"] = json!("img:2"));
+        node.run_for(seconds(5));
+        assert!(node.is_running("c"), "{reason}");
+    }
+}
+
+#[test]
+fn terminating_pod_runs_only_its_readiness_probe() {
+    let mut spec = pod(&[], &["c"], "Always");
+    for probe in ["readinessProbe", "livenessProbe"] {
+        spec["spec"]["containers"][0][probe] =
+            json!({"tcpSocket": {"port": 1}, "periodSeconds": 1});
+    }
+    let ignores_sigterm = Behaviour { stops_after: None, ..Behaviour::default() };
+    let mut node = Node::new(spec, script("c", vec![ignores_sigterm]));
+    node.bind(Ok(()));
+    node.run_for(seconds(5));
+    node.delete(30);
+    node.run_for(seconds(5));
+    assert_eq!(node.condition("Ready").0, "True");
+    node.script.probes.insert("c".to_owned(), ProbeOutcome::Failure("refused".to_owned()));
+    node.run_for(seconds(5));
+    assert_eq!((node.condition("Ready").0.as_str(), node.live_count()), ("False", 1));
+    assert!(!node.event_lines().iter().any(|line| line.contains("Liveness")));
 }
 
 #[test]
