@@ -17,6 +17,7 @@ use constraints::Constraint;
 
 pub(crate) use check::is_bounded;
 pub(crate) use constraints::TYPES;
+pub(crate) use formats::is_known_format;
 pub(crate) use pattern::Patterns;
 
 pub(crate) const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";

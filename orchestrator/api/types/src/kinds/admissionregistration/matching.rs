@@ -14,12 +14,12 @@ const CONDITIONS_MAX: usize = 64;
 
 /// Defaults the selectors, the `matchPolicy` and the given rule lists of a webhook or a `MatchResources`.
 pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
-    defaults::text(matching, "matchPolicy", "Equivalent");
+    defaults::absent(matching, "matchPolicy", "Equivalent");
     defaults::absent(matching, "namespaceSelector", Map::new());
     defaults::absent(matching, "objectSelector", Map::new());
     for list in lists {
         for rule in defaults::each(matching, list) {
-            defaults::text(rule, "scope", "*");
+            defaults::absent(rule, "scope", "*");
         }
     }
 }
@@ -59,9 +59,10 @@ fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     }
     resources(report, &path.child("resources"), items(rule, "resources"));
     report.one_of(&path.child("scope"), &rule["scope"], &["*", "Cluster", "Namespaced"]);
-    for (index, name) in items(rule, "resourceNames").iter().enumerate() {
-        report.name(&path.child("resourceNames").index(index), name, names::path_segment);
-    }
+    report.unique(path, rule, "resourceNames", None);
+    report.each(path, rule, "resourceNames", |report, path, name| {
+        report.syntax(path, name, names::path_segment);
+    });
 }
 
 /// Rejects resources that an earlier wildcard already covers.

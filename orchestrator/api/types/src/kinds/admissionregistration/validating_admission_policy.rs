@@ -24,7 +24,7 @@ const MERGE: &[MergeMarker] = &[
     ("ValidatingAdmissionPolicySpec", "matchConditions", by("name")),
     ("ValidatingAdmissionPolicySpec", "variables", by("name")),
 ];
-const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
+const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 /// As in Kubernetes.
 const ANNOTATIONS_MAX: usize = 20;
 
@@ -40,7 +40,12 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 /// Applies the settings common to admission policies and bindings.
 pub(super) fn cluster_scoped(mut definition: ResourceDefinition) -> ResourceDefinition {
     definition.names.categories = vec!["api-extensions".into()];
-    ResourceDefinition { scope: Scope::Cluster, counts_generations: true, ..definition }
+    ResourceDefinition {
+        scope: Scope::Cluster,
+        counts_generations: true,
+        unconditional_update: false,
+        ..definition
+    }
 }
 
 /// Defaulting and validation for both admission policy kinds.
@@ -55,7 +60,7 @@ pub(super) struct Policy {
 impl Rules for Policy {
     fn set_defaults(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
-        defaults::text(spec, "failurePolicy", "Fail");
+        defaults::absent(spec, "failurePolicy", "Fail");
         if let Some(constraints) = spec.get_mut("matchConstraints").and_then(Value::as_object_mut) {
             matching::set_defaults(constraints, &RULES);
         }
@@ -65,9 +70,17 @@ impl Rules for Policy {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
         report.one_of(&path.child("failurePolicy"), &spec["failurePolicy"], &["Fail", "Ignore"]);
         if !spec["paramKind"].is_null() {
-            for field in ["apiVersion", "kind"] {
-                require_non_blank(report, &path.child("paramKind"), &spec["paramKind"], field);
-            }
+            let (path, kind) = (path.child("paramKind"), &spec["paramKind"]);
+            report.name(&path.child("apiVersion"), &kind["apiVersion"], |it| {
+                match it.split_once('/') {
+                    None => names::dns_1035_label(it),
+                    Some(("", version)) => names::dns_1035_label(version),
+                    Some((group, version)) => {
+                        [names::dns_subdomain(group), names::dns_1035_label(version)].concat()
+                    }
+                }
+            });
+            report.name(&path.child("kind"), &kind["kind"], names::kind);
         }
         let (place, constraints) = (path.child("matchConstraints"), &spec["matchConstraints"]);
         if constraints.is_null() {
@@ -79,6 +92,28 @@ impl Rules for Policy {
         matching::conditions(report, &path, spec);
         variables(report, &path.child("variables"), items(spec, "variables"));
         (self.validate_own)(report, &path, spec);
+    }
+
+    fn prepare_create(&self, object: &mut Value) {
+        // Only a validating policy has a status.
+        if self.list == "validations" {
+            object["status"] = serde_json::json!({});
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        report.standard_conditions(&path, status);
+        report.each(
+            &path.child("typeChecking"),
+            &status["typeChecking"],
+            "expressionWarnings",
+            |report, path, warning| {
+                for field in ["fieldRef", "warning"] {
+                    require_non_blank(report, path, warning, field);
+                }
+            },
+        );
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -124,7 +159,12 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let (validations, annotations) = (items(spec, "validations"), items(spec, "auditAnnotations"));
     let list = path.child("validations");
     if validations.is_empty() && annotations.is_empty() {
-        report.required(&list, "validations or auditAnnotations must contain at least one item");
+        for field in ["validations", "auditAnnotations"] {
+            report.required(
+                &path.child(field),
+                "validations or auditAnnotations must contain at least one item",
+            );
+        }
     }
     for (index, validation) in validations.iter().enumerate() {
         let (path, message) = (list.index(index), text(validation, "message"));

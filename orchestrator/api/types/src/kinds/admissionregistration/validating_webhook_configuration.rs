@@ -44,6 +44,7 @@ impl Webhooks {
         ResourceDefinition {
             scope: Scope::Cluster,
             counts_generations: true,
+            unconditional_update: false,
             merge_marks,
             ..definition
         }
@@ -55,10 +56,10 @@ impl Rules for Webhooks {
         for webhook in defaults::each(object::map_of(object), "webhooks") {
             matching::set_defaults(webhook, &["rules"]);
             matching::set_client_defaults(webhook);
-            defaults::text(webhook, "failurePolicy", "Fail");
+            defaults::absent(webhook, "failurePolicy", "Fail");
             defaults::absent(webhook, "timeoutSeconds", 10);
             if self.mutate {
-                defaults::text(webhook, "reinvocationPolicy", "Never");
+                defaults::absent(webhook, "reinvocationPolicy", "Never");
             }
         }
     }

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::defaults::absent;
-use crate::object::{self, at, bool_at, list_at, map_of};
+use crate::object::{at, bool_at, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
@@ -29,6 +29,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "APIService", ApiService)
     };
     definition.names.categories = vec!["api-extensions".into()];
@@ -81,10 +82,12 @@ impl Rules for ApiService {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
         let (group, version) = (text(spec, "group"), text(spec, "version"));
-        let (name, wanted) = (object::name(object), key(group, version).name);
-        if name != wanted {
-            let why = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
-            report.invalid(&Path::Root.child("metadata").child("name"), name, &why);
+        let wanted = key(group, version).name;
+        for field in ["name", "generateName"] {
+            if let Some(name) = object["metadata"][field].as_str().filter(|it| *it != wanted) {
+                let why = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
+                report.invalid(&Path::Root.child("metadata").child(field), name, &why);
+            }
         }
         if !group.is_empty() {
             report.reasons(&path.child("group"), group, names::dns_subdomain(group));

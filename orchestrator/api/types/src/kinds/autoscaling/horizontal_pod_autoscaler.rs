@@ -14,7 +14,7 @@ use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion, Subr
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, UNKNOWN, integer, name, number, or_none};
 use crate::table::{since_creation, string};
-use crate::validation::{Report, text};
+use crate::validation::{Path, Report, text};
 use crate::{GroupResource, Kind};
 
 /// `horizontalpodautoscalers.autoscaling`
@@ -73,6 +73,12 @@ impl Rules for Autoscaler {
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         validation::autoscaler(report, object);
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        for field in ["currentReplicas", "desiredReplicas"] {
+            report.not_negative(&Path::Root.child("status").child(field), &object["status"][field]);
+        }
     }
 
     fn columns(&self) -> Vec<Column> {

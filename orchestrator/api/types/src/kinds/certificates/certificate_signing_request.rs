@@ -142,6 +142,10 @@ impl Rules for CertificateSigningRequest {
         }
         let certificate = |object| str_at(object, &["status", "certificate"]).unwrap_or_default();
         let (has, had) = (certificate(object), certificate(old));
+        if had.is_empty() && !has.is_empty() && !super::pem::is_encoded_bundle(has) {
+            let why = "must contain at least one CERTIFICATE PEM block";
+            report.invalid(&status.child("certificate"), super::pem::OMITTED, why);
+        }
         if !had.is_empty() && has != had {
             let why = "updates may not modify existing certificate content";
             report.forbidden(&status.child("certificate"), why);

@@ -31,6 +31,7 @@ pub fn prefix(signer: &str) -> String {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "ClusterTrustBundle", ClusterTrustBundle)
             .selectable(vec![Field::path("spec.signerName")])
     }

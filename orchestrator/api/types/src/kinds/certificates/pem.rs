@@ -56,6 +56,11 @@ pub fn write(certificates: impl IntoIterator<Item = Vec<u8>>) -> String {
     certificates.into_iter().map(block).collect()
 }
 
+/// Reports whether a base64 field holds at least one certificate and no other PEM block.
+pub(crate) fn is_encoded_bundle(field: &str) -> bool {
+    let bytes = STANDARD.decode(field).unwrap_or_default();
+    read(&String::from_utf8_lossy(&bytes)).is_ok_and(|all| !all.is_empty())
+}
 #[cfg(test)]
 mod tests {
     use super::*;

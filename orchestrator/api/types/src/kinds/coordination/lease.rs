@@ -27,6 +27,14 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Lease;
 
 impl Rules for Lease {
+    /// Drops the fields of coordinated leader election, which is disabled by default in Kubernetes.
+    fn set_defaults(&self, object: &mut Value) {
+        if let Some(Value::Object(spec)) = object.get_mut("spec") {
+            spec.remove("preferredHolder");
+            spec.remove("strategy");
+        }
+    }
+
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let root = Path::Root;
         let path = root.child("spec");

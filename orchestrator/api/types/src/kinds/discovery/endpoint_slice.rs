@@ -6,20 +6,21 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::{absent, each, text as text_or};
+use crate::defaults::{absent, each};
 use crate::names;
 use crate::object::{at, i64_at, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{
     AGE, Column, NAME, NONE, UNSET, name, since_creation, string, text as text_cell,
 };
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, ip, items, text};
 
 /// `endpointslices.discovery.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("discovery.k8s.io", "endpointslices");
 
 const ENDPOINTS: usize = 1000;
 const ENDPOINT_ADDRESSES: usize = 100;
+const HINTS: usize = 8;
 const SLICE_PORTS: usize = 20_000;
 /// Maximum addresses or ports shown in a table cell. The rest are only counted.
 const SHOWN: usize = 3;
@@ -35,9 +36,13 @@ struct EndpointSlice;
 
 impl Rules for EndpointSlice {
     fn set_defaults(&self, object: &mut Value) {
+        // The field is not writable in v1.
+        for endpoint in each(map_of(object), "endpoints") {
+            endpoint.remove("deprecatedTopology");
+        }
         for port in each(map_of(object), "ports") {
             absent(port, "name", json!(""));
-            text_or(port, "protocol", "TCP");
+            absent(port, "protocol", "TCP");
         }
     }
 
@@ -50,6 +55,9 @@ impl Rules for EndpointSlice {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         endpoints(report, object);
         ports(report, object);
+        if old.is_none() && object["addressType"] == "FQDN" {
+            report.warn(&Path::Root.child("spec.addressType"), "FQDN endpoints are deprecated");
+        }
         if let Some(old) = old {
             let (new, old) = (at(object, &["addressType"]), at(old, &["addressType"]));
             report.immutable(&Path::Root.child("addressType"), new, old);
@@ -100,10 +108,21 @@ fn endpoints(report: &mut Report, object: &Value) {
             let path = path.child("addresses");
             address_of(report, &path.index(index), kind, address);
         }
-        let hostname = text(endpoint, "hostname");
-        if !hostname.is_empty() {
-            report.reasons(&path.child("hostname"), hostname, names::dns_label(hostname));
-        }
+        let report = report.ratcheted();
+        report.syntax_if_set(&path.child("hostname"), &endpoint["hostname"], names::dns_label);
+        report.syntax_if_set(&path.child("nodeName"), &endpoint["nodeName"], names::dns_subdomain);
+        hints(report, &path.child("hints"), &endpoint["hints"]);
+    }
+}
+
+fn hints(report: &mut Report, path: &Path<'_>, hints: &Value) {
+    for list in ["forNodes", "forZones"] {
+        let rule = if list == "forNodes" { names::dns_subdomain } else { names::label_value };
+        report.max_items(path, hints, list, HINTS);
+        report.unique(path, hints, list, Some("name"));
+        report.each(path, hints, list, |report, path, hint| {
+            report.syntax(&path.child("name"), &hint["name"], rule);
+        });
     }
 }
 
@@ -112,7 +131,9 @@ fn address_of(report: &mut Report, path: &Path<'_>, kind: &str, address: &str) {
         report.invalid(path, address, why);
     }
     match (kind, address.parse::<IpAddr>()) {
-        ("IPv4", Ok(IpAddr::V4(_))) | ("IPv6", Ok(IpAddr::V6(_))) => {}
+        ("IPv4", Ok(IpAddr::V4(_))) | ("IPv6", Ok(IpAddr::V6(_))) => {
+            ip::address(report, path, address);
+        }
         ("IPv4", _) => report.invalid(path, address, "must be a valid IPv4 address"),
         ("IPv6", _) => report.invalid(path, address, "must be a valid IPv6 address"),
         _ => report.reasons(path, address, names::dns_subdomain(address)),
@@ -138,6 +159,11 @@ fn ports(report: &mut Report, object: &Value) {
         }
         seen.push(name);
         report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
+        report.ratcheted().syntax_if_set(
+            &path.child("appProtocol"),
+            &port["appProtocol"],
+            names::qualified_name,
+        );
         if let Some(number) = i64_at(port, &["port"]) {
             for reason in names::port_number(number) {
                 report.invalid(&path.child("port"), number, &reason);

@@ -155,10 +155,14 @@ fn subject(report: &mut Report, path: &Path<'_>, subject: &Value) {
     }
 }
 
-fn resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+fn verbs(report: &mut Report, path: &Path<'_>, rule: &Value) {
     if named(report, path, rule, "verbs").iter().any(|verb| !VERBS.contains(verb)) {
         report.not_supported(&path.child("verbs"), &rule["verbs"], &VERBS);
     }
+}
+
+fn resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    verbs(report, path, rule);
     named(report, path, rule, "apiGroups");
     named(report, path, rule, "resources");
     if bool_at(rule, &["clusterScope"]) && items(rule, "namespaces").is_empty() {
@@ -170,7 +174,7 @@ fn resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
 }
 
 fn path_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
-    named(report, path, rule, "verbs");
+    verbs(report, path, rule);
     for (index, url) in named(report, path, rule, "nonResourceURLs").into_iter().enumerate() {
         let why = if !url.starts_with('/') {
             "must start with slash"

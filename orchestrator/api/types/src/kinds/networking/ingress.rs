@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::object::{self, list_at, map_of, str_at};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
 /// `ingresses.networking.k8s.io`
@@ -55,6 +55,9 @@ impl Rules for Ingress {
                 report.invalid(&root.child("annotations").child(CLASS_ANNOTATION), other, why);
             }
         }
+        if old.is_none() && spec["ingressClassName"].is_null() && class_of(object).is_some() {
+            report.warn(&root, &format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead"));
+        }
         if spec["defaultBackend"].is_object() {
             backend(report, &path.child("defaultBackend"), &spec["defaultBackend"]);
         } else if items(spec, "rules").is_empty() {
@@ -75,7 +78,8 @@ impl Rules for Ingress {
         for (index, point) in points(object).iter().enumerate() {
             let path = list.index(index);
             if let Some(address) = point["ip"].as_str().filter(|it| !it.is_empty()) {
-                report.reasons(&path.child("ip"), address, names::ip_address(address));
+                ip::parse(report, &path.child("ip"), address);
+                ip::warn_if_not_canonical(report, &path, address);
             }
             if let Some(name) = point["hostname"].as_str().filter(|it| !it.is_empty()) {
                 host(report, &path.child("hostname"), name);
@@ -120,13 +124,17 @@ fn host(report: &mut Report, path: &Path<'_>, name: &str) {
     if name.parse::<IpAddr>().is_ok() {
         report.invalid(path, name, "must be a DNS name, not an IP address");
     } else {
-        report.reasons(path, name, names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name)));
+        report.reasons(path, name, wildcard_subdomain(name));
     }
+}
+
+fn wildcard_subdomain(name: &str) -> Vec<String> {
+    names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
 }
 
 fn tls(report: &mut Report, path: &Path<'_>, tls: &Value) {
     for (index, name) in items(tls, "hosts").iter().enumerate() {
-        host(report, &path.child("hosts").index(index), name.as_str().unwrap_or_default());
+        report.syntax(&path.child("hosts").index(index), name, wildcard_subdomain);
     }
     let secret = text(tls, "secretName");
     if !secret.is_empty() {

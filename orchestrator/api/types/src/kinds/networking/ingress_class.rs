@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::defaults::text as text_or;
+use crate::defaults::absent;
 use crate::object::{self, str_at};
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
@@ -40,7 +40,7 @@ struct IngressClass;
 impl Rules for IngressClass {
     fn set_defaults(&self, object: &mut Value) {
         if let Some(Value::Object(parameters)) = object.pointer_mut("/spec/parameters") {
-            text_or(parameters, "scope", "Cluster");
+            absent(parameters, "scope", "Cluster");
         }
     }
 

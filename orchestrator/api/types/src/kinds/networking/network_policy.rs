@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::object::{at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
-use crate::validation::{Path, Report, items, selector, text};
+use crate::validation::{Path, Report, ip, items, selector, text};
 use crate::{GroupResource, LabelSelector, names};
 
 /// `networkpolicies.networking.k8s.io`
@@ -147,12 +147,18 @@ fn ip_block(report: &mut Report, path: &Path<'_>, addresses: &Value) {
         return report.required(&path.child("cidr"), "");
     }
     let Some(whole) = block(cidr) else { return report.invalid(&path.child("cidr"), cidr, FORM) };
+    ip::cidr(report, &path.child("cidr"), cidr);
     for (index, except) in items(addresses, "except").iter().enumerate() {
         let detail = match except.as_str().and_then(block) {
             None => FORM,
             Some(part)
                 if part != whole && whole.contains(part.start()) && whole.contains(part.end()) =>
             {
+                ip::cidr(
+                    report,
+                    &path.child("except").index(index),
+                    except.as_str().unwrap_or_default(),
+                );
                 continue;
             }
             Some(_) => "must be a strict subset of `cidr`",

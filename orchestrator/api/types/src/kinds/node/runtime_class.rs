@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::kinds::core::pod;
-use crate::requirements::amounts;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
-use crate::validation::{Path, Report, metadata};
+use crate::validation::selector::deprecated_node_label;
+use crate::validation::{Path, Report, entries, metadata, resources};
 use crate::{GroupResource, names};
 
 /// `runtimeclasses.node.k8s.io`
@@ -16,6 +16,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("node.k8s.io", "runtimecl
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "RuntimeClass", RuntimeClass)
     }
 }
@@ -29,15 +30,26 @@ impl Rules for RuntimeClass {
         if let Some(old) = old {
             report.immutable(&path, &object["handler"], &old["handler"]);
         }
-        let path = Path::Root.child("overhead");
-        for (resource, amount) in amounts(&object["overhead"]["podFixed"]) {
-            if amount.is_negative() {
-                let detail = "must be greater than or equal to 0";
-                report.invalid(&path.child("podFixed").key(&resource), amount.to_string(), detail);
-            }
+        let (path, overhead) =
+            (Path::Root.child("overhead"), || entries(&object["overhead"], "podFixed"));
+        for (name, amount) in overhead() {
+            let map = path.child("podFixed");
+            resources::container_name(report, &map.key(name), name);
+            resources::amount(report, &map.key(name), name, amount);
+        }
+        if overhead().any(|(name, _)| name.starts_with("hugepages-"))
+            && !overhead().any(|(name, _)| name == "cpu" || name == "memory")
+        {
+            report.forbidden(&path, "HugePages require cpu or memory");
         }
         let (path, scheduling) = (Path::Root.child("scheduling"), &object["scheduling"]);
         metadata::labels(report, &path.child("nodeSelector"), &scheduling["nodeSelector"]);
+        for notice in
+            entries(scheduling, "nodeSelector").filter_map(|(key, _)| deprecated_node_label(key))
+        {
+            report.warn(&path.child("nodeSelector"), &notice);
+        }
+        report.unique(&path, scheduling, "tolerations", None);
         pod::validate_tolerations(report, &path.child("tolerations"), scheduling);
     }
 

@@ -24,6 +24,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget)
             .short(&["pdb"])
     }
@@ -62,6 +63,7 @@ impl Rules for PodDisruptionBudget {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let path = Path::Root.child("status");
+        report.ratcheted().standard_conditions(&path, &object["status"]);
         for count in COUNTS {
             report.not_negative(&path.child(count), at(object, &["status", count]));
         }

@@ -3,12 +3,17 @@
 
 use serde_json::Value;
 
-use crate::GroupResource;
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, text};
+use crate::{GroupResource, names};
 
 /// `deviceclasses.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "deviceclasses");
+
+/// Kubernetes' limit on most lists in this group.
+pub(super) const LIST_MAX: usize = 32;
+/// Kubernetes' limit on an expression and on a driver's opaque data.
+const DATA_BYTES_MAX: usize = 10 << 10;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
@@ -23,18 +28,61 @@ struct DeviceClass;
 
 impl Rules for DeviceClass {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        selectors(report, &Path::Root.child("spec"), &object["spec"]);
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        selectors(report, &path, spec);
+        report.max_items(&path, spec, "config", LIST_MAX);
+        report.each(&path, spec, "config", configuration);
+        if let Some(name) = spec["extendedResourceName"].as_str() {
+            let is_extended = name.contains('/')
+                && !name.contains("kubernetes.io/")
+                && !name.starts_with("requests.");
+            if !is_extended || !names::qualified_name(&format!("requests.{name}")).is_empty() {
+                report.invalid(
+                    &path.child("extendedResourceName"),
+                    name,
+                    "must be a valid extended resource name",
+                );
+            }
+        }
     }
 }
 
 /// Requires a CEL expression in each selector of a class or a request.
 pub(super) fn selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
-    for (index, selector) in items(owner, "selectors").iter().enumerate() {
-        if text(&selector["cel"], "expression").is_empty() {
-            report.required(
-                &path.child("selectors").index(index).child("cel").child("expression"),
-                "",
-            );
+    report.max_items(path, owner, "selectors", LIST_MAX);
+    report.each(path, owner, "selectors", |report, path, selector| {
+        let (path, cel) = (path.child("cel"), &selector["cel"]);
+        if cel.is_null() {
+            report.required(&path, "");
+        } else if text(cel, "expression").is_empty() {
+            report.invalid(&path.child("expression"), "", "must not be empty");
         }
+        report.max_bytes(&path, cel, "expression", DATA_BYTES_MAX);
+    });
+}
+
+/// Validates a driver configuration in a class, a claim or an allocation.
+pub(super) fn configuration(report: &mut Report, path: &Path<'_>, config: &Value) {
+    let path = path.child("opaque");
+    let Some(opaque) = config.get("opaque") else { return report.required(&path, "") };
+    driver(report, &path, opaque);
+    opaque_data(report, &path.child("parameters"), &opaque["parameters"]);
+}
+
+pub(super) fn opaque_data(report: &mut Report, path: &Path<'_>, data: &Value) {
+    if data.is_null() {
+        report.required(path, "");
+    } else if !data.is_object() {
+        report.invalid(path, "<value omitted>", "must be a valid JSON object");
+    } else if data.to_string().len() > DATA_BYTES_MAX {
+        report.too_long(path, &format!("may not be more than {DATA_BYTES_MAX} bytes"));
     }
+}
+
+/// Validates the field `driver` of `owner`.
+pub(super) fn driver(report: &mut Report, path: &Path<'_>, owner: &Value) {
+    report.name(&path.child("driver"), &owner["driver"], |name| {
+        names::dns_subdomain(&name.to_lowercase())
+    });
+    report.max_bytes(path, owner, "driver", names::LABEL_BYTES);
 }

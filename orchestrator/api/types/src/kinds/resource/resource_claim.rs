@@ -1,11 +1,12 @@
 //! ResourceClaim (Dynamic Resource Allocation): a request for devices.
 
-use std::collections::BTreeSet;
+mod status;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::device_class::selectors;
+use super::device_class::{LIST_MAX, configuration, selectors};
+use super::resource_slice::device::{TAINT_EFFECTS, attribute_name};
 use crate::defaults::{each, nonzero, text as text_or};
 use crate::object::{child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
@@ -47,6 +48,10 @@ impl Rules for ResourceClaim {
         }
     }
 
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        status::validate(report.ratcheted(), object, old);
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![NAME, string("State", "Allocation and reservation state."), AGE]
     }
@@ -64,6 +69,7 @@ impl Rules for ResourceClaim {
 
 pub(super) fn spec_defaults(spec: &mut Map<String, Value>) {
     let one_device = |choice: &mut Map<String, Value>| {
+        each(choice, "tolerations").for_each(|it| text_or(it, "operator", "Equal"));
         text_or(choice, "allocationMode", "ExactCount");
         if choice["allocationMode"] == "ExactCount" {
             nonzero(choice, "count", 1);
@@ -76,18 +82,76 @@ pub(super) fn spec_defaults(spec: &mut Map<String, Value>) {
 }
 
 pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let path = path.child("devices");
-    let (list, requests) = (path.child("requests"), items(&spec["devices"], "requests"));
-    named(report, &list, requests);
-    for (index, request) in requests.iter().enumerate() {
-        let path = list.index(index);
-        report.exactly_one(&path, request, &["exactly", "firstAvailable"]);
+    let (path, devices) = (path.child("devices"), &spec["devices"]);
+    named(report, &path, devices, "requests");
+    report.each(&path, devices, "requests", |report, path, request| {
+        report.exactly_one(path, request, &["exactly", "firstAvailable"]);
         if let Some(exactly) = request.get("exactly") {
             choice(report, &path.child("exactly"), exactly);
         }
-        let (list, choices) = (path.child("firstAvailable"), items(request, "firstAvailable"));
-        named(report, &list, choices);
-        choices.iter().enumerate().for_each(|(index, it)| choice(report, &list.index(index), it));
+        named(report, path, request, "firstAvailable");
+        report.max_items(path, request, "firstAvailable", 8);
+        report.each(path, request, "firstAvailable", choice);
+    });
+    for list in ["requests", "constraints", "config"] {
+        report.max_items(&path, devices, list, LIST_MAX);
+    }
+    report.each(&path, devices, "constraints", constraint);
+    report.each(&path, devices, "config", configuration);
+    for list in ["constraints", "config"] {
+        report.each(&path, devices, list, |report, path, it| {
+            request_references(report, path, it, spec)
+        });
+    }
+}
+
+fn constraint(report: &mut Report, path: &Path<'_>, constraint: &Value) {
+    let fields = ["matchAttribute", "distinctAttribute"];
+    report.exactly_one(path, constraint, &fields);
+    for field in fields {
+        let Some(name) = constraint[field].as_str() else { continue };
+        attribute_name(report, &path.child(field), name);
+        if !name.contains('/') {
+            report.invalid(&path.child(field), name, "must include a domain");
+        }
+    }
+}
+
+/// Validates the field `requests` of a constraint or a configuration.
+fn request_references(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) {
+    report.max_items(path, owner, "requests", LIST_MAX);
+    report.unique(path, owner, "requests", None);
+    report.each(path, owner, "requests", |report, path, name| {
+        request_reference(report, path, name, spec)
+    });
+}
+
+fn request_reference(report: &mut Report, path: &Path<'_>, name: &Value, spec: &Value) {
+    let name = name.as_str().unwrap_or_default();
+    let mut levels = name.splitn(2, '/').zip(["requests", "firstAvailable"]);
+    let found = levels.try_fold(&spec["devices"], |parent, (name, list)| {
+        items(parent, list).iter().take(LIST_MAX).find(|it| it["name"] == name)
+    });
+    if found.is_none() {
+        report.invalid(
+            path,
+            name,
+            "must name a request of the claim, as `request` or `request/subrequest`",
+        );
+    }
+}
+
+fn toleration(report: &mut Report, path: &Path<'_>, toleration: &Value) {
+    report.syntax_if_set(&path.child("key"), &toleration["key"], names::qualified_name);
+    report.one_of(&path.child("operator"), &toleration["operator"], &["Equal", "Exists"]);
+    report.one_of(&path.child("effect"), &toleration["effect"], &TAINT_EFFECTS);
+    report.syntax(&path.child("value"), &toleration["value"], names::label_value);
+    if toleration["operator"] == "Exists" && !text(toleration, "value").is_empty() {
+        report.invalid(
+            &path.child("value"),
+            text(toleration, "value"),
+            "must be empty for operator `Exists`",
+        );
     }
 }
 
@@ -95,21 +159,22 @@ fn choice(report: &mut Report, path: &Path<'_>, choice: &Value) {
     report.name(&path.child("deviceClassName"), &choice["deviceClassName"], names::dns_subdomain);
     report.one_of(&path.child("allocationMode"), &choice["allocationMode"], &["All", "ExactCount"]);
     report.positive(&path.child("count"), &choice["count"]);
-    selectors(report, path, choice);
-    // Admin access is limited to namespaces labelled by an administrator, and that check is not implemented.
-    if choice["adminAccess"] == true {
-        report.not_yet(&path.child("adminAccess"));
+    if choice["allocationMode"] == "All" && !choice["count"].is_null() {
+        report.invalid(
+            &path.child("count"),
+            choice["count"].clone(),
+            "must not be specified when allocationMode is 'All'",
+        );
     }
+    report.each(path, choice, "tolerations", toleration);
+    selectors(report, path, choice);
+    report.not_yet_if_set(path, choice, "derivedAttributes");
 }
 
 /// Requires a unique name on each list item.
-pub(super) fn named(report: &mut Report, list: &Path<'_>, all: &[Value]) {
-    let mut seen = BTreeSet::new();
-    for (index, item) in all.iter().enumerate() {
-        let path = list.index(index);
-        report.name(&path.child("name"), &item["name"], names::dns_label);
-        if !seen.insert(text(item, "name")) {
-            report.duplicate(&path.child("name"), text(item, "name"));
-        }
-    }
+pub(super) fn named(report: &mut Report, path: &Path<'_>, owner: &Value, list: &str) {
+    report.unique(path, owner, list, Some("name"));
+    report.each(path, owner, list, |report, path, item| {
+        report.syntax(&path.child("name"), &item["name"], names::dns_label);
+    });
 }

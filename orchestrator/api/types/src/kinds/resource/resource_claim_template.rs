@@ -6,7 +6,7 @@ use super::resource_claim::{spec_defaults, validate_spec};
 use crate::GroupResource;
 use crate::object::{child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::validation::{Path, Report};
+use crate::validation::{Path, Report, metadata};
 
 /// `resourceclaimtemplates.resource.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceclaimtemplates");
@@ -27,9 +27,20 @@ impl Rules for Template {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
+        template_metadata(report, &path.child("metadata"), &object["spec"]["metadata"]);
         match old {
             Some(old) => report.immutable(&path, &object["spec"], &old["spec"]),
             None => validate_spec(report, &path.child("spec"), &object["spec"]["spec"]),
+        }
+    }
+}
+
+fn template_metadata(report: &mut Report, path: &Path<'_>, template: &Value) {
+    metadata::labels(report, &path.child("labels"), &template["labels"]);
+    metadata::annotations(report, &path.child("annotations"), template);
+    for (field, value) in template.as_object().into_iter().flatten() {
+        if !value.is_null() && field != "labels" && field != "annotations" {
+            report.forbidden(&path.child(field), "cannot be set");
         }
     }
 }

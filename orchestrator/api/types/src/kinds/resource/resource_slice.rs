@@ -1,9 +1,13 @@
 //! ResourceSlice (Dynamic Resource Allocation): the devices that a driver publishes.
 
+pub(super) mod device;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
+use super::device_class::driver;
 use super::resource_claim::named;
+use crate::kinds::core::pod;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
@@ -32,14 +36,39 @@ struct ResourceSlice;
 impl Rules for ResourceSlice {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-        report.name(&path.child("driver"), &spec["driver"], names::dns_subdomain);
-        report.exactly_one(&path, spec, &NODE_SELECTION_FIELDS);
-        named(report, &path.child("devices"), items(spec, "devices"));
+        driver(report, &path, spec);
+        node_selection(report, &path, spec, &NODE_SELECTION_FIELDS);
+        let terms = items(&spec["nodeSelector"], "nodeSelectorTerms");
+        if !spec["nodeSelector"].is_null() && terms.len() != 1 {
+            report.invalid(
+                &path.child("nodeSelector.nodeSelectorTerms"),
+                terms,
+                "must have exactly one node selector term",
+            );
+        }
+        for (list, max) in [("devices", 128), ("sharedCounters", 8)] {
+            named(report, &path, spec, list);
+            report.max_items(&path, spec, list, max);
+        }
+        report.each(&path, spec, "sharedCounters", device::counters);
+        report.each(&path, spec, "devices", |report, path, device| {
+            let fields = &NODE_SELECTION_FIELDS[..3];
+            if spec["perDeviceNodeSelection"] == true {
+                node_selection(report, path, device, fields);
+            } else if fields.iter().any(|field| !device[field].is_null()) {
+                report.invalid(
+                    path,
+                    Value::Null,
+                    "may select nodes only if `perDeviceNodeSelection` is true",
+                );
+            }
+            device::validate(report, path, device);
+        });
         let pool = path.child("pool");
-        let parts = |name: &str| name.split('/').flat_map(names::dns_subdomain).collect();
-        report.name(&pool.child("name"), &spec["pool"]["name"], parts);
+        pool_name(report, &pool, &spec["pool"], "name");
         report.not_negative(&pool.child("generation"), &spec["pool"]["generation"]);
-        report.positive(&pool.child("resourceSliceCount"), &spec["pool"]["resourceSliceCount"]);
+        let count = spec["pool"]["resourceSliceCount"].as_i64().unwrap_or_default();
+        report.positive(&pool.child("resourceSliceCount"), &count.into());
         let Some(old) = old.map(|old| &old["spec"]) else { return };
         report.immutable(&pool.child("name"), &spec["pool"]["name"], &old["pool"]["name"]);
         for field in ["driver", "nodeName"] {
@@ -65,5 +94,22 @@ impl Rules for ResourceSlice {
             text(object, &["spec", "pool", "name"], ""),
             since_creation(object, now),
         ]
+    }
+}
+
+pub(super) fn pool_name(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
+    let parts = |name: &str| name.split('/').flat_map(names::dns_subdomain).collect();
+    report.name(&path.child(field), &owner[field], parts);
+    report.max_bytes(path, owner, field, names::SUBDOMAIN_BYTES);
+}
+
+fn node_selection(report: &mut Report, path: &Path<'_>, owner: &Value, fields: &[&str]) {
+    report.exactly_one(path, owner, fields);
+    report.syntax_if_set(&path.child("nodeName"), &owner["nodeName"], names::dns_subdomain);
+    if let Some(selector) = owner.get("nodeSelector") {
+        pod::validate_node_selector(report, &path.child("nodeSelector"), selector);
+    }
+    for field in fields.iter().filter(|field| owner[**field] == false) {
+        report.invalid(&path.child(field), false, "must be either unset or set to true");
     }
 }

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::defaults::text as text_or;
+use crate::defaults::absent;
 use crate::object::{self, bool_at, i64_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string, text};
@@ -22,6 +22,7 @@ const HIGHEST: i64 = 1_000_000_000;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        counts_generations: true,
         ..ResourceDefinition::new(RESOURCE, "PriorityClass", PriorityClass).short(&["pc"])
     }
 }
@@ -30,7 +31,7 @@ struct PriorityClass;
 
 impl Rules for PriorityClass {
     fn set_defaults(&self, object: &mut Value) {
-        text_or(map_of(object), "preemptionPolicy", "PreemptLowerPriority");
+        absent(map_of(object), "preemptionPolicy", "PreemptLowerPriority");
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -48,7 +49,11 @@ impl Rules for PriorityClass {
             report.forbidden(&root.child("value"), &detail);
         }
         let policy = &object["preemptionPolicy"];
-        report.one_of(&root.child("preemptionPolicy"), policy, &["Never", "PreemptLowerPriority"]);
+        report.required_one_of(
+            &root.child("preemptionPolicy"),
+            policy,
+            &["Never", "PreemptLowerPriority"],
+        );
         let Some(old) = old else { return };
         if i64_at(old, &["value"]).unwrap_or_default() != value {
             report.forbidden(&root.child("value"), "may not be changed in an update.");

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::{absent, text as text_or};
+use crate::defaults::absent;
 use crate::object::{bool_at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, UNSET, name, or_none, since_creation, string};
@@ -21,6 +21,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
         counts_generations: true,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "CSIDriver", Driver)
     }
 }
@@ -34,7 +35,7 @@ impl Rules for Driver {
         for field in ["podInfoOnMount", "requiresRepublish", "seLinuxMount", "storageCapacity"] {
             absent(spec, field, false);
         }
-        text_or(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+        absent(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         if spec.get(MODES).and_then(Value::as_array).is_none_or(Vec::is_empty) {
             spec.insert(MODES.to_owned(), json!(["Persistent"]));
         }
@@ -48,6 +49,14 @@ impl Rules for Driver {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
         let policies = ["File", "None", "ReadWriteOnceWithFSType"];
         report.one_of(&path.child("fsGroupPolicy"), &spec["fsGroupPolicy"], &policies);
+        let period = "nodeAllocatableUpdatePeriodSeconds";
+        if let Some(seconds) = spec[period].as_i64().filter(|it| *it < 10) {
+            report.invalid(
+                &path.child(period),
+                seconds,
+                "must be greater than or equal to 10 seconds",
+            );
+        }
         for mode in items(spec, MODES) {
             report.one_of(&path.child(MODES), mode, &["Ephemeral", "Persistent"]);
         }

@@ -25,6 +25,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         returns_deleted: true,
         merge_marks: MERGE,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "CSINode", Drivers)
     }
 }
@@ -54,6 +55,9 @@ impl Rules for Drivers {
             // Existing attachments use this ID.
             if let Some(before) = before.iter().find(is_same) {
                 report.immutable(&path.child("nodeID"), &driver["nodeID"], &before["nodeID"]);
+                if items(driver, "topologyKeys") != items(before, "topologyKeys") {
+                    report.ratcheted().invalid(&list, driver.clone(), "topologyKeys is immutable");
+                }
             }
         }
     }
@@ -75,6 +79,7 @@ fn one(report: &mut Report, path: &Path<'_>, driver: &Value) {
         Vec::from_iter((id.len() > NODE_ID_BYTES_MAX).then(reason))
     });
     report.not_negative(&path.child("allocatable").child("count"), &driver["allocatable"]["count"]);
+    report.unique(path, driver, "topologyKeys", None);
     for (index, key) in items(driver, "topologyKeys").iter().enumerate() {
         report.name(&path.child("topologyKeys").index(index), key, names::qualified_name);
     }

@@ -6,15 +6,18 @@ use serde_json::Value;
 use crate::kinds::core::persistent_volume_claim::not_negative;
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, UNSET, name, string, text};
-use crate::validation::selector::label_selector;
-use crate::validation::{Path, Report};
+use crate::validation::selector::{deprecated_node_label, label_selector, warn_of_node_label};
+use crate::validation::{Path, Report, entries};
 use crate::{GroupResource, names};
 
 /// `csistoragecapacities.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csistoragecapacities");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::new(RESOURCE, "CSIStorageCapacity", Capacity)
+    ResourceDefinition {
+        unconditional_update: false,
+        ..ResourceDefinition::new(RESOURCE, "CSIStorageCapacity", Capacity)
+    }
 }
 
 struct Capacity;
@@ -27,7 +30,16 @@ impl Rules for Capacity {
             &object["storageClassName"],
             names::dns_subdomain,
         );
-        label_selector(report, &root.child("nodeTopology"), &object["nodeTopology"]);
+        let (path, topology) = (root.child("nodeTopology"), &object["nodeTopology"]);
+        label_selector(report, &path, topology);
+        report.each(&path, topology, "matchExpressions", |report, path, it| {
+            warn_of_node_label(report, path, it, "key");
+        });
+        for (key, _) in entries(topology, "matchLabels") {
+            if let Some(notice) = deprecated_node_label(key) {
+                report.warn(&path.child("matchLabels").child(key), &notice);
+            }
+        }
         for field in ["capacity", "maximumVolumeSize"] {
             not_negative(report, &root.child(field), &object[field]);
         }

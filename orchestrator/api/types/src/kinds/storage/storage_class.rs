@@ -3,10 +3,11 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::defaults::text as text_or;
+use crate::defaults::{absent, text as text_or};
 use crate::object::{self, bool_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{self, AGE, Column, NAME, since_creation, string};
+use crate::validation::selector::deprecated_node_label;
 use crate::validation::{Path, Report, entries, items};
 use crate::{GroupResource, names, storage};
 
@@ -30,7 +31,7 @@ struct StorageClass;
 impl Rules for StorageClass {
     fn set_defaults(&self, object: &mut Value) {
         text_or(map_of(object), "reclaimPolicy", "Delete");
-        text_or(map_of(object), "volumeBindingMode", "Immediate");
+        absent(map_of(object), "volumeBindingMode", "Immediate");
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -45,13 +46,14 @@ impl Rules for StorageClass {
         );
         let modes = ["Immediate", "WaitForFirstConsumer"];
         report.one_of(&root.child("volumeBindingMode"), &object["volumeBindingMode"], &modes);
+        report.unique(&root, object, "allowedTopologies", Some("matchLabelExpressions"));
         for (index, term) in items(object, "allowedTopologies").iter().enumerate() {
             topology(report, &root.child("allowedTopologies").index(index), term);
         }
         let Some(old) = old else { return };
-        for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
-            report.immutable(&root.child(field), &object[field], &old[field]);
-        }
+        forbid_updates(report, object, old, &["parameters", "provisioner", "reclaimPolicy"]);
+        let field = "volumeBindingMode";
+        report.immutable(&root.child(field), &object[field], &old[field]);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -95,11 +97,25 @@ pub(super) fn parameters(report: &mut Report, class: &Value) {
     }
 }
 
+pub(super) fn forbid_updates(report: &mut Report, new: &Value, old: &Value, fields: &[&str]) {
+    for field in fields.iter().filter(|field| new[**field] != old[**field]) {
+        report.forbidden(&Path::Root.child(field), &format!("updates to {field} are forbidden."));
+    }
+}
+
 fn topology(report: &mut Report, path: &Path<'_>, term: &Value) {
+    report.unique(path, term, "matchLabelExpressions", Some("key"));
     let list = path.child("matchLabelExpressions");
+    if items(term, "matchLabelExpressions").is_empty() {
+        report.required(&list, "");
+    }
     for (index, expression) in items(term, "matchLabelExpressions").iter().enumerate() {
         let path = list.index(index);
-        report.name(&path.child("key"), &expression["key"], names::qualified_name);
+        report.syntax(&path.child("key"), &expression["key"], names::qualified_name);
+        if let Some(notice) = expression["key"].as_str().and_then(deprecated_node_label) {
+            report.warn(&path.child("key"), &notice);
+        }
+        report.unique(&path, expression, "values", None);
         if items(expression, "values").is_empty() {
             report.required(&path.child("values"), "");
         }

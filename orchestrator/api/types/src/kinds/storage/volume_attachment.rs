@@ -19,6 +19,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         returns_deleted: true,
+        unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "VolumeAttachment", Attachment)
     }
 }
@@ -47,6 +48,15 @@ impl Rules for Attachment {
             report.name(&path.child("persistentVolumeName"), volume, names::dns_subdomain);
         } else {
             report.not_yet(&path.child("inlineVolumeSpec"));
+        }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let status = Path::Root.child("status");
+        for field in ["attachError", "detachError"] {
+            let (path, error) = (status.child(field), &object["status"][field]);
+            report.ratcheted().max_bytes(&path, error, "message", 1024);
+            report.not_negative(&path.child("errorCode"), &error["errorCode"]);
         }
     }
 

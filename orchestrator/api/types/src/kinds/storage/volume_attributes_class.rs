@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{csi_driver, storage_class};
+use super::storage_class;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::storage::ATTRIBUTES_PROTECTION;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, entries};
-use crate::{GroupResource, object};
+use crate::{GroupResource, names, object};
 
 /// `volumeattributesclasses.storage.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattributesclasses");
@@ -31,15 +31,15 @@ impl Rules for AttributesClass {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let root = Path::Root;
-        report.name(&root.child("driverName"), &object["driverName"], csi_driver::name_reasons);
+        report.name(&root.child("driverName"), &object["driverName"], |name| {
+            names::qualified_name(&name.to_lowercase())
+        });
         if entries(object, "parameters").next().is_none() {
             report.required(&root.child("parameters"), "must contain at least one key/value pair");
         }
         storage_class::parameters(report, object);
         let Some(old) = old else { return };
-        for field in ["driverName", "parameters"] {
-            report.immutable(&root.child(field), &object[field], &old[field]);
-        }
+        storage_class::forbid_updates(report, object, old, &["driverName", "parameters"]);
     }
 
     fn columns(&self) -> Vec<Column> {

@@ -11,6 +11,11 @@ use crate::names;
 /// A predicate that checks a string's format.
 pub(super) type FormatCheck = fn(&str) -> bool;
 
+/// Reports whether Kubernetes recognizes a string format.
+pub(crate) fn is_known_format(format: &str) -> bool {
+    format == "password" || test_of(format).is_some()
+}
+
 /// Looks up a format's validator. Dashes in the name are ignored.
 pub(super) fn test_of(format: &str) -> Option<FormatCheck> {
     Some(match format.replace('-', "").as_str() {

@@ -13,7 +13,7 @@ use super::extensions;
 use crate::schema::prune;
 use crate::schema::structural::{
     EMBEDDED, HEAD, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, Node, PRESERVE, Patterns, RULES,
-    TYPES, plain,
+    TYPES, is_known_format, plain,
 };
 use crate::validation::{Path, Report, entries, items, text};
 
@@ -21,8 +21,15 @@ use crate::validation::{Path, Report, entries, items, text};
 const PATTERNS_BYTES: usize = 32 << 20;
 /// Validation of a CRD stops after this many errors.
 const CAUSES_MAX: usize = 100;
-const UNSUPPORTED: [&str; 6] =
-    ["$ref", "additionalItems", "definitions", "dependencies", "id", "patternProperties"];
+const UNSUPPORTED: [&str; 7] = [
+    "$ref",
+    "$schema",
+    "additionalItems",
+    "definitions",
+    "dependencies",
+    "id",
+    "patternProperties",
+];
 const LOGIC: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// Keywords allowed only in the structural skeleton, with the value that they must have elsewhere.
 const SKELETON_ONLY: [(&str, &str); 13] = [
@@ -180,8 +187,13 @@ impl Schemas {
     }
 
     fn anywhere(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
-        for keyword in UNSUPPORTED.into_iter().filter(|keyword| is_set(schema, keyword)) {
+        let is_present = |it: &&str| is_set(schema, it) || *it == "$ref" && schema[it] == "";
+        for keyword in UNSUPPORTED.into_iter().filter(is_present) {
             report.forbidden(&path.child(keyword), &format!("{keyword} is not supported"));
+        }
+        let format = text(schema, "format");
+        if schema["type"] == "string" && !format.is_empty() && !is_known_format(format) {
+            report.warn(&Path::Root, &format!("unrecognized format {format:?}"));
         }
         if schema["items"].is_array() {
             report

@@ -8,6 +8,7 @@ use super::schema::{Schemas, resolve};
 use crate::crd::columns::{FORMATS, TYPES};
 use crate::crd::schema_of;
 use crate::kinds::admissionregistration::matching;
+use crate::kinds::certificates::pem;
 use crate::object::{self, list_at};
 use crate::schema::structural::is_bounded;
 use crate::validation::{Path, Report, items, text};
@@ -51,6 +52,9 @@ pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
     }
     versions(report, &path.child("versions"), items(spec, "versions"));
     conversion(report, &path.child("conversion"), &spec["conversion"]);
+    if let Some(old) = old {
+        ca_bundle(report, crd, old);
+    }
     stored_versions(report, crd);
 }
 
@@ -291,5 +295,17 @@ fn required_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported:
         report.required(path, "");
     } else {
         report.one_of(path, value, supported);
+    }
+}
+
+/// Keeps a usable CA bundle usable. A new CRD may have a placeholder, which a CA injector replaces.
+fn ca_bundle(report: &mut Report, new: &Value, old: &Value) {
+    let is_usable = |crd: &Value| {
+        let bundle = text(&crd["spec"]["conversion"]["webhook"]["clientConfig"], "caBundle");
+        bundle.is_empty() || pem::is_encoded_bundle(bundle)
+    };
+    if is_usable(old) && !is_usable(new) {
+        let path = Path::Root.child("spec.conversion.webhook.clientConfig.caBundle");
+        report.invalid(&path, pem::OMITTED, "must contain PEM certificates");
     }
 }

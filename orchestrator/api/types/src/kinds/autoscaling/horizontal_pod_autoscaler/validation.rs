@@ -15,9 +15,15 @@ pub(super) fn autoscaler(report: &mut Report, object: &Value) {
         report.invalid(&Path::Root.child("metadata").child("annotations").key(REST), rest, detail);
     }
     let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-    for field in ["kind", "name"] {
-        let name = &spec["scaleTargetRef"][field];
-        report.name(&path.child("scaleTargetRef").child(field), name, names::path_segment);
+    let target = &spec["scaleTargetRef"];
+    reference(report, &path.child("scaleTargetRef"), target);
+    let version = text(target, "apiVersion");
+    if target["kind"] != "ReplicationController" && version.find('/').is_none_or(|at| at == 0) {
+        report.invalid(
+            &path.child("scaleTargetRef.apiVersion"),
+            version,
+            "apiVersion must specify API group",
+        );
     }
     report.positive(&path.child("minReplicas"), &spec["minReplicas"]);
     let most = spec["maxReplicas"].as_i64().unwrap_or_default();
@@ -50,19 +56,23 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     if matches!(field, "pods" | "object" | "external") {
         return custom_metric(report, &path, field, source);
     }
-    report.one_of(&path.child("name"), &text(source, "name").into(), &["cpu", "memory"]);
+    report.required_one_of(&path.child("name"), &source["name"], &["cpu", "memory"]);
     if field == "containerResource" {
         report.name(&path.child("container"), &source["container"], names::dns_label);
     }
     let (path, target) = (path.child("target"), &source["target"]);
-    report.one_of(
-        &path.child("type"),
-        &text(target, "type").into(),
-        &["AverageValue", "Utilization"],
-    );
-    report.exactly_one(&path, target, &["averageUtilization", "averageValue"]);
-    report.positive(&path.child("averageUtilization"), &target["averageUtilization"]);
-    amount(report, &path, target, "averageValue");
+    metric_target(report, &path, target, &["AverageValue", "Utilization"]);
+    match (target["averageUtilization"].is_null(), target["averageValue"].is_null()) {
+        (true, true) => report.required(
+            &path.child("averageUtilization"),
+            "must set either a target raw value or a target utilization",
+        ),
+        (false, false) => report.forbidden(
+            &path.child("averageValue"),
+            "may not set both a target raw value and a target utilization",
+        ),
+        _ => {}
+    }
 }
 
 /// Validates a custom or external metric. Its names become URL path segments.
@@ -71,20 +81,46 @@ fn custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Val
     report.name(&within.child("name"), &metric["name"], names::path_segment);
     label_selector(report, &within.child("selector"), &metric["selector"]);
     if field == "object" {
-        for part in ["kind", "name"] {
-            let name = &source["describedObject"][part];
-            report.name(&path.child("describedObject").child(part), name, names::path_segment);
-        }
+        reference(report, &path.child("describedObject"), &source["describedObject"]);
     }
     let (path, target) = (path.child("target"), &source["target"]);
     let known: &[&str] =
         if field == "pods" { &["AverageValue"] } else { &["AverageValue", "Value"] };
-    report.one_of(&path.child("type"), &text(target, "type").into(), known);
+    metric_target(report, &path, target, known);
     let wanted = if target["type"] == "Value" { "value" } else { "averageValue" };
     if target[wanted].is_null() {
         report.required(&path.child(wanted), &format!("must specify a positive target {wanted}"));
     }
-    amount(report, &path, target, wanted);
+    if field == "external" && !target["value"].is_null() && !target["averageValue"].is_null() {
+        report.forbidden(
+            &path.child("value"),
+            "may not set both a target value for metric and a per-pod target",
+        );
+    }
+}
+
+fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
+    for field in ["kind", "name"] {
+        report.name(&path.child(field), &reference[field], names::path_segment);
+    }
+    let version = text(reference, "apiVersion");
+    if version.matches('/').count() > 1 {
+        report.invalid(&path.child("apiVersion"), version, "must be `version` or `group/version`");
+    }
+}
+
+fn metric_target(report: &mut Report, path: &Path<'_>, target: &Value, types: &[&str]) {
+    let kind = text(target, "type");
+    if kind.is_empty() {
+        report.required(&path.child("type"), "must specify a metric target type");
+    }
+    if !types.contains(&kind) {
+        report.invalid(&path.child("type"), kind, &format!("must be {}", types.join(" or ")));
+    }
+    report.positive(&path.child("averageUtilization"), &target["averageUtilization"]);
+    for field in ["value", "averageValue"] {
+        amount(report, path, target, field);
+    }
 }
 
 fn amount(report: &mut Report, path: &Path<'_>, target: &Value, field: &str) {
