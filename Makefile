@@ -75,7 +75,7 @@ if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRO
 	apt-get install -y -qq --no-install-recommends $$missing; fi
 endef
 
-.PHONY: help up down image release test lint lint-scripts native unit update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit kube-apiserver differential update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
 help:
 	@echo "make up            boot a cluster in QEMU (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 DISK=100G OFFLINE=1)"
 	@echo "make down          shut the cluster down"
@@ -84,6 +84,7 @@ help:
 	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
 	@echo "make long          run the tests and seeds that are too slow for CI"
 	@echo "make upgrade-test  test an upgrade from an earlier commit (FROM=$(FROM) PARTS=rolling,backup,disks,module)"
+	@echo "make differential  compare the API server with kube-apiserver (ONLY=REGEX SEED=$(SEED))"
 	@echo "make campaign      run the extended test suites (MINUTES=$(MINUTES))"
 	@echo "make bench         run the benchmarks of docs/reference/benchmarks.md"
 	@echo "make scale         load-test the control plane with hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
@@ -189,13 +190,25 @@ deny:
 	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
 
 # Tests that use namespaces and cgroups fail without root. The RAID 1 tests run in `make vm`.
-unit: test-deps
+unit: test-deps kube-apiserver
 	$(AS_ROOT) $(CLIPPY) \
 	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
-# Records additions to the public surface, and generates docs/reference/cli.md.
+# The reference of the differential test. If it cannot be installed, only that test fails.
+KUBERNETES = 1.34.3
+REFERENCE = $(abspath .podium/cache/kube-apiserver-$(KUBERNETES))
+kube-apiserver:
+	-@[ -x $(REFERENCE)/bin/kube-apiserver ] || micromamba create -qy -p $(REFERENCE) -c conda-forge kubernetes-server=$(KUBERNETES) etcd=3.4.16
+
+# Runs every case of docs/internals/differential-test.md.
+differential: test-deps kube-apiserver
+	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
+	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
+	$(CLIPPY) cargo nextest run $(TESTS) --no-capture -E 'package(podium-differential) & $(LONG)'
+
+# Records additions to the public surface, and generates cli.md and api-differences.md in docs/reference.
 update-snapshots:
-	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/)'
+	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/) + test(=differences::documentation_lists_the_differences)'
 
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
@@ -243,7 +256,7 @@ native: test-deps
 	$(call e2e,$(NATIVE) - $(LONG))
 
 # The tests that are too slow for CI. The traffic tests also run in QEMU, to cover the image's kernel and WireGuard.
-long: simulator image test-deps
+long: simulator image test-deps kube-apiserver
 	$(call install,buildah curl mmdebstrap)
 	PODIUM_KILLS=20 $(call e2e,$(LONG) + (binary(=vm) & test(/^process_restart::/)))
 	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)

@@ -7,6 +7,123 @@
 #   mismatch   the aspect and detail, as in mismatches.txt: `Rejected spec.x: Forbidden`
 #   response   the message of Podium's response
 
+- summary: An absent field stays absent, where kube-apiserver adds a zero value such as `{}` or `""`. An empty list may stay `[]`.
+  reason: Podium stores JSON instead of Go structs. Typed clients decode both forms to the same value.
+  category: intended
+  matches:
+    - mismatch: '^Object \S+ expected ([{},]|"\w+":|""|0|false|null)+, got null$'
+    - mismatch: '^Object \S+ expected null, got \[\]$'
+
+- summary: A new HorizontalPodAutoscaler or CSIDriver has `metadata.generation` 1.
+  reason: Clients can compare it with an observed generation, as for other kinds with a spec.
+  category: intended
+  matches:
+    - {mismatch: '^Object \S*\.metadata\.generation:', request: '^\S+/(HorizontalPodAutoscaler|CSIDriver) '}
+
+- summary: A ServiceCIDR gets its finalizer at creation.
+  reason: A controller adds it in Kubernetes, so the range is briefly unprotected there.
+  category: intended
+  matches:
+    - {mismatch: '^Object \S*\.metadata\.finalizers', request: '^\S+/ServiceCIDR '}
+    - {mismatch: '^(Object|Status)', request: '^\S+/ServiceCIDR scenario delete'}
+
+- summary: The first IPv6 ServiceCIDR needs the annotation `podium.dev/pod-cidr`.
+  reason: It enables IPv6 in the cluster, so it must also give the pods' range.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) metadata.annotations\[podium.dev/pod-cidr\]'
+
+- summary: An Ingress that gains a host gets the annotation `gateway.podium.dev/hosts-since`.
+  reason: The gateway uses it to decide which namespace claimed the host first.
+  category: intended
+  matches:
+    - mismatch: '^Object .metadata.annotations: expected null, got \{"gateway.podium.dev/hosts-since'
+
+- summary: An autoscaler's resource metric must be `cpu` or `memory`, and its metric selectors must be valid.
+  reason: Kubernetes stores such an autoscaler, which then cannot fetch its metric.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) spec.metrics\[0\].\w+.(name: Unsupported|metric.selector)'
+
+- summary: EndpointSlice ports must be in range, and the Service of an APIService and the namespace of a `paramRef` must have valid names.
+  reason: Podium programs or looks up these values, and an invalid one can never work.
+  category: intended
+  matches:
+    - {mismatch: '^Rejected ports\[0\].port:', request: '^\S+/EndpointSlice '}
+    - mismatch: '^Rejected spec.(service.name|service.namespace|paramRef.namespace): Invalid'
+
+- summary: A malformed patch or binding gets status 400 instead of 500.
+  reason: The error is the client's, and clients retry after 500.
+  category: intended
+  matches:
+    - mismatch: '^Status expected 500 .*, got 400 '
+
+- summary: A JSON patch that does not apply gets a cause that names the failed operation.
+  reason: kube-apiserver's response has no detail.
+  category: intended
+  matches:
+    - mismatch: '^ExtraCause patch: the patch does not apply'
+
+- summary: A patch that removes `apiVersion` gets no warnings about unknown fields.
+  reason: kube-apiserver then decodes into its internal type, and wrongly reports `metadata` and `spec` as unknown.
+  category: intended
+  matches:
+    - {mismatch: '^MissingWarning unknown field', request: '^\S+ apiVersion update'}
+
+- summary: Errors in a CRD name its `v1` fields, such as `spec.versions[0].schema` instead of `spec.validation`.
+  reason: kube-apiserver names fields of its internal type, which the manifest does not have. The test translates them.
+  category: intended
+  matches: []
+
+- summary: The items of a list response have `apiVersion` and `kind`.
+  reason: Stored objects are served without being encoded again. Kubernetes does the same for custom resources.
+  category: intended
+  matches:
+    - mismatch: '^Object \.items\[\d+\]\.(apiVersion|kind): expected null'
+
+- summary: A MicroTime without six fractional digits is accepted and normalized.
+  reason: Released versions accept it, and no information is lost.
+  category: intended
+  matches:
+    - {mismatch: '^(Accepted|Status|MissingCause|ExtraCause)', request: '(acquire|renew|event|lastObserved)Time \w+ "2001-01-01T00:00:00Z"$'}
+
+- summary: An autoscaler's empty `policies` and a CRD schema's empty `dependencies` count as absent instead of invalid.
+  reason: Empty optional lists and maps are dropped before validation, as a Go client drops them before sending.
+  category: intended
+  matches:
+    - mismatch: '^Accepted spec.behavior.\w+.policies: Required'
+    - {mismatch: '^Accepted \S+dependencies: Forbidden', request: 'dependencies( \w+ \{\}|\[sample\] \w+ missing)$'}
+
+- summary: For most kinds, an update of `status` cannot change labels.
+  reason: Permission to write a status should not change which selectors match the object.
+  category: intended
+  matches:
+    - {mismatch: '^(Object|ManagedFields) \S*labels', request: 'MERGE \$path/status'}
+
+- summary: Reviews, such as SubjectAccessReview, have no `managedFields`.
+  reason: They are never stored.
+  category: intended
+  matches:
+    - {mismatch: '^(ManagedFields|Object .metadata: expected \{"managedFields)', request: '^\S+Review '}
+
+- summary: An EndpointSlice without `conditions` can be applied twice by different managers without a conflict.
+  reason: In kube-apiserver the conflict comes only from the zero value that it adds.
+  category: intended
+  matches:
+    - {mismatch: '^(Accepted|MissingCause) .endpoints: conflict', request: '^\S+/EndpointSlice scenario apply'}
+
+- summary: CSINode has a `status` subresource.
+  reason: It is part of the Kubernetes 1.37 API.
+  category: version
+  matches:
+    - request: '^\S+/CSINode scenario .*\$path/status'
+
+- summary: A device may consume counters that its own ResourceSlice does not define.
+  reason: In Kubernetes 1.36, the counters are in another slice of the pool.
+  category: version
+  matches:
+    - mismatch: '^(Accepted|MissingCause) spec.devices\[0\].consumesCounters.* must reference a counter'
+
 - summary: Fields of [unsupported features](limitations.md), such as in-tree volume plugins, are rejected with 422.
   reason: Podium does not store a setting that it would ignore.
   category: intended

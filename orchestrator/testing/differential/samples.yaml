@@ -3,11 +3,10 @@
 # The generator adds required fields, and replaces null with a valid value. To test a field that the first sample of its type lacks, it
 # starts from the first sample that has the field. Members of a union, and fields that depend on each other, therefore need a sample.
 
-# Cases that get one value instead of all, because they are inside a field that Podium, or both servers, reject as a whole.
-single_value:
-  - \.(awsElasticBlockStore|azureDisk|azureFile|cephfs|cinder|fc|flexVolume|flocker|gcePersistentDisk|gitRepo|glusterfs|iscsi)\.
-  - \.(photonPersistentDisk|portworxVolume|quobyte|rbd|scaleIO|storageos|vsphereVolume|inlineVolumeSpec)\.
-  - template\.spec\.ephemeralContainers\[
+# A case whose name contains one of these gets one value instead of all, because Podium, or both servers, reject the enclosing field.
+single_value: [.awsElasticBlockStore., .azureDisk., .azureFile., .cephfs., .cinder., .fc., .flexVolume., .flocker., .gcePersistentDisk.,
+  .gitRepo., .glusterfs., .iscsi., .photonPersistentDisk., .portworxVolume., .quobyte., .rbd., .scaleIO., .storageos., .vsphereVolume.,
+  .inlineVolumeSpec., "template.spec.ephemeralContainers["]
 
 types:
   Quantity: ["1", "2", "0", "-1", 100m, 1.5Gi, "0.0001", 1000]

@@ -10,7 +10,9 @@ use crate::client::Response;
 use crate::schema::{items, text};
 
 /// Each server chooses the values of these fields, so only their presence is compared.
-const VOLATILE_FIELDS: [&str; 8] = [
+const VOLATILE_FIELDS: [&str; 10] = [
+    "creationTimestamp",
+    "time",
     "uid",
     "resourceVersion",
     "continue",
@@ -27,6 +29,17 @@ static VOLATILE_TEXT: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"(kube-api-access|generated)-[a-z0-9]{5}|^10\.96\.[0-9.]+$|^[0-9]+s$|^[0-9a-f]{8}-[0-9a-f-]{27}$|^20[2-9].*Z$";
     Regex::new(pattern).expect("a regular expression")
 });
+
+/// kube-apiserver names the fields of its internal CRD type in causes. These are their paths in v1.
+const INTERNAL_CRD_PATHS: [(&str, &str); 7] = [
+    ("spec.validation.", "spec.versions[0].schema."),
+    ("spec.subresources", "spec.versions[0].subresources"),
+    ("spec.selectableFields", "spec.versions[0].selectableFields"),
+    ("spec.additionalPrinterColumns", "spec.versions[0].additionalPrinterColumns"),
+    (".JSONPath", ".jsonPath"),
+    (".webhookClientConfig", ".webhook.clientConfig"),
+    ("conversion.conversionReview", "conversion.webhook.conversionReview"),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Aspect {
@@ -93,11 +106,13 @@ pub(crate) fn responses(expected: &Response, actual: &Response) -> Vec<Mismatch>
 }
 
 /// Returns the description of each cause, by field and reason. Messages are not compared, because many contain Go values.
-fn causes(response: &Response) -> BTreeMap<(&str, &str), String> {
+fn causes(response: &Response) -> BTreeMap<(String, &str), String> {
     let mut causes = BTreeMap::new();
     for cause in items(&response.body["details"]["causes"]) {
         let [field, reason, message] = ["field", "reason", "message"].map(|it| text(&cause[it]));
-        causes.insert((field, reason), format!("{field}: {message}"));
+        let path =
+            INTERNAL_CRD_PATHS.iter().fold(field.to_owned(), |it, (from, to)| it.replace(from, to));
+        causes.insert((path, reason), format!("{field}: {message}"));
     }
     causes
 }

@@ -1,5 +1,8 @@
 //! The list of accepted differences (differences.yaml), and the documentation page generated from it.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
+
 use regex::Regex;
 use serde::Deserialize;
 
@@ -31,22 +34,36 @@ struct Matcher {
 
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Pattern(pub(crate) Regex);
+struct Pattern {
+    regex: Regex,
+    /// Texts repeat, and matching is slow in an unoptimized build.
+    results: RefCell<HashMap<String, bool>>,
+}
+
+impl Pattern {
+    fn is_match(&self, text: &str) -> bool {
+        *self
+            .results
+            .borrow_mut()
+            .entry(text.to_owned())
+            .or_insert_with(|| self.regex.is_match(text))
+    }
+}
 
 impl TryFrom<String> for Pattern {
     type Error = regex::Error;
 
     fn try_from(pattern: String) -> Result<Self, Self::Error> {
-        Regex::new(&pattern).map(Self)
+        Regex::new(&pattern).map(|regex| Self { regex, results: RefCell::default() })
     }
 }
 
 impl Difference {
     pub(crate) fn covers(&self, request: &str, mismatch: &str, response: &str) -> bool {
         self.matches.iter().any(|it| {
-            [(&it.request, request), (&it.mismatch, mismatch), (&it.response, response)]
+            [(&it.mismatch, mismatch), (&it.request, request), (&it.response, response)]
                 .iter()
-                .all(|(pattern, text)| pattern.as_ref().is_none_or(|it| it.0.is_match(text)))
+                .all(|(pattern, text)| pattern.as_ref().is_none_or(|it| it.is_match(text)))
         })
     }
 }

@@ -6,7 +6,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::client::Client;
-use crate::differences::Pattern;
 
 /// A kind that the reference can create.
 pub(crate) struct Kind {
@@ -26,7 +25,7 @@ pub(crate) struct Kind {
 struct Samples {
     types: BTreeMap<String, Vec<Value>>,
     fields: BTreeMap<String, Vec<Value>>,
-    single_value: Vec<Pattern>,
+    single_value: Vec<String>,
 }
 
 pub(crate) struct Schemas {
@@ -74,7 +73,7 @@ impl Schemas {
 
     /// Reports whether samples.yaml limits a case to one value.
     pub(crate) fn is_single_value(&self, case: &str) -> bool {
-        self.samples.single_value.iter().any(|pattern| pattern.0.is_match(case))
+        self.samples.single_value.iter().any(|part| case.contains(part))
     }
 
     /// Returns a minimal valid object of a kind.
