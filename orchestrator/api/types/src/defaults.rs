@@ -5,6 +5,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::quantity;
+
 /// Sets a string field that is absent or empty.
 pub(crate) fn text(map: &mut Map<String, Value>, field: &str, default: &str) {
     if map.get(field).and_then(Value::as_str).is_none_or(str::is_empty) {
@@ -36,6 +38,18 @@ pub(crate) fn each<'a>(
         .into_iter()
         .flatten()
         .filter_map(Value::as_object_mut)
+}
+
+/// Rounds the quantities in the map `fields` up to three decimal places.
+pub(crate) fn round_quantities(map: &mut Map<String, Value>, fields: &[&str]) {
+    for field in fields {
+        let Some(Value::Object(amounts)) = map.get_mut(*field) else { continue };
+        for amount in amounts.values_mut() {
+            if let Some(exact) = quantity::of(amount).filter(|it| it.rounded_to_milli() != *it) {
+                *amount = exact.rounded_to_milli().to_string().into();
+            }
+        }
+    }
 }
 
 #[cfg(test)]

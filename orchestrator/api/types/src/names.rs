@@ -64,7 +64,7 @@ pub fn kind(text: &str) -> Vec<String> {
     reasons.map(|it| format!("may have mixed case, but should otherwise match: {it}")).collect()
 }
 
-/// Validates an RFC 1035 DNS label, which starts with a letter. Used for Service names.
+/// Validates an RFC 1035 DNS label, which starts with a letter.
 #[must_use]
 pub fn dns_1035_label(text: &str) -> Vec<String> {
     let mut reasons = at_most(text, LABEL_BYTES);

@@ -142,7 +142,7 @@ impl References {
 
 /// Returns the string in `field` of a reference, or of each reference in a list.
 fn names(reference: &Value, field: &str) -> Vec<String> {
-    let name = |value: &Value| value.get(field).and_then(Value::as_str).map(str::to_owned);
+    let name = |value: &Value| value[field].as_str().filter(|it| !it.is_empty()).map(str::to_owned);
     match reference {
         Value::Array(list) => list.iter().filter_map(name).collect(),
         one => name(one).into_iter().collect(),
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn all_config_map_and_secret_references_are_found() {
         let spec = json!({
-            "imagePullSecrets": [{"name": "registry"}],
+            "imagePullSecrets": [{"name": "registry"}, {"name": ""}],
             "volumes": [
                 {"name": "a", "configMap": {"name": "volume"}},
                 {"name": "b", "secret": {"secretName": "volume"}},

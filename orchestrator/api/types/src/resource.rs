@@ -382,7 +382,12 @@ pub trait Rules: Send + Sync {
         let _ = (report, object, old);
     }
 
-    /// Validates an object's status. Checks are light, because system components write it.
+    /// Applies the additional rules for a request that was converted from another version than the storage version.
+    fn validate_converted(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let _ = (report, object, old);
+    }
+
+    /// Validates an object's status.
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let _ = (report, object);
     }

@@ -4,10 +4,13 @@
 //! arrive decoded, defaulted and prepared. Features that Podium does not implement are rejected by field name rather than silently ignored.
 //! Metadata is validated here for all kinds, and everything else by each kind's rules.
 
+mod constraints;
+pub(crate) mod ip;
 pub(crate) mod metadata;
 pub(crate) mod range;
 mod ratchet;
 mod report;
+pub(crate) mod resources;
 pub(crate) mod selector;
 pub(crate) mod signer;
 pub mod token;
@@ -17,7 +20,7 @@ use std::fmt;
 use serde_json::Value;
 
 use crate::kind::Kind;
-use crate::resource::ResourceDefinition;
+use crate::resource::{Resource, ResourceDefinition};
 
 pub use report::{Path, Report};
 pub(crate) use report::{entries, items, text};
@@ -71,25 +74,56 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Validates a new object.
+/// A write request to validate.
+#[derive(Clone, Copy)]
+pub struct Write<'a> {
+    /// The resource, in the version that the client uses.
+    pub resource: &'a Resource,
+    /// The subresource of an update, such as `status`.
+    pub part: Option<&'a str>,
+    /// The stored object, in an update.
+    pub old: Option<&'a Value>,
+    /// Whether a controller or a node is the client. Ratcheted rules do not apply to them.
+    pub is_from_cluster: bool,
+}
+
+impl Write<'_> {
+    /// Validates the object, given in its storage version, and returns the warnings for the client.
+    ///
+    /// # Errors
+    /// The invalid fields.
+    pub fn validate(self, object: &Value) -> Result<Vec<String>, Vec<Cause>> {
+        let definition = &self.resource.definition;
+        let mut report = check(definition, self.part, object, self.old);
+        if !self.resource.is_stored_form() {
+            definition.rules.validate_converted(&mut report, object, self.old);
+        }
+        let mut warnings = report.take_warnings();
+        if self.is_from_cluster {
+            warnings.clear();
+            *report.ratcheted() = Report::default();
+        }
+        let causes = match self.old {
+            Some(old) => ratchet::new_causes(report, definition, self.part, old),
+            None => report.into_causes(),
+        };
+        if causes.is_empty() { Ok(warnings) } else { Err(causes) }
+    }
+}
+
+/// Validates a user's new object.
 #[must_use]
 pub fn create(definition: &ResourceDefinition, object: &Value) -> Vec<Cause> {
-    let mut report = Report::default();
-    metadata::create(&mut report, definition, object);
-    definition.rules.validate(&mut report, object, None);
-    ratchet::on_create(report, object)
+    check(definition, None, object, None).into_causes()
 }
 
-/// Validates an update of the stored object.
+/// Validates a user's update of the stored object.
 #[must_use]
 pub fn update(definition: &ResourceDefinition, new: &Value, old: &Value) -> Vec<Cause> {
-    let mut report = Report::default();
-    metadata::update(&mut report, new, old);
-    definition.rules.validate(&mut report, new, Some(old));
-    ratchet::on_update(report, definition, old)
+    ratchet::new_causes(check(definition, None, new, Some(old)), definition, None, old)
 }
 
-/// Validates an update through a subresource, such as `status` or `approval`.
+/// Validates a user's update through a subresource, such as `status` or `approval`.
 #[must_use]
 pub fn update_subresource(
     definition: &ResourceDefinition,
@@ -97,13 +131,30 @@ pub fn update_subresource(
     new: &Value,
     old: &Value,
 ) -> Vec<Cause> {
+    ratchet::new_causes(check(definition, Some(part), new, Some(old)), definition, Some(part), old)
+}
+
+fn check(
+    definition: &ResourceDefinition,
+    part: Option<&str>,
+    new: &Value,
+    old: Option<&Value>,
+) -> Report {
     let mut report = Report::default();
-    metadata::update(&mut report, new, old);
-    if part == "status" {
-        definition.rules.validate_status(&mut report, new);
+    match old {
+        Some(old) => metadata::update(&mut report, new, old),
+        None => metadata::create(&mut report, definition, new),
     }
-    definition.rules.validate_subresource(&mut report, part, new, old);
-    ratchet::on_update(report, definition, old)
+    metadata::finalizer_domains(report.ratcheted(), definition, new);
+    if let (Some(part), Some(old)) = (part, old) {
+        if part == "status" {
+            definition.rules.validate_status(&mut report, new);
+        }
+        definition.rules.validate_subresource(&mut report, part, new, old);
+    } else {
+        definition.rules.validate(&mut report, new, old);
+    }
+    report
 }
 
 /// Validates the labels and annotations of an object that was not decoded.

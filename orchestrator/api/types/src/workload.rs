@@ -33,11 +33,17 @@ pub(crate) fn selector(
     }
     let before = report.count();
     selectors::label_selector(report, path, object);
-    let selector = LabelSelector::from_object(object).ok()?;
-    if selector.is_everything() {
-        report.invalid(path, object.clone(), &format!("empty selector is invalid for {what}"));
+    let selector = LabelSelector::from_object(object).ok().filter(|_| report.count() == before);
+    match &selector {
+        None if what != "job" && what != "daemonset" => {
+            report.invalid(path, object.clone(), "invalid label selector");
+        }
+        Some(it) if it.is_everything() => {
+            report.invalid(path, object.clone(), &format!("empty selector is invalid for {what}"));
+        }
+        _ => {}
     }
-    (report.count() == before).then_some(selector)
+    selector
 }
 
 /// Validates a template for pods that run until they are deleted.
@@ -80,10 +86,10 @@ pub(crate) fn selected_template(
 
 /// Validates a pod template at any path.
 pub(crate) fn validate_template(report: &mut Report, path: &Path<'_>, template: &Value) {
-    let metadata_path = path.child("metadata");
+    // Kubernetes leaves `metadata` out of these paths.
     let labels = at(template, &["metadata", "labels"]);
-    metadata::labels(report, &metadata_path.child("labels"), labels);
-    metadata::annotations(report, &metadata_path.child("annotations"), at(template, &["metadata"]));
+    metadata::labels(report, &path.child("labels"), labels);
+    metadata::annotations(report, &path.child("annotations"), at(template, &["metadata"]));
     pod::validate_template(report, path, template);
 }
 
@@ -143,12 +149,71 @@ pub(crate) fn immutable_selector(report: &mut Report, new: &Value, old: &Value) 
     report.immutable(&root.child("spec").child("selector"), new, old);
 }
 
-/// Rejects negative counts in the status.
+/// Rejects negative and inconsistent counts in the status.
 pub(crate) fn validate_status(report: &mut Report, object: &Value) {
-    let root = Path::Root;
-    let path = root.child("status");
+    let path = Path::Root.child("status");
     for (field, count) in entries(object, "status") {
         report.not_negative(&path.child(field), count);
+    }
+    let count = |field: &str| object["status"][field].as_i64().unwrap_or_default();
+    let subsets: &[&str] = match text(object, "kind") {
+        "Deployment" => &["updatedReplicas"],
+        "StatefulSet" => &["currentReplicas", "updatedReplicas"],
+        _ => &["fullyLabeledReplicas"],
+    };
+    let pairs =
+        subsets.iter().chain(&["readyReplicas", "availableReplicas"]).map(|it| (*it, "replicas"));
+    for (part, whole) in pairs.chain([("availableReplicas", "readyReplicas")]) {
+        if count(part) > count(whole) {
+            report.ratcheted().invalid(
+                &path.child(part),
+                count(part),
+                &format!("cannot be greater than status.{whole}"),
+            );
+        }
+    }
+}
+
+/// Rejects a lower collision count, which would bring back the name of a revision that collided.
+pub(crate) fn validate_collision_count(report: &mut Report, new: &Value, old: &Value) {
+    let [new, old] = [new, old].map(|it| it["status"]["collisionCount"].as_i64());
+    if new < old {
+        report.ratcheted().invalid(
+            &Path::Root.child("status.collisionCount"),
+            new.unwrap_or_default(),
+            "cannot be decremented",
+        );
+    }
+}
+
+/// Warns about the pod template at the dotted path `field`, unless an update leaves the desired state as it is.
+pub(crate) fn warn_of_template(
+    report: &mut Report,
+    object: &Value,
+    old: Option<&Value>,
+    field: &str,
+) {
+    if old.is_none_or(|old| object::generation(old) != object::generation(object)) {
+        let template = field.split('.').fold(object, |value, name| &value[name]);
+        pod::warn_of_template(report, &Path::Root.child(field), template);
+    }
+}
+
+/// Warns about a new workload whose name is not a DNS label.
+pub(crate) fn warn_of_pod_names(report: &mut Report, object: &Value, old: Option<&Value>) {
+    if old.is_none() {
+        warn_of_name(report, object, "Pod names and hostnames");
+    }
+}
+
+pub(crate) fn warn_of_name(report: &mut Report, object: &Value, usage: &str) {
+    let reasons = crate::names::dns_label(object::name(object)).join(" ");
+    if !reasons.is_empty() {
+        let advice = "which can result in surprising behavior; a DNS label is recommended";
+        report.warn(
+            &Path::Root.child("metadata.name"),
+            &format!("this is used in {usage}, {advice}: [{reasons}]"),
+        );
     }
 }
 

@@ -20,6 +20,17 @@ impl MutatingPlugin for Priority {
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
+            if let Some(old) = review.old.filter(|_| {
+                review.operation == Operation::Update
+                    && *review.resource.stored_as() == resources::PODS
+            }) {
+                // A replaced manifest lacks the fields that this plugin set at creation.
+                for field in ["priority", "preemptionPolicy"] {
+                    if pod["spec"][field].is_null() && !old["spec"][field].is_null() {
+                        pod["spec"][field] = old["spec"][field].clone();
+                    }
+                }
+            }
             if !review.creates(&resources::PODS) {
                 return Ok(());
             }
@@ -32,15 +43,25 @@ impl MutatingPlugin for Priority {
                 })?),
             };
             let class = class.unwrap_or_default();
-            let spec = object::child_mut(object::map_of(pod), "spec");
-            if let Some(name) = object::str_at(&class, &["metadata", "name"]) {
-                spec.insert("priorityClassName".to_owned(), json!(name));
-            }
             let priority = object::i64_at(&class, &["value"]).unwrap_or_default();
-            spec.insert("priority".to_owned(), json!(priority));
-            let policy = object::str_at(&class, &["preemptionPolicy"]);
-            let policy = policy.unwrap_or("PreemptLowerPriority");
-            spec.insert("preemptionPolicy".to_owned(), json!(policy));
+            let policy =
+                object::str_at(&class, &["preemptionPolicy"]).unwrap_or("PreemptLowerPriority");
+            for (field, value) in
+                [("priority", json!(priority)), ("preemptionPolicy", json!(policy))]
+            {
+                let given = &pod["spec"][field];
+                // A stored template may have other values, and must still yield pods.
+                if !given.is_null() && *given != value && !review.user.is_cluster() {
+                    let why = format!(
+                        "spec.{field} is {given}, but the pod's PriorityClass sets {value}"
+                    );
+                    return Err(Status::forbidden(&review.resource.names, object::name(pod), &why));
+                }
+                pod["spec"][field] = value;
+            }
+            if let Some(name) = object::str_at(&class, &["metadata", "name"]) {
+                pod["spec"]["priorityClassName"] = json!(name);
+            }
             Ok(())
         })
     }

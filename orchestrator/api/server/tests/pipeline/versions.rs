@@ -209,3 +209,70 @@ fn newer_node_changes_status_fields_that_the_server_does_not_know() {
         assert_eq!(world.get(&key).await.expect("stored")["spec"]["later"], Value::Null);
     });
 }
+
+#[test]
+fn stored_invalid_workloads_are_read_updated_reconciled_and_deleted() {
+    block_on(async {
+        let (world, options) = (Fixture::new().await, WriteOptions::default());
+        let mut template = pod("old");
+        template["metadata"]["labels"] = json!({"a": "b"});
+        template["spec"]["priority"] = json!(7);
+        template["spec"]["containers"][0]["resources"] =
+            json!({"requests": {"example.com/a": "1"}});
+        let set = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
+        template["spec"]["restartPolicy"] = json!("Never");
+        let job = json!({"template": template, "completionMode": ""});
+        let cron_job = json!({"schedule": "@daily", "jobTemplate": {"spec": job}});
+        for (resource, spec) in [
+            (resources::DEPLOYMENTS, &set),
+            (resources::REPLICA_SETS, &set),
+            (resources::CRON_JOBS, &cron_job),
+            (resources::JOBS, &job),
+            (resources::PODS, &template["spec"]),
+        ] {
+            let key = ObjectKey::new(resource.clone(), "default", "old");
+            let mut object = json!({"metadata": template["metadata"], "spec": spec});
+            object["metadata"]["finalizers"] = json!(["example.com/hold"]);
+            world.create(resource.clone(), object.clone()).await.expect_err("invalid for a user");
+            let (controller, target) =
+                (User::system("controller"), world.all(&resource, "default"));
+            world
+                .pipeline
+                .create(&controller, &target, object.into(), &options)
+                .await
+                .expect("copied from a stored template");
+            let mut stored = world.get(&key).await.expect("readable");
+            stored["metadata"]["labels"]["c"] = json!("d");
+            world.update(&key, stored).await.expect("updated");
+            world.merge(&key, "status", json!({"status": {}})).await.expect("status written");
+            world.delete(&key, &DeleteOptions::default()).await.expect("deleted");
+            world
+                .merge(&key, "", json!({"metadata": {"finalizers": null}}))
+                .await
+                .expect("finalized");
+            assert_eq!(world.get(&key).await.expect_err("gone").code, 404);
+        }
+    });
+}
+
+#[test]
+fn node_statuses_are_exempt_from_newer_rules() {
+    block_on(async {
+        let world = Fixture::new().await;
+        let mut bound = pod("p");
+        bound["spec"]["nodeName"] = json!("n1");
+        world.create(resources::PODS, bound).await.expect("created");
+        let (key, status) = (pod_key("p"), json!({"status": {"qosClass": "Burstable"}}));
+        assert_eq!(
+            world.merge(&key, "status", status.clone()).await.expect_err("immutable").code,
+            422
+        );
+        let target = world.pipeline.target(&key).and_then(|it| it.part("status")).expect("served");
+        let (node, patch) = (User::node("n1", None), Patch::merge(status).expect("a patch"));
+        world
+            .pipeline
+            .patch(&node, &target, &patch, &WriteOptions::default())
+            .await
+            .expect("written");
+    });
+}

@@ -10,6 +10,21 @@ use crate::resource::{ResourceDefinition, Scope};
 const ANNOTATIONS_BYTES: usize = 256 * 1024;
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
+/// The API groups, without `.k8s.io`, in which Kubernetes requires a domain in finalizer names.
+const STRICT_FINALIZER_GROUPS: [&str; 12] = [
+    "",
+    "apps",
+    "autoscaling",
+    "batch",
+    "certificates",
+    "discovery",
+    "flowcontrol.apiserver",
+    "networking",
+    "rbac.authorization",
+    "resource",
+    "scheduling",
+    "storage",
+];
 
 /// Validates a new object's metadata, after name generation.
 pub(crate) fn create(report: &mut Report, definition: &ResourceDefinition, object: &Value) {
@@ -20,8 +35,8 @@ pub(crate) fn create(report: &mut Report, definition: &ResourceDefinition, objec
     let name = text(metadata, "name");
     let prefix = text(metadata, "generateName");
     if !prefix.is_empty() {
-        // A prefix is a valid name only with a suffix appended.
-        let probe = format!("{prefix}a");
+        // A prefix may end with a separator, because a suffix follows.
+        let probe = if prefix.ends_with('-') { format!("{prefix}a") } else { prefix.to_owned() };
         report.reasons(&path.child("generateName"), prefix, rules.name_errors(&probe));
     }
     if name.is_empty() {
@@ -132,8 +147,9 @@ pub(crate) fn annotations(report: &mut Report, path: &Path<'_>, metadata: &Value
 fn owners(report: &mut Report, path: &Path<'_>, metadata: &Value) {
     let mut controller: Option<String> = None;
     for owner in items(metadata, "ownerReferences") {
-        if text(owner, "apiVersion").is_empty() {
-            report.invalid(&path.child("apiVersion"), "", "version must not be empty");
+        let version = text(owner, "apiVersion");
+        if version.is_empty() || version.ends_with('/') || version.matches('/').count() > 1 {
+            report.invalid(&path.child("apiVersion"), version, "version must not be empty");
         }
         for field in ["kind", "name", "uid"] {
             if text(owner, field).is_empty() {
@@ -158,5 +174,36 @@ fn owners(report: &mut Report, path: &Path<'_>, metadata: &Value) {
                 controller = Some(name);
             }
         }
+    }
+}
+
+/// Applies [`finalizer_domain`] to the kinds for which Kubernetes does.
+pub(super) fn finalizer_domains(
+    report: &mut Report,
+    definition: &ResourceDefinition,
+    object: &Value,
+) {
+    let kind = &definition.forms[0].kind;
+    if STRICT_FINALIZER_GROUPS.contains(&kind.group.trim_end_matches(".k8s.io"))
+        && kind.name != "Event"
+    {
+        report.each(
+            &Path::Root.child("metadata"),
+            &object["metadata"],
+            "finalizers",
+            finalizer_domain,
+        );
+    }
+}
+
+/// Requires a domain in the name of a finalizer that Kubernetes does not define.
+pub(crate) fn finalizer_domain(report: &mut Report, path: &Path<'_>, name: &Value) {
+    let name = name.as_str().unwrap_or_default();
+    if !name.contains('/') && !["kubernetes", ORPHAN, FOREGROUND].contains(&name) {
+        report.invalid(
+            path,
+            name,
+            "name is neither a standard finalizer name nor is it fully qualified",
+        );
     }
 }

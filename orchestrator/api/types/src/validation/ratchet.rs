@@ -1,45 +1,58 @@
 //! Validation ratcheting: rules that an earlier release did not enforce must not strand the objects that it stored.
 //!
-//! Such an object can still be updated, scaled and finalized, and its controller can still create objects from its template.
+//! An update may keep any error that the stored object has, so the object can still be changed, scaled and finalized.
+//!
+//! Controllers copy stored templates into new objects, and nodes may run an earlier release. A new rule that their writes could break
+//! therefore reports to [`Report::ratcheted`], which applies only to users.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{Cause, Report};
-use crate::object;
+use super::{Cause, Report, check};
 use crate::resource::ResourceDefinition;
 
-/// The API versions of the built-in kinds that have templates.
-const WORKLOAD_VERSIONS: [&str; 3] = ["v1", "apps/v1", "batch/v1"];
-
-/// The validation errors of a new object. Ratcheted rules apply to a workload's template, but not again to the objects created from it.
-pub(super) fn on_create(report: Report, object: &Value) -> Vec<Cause> {
-    let (mut causes, ratcheted) = report.into_parts();
-    let controller = object::controller_of(object);
-    if !controller.is_some_and(|owner| WORKLOAD_VERSIONS.contains(&owner.api_version)) {
-        causes.extend(ratcheted);
+/// Returns the errors of an update that the stored object does not have.
+pub(super) fn new_causes(
+    report: Report,
+    definition: &ResourceDefinition,
+    part: Option<&str>,
+    old: &Value,
+) -> Vec<Cause> {
+    let mut causes = report.into_causes();
+    if causes.is_empty() {
+        return causes;
     }
+    let mut allowed = BTreeMap::<_, usize>::new();
+    for cause in stored_causes(definition, part, old) {
+        *allowed.entry(key(&cause)).or_default() += 1;
+    }
+    causes.retain(|cause| match allowed.get_mut(&key(cause)) {
+        Some(count) if *count > 0 => {
+            *count = count.saturating_sub(1);
+            false
+        }
+        _ => true,
+    });
     causes
 }
 
-/// The validation errors of an update, except ratcheted ones that the stored object also has.
-pub(super) fn on_update(
-    report: Report,
-    definition: &ResourceDefinition,
-    old: &Value,
-) -> Vec<Cause> {
-    let (mut causes, ratcheted) = report.into_parts();
-    if !ratcheted.is_empty() {
-        let mut stored = Report::default();
-        definition.rules.validate(&mut stored, old, Some(old));
-        let stored: BTreeSet<_> = stored.into_parts().1.iter().map(key).collect();
-        causes.extend(ratcheted.into_iter().filter(|cause| !stored.contains(&key(cause))));
+fn stored_causes(definition: &ResourceDefinition, part: Option<&str>, old: &Value) -> Vec<Cause> {
+    let (_, mut causes) = check(definition, part, old, Some(old)).into_parts();
+    // The schema of a custom resource is ratcheted by value, as in Kubernetes.
+    if !definition.forms[0].kind.schema.is_custom() {
+        // Checking the object as a new one leaves out the rules that forbid an update as such.
+        let mut report = check(definition, None, old, None);
+        if part == Some("status") {
+            definition.rules.validate_status(&mut report, old);
+        }
+        causes.extend(report.into_parts().0);
     }
     causes
 }
 
 /// Leaves out list indexes, which change when an item is inserted.
 fn key(cause: &Cause) -> (String, String) {
-    (cause.field.replace(|it: char| it.is_ascii_digit(), ""), cause.message.clone())
+    let parts = cause.field.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
+    (parts.collect(), cause.message.clone())
 }

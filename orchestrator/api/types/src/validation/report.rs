@@ -6,6 +6,10 @@ use serde_json::Value;
 
 use super::{Cause, CauseReason};
 
+/// Each warning is a response header, and clients limit the total size of headers.
+const WARNINGS_MAX: usize = 64;
+const WARNING_CHARS_MAX: usize = 1024;
+
 /// A field path, built during traversal and formatted only on error.
 #[derive(Debug, Clone, Copy)]
 pub enum Path<'a> {
@@ -45,11 +49,12 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// The validation errors found so far.
+/// The validation errors and warnings found so far.
 #[derive(Debug, Default)]
 pub struct Report {
     causes: Vec<Cause>,
     ratcheted: Option<Box<Report>>,
+    warnings: Vec<String>,
 }
 
 impl Report {
@@ -71,6 +76,67 @@ impl Report {
     /// The unconditional causes, and the ratcheted ones.
     pub(super) fn into_parts(self) -> (Vec<Cause>, Vec<Cause>) {
         (self.causes, self.ratcheted.map(|report| report.into_causes()).unwrap_or_default())
+    }
+
+    /// Adds a warning about a field, or about the object if the path is the root.
+    pub(crate) fn warn(&mut self, path: &Path<'_>, detail: &str) {
+        if self.warnings.len() < WARNINGS_MAX {
+            let warning = match path {
+                Path::Root => detail.to_owned(),
+                _ => format!("{path}: {detail}"),
+            };
+            self.warnings.push(
+                warning.chars().filter(|it| !it.is_control()).take(WARNING_CHARS_MAX).collect(),
+            );
+        }
+    }
+
+    pub(super) fn take_warnings(&mut self) -> Vec<String> {
+        let mut warnings = std::mem::take(&mut self.warnings);
+        if let Some(ratcheted) = &mut self.ratcheted {
+            warnings.extend(ratcheted.take_warnings());
+        }
+        warnings
+    }
+
+    /// Checks each item of a list field of `object`, which is at `path`.
+    pub(crate) fn each<'v>(
+        &mut self,
+        path: &Path<'_>,
+        object: &'v Value,
+        field: &str,
+        mut check: impl FnMut(&mut Self, &Path<'_>, &'v Value),
+    ) {
+        for (index, item) in items(object, field).iter().enumerate() {
+            check(self, &path.child(field).index(index), item);
+        }
+    }
+
+    /// Requires a string to satisfy `rule`. An absent string counts as empty.
+    pub(crate) fn syntax(&mut self, path: &Path<'_>, value: &Value, rule: fn(&str) -> Vec<String>) {
+        let value = value.as_str().unwrap_or_default();
+        self.reasons(path, value, rule(value));
+    }
+
+    /// Requires a string to satisfy `rule` if it is present, even if it is empty.
+    pub(crate) fn syntax_if_set(
+        &mut self,
+        path: &Path<'_>,
+        value: &Value,
+        rule: fn(&str) -> Vec<String>,
+    ) {
+        if !value.is_null() {
+            self.syntax(path, value, rule);
+        }
+    }
+
+    /// Requires a string that is one of `supported`.
+    pub(crate) fn required_one_of(&mut self, path: &Path<'_>, value: &Value, supported: &[&str]) {
+        if value.is_null() || value == "" {
+            self.required(path, "");
+        } else {
+            self.one_of(path, value, supported);
+        }
     }
 
     fn push(&mut self, reason: CauseReason, path: &Path<'_>, message: String) {

@@ -36,3 +36,33 @@ pub(crate) fn label_selector(report: &mut Report, path: &Path<'_>, object: &Valu
         }
     }
 }
+
+/// Returns the deprecation notice of a node label.
+pub(crate) fn deprecated_node_label(key: &str) -> Option<String> {
+    let (version, replacement) = match key {
+        "beta.kubernetes.io/arch" => (14, "kubernetes.io/arch"),
+        "beta.kubernetes.io/os" => (14, "kubernetes.io/os"),
+        "beta.kubernetes.io/instance-type" => (17, "node.kubernetes.io/instance-type"),
+        "failure-domain.beta.kubernetes.io/region" => (17, "topology.kubernetes.io/region"),
+        "failure-domain.beta.kubernetes.io/zone" => (17, "topology.kubernetes.io/zone"),
+        "app.kubernetes.io/created-by" => return Some("deprecated since v1.9".to_owned()),
+        "node-role.kubernetes.io/master" => {
+            return Some(r#"use "node-role.kubernetes.io/control-plane" instead"#.to_owned());
+        }
+        _ => return None,
+    };
+    Some(format!("deprecated since v1.{version}; use {replacement:?} instead"))
+}
+
+/// Warns if `field` of `object` names a deprecated node label.
+pub(crate) fn warn_of_node_label(
+    report: &mut Report,
+    path: &Path<'_>,
+    object: &Value,
+    field: &str,
+) {
+    let key = text(object, field);
+    if let Some(notice) = deprecated_node_label(key) {
+        report.warn(&path.child(field), &format!("{key} is {notice}"));
+    }
+}

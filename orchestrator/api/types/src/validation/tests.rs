@@ -2,6 +2,7 @@ mod content;
 mod projections;
 mod ratcheting;
 mod resolvers;
+mod rules;
 mod storage;
 mod updates;
 mod workloads;

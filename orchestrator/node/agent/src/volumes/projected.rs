@@ -140,6 +140,9 @@ impl ProjectedDriver {
             let content = trust_bundle::anchors(objects, part)?.into_bytes();
             return Ok(Files::from([(part.path.clone(), File { content, mode: mode_of(mode) })]));
         }
+        if *part == VolumeProjection::default() {
+            return Ok(Files::new());
+        }
         Err(VolumeError::Unsupported("projected".to_owned()))
     }
 }

@@ -65,13 +65,14 @@ impl Rules for DaemonSet {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_template(report, object, old, "spec.template");
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
         workload::validate(report, "daemonset", spec);
         workload::reserved_labels(report, spec, &[REVISION]);
         report.not_negative(&path.child("revisionHistoryLimit"), &spec["revisionHistoryLimit"]);
         let (path, strategy) = (path.child("updateStrategy"), &spec["updateStrategy"]);
-        report.one_of(&path.child("type"), &strategy["type"], &["RollingUpdate", "OnDelete"]);
+        report.one_of(&path, &strategy["type"], &["RollingUpdate", "OnDelete"]);
         if strategy["type"] == "RollingUpdate" {
             rolling_update(report, &path.child("rollingUpdate"), &strategy["rollingUpdate"]);
         }
@@ -82,6 +83,10 @@ impl Rules for DaemonSet {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         workload::validate_status(report, object);
+    }
+
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        workload::validate_collision_count(report, object, old);
     }
 
     fn columns(&self) -> Vec<Column> {

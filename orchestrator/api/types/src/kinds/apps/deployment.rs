@@ -57,6 +57,8 @@ impl Rules for Deployment {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_pod_names(report, object, old);
+        workload::warn_of_template(report, object, old, "spec.template");
         let root = Path::Root;
         let path = root.child("spec");
         let spec = at(object, &["spec"]);
@@ -84,6 +86,10 @@ impl Rules for Deployment {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         workload::validate_status(report, object);
+    }
+
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        workload::validate_collision_count(report, object, old);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -130,11 +136,7 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
             );
         }
         "RollingUpdate" => rolling_update(report, &path.child("rollingUpdate"), rolling),
-        _ => report.not_supported(
-            &path.child("type"),
-            &strategy["type"],
-            &["Recreate", "RollingUpdate"],
-        ),
+        _ => report.not_supported(path, &strategy["type"], &["Recreate", "RollingUpdate"]),
     }
 }
 

@@ -43,6 +43,8 @@ impl Rules for ReplicaSet {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_pod_names(report, object, old);
+        workload::warn_of_template(report, object, old, "spec.template");
         workload::validate(report, "replica set", &object["spec"]);
         if let Some(old) = old {
             workload::immutable_selector(report, object, old);

@@ -11,7 +11,7 @@ use crate::object::{self, at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
-use crate::validation::{Path, Report, items, metadata, text};
+use crate::validation::{Path, Report, items, metadata, resources, text};
 use crate::{GroupResource, names, workload};
 
 /// `statefulsets.apps`
@@ -75,12 +75,24 @@ impl Rules for StatefulSet {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_template(report, object, old, "spec.template");
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
         workload::validate(report, "statefulset", &with_claims(spec));
         workload::reserved_labels(report, spec, &[REVISION, POD_NAME, POD_INDEX]);
         let policy = &spec["podManagementPolicy"];
-        report.one_of(&path.child("podManagementPolicy"), policy, &["OrderedReady", "Parallel"]);
+        if policy != "OrderedReady" && policy != "Parallel" {
+            report.invalid(
+                &path.child("podManagementPolicy"),
+                policy.clone(),
+                "must be 'OrderedReady' or 'Parallel'",
+            );
+        }
+        if spec["revisionHistoryLimit"].as_i64().is_some_and(i64::is_negative) {
+            let detail =
+                "a negative value retains all historical revisions; a value >= 0 is recommended";
+            report.warn(&path.child("revisionHistoryLimit"), detail);
+        }
         strategy(report, &path.child("updateStrategy"), &spec["updateStrategy"]);
         host_names(report, object);
         for occasion in RETENTION_FIELDS {
@@ -90,18 +102,24 @@ impl Rules for StatefulSet {
         claims(report, &path.child(CLAIMS), items(spec, CLAIMS));
         let Some(old) = old else { return };
         for field in ["selector", "serviceName", "podManagementPolicy"] {
-            report.immutable(&path.child(field), &spec[field], &old["spec"][field]);
+            if spec[field] != old["spec"][field] {
+                report.forbidden(&path, &format!("{field} is immutable"));
+            }
         }
         if items(spec, CLAIMS) != items(&old["spec"], CLAIMS) {
             report.forbidden(
-                &path.child(CLAIMS),
-                "field is immutable; expand the PersistentVolumeClaims directly",
+                &path,
+                "volumeClaimTemplates is immutable; expand the PersistentVolumeClaims directly",
             );
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         workload::validate_status(report, object);
+    }
+
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        workload::validate_collision_count(report, object, old);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -119,7 +137,13 @@ impl Rules for StatefulSet {
 }
 
 fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
-    report.one_of(&path.child("type"), &strategy["type"], &["RollingUpdate", "OnDelete"]);
+    if !matches!(text(strategy, "type"), "RollingUpdate" | "OnDelete") {
+        return report.invalid(
+            path,
+            strategy["type"].clone(),
+            "type must be 'RollingUpdate' or 'OnDelete'",
+        );
+    }
     let (path, rolling) = (path.child("rollingUpdate"), &strategy["rollingUpdate"]);
     if !rolling.is_null() && strategy["type"] != "RollingUpdate" {
         report.invalid(&path, rolling.clone(), "only allowed for updateStrategy 'RollingUpdate'");
@@ -143,6 +167,12 @@ fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
         metadata::labels(report, &meta_path.child("labels"), &meta["labels"]);
         metadata::annotations(report, &meta_path.child("annotations"), meta);
         claim::validate_spec(report, &path.child("spec"), &template["spec"]);
+        resources::warn_of_fractional_bytes(
+            report,
+            &path.child("resources"),
+            &template["spec"]["resources"],
+            &["requests", "limits"],
+        );
     }
 }
 
@@ -150,6 +180,11 @@ fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
 fn with_claims(spec: &Value) -> Value {
     let names = || items(spec, CLAIMS).iter().map(object::name).filter(|it| !it.is_empty());
     let mut whole = spec.clone();
+    // The controller overwrites these fields.
+    if let Some(Value::Object(pod)) = whole.pointer_mut("/template/spec") {
+        pod.remove("hostname");
+        pod.remove("subdomain");
+    }
     if names().next().is_some() {
         let own = items(&spec["template"]["spec"], "volumes").iter();
         let own = own.filter(|volume| names().all(|name| volume["name"] != name)).cloned();

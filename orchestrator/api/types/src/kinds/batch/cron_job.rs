@@ -56,9 +56,15 @@ impl Rules for CronJob {
         reasons
     }
 
-    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_pod_names(report, object, old);
+        workload::warn_of_template(report, object, old, "spec.jobTemplate.spec.template");
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
-        if let Err(error) = Schedule::parse(text(spec, "schedule"), spec["timeZone"].as_str()) {
+        if text(spec, "schedule").is_empty() {
+            report.required(&path.child("schedule"), "");
+        } else if let Err(error) =
+            Schedule::parse(text(spec, "schedule"), spec["timeZone"].as_str())
+        {
             let field = if error == ScheduleError::Zone { "timeZone" } else { "schedule" };
             report.invalid(&path.child(field), text(spec, field), &error.to_string());
         }
@@ -106,9 +112,20 @@ fn template(report: &mut Report, path: &Path<'_>, mut job: Value) {
     let head = path.child("metadata");
     metadata::labels(report, &head.child("labels"), at(&job, &["metadata", "labels"]));
     metadata::annotations(report, &head.child("annotations"), at(&job, &["metadata"]));
+    // An indexed template must state its completions. Setting parallelism prevents their default.
+    if job["spec"]["completionMode"] == "Indexed" && job["spec"]["completions"].is_null() {
+        job["spec"]["parallelism"] = json!(1);
+    }
     Job.set_defaults(&mut job);
     let (path, spec) = (path.child("spec"), &job["spec"]);
-    if !spec["selector"].is_null() || bool_at(spec, &["manualSelector"]) {
+    if bool_at(spec, &["manualSelector"]) {
+        report.not_supported(
+            &path.child("manualSelector"),
+            &spec["manualSelector"],
+            &["nil", "false"],
+        );
+    }
+    if !spec["selector"].is_null() {
         let detail = "`selector` will be auto-generated";
         report.invalid(&path.child("selector"), spec["selector"].clone(), detail);
     }

@@ -1,6 +1,7 @@
 //! Job defaulting, selector generation and table columns.
 
 mod indexes;
+mod status;
 mod validation;
 
 use jiff::Timestamp;
@@ -53,16 +54,16 @@ impl Rules for Job {
         absent(spec, "parallelism", 1);
         let tries = if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 };
         absent(spec, "backoffLimit", tries);
-        text_or(spec, "completionMode", "NonIndexed");
+        absent(spec, "completionMode", "NonIndexed");
         absent(spec, "suspend", false);
         absent(spec, "manualSelector", false);
         if let Some(policy) = spec.get_mut("podFailurePolicy").and_then(Value::as_object_mut) {
             for pattern in each(policy, "rules").flat_map(|rule| each(rule, "onPodConditions")) {
                 text_or(pattern, "status", "True");
             }
-            text_or(spec, "podReplacementPolicy", "Failed");
+            absent(spec, "podReplacementPolicy", "Failed");
         }
-        text_or(spec, "podReplacementPolicy", "TerminatingOrFailed");
+        absent(spec, "podReplacementPolicy", "TerminatingOrFailed");
         pod::template_defaults(child_mut(spec, "template"));
         workload::inherit_labels(object);
     }
@@ -84,6 +85,8 @@ impl Rules for Job {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_pod_names(report, object, old);
+        workload::warn_of_template(report, object, old, "spec.template");
         validation::job(report, object);
         if let Some(old) = old {
             validation::update(report, object, old);
@@ -92,6 +95,10 @@ impl Rules for Job {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         workload::validate_status(report, object);
+    }
+
+    fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
+        status::update(report.ratcheted(), object, old);
     }
 
     fn columns(&self) -> Vec<Column> {

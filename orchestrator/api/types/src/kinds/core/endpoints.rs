@@ -10,7 +10,7 @@ use crate::defaults::{each, text as text_or};
 use crate::object::{i64_at, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
 /// `endpoints`
@@ -63,20 +63,18 @@ impl Rules for Endpoints {
 }
 
 fn one_address(report: &mut Report, path: &Path<'_>, address: &Value) {
-    let ip = text(address, "ip");
-    report.reasons(&path.child("ip"), ip, names::ip_address(ip));
-    if let Some(why) = ip.parse::<IpAddr>().ok().and_then(names::special_address) {
-        report.invalid(&path.child("ip"), ip, why);
+    let (own, value) = (path.child("ip"), text(address, "ip"));
+    if let Some(why) = ip::address(report, &own, value).and_then(names::special_address) {
+        report.invalid(&own, value, why);
     }
-    for (field, reasons) in [
-        ("hostname", names::dns_label as fn(&str) -> Vec<String>),
-        ("nodeName", names::dns_subdomain),
-    ] {
-        let value = text(address, field);
-        if !value.is_empty() {
-            report.reasons(&path.child(field), value, reasons(value));
-        }
+    if !text(address, "hostname").is_empty() {
+        report.syntax(&path.child("hostname"), &address["hostname"], names::dns_label);
     }
+    report.ratcheted().syntax_if_set(
+        &path.child("nodeName"),
+        &address["nodeName"],
+        names::dns_subdomain,
+    );
 }
 
 fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: bool) {
@@ -91,6 +89,11 @@ fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: b
         report.invalid(&path.child("port"), number, &reason);
     }
     report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
+    report.ratcheted().syntax_if_set(
+        &path.child("appProtocol"),
+        &port["appProtocol"],
+        names::qualified_name,
+    );
 }
 
 /// `10.0.0.1:80,10.0.0.2:80 + 7 more...`

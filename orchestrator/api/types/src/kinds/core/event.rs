@@ -12,8 +12,8 @@ use crate::object::{i64_at, namespace as namespace_of, str_at};
 use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion};
 use crate::selector::Field;
 use crate::table::{Column, NAME, name, since, string, text as text_cell};
-use crate::validation::{Path, Report, text};
-use crate::{GroupResource, namespace, time};
+use crate::validation::{Path, Report, items, metadata, text};
+use crate::{GroupResource, names, namespace, time};
 
 /// `events` of the core group: the form in which events are stored.
 pub const RESOURCE: GroupResource = GroupResource::new("", "events");
@@ -51,17 +51,54 @@ fn source_of(event: &Value, _: &str) -> String {
 struct Event;
 
 impl Rules for Event {
-    /// Clients fill in Events in many ways, so the only requirement is that the involved object is in the Event's namespace.
-    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        if old.is_some() {
+    /// Clients derive an Event's name from the object's, which for RBAC kinds may contain colons.
+    fn name_errors(&self, name: &str) -> Vec<String> {
+        names::path_segment(name)
+    }
+
+    /// An Event with an `eventTime` follows the conventions of `events.k8s.io`. Older clients fill in Events in many ways.
+    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+        let (path, is_structured) = (Path::Root, !object["eventTime"].is_null());
+        let (about, own) = (text(&object["involvedObject"], "namespace"), namespace_of(object));
+        let fits = match about {
+            "" => own == namespace::DEFAULT || own == namespace::SYSTEM,
+            _ => about == own,
+        };
+        if !fits {
+            report.invalid(
+                &path.child("involvedObject.namespace"),
+                about,
+                "does not match event.namespace",
+            );
+        }
+        if !is_structured {
             return;
         }
-        let path = Path::Root.child("involvedObject");
-        let (about, own) = (text(&object["involvedObject"], "namespace"), namespace_of(object));
-        let nowhere = about.is_empty() && [namespace::DEFAULT, namespace::SYSTEM].contains(&own);
-        if about != own && !nowhere {
-            report.invalid(&path.child("namespace"), about, "does not match event.namespace");
+        let report = report.ratcheted();
+        report.name(
+            &path.child("reportingComponent"),
+            &object["reportingComponent"],
+            names::qualified_name,
+        );
+        for (field, max) in
+            [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)]
+        {
+            match text(object, field).len() {
+                0 if field != "message" => report.required(&path.child(field), ""),
+                length if length > max => {
+                    report.invalid(
+                        &path.child(field),
+                        "",
+                        &format!("can have at most {max} characters"),
+                    );
+                }
+                _ => {}
+            }
         }
+    }
+
+    fn validate_converted(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        validate_events_group(report.ratcheted(), object, old);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -81,6 +118,59 @@ impl Rules for Event {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         cells(object, now)
+    }
+}
+
+/// Applies the stricter rules of `events.k8s.io`, where only an Event's series and metadata can change.
+fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>) {
+    const DEPRECATED: [&str; 4] = ["firstTimestamp", "lastTimestamp", "count", "source"];
+    let (path, series) = (Path::Root, &event["series"]);
+    report.each(&path.child("metadata"), &event["metadata"], "finalizers", |report, path, name| {
+        if old.is_none_or(|old| !items(&old["metadata"], "finalizers").contains(name)) {
+            metadata::finalizer_domain(report, path, name);
+        }
+    });
+    if !series.is_null() && old.is_none_or(|old| old["series"] != *series) {
+        if series["count"].as_i64() < Some(2) {
+            report.invalid(&path.child("series.count"), "", "should be at least 2");
+        }
+        if series["lastObservedTime"].is_null() {
+            report.required(&path.child("series.lastObservedTime"), "");
+        }
+    }
+    let is_unset = |value: &Value| {
+        value.is_null() || value == "" || value == 0 || value.as_object().is_some_and(Map::is_empty)
+    };
+    if let Some(old) = old {
+        let fields = [
+            "involvedObject",
+            "reason",
+            "message",
+            "type",
+            "eventTime",
+            "action",
+            "related",
+            "reportingComponent",
+            "reportingInstance",
+        ];
+        for field in fields
+            .into_iter()
+            .chain(DEPRECATED)
+            .filter(|it| !is_unset(&event[*it]) || !is_unset(&old[*it]))
+        {
+            report.immutable(&path.child(field), &event[field], &old[field]);
+        }
+        return;
+    }
+    report.syntax(&path.child("metadata.name"), &event["metadata"]["name"], names::dns_subdomain);
+    if event["eventTime"].is_null() {
+        report.required(&path.child("eventTime"), "");
+    }
+    if !matches!(text(event, "type"), "Normal" | "Warning") {
+        report.invalid(&path.child("type"), text(event, "type"), "must be Normal or Warning");
+    }
+    for field in DEPRECATED.into_iter().filter(|it| !is_unset(&event[*it])) {
+        report.invalid(&path.child(field), "", "needs to be unset");
     }
 }
 

@@ -4,14 +4,14 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::GroupResource;
-use crate::defaults::each;
+use crate::defaults::{each, round_quantities};
 use crate::names;
 use crate::object::{child_mut, list_at, map_of, str_at};
 use crate::quantity::Quantity;
-use crate::requirements::{ResourceAmounts, amounts};
+use crate::requirements::{HUGE_PAGES, ResourceAmounts, amounts};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
-use crate::validation::{Path, Report, text};
+use crate::validation::{Path, Report, entries, resources, text};
 
 /// `limitranges`
 pub const RESOURCE: GroupResource = GroupResource::new("", "limitranges");
@@ -19,6 +19,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "limitranges");
 /// The fields in ascending order. None may exceed a later one.
 const ORDER: [(&str, &str); 4] =
     [("min", "min"), ("defaultRequest", "default request"), ("default", "default"), ("max", "max")];
+
+const LISTS: [&str; 5] = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition::new(RESOURCE, "LimitRange", LimitRange).short(&["limits"])
@@ -30,6 +32,7 @@ impl Rules for LimitRange {
     /// For containers, the default limit falls back to max, and the default request to the default limit or else to min.
     fn set_defaults(&self, object: &mut Value) {
         for limit in each(child_mut(map_of(object), "spec"), "limits") {
+            round_quantities(limit, &LISTS);
             if limit.get("type").is_some_and(|of| of == "Container") {
                 fill(limit, "default", "max");
                 fill(limit, "defaultRequest", "default");
@@ -74,6 +77,25 @@ fn fill(limit: &mut Map<String, Value>, field: &str, from: &str) {
 
 fn one(report: &mut Report, path: &Path<'_>, of: &str, limit: &Value) {
     report.reasons(&path.child("type"), of, names::qualified_name(of));
+    if !of.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&of) {
+        report.invalid(&path.child("type"), of, "must be a standard limit type or fully qualified");
+    }
+    let check_name = if of == "Pod" || of == "Container" {
+        resources::container_name
+    } else {
+        resources::any_name
+    };
+    for list in LISTS {
+        entries(limit, list)
+            .for_each(|(name, _)| check_name(report, &path.child(list).key(name), name));
+    }
+    if of == "PersistentVolumeClaim"
+        && limit["min"]["storage"].is_null()
+        && limit["max"]["storage"].is_null()
+    {
+        report
+            .required(&path.child("limits"), "either minimum or maximum storage value is required");
+    }
     let known: Vec<(&str, &str, ResourceAmounts)> =
         ORDER.iter().map(|(field, words)| (*field, *words, amounts(&limit[*field]))).collect();
     if of == "Pod" {
@@ -84,7 +106,9 @@ fn one(report: &mut Report, path: &Path<'_>, of: &str, limit: &Value) {
         }
     }
     for (index, (field, words, lower)) in known.iter().enumerate() {
-        for (_, other, upper) in &known[index + 1..] {
+        for (upper_field, other, upper) in &known[index + 1..] {
+            // A default outside the bounds is the error, not the bound.
+            let field = if *field == "min" && *upper_field != "max" { upper_field } else { field };
             for (name, low) in lower {
                 let Some(high) = upper.get(name).filter(|high| *low > **high) else { continue };
                 let detail = format!("{words} value {low} is greater than {other} value {high}");
@@ -92,7 +116,26 @@ fn one(report: &mut Report, path: &Path<'_>, of: &str, limit: &Value) {
             }
         }
     }
+    let [min, requests, limits, max] = ORDER.map(|(field, _)| amounts(&limit[field]));
+    for (name, request) in requests {
+        let is_exact = !resources::is_native(&name) || name.starts_with(HUGE_PAGES);
+        if is_exact && limits.get(&name).is_some_and(|limit| *limit != request) {
+            let detail =
+                "must equal the default limit, because the resource cannot be overcommitted";
+            report.invalid(&path.child("defaultRequest").key(&name), request.to_string(), detail);
+        }
+    }
     for (name, ratio) in amounts(&limit["maxLimitRequestRatio"]) {
+        let milli = |amount: &Quantity| i128::from(amount.milli_value());
+        if let (Some(min), Some(max)) = (min.get(&name), max.get(&name))
+            && milli(&ratio).saturating_mul(milli(min)) > milli(max).saturating_mul(1000)
+        {
+            report.invalid(
+                &path.child("maxLimitRequestRatio").key(&name),
+                ratio.to_string(),
+                &format!("ratio {ratio} is greater than max/min"),
+            );
+        }
         if ratio < Quantity::from_value(1) {
             let path = path.child("maxLimitRequestRatio");
             report.invalid(

@@ -15,7 +15,7 @@ use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
-use crate::validation::{Path, Report, items};
+use crate::validation::{Path, Report, items, metadata};
 
 /// `namespaces`
 pub const RESOURCE: GroupResource = GroupResource::new("", "namespaces");
@@ -99,9 +99,31 @@ impl Rules for Namespace {
         }
         let path = root.child("spec");
         let path = path.child("finalizers");
-        for finalizer in items(at(object, &["spec"]), "finalizers").iter().filter_map(Value::as_str)
-        {
-            report.reasons(&path, finalizer, names::qualified_name(finalizer));
+        for name in items(at(object, &["spec"]), "finalizers") {
+            finalizer(report, &path, name);
+        }
+    }
+
+    fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, _: &Value) {
+        let report = report.ratcheted();
+        if part == "finalize" {
+            return report.each(
+                &Path::Root.child("spec"),
+                &object["spec"],
+                "finalizers",
+                finalizer,
+            );
+        }
+        let (phase, state) = match object::deletion_timestamp(object) {
+            None => ("Active", "empty"),
+            Some(_) => ("Terminating", "not empty"),
+        };
+        if object["status"]["phase"] != phase {
+            report.invalid(
+                &Path::Root.child("status.Phase"),
+                object["status"]["phase"].clone(),
+                &format!("may only be '{phase}' if `deletionTimestamp` is {state}"),
+            );
         }
     }
 
@@ -129,4 +151,9 @@ fn keep_finalizer(object: &mut Value) {
             }
         }
     }
+}
+
+fn finalizer(report: &mut Report, path: &Path<'_>, name: &Value) {
+    report.syntax(path, name, names::qualified_name);
+    metadata::finalizer_domain(report.ratcheted(), path, name);
 }

@@ -1,10 +1,12 @@
 //! Node defaulting, validation and table columns.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::defaults::absent;
+use crate::defaults::{absent, round_quantities};
 use crate::names;
 use crate::object::{self, at, bool_at, child_mut, list_at, map_of, str_at};
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource};
@@ -13,7 +15,7 @@ use crate::selector::Field;
 use crate::table::{
     AGE, Column, NAME, UNKNOWN, condition, name, or_none, since_creation, string, text as text_cell,
 };
-use crate::validation::{Path, Report, items, metadata, range, text};
+use crate::validation::{Path, Report, entries, ip, items, range, resources, text};
 
 /// `nodes`
 pub const RESOURCE: GroupResource = GroupResource::new("", "nodes");
@@ -50,6 +52,14 @@ struct Node;
 
 impl Rules for Node {
     fn set_defaults(&self, object: &mut Value) {
+        // Kubernetes drops the fields of dynamic kubelet configuration, a removed feature.
+        if let Some(Value::Object(spec)) = object.get_mut("spec") {
+            spec.remove("configSource");
+        }
+        if let Some(Value::Object(status)) = object.get_mut("status") {
+            status.remove("config");
+            round_quantities(status, &["capacity", "allocatable"]);
+        }
         let capacity = object.get("status").and_then(|status| status.get("capacity")).cloned();
         if let Some(capacity) = capacity {
             absent(child_mut(map_of(object), "status"), "allocatable", capacity);
@@ -59,9 +69,38 @@ impl Rules for Node {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         taints(report, object);
         range::pod_ranges(report, object);
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let ranges: Vec<_> = items(spec, "podCIDRs").iter().filter_map(Value::as_str).collect();
+        ip::one_per_family(report.ratcheted(), &path.child("podCIDRs"), &ranges);
+        let first = text(spec, "podCIDR");
+        if !first.is_empty() && ranges.first() != Some(&first) {
+            ip::cidr(report.ratcheted(), &path.child("podCIDRs").index(0), first);
+        }
+        if !text(spec, "externalID").is_empty() {
+            report.warn(
+                &path.child("externalID"),
+                "this field is deprecated, and is unused by Kubernetes",
+            );
+        }
+        capacity(report.ratcheted(), &object["status"]);
         if let Some(old) = old {
             immutable(report, object, old);
         }
+    }
+
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        capacity(report.ratcheted(), &object["status"]);
+        let mut addresses = BTreeSet::new();
+        report.ratcheted().each(
+            &Path::Root.child("status"),
+            &object["status"],
+            "addresses",
+            |report, path, it| {
+                if !addresses.insert((text(it, "type"), text(it, "address"))) {
+                    report.duplicate(path, it.clone());
+                }
+            },
+        );
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -81,6 +120,15 @@ impl Rules for Node {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         cells(object, now)
+    }
+}
+
+fn capacity(report: &mut Report, status: &Value) {
+    let path = Path::Root.child("status");
+    for list in ["capacity", "allocatable"] {
+        for (name, amount) in entries(status, list) {
+            resources::amount(report, &path.child(list).child(name), name, amount);
+        }
     }
 }
 
@@ -122,7 +170,9 @@ fn immutable(report: &mut Report, new: &Value, old: &Value) {
             report.forbidden(&spec.child(field), &detail);
         }
     }
-    metadata::labels(report, &root.child("metadata").child("labels"), &new["metadata"]["labels"]);
+    if text(&new["spec"], "externalID") != text(&old["spec"], "externalID") {
+        report.ratcheted().forbidden(&spec.child("externalID"), "may not be updated");
+    }
 }
 
 fn cells(object: &Value, now: Timestamp) -> Vec<Value> {

@@ -3,9 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::persistent_volume_claim::{phase, short_modes, size, validate_shared};
-use super::pod::{validate_host_path, validate_node_selector};
-use crate::defaults::{absent, text as text_or};
+use super::persistent_volume_claim::{
+    phase, short_modes, size, validate_shared, warn_of_class_annotation,
+};
+use super::pod::{validate_host_path, validate_node_selector, warn_of_node_terms};
+use crate::defaults::{absent, round_quantities, text as text_or};
 use crate::kinds::storage::csi_driver::name_reasons as driver_name;
 use crate::object::{self, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
@@ -56,10 +58,12 @@ impl Rules for Volume {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
         text_or(spec, POLICY, "Retain");
-        text_or(spec, "volumeMode", "Filesystem");
+        absent(spec, "volumeMode", "Filesystem");
+        round_quantities(spec, &["capacity"]);
         if let Some(Value::Object(directory)) = spec.get_mut("hostPath") {
             absent(directory, "type", "");
         }
+        text_or(child_mut(map_of(object), "status"), "phase", "Pending");
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -83,10 +87,40 @@ impl Rules for Volume {
         }
         source(report, &path, spec);
         affinity(report, &path.child("nodeAffinity"), spec);
+        let class = "volumeAttributesClassName";
+        if spec[class] == "" {
+            report.ratcheted().required(&path.child(class), "an empty string is disallowed");
+        }
+        warn_of_node_terms(
+            report,
+            &path.child("nodeAffinity.required"),
+            &spec["nodeAffinity"]["required"],
+        );
+        let key = "volume.beta.kubernetes.io/mount-options";
+        if object::annotation(object, key).is_some() {
+            report.warn(
+                &Path::Root.child("metadata.annotations").key(key),
+                r#"deprecated since v1.31; use "mountOptions" attribute instead"#,
+            );
+        }
+        warn_of_class_annotation(report, object);
         let Some(old) = old.map(|old| &old["spec"]) else { return };
+        if spec[class].is_null() && !text(old, class).is_empty() {
+            report.ratcheted().forbidden(&path.child(class), "may not be removed");
+        }
         for field in SOURCES {
-            if without_expansion(&spec[field]) != without_expansion(&old[field]) {
-                report.forbidden(&path.child(field), "the source is immutable after creation");
+            // The Secret for expansion may be added after creation.
+            let mut source = spec[field].clone();
+            if let Some(fields) =
+                source.as_object_mut().filter(|_| old[field][SECRETS[0]].is_null())
+            {
+                fields.remove(SECRETS[0]);
+            }
+            if source != old[field] {
+                report.forbidden(
+                    &path.child("persistentvolumesource"),
+                    &format!("spec.{field} is immutable after creation"),
+                );
             }
         }
         report.immutable(&path.child("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
@@ -97,15 +131,6 @@ impl Rules for Volume {
                 &old["nodeAffinity"],
             );
         }
-    }
-
-    fn validate_status(&self, report: &mut Report, object: &Value) {
-        let phases = ["Available", "Bound", "Failed", "Pending", "Released"];
-        report.one_of(
-            &Path::Root.child("status").child("phase"),
-            &object["status"]["phase"],
-            &phases,
-        );
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -220,13 +245,4 @@ fn affinity(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
         (_, required) => validate_node_selector(report, &path.child("required"), required),
     }
-}
-
-/// Strips the expansion Secret references, which may be set after creation.
-fn without_expansion(source: &Value) -> Value {
-    let mut source = source.clone();
-    if let Some(fields) = source.as_object_mut() {
-        fields.retain(|field, _| !field.ends_with("ExpandSecretRef"));
-    }
-    source
 }

@@ -10,13 +10,20 @@ use crate::schema::{MergeMarker, by};
 use crate::storage::{self, ACCESS_MODES, CLAIM_PROTECTION, CLASS_BETA};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
 use crate::validation::selector::label_selector;
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, entries, items, resources, text};
 use crate::{GroupResource, names, quantity};
 
 /// `persistentvolumeclaims`
 pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumeclaims");
 
 const MERGE: &[MergeMarker] = &[("PersistentVolumeClaimStatus", "conditions", by("type"))];
+const RESIZE_STATES: [&str; 5] = [
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
 const ATTRIBUTES: &str = "volumeAttributesClassName";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -32,6 +39,7 @@ struct Claim;
 
 impl Rules for Claim {
     fn set_defaults(&self, object: &mut Value) {
+        text_or(child_mut(map_of(object), "status"), "phase", "Pending");
         let spec = child_mut(map_of(object), "spec");
         spec_defaults(spec);
         // Keep dataSource and dataSourceRef in sync, for clients that read only one.
@@ -49,6 +57,13 @@ impl Rules for Claim {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         validate_spec(report, &Path::Root.child("spec"), &object["spec"]);
+        warn_of_class_annotation(report, object);
+        resources::warn_of_fractional_bytes(
+            report,
+            &Path::Root.child("spec.resources"),
+            &object["spec"]["resources"],
+            &["requests", "limits"],
+        );
         if let Some(old) = old {
             changes(report, object, old);
         }
@@ -56,9 +71,23 @@ impl Rules for Claim {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let (path, status) = (Path::Root.child("status"), &object["status"]);
-        report.one_of(&path.child("phase"), &status["phase"], &["Bound", "Lost", "Pending"]);
         for field in ["capacity", "allocatedResources"] {
-            not_negative(report, &path.child(field).key("storage"), &status[field]["storage"]);
+            for (name, amount) in entries(status, field) {
+                not_negative(report, &path.child(field).key(name), amount);
+            }
+        }
+        let report = report.ratcheted();
+        for field in ["allocatedResources", "allocatedResourceStatuses"] {
+            for (name, _) in entries(status, field) {
+                let reasons = names::qualified_name(name);
+                if reasons.is_empty() && resources::is_native(name) {
+                    report.one_of(&path.child(field), &name.into(), &["storage"]);
+                }
+                report.reasons(&path.child(field), name, reasons);
+            }
+        }
+        for (_, state) in entries(status, "allocatedResourceStatuses") {
+            report.one_of(&path.child("allocatedResourceStatuses"), state, &RESIZE_STATES);
         }
     }
 
@@ -93,7 +122,7 @@ impl Rules for Claim {
 
 /// Defaults the spec of a PVC or a PVC template.
 pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
-    text_or(spec, "volumeMode", "Filesystem");
+    absent(spec, "volumeMode", "Filesystem");
 }
 
 /// Validates the spec of a PVC or a PVC template.
@@ -113,7 +142,7 @@ pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
         && reference.is_object()
         && ["apiGroup", "kind", "name"].iter().any(differs)
     {
-        report.invalid(&path.child("dataSource"), source.clone(), "must match dataSourceRef");
+        report.invalid(path, source.clone(), "dataSource must match dataSourceRef");
     }
 }
 
@@ -139,6 +168,15 @@ pub(super) fn validate_shared(report: &mut Report, path: &Path<'_>, spec: &Value
     }
 }
 
+pub(super) fn warn_of_class_annotation(report: &mut Report, object: &Value) {
+    if object::annotation(object, CLASS_BETA).is_some() {
+        report.warn(
+            &Path::Root.child("metadata.annotations").key(CLASS_BETA),
+            r#"deprecated since v1.8; use "storageClassName" attribute instead"#,
+        );
+    }
+}
+
 /// Requires a positive storage quantity.
 pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
     match quantity::of(amount) {
@@ -159,7 +197,14 @@ pub(crate) fn not_negative(report: &mut Report, path: &Path<'_>, amount: &Value)
 
 fn data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.name(&path.child("name"), &source["name"], names::path_segment);
-    report.name(&path.child("kind"), &source["kind"], names::kind);
+    report.name(&path.child("kind"), &source["kind"], |_| Vec::new());
+    if !text(source, "apiGroup").is_empty() {
+        report.ratcheted().syntax(
+            &path.child("apiGroup"),
+            &source["apiGroup"],
+            names::dns_subdomain,
+        );
+    }
     if text(source, "apiGroup").is_empty() && source["kind"] != "PersistentVolumeClaim" {
         let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
         report.invalid(path, source["kind"].clone(), detail);

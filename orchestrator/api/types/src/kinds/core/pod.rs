@@ -2,9 +2,11 @@
 
 mod columns;
 mod defaults;
+mod label_keys;
 pub mod restart_delay;
 mod subresources;
 mod validation;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -19,13 +21,14 @@ use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Subresource, 
 use crate::schema::{MergeMarker, by, retaining};
 use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, string};
-use crate::validation::{Path, Report};
+use crate::validation::Report;
 
 pub(crate) use defaults::template as template_defaults;
 pub(crate) use validation::{
     host_path as validate_host_path, node_selector as validate_node_selector,
 };
 pub(crate) use validation::{template as validate_template, tolerations as validate_tolerations};
+pub(crate) use warnings::{node_terms as warn_of_node_terms, template as warn_of_template};
 
 /// `pods`
 pub const RESOURCE: GroupResource = GroupResource::new("", "pods");
@@ -132,6 +135,14 @@ impl Rules for Pod {
     fn prepare_create(&self, object: &mut Value) {
         let class = qos::class_of(&object["spec"]).as_str();
         map_of(object).insert("status".to_owned(), json!({"phase": "Pending", "qosClass": class}));
+        if !list_at(object, &["spec", "schedulingGates"]).is_empty() {
+            object["status"]["conditions"] = json!([{
+                "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+                "message": "Scheduling is blocked due to non-empty scheduling gates",
+                "lastTransitionTime": object["metadata"]["creationTimestamp"],
+            }]);
+        }
+        label_keys::merge_into_selectors(object);
     }
 
     fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
@@ -142,7 +153,10 @@ impl Rules for Pod {
         validation::pod(report, object);
         match old {
             Some(old) => validation::update(report, object, old),
-            None => validation::ephemeral::none(report, &Path::Root.child("spec"), &object["spec"]),
+            None => {
+                validation::create(report, object);
+                warnings::pod(report, object);
+            }
         }
     }
 
@@ -150,6 +164,7 @@ impl Rules for Pod {
         match part {
             EPHEMERAL_CONTAINERS => validation::ephemeral::update(report, object, old),
             RESIZE => validation::resize::update(report, object, old),
+            "status" => return validation::status::update(report.ratcheted(), object, old),
             _ => return,
         }
         validation::pod(report, object);

@@ -33,7 +33,8 @@ impl Rules for PodTemplate {
         new.get("template") != old.get("template")
     }
 
-    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_template(report, object, old, "template");
         workload::validate_template(report, &Path::Root.child("template"), &object["template"]);
     }
 

@@ -10,7 +10,7 @@ use crate::resource::{Deletion, ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::table::Column;
-use crate::validation::{Report, entries};
+use crate::validation::{Path, Report, entries};
 use crate::workload;
 
 /// `replicationcontrollers`
@@ -61,8 +61,26 @@ impl Rules for ReplicationController {
     }
 
     /// The selector is mutable.
-    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        workload::validate(report, "replication controller", &as_replica_set(object)["spec"]);
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        workload::warn_of_pod_names(report, object, old);
+        workload::warn_of_template(report, object, old, "spec.template");
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        for field in ["replicas", "minReadySeconds"] {
+            report.not_negative(&path.child(field), &spec[field]);
+        }
+        let labels = at(spec, &["template", "metadata", "labels"]);
+        if entries(spec, "selector").next().is_none() {
+            report.required(&path.child("selector"), "");
+        } else if !spec["template"].is_null()
+            && entries(spec, "selector").any(|(key, value)| labels[key] != *value)
+        {
+            report.invalid(
+                &path.child("template.metadata.labels"),
+                labels.clone(),
+                "`selector` does not match template `labels`",
+            );
+        }
+        workload::long_running_template(report, &path.child("template"), None, &spec["template"]);
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {

@@ -2,17 +2,20 @@
 //!
 //! [`crate::quota`] computes each object's usage.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
+use crate::defaults::round_quantities;
 use crate::names;
 use crate::object::{at, list_at, map_of};
-use crate::quantity::{self, Quantity};
+use crate::quantity::Quantity;
 use crate::requirements::amounts;
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
-use crate::validation::{Path, Report, entries, items, text};
+use crate::validation::{Path, Report, entries, items, resources, text};
 
 /// `resourcequotas`
 pub const RESOURCE: GroupResource = GroupResource::new("", "resourcequotas");
@@ -28,19 +31,6 @@ const SCOPES: [&str; 6] = [
 /// Scopes that exclude each other.
 const OPPOSITES: [[&str; 2]; 2] =
     [["BestEffort", "NotBestEffort"], ["NotTerminating", "Terminating"]];
-/// Resources that require integer quantities.
-const INTEGER_RESOURCES: [&str; 9] = [
-    "configmaps",
-    "persistentvolumeclaims",
-    "pods",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "services",
-    "services.loadbalancers",
-    "services.nodeports",
-];
-const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
@@ -52,6 +42,14 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct ResourceQuota;
 
 impl Rules for ResourceQuota {
+    fn set_defaults(&self, object: &mut Value) {
+        for field in ["spec", "status"] {
+            if let Some(Value::Object(map)) = object.get_mut(field) {
+                round_quantities(map, &["hard", "used"]);
+            }
+        }
+    }
+
     fn prepare_create(&self, object: &mut Value) {
         map_of(object).insert("status".to_owned(), json!({}));
     }
@@ -61,9 +59,10 @@ impl Rules for ResourceQuota {
         let spec = at(object, &["spec"]);
         quantities(report, &path.child("hard"), spec, "hard");
         scopes(report, &path, spec);
-        if let Some(old) = old {
-            let (new, old) = (at(object, &["spec", "scopes"]), at(old, &["spec", "scopes"]));
-            report.immutable(&path.child("scopes"), new, old);
+        let Some(old) = old else { return warn_of_requests_above_limits(report, spec) };
+        let set = |spec| items(spec, "scopes").iter().map(Value::as_str).collect::<BTreeSet<_>>();
+        if set(spec) != set(&old["spec"]) {
+            report.invalid(&path.child("scopes"), items(spec, "scopes"), "field is immutable");
         }
     }
 
@@ -102,51 +101,82 @@ fn quantities(report: &mut Report, path: &Path<'_>, object: &Value, field: &str)
     for (name, amount) in entries(object, field) {
         let path = path.key(name);
         report.reasons(&path, name, names::qualified_name(name));
-        if !name.contains('/') && !is_standard(name) {
-            report.invalid(&path, name, "must be a standard resource for quota");
+        if !name.contains('/') && !resources::is_standard_for_quota(name) {
+            report.ratcheted().invalid(&path, name, "must be a standard resource for quota");
         }
-        let Some(quantity) = quantity::of(amount) else { continue };
-        if quantity.is_negative() {
-            report.invalid(&path, amount.clone(), "must be greater than or equal to 0");
-        }
-        if (INTEGER_RESOURCES.contains(&name) || name.starts_with("count/")) && !quantity.is_whole()
-        {
-            report.invalid(&path, amount.clone(), "must be an integer");
-        }
+        resources::amount(report.ratcheted(), &path, name, amount);
     }
 }
 
-fn is_standard(name: &str) -> bool {
-    let bounded = name.strip_prefix("requests.").or_else(|| name.strip_prefix("limits."));
-    let compute = bounded.unwrap_or(name);
-    INTEGER_RESOURCES.contains(&name)
-        || COMPUTE.contains(&compute)
-        || name == "requests.storage"
-        || compute.starts_with("hugepages-")
+fn warn_of_requests_above_limits(report: &mut Report, spec: &Value) {
+    let hard = amounts(&spec["hard"]);
+    for resource in ["cpu", "memory", "ephemeral-storage"] {
+        let request = hard
+            .get_key_value(&format!("requests.{resource}"))
+            .or_else(|| hard.get_key_value(resource));
+        if let (Some((name, request)), Some(limit)) =
+            (request, hard.get(&format!("limits.{resource}")))
+            && request > limit
+        {
+            let limit = format!("limits.{resource} ({limit})");
+            report.warn(
+                &Path::Root,
+                &format!("ResourceQuota {name} ({request}) should be less than {limit}"),
+            );
+        }
+    }
 }
 
 fn scopes(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let given = items(spec, "scopes");
-    for (index, scope) in given.iter().enumerate() {
-        let list = path.child("scopes");
-        report.one_of(&list.index(index), scope, &SCOPES);
+    let (list, given) = (path.child("scopes"), items(spec, "scopes"));
+    given.iter().for_each(|scope| scope_name(report, &list, scope));
+    scope_set(report, &list, &given.iter().filter_map(Value::as_str).collect(), spec);
+    let (list, expressions) = (
+        path.child("scopeSelector.matchExpressions"),
+        list_at(spec, &["scopeSelector", "matchExpressions"]),
+    );
+    expressions.iter().for_each(|it| expression_of_scope(report, &list, it));
+    scope_set(report, &list, &expressions.iter().map(|it| text(it, "scopeName")).collect(), spec);
+}
+
+fn scope_name(report: &mut Report, path: &Path<'_>, scope: &Value) {
+    if scope == "VolumeAttributesClass" {
+        report.not_yet(path);
+    } else if !SCOPES.iter().any(|it| scope == it) {
+        report.invalid(
+            path,
+            scope.clone(),
+            &format!("unsupported scope; use one of {}", SCOPES.join(", ")),
+        );
     }
-    let has = |name: &&str| given.iter().any(|scope| scope == *name);
-    if OPPOSITES.iter().any(|pair| pair.iter().all(has)) {
-        report.invalid(&path.child("scopes"), given.to_vec(), "conflicting scopes");
+}
+
+/// Rejects scopes that exclude each other, or that do not apply to a limited resource.
+fn scope_set(report: &mut Report, path: &Path<'_>, scopes: &BTreeSet<&str>, spec: &Value) {
+    for pair in OPPOSITES.iter().filter(|pair| pair.iter().all(|it| scopes.contains(it))) {
+        report.invalid(path, pair.as_slice(), "conflicting scopes");
     }
-    let selector = path.child("scopeSelector");
-    let expressions = list_at(spec, &["scopeSelector", "matchExpressions"]);
-    for (index, expression) in expressions.iter().enumerate() {
-        let list = selector.child("matchExpressions");
-        expression_of_scope(report, &list.index(index), expression);
+    for scope in SCOPES.into_iter().filter(|it| scopes.contains(it)) {
+        for (name, _) in
+            entries(spec, "hard").filter(|(name, _)| resources::is_standard_for_quota(name))
+        {
+            let is_compute = matches!(name.rsplit('.').next(), Some("cpu" | "memory"));
+            if name != "pods" && (!is_compute || scope == "BestEffort") {
+                report.invalid(
+                    path,
+                    scope,
+                    &format!("unsupported scope applied to resource {name}"),
+                );
+            }
+        }
     }
 }
 
 fn expression_of_scope(report: &mut Report, path: &Path<'_>, expression: &Value) {
-    report.one_of(&path.child("scopeName"), &expression["scopeName"], &SCOPES);
+    scope_name(report, &path.child("scopeName"), &expression["scopeName"]);
     let (operator, values) = (text(expression, "operator"), items(expression, "values"));
-    if text(expression, "scopeName") != "PriorityClass" && operator != "Exists" {
+    let scope = text(expression, "scopeName");
+    if SCOPES.contains(&scope) && scope != "PriorityClass" && operator != "Exists" {
         let detail = "must be 'Exists' when scope is any of Terminating, NotTerminating, BestEffort, NotBestEffort or CrossNamespacePodAffinity";
         report.invalid(&path.child("operator"), operator, detail);
     }

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use jiff::Timestamp;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::config_map::{CONTENT_BYTES, decoded_bytes, immutable};
 use crate::GroupResource;
@@ -74,6 +74,7 @@ impl Rules for Secret {
         for key in needed.iter().filter(|key| !has(key)) {
             report.required(&data.key(key), "");
         }
+        contents(report.ratcheted(), object, needed);
         if let Some(old) = old {
             immutable(report, object, old);
         }
@@ -90,5 +91,34 @@ impl Rules for Secret {
             count(object, &["data"]),
             since_creation(object, now),
         ]
+    }
+}
+
+/// Checks the format of the entries that the Secret's type requires, without quoting them.
+fn contents(report: &mut Report, secret: &Value, keys: &[&str]) {
+    let data = Path::Root.child("data");
+    for key in keys {
+        let Some(encoded) = secret["data"][*key].as_str() else { continue };
+        let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
+        match *key {
+            ".dockerconfigjson" | ".dockercfg"
+                if serde_json::from_slice::<Option<Map<String, Value>>>(&bytes).is_err() =>
+            {
+                report.invalid(
+                    &data.key(key),
+                    "<secret contents redacted>",
+                    "must be a JSON object",
+                );
+            }
+            "ssh-privatekey" if bytes.is_empty() => report.required(&data.key(key), ""),
+            "tls.crt" | "tls.key" if !String::from_utf8_lossy(&bytes).contains("-----BEGIN ") => {
+                let input = if *key == "tls.crt" { "certificate" } else { "key" };
+                return report.warn(
+                    &Path::Root,
+                    &format!("tls: failed to find any PEM data in {input} input"),
+                );
+            }
+            _ => {}
+        }
     }
 }

@@ -63,7 +63,7 @@ impl Rules for Service {
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
-        names::dns_1035_label(name)
+        names::dns_label(name)
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {

@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
+use serde_json::Value;
+
 use crate::GroupResource;
+use crate::defaults::each;
 use crate::kind::Kind;
-use crate::resource::{Action, DefaultRules, ResourceDefinition, Subresource, Verb};
+use crate::object::{annotation, map_of};
+use crate::resource::{Action, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
+use crate::validation::{Path, Report};
 
 /// `serviceaccounts`
 pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
@@ -27,6 +32,25 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![token],
         returns_deleted: true,
         merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "ServiceAccount", DefaultRules).short(&["sa"])
+        ..ResourceDefinition::new(RESOURCE, "ServiceAccount", ServiceAccount).short(&["sa"])
+    }
+}
+
+struct ServiceAccount;
+
+impl Rules for ServiceAccount {
+    /// Only the name of a Secret reference has a meaning.
+    fn set_defaults(&self, object: &mut Value) {
+        each(map_of(object), "secrets")
+            .for_each(|secret| secret.retain(|field, _| field == "name"));
+    }
+
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let key = "kubernetes.io/enforce-mountable-secrets";
+        if annotation(object, key).is_some() && old.is_none_or(|old| annotation(old, key).is_none())
+        {
+            let detail = "deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets";
+            report.warn(&Path::Root.child("metadata.annotations").key(key), detail);
+        }
     }
 }

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{container, create_errors, deployment, of, update_errors};
+use super::{container, create_errors, deployment, of, prepared, update_errors};
+use crate::validation::Write;
 
 fn with_mount(mut mount: Value) -> Value {
     (mount["name"], mount["mountPath"]) = (json!("v"), json!("/v"));
@@ -44,7 +45,7 @@ fn values_that_a_node_would_ignore_are_rejected() {
 
 #[test]
 fn stored_workload_with_rejected_field_still_updates_and_creates_pods() {
-    let mut pod = with_mount(json!({"bindMountOptions": ["noexec"]}));
+    let pod = with_mount(json!({"bindMountOptions": ["noexec"]}));
     let mut stored = deployment(json!({}));
     stored["spec"]["template"]["spec"] = pod["spec"].clone();
     assert_eq!(create_errors(of("Deployment"), stored.clone()).len(), 1);
@@ -55,8 +56,9 @@ fn stored_workload_with_rejected_field_still_updates_and_creates_pods() {
     containers.insert(0, json!({"name": "first", "image": "i"}));
     assert_eq!(update_errors(of("Deployment"), changed, stored), [""; 0]);
 
-    for (version, causes) in [("apps/v1", 0), ("example.com/v1", 1)] {
-        pod["metadata"]["ownerReferences"] = json!([{"apiVersion": version, "kind": "ReplicaSet", "name": "r", "uid": "1", "controller": true}]);
-        assert_eq!(create_errors(of("Pod"), pod.clone()).len(), causes);
+    let pod = prepared(of("Pod"), pod);
+    for is_from_cluster in [true, false] {
+        let write = Write { resource: of("Pod"), part: None, old: None, is_from_cluster };
+        assert_eq!(write.validate(&pod).is_ok(), is_from_cluster);
     }
 }

@@ -1,6 +1,6 @@
 //! Job validation.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Indexes, UID};
 use crate::kind::Kind;
@@ -8,11 +8,12 @@ use crate::object::{self, at, bool_at, child_mut, i64_at, map_of};
 use crate::schema::without_zeros;
 use crate::selector::LabelSelector;
 use crate::validation::{Path, Report, items, text};
-use crate::{defaults, workload};
+use crate::{defaults, names, workload};
 
 /// Kubernetes' limits. They keep the status, which lists indexes, within the object size limit.
 const MOST_INDEXES_AT_ONCE: i64 = 100_000;
 const RULES_MAX: usize = 20;
+const EXIT_CODES_MAX: usize = 255;
 const NEEDS_INDEXES: &str = "requires indexed completion mode";
 
 const COUNTS: [&str; 7] = [
@@ -42,11 +43,61 @@ pub(super) fn job(report: &mut Report, job: &Value) {
         let detail = "`selector` not auto-generated";
         report.invalid(&path.child("selector"), job_spec["selector"].clone(), detail);
     }
+    if !bool_at(job_spec, &["manualSelector"]) {
+        generated_labels(report.ratcheted(), job, selector.as_ref().filter(|_| is_generated));
+    }
     if is_indexed(job_spec) {
         let end = i64_at(job_spec, &["completions"]).unwrap_or_default();
         workload::numbered_hosts(report, object::name(job), end);
     }
     spec(report, &path, selector.as_ref(), job_spec);
+}
+
+/// Without `manualSelector`, the generated labels keep their values and are the only ones that the selector needs.
+fn generated_labels(report: &mut Report, job: &Value, selector: Option<&LabelSelector>) {
+    let (name, uid) = (object::name(job), object::uid(job));
+    let expected = json!({"metadata": {"labels": {
+        "controller-uid": uid, UID: uid, "job-name": name, "batch.kubernetes.io/job-name": name,
+    }}});
+    let path = Path::Root.child("spec.template.metadata.labels");
+    for (key, value) in object::labels(&expected) {
+        match object::label(&job["spec"]["template"], key) {
+            None => report.required(&path.key(key), &format!("must be '{value}'")),
+            Some(other) if other != value => {
+                report.invalid(&path.key(key), other, &format!("must be '{value}'"));
+            }
+            Some(_) => {}
+        }
+    }
+    if selector.is_some_and(|selector| !selector.matches(&expected)) {
+        report.invalid(
+            &Path::Root.child("spec.selector"),
+            job["spec"]["selector"].clone(),
+            "`selector` not auto-generated",
+        );
+    }
+}
+
+fn managed_by(report: &mut Report, path: &Path<'_>, controller: &Value) {
+    let Some(name) = controller.as_str() else { return };
+    report.name(path, controller, |name| {
+        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it);
+        match name.split_once('/') {
+            Some((domain, rest)) if !rest.is_empty() && rest.chars().all(is_allowed) => {
+                names::dns_subdomain(domain)
+            }
+            _ => vec![r#"must be a domain-prefixed path (such as "acme.io/foo")"#.to_owned()],
+        }
+    });
+    if name.len() > names::LABEL_BYTES {
+        report.too_long(path, "may not be more than 63 bytes");
+    }
+}
+
+/// Validates an enum. An earlier release stored an empty value in Job templates, which means the default.
+fn optional_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
+    let report = if value == "" { report.ratcheted() } else { report };
+    report.one_of(path, value, supported);
 }
 
 /// Validates a defaulted Job spec at any path.
@@ -66,15 +117,32 @@ pub(crate) fn spec(
     let has_failure_policy = !spec["podFailurePolicy"].is_null();
     let allowed: &[&str] =
         if has_failure_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    report.one_of(&path.child("podReplacementPolicy"), &spec["podReplacementPolicy"], allowed);
+    optional_enum(
+        report,
+        &path.child("podReplacementPolicy"),
+        &spec["podReplacementPolicy"],
+        allowed,
+    );
     rules(report, path, spec, ("podFailurePolicy", failure_rule));
-    rules(report, path, spec, ("successPolicy", success_rule));
+    if is_indexed(spec) && !spec["successPolicy"].is_null() {
+        rules(report, path, spec, ("successPolicy", success_rule));
+        if items(&spec["successPolicy"], "rules").is_empty() {
+            report.ratcheted().required(&path.child("successPolicy.rules"), "");
+        }
+    }
+    managed_by(report.ratcheted(), &path.child("managedBy"), &spec["managedBy"]);
     let (path, template) = (path.child("template"), &spec["template"]);
     workload::selected_template(report, &path, selector, template);
-    let counts_pods = has_failure_policy || !spec["backoffLimitPerIndex"].is_null();
-    let restarts: &[&str] = if counts_pods { &["Never"] } else { &["OnFailure", "Never"] };
-    let policy = &template["spec"]["restartPolicy"];
-    report.one_of(&path.child("spec").child("restartPolicy"), policy, restarts);
+    let (path, policy) = (path.child("spec.restartPolicy"), &template["spec"]["restartPolicy"]);
+    if policy == "Always" {
+        report.required(&path, r#"valid values: "OnFailure", "Never""#);
+    } else if policy == "OnFailure" && has_failure_policy {
+        report.invalid(
+            &path,
+            "OnFailure",
+            r#"only "Never" is supported when podFailurePolicy is specified"#,
+        );
+    }
 }
 
 fn is_indexed(spec: &Value) -> bool {
@@ -83,8 +151,11 @@ fn is_indexed(spec: &Value) -> bool {
 
 fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let mode = &spec["completionMode"];
-    report.one_of(&path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
+    optional_enum(report, &path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
     let has = |field: &str| !spec[field].is_null();
+    if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
+        report.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
+    }
     if !is_indexed(spec) {
         for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
             if has(field) {
@@ -103,12 +174,29 @@ fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
             report.invalid(&path.child(field), count, &detail);
         }
     }
-    if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
-        report.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
+    if completions > MOST_INDEXES_AT_ONCE {
+        many_indexes(report.ratcheted(), path, spec);
     }
     if has("backoffLimitPerIndex") && !has("maxFailedIndexes") && failures < completions {
         let detail = format!("when completions is above {MOST_INDEXES_AT_ONCE}");
         report.required(&path.child("maxFailedIndexes"), &detail);
+    }
+}
+
+/// Applies the lower limits of a Job with very many completions.
+fn many_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    for field in ["parallelism", "maxFailedIndexes"] {
+        let Some(count) = spec[field].as_i64().filter(|count| *count > 10_000) else { continue };
+        if spec["backoffLimitPerIndex"].is_null() {
+            let detail = "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, Kubernetes might not be able to track completedIndexes when a big number of indexes fail";
+            report.warn(path, detail);
+        } else {
+            report.invalid(
+                &path.child(field),
+                count,
+                "must be at most 10000 when completions is above 100000",
+            );
+        }
     }
 }
 
@@ -128,7 +216,11 @@ fn rules(report: &mut Report, path: &Path<'_>, spec: &Value, (policy, check): (&
 
 fn failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value) {
     let action = Value::from(text(rule, "action"));
-    report.one_of(&path.child("action"), &action, &["Count", "FailIndex", "FailJob", "Ignore"]);
+    report.required_one_of(
+        &path.child("action"),
+        &action,
+        &["Count", "FailIndex", "FailJob", "Ignore"],
+    );
     if action == "FailIndex" && spec["backoffLimitPerIndex"].is_null() {
         let detail = "requires the backoffLimitPerIndex to be set";
         report.invalid(&path.child("action"), action, detail);
@@ -145,21 +237,35 @@ fn failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value
         exit_codes(report, &path.child("onExitCodes"), codes, &spec["template"]["spec"]);
     }
     let list = path.child("onPodConditions");
+    if patterns.len() > RULES_MAX {
+        report.ratcheted().too_many(&list, patterns.len(), RULES_MAX);
+    }
     for (index, pattern) in patterns.iter().enumerate() {
         let (path, kind) = (list.index(index), text(pattern, "type"));
-        report.reasons(&path.child("type"), kind, crate::names::qualified_name(kind));
+        report.reasons(&path.child("type"), kind, names::qualified_name(kind));
         report.one_of(&path.child("status"), &pattern["status"], &["False", "True", "Unknown"]);
     }
 }
 
 fn exit_codes(report: &mut Report, path: &Path<'_>, codes: &Value, pod: &Value) {
     let (operator, values) = (Value::from(text(codes, "operator")), items(codes, "values"));
-    report.one_of(&path.child("operator"), &operator, &["In", "NotIn"]);
+    report.required_one_of(&path.child("operator"), &operator, &["In", "NotIn"]);
+    let list = path.child("values");
     if values.is_empty() {
-        report.required(&path.child("values"), "at least one value is required");
+        report.invalid(&list, values, "at least one value is required");
+    } else if values.len() > EXIT_CODES_MAX {
+        report.ratcheted().too_many(&list, values.len(), EXIT_CODES_MAX);
     }
-    if operator == "In" && values.iter().any(|code| code == 0) {
-        report.invalid(&path.child("values"), values, "must not be 0 for the In operator");
+    if !values.is_sorted_by_key(Value::as_i64) {
+        report.ratcheted().invalid(&list, values, "must be ordered");
+    }
+    for (index, code) in values.iter().enumerate() {
+        if operator == "In" && code == 0 {
+            report.invalid(&list.index(index), 0, "must not be 0 for the In operator");
+        }
+        if values[..index].last() == Some(code) {
+            report.ratcheted().duplicate(&list.index(index), code.clone());
+        }
     }
     let name = &codes["containerName"];
     let mut containers = items(pod, "containers").iter().chain(items(pod, "initContainers"));
@@ -216,7 +322,8 @@ pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
 fn strip_scheduling_fields(template: &mut Value) {
     map_of(template).remove("metadata");
     let spec = child_mut(map_of(template), "spec");
-    for field in ["affinity", "nodeSelector", "tolerations", "schedulingGates"] {
+    child_mut(spec, "affinity").remove("nodeAffinity");
+    for field in ["nodeSelector", "tolerations", "schedulingGates"] {
         spec.remove(field);
     }
     for list in ["containers", "initContainers"] {

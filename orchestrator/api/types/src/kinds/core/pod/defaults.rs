@@ -2,9 +2,9 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::defaults::{absent, each, nonzero, text};
+use crate::defaults::{absent, each, nonzero, round_quantities, text};
 use crate::object::{child_mut, map_of};
-use crate::quantity;
+
 use crate::requirements::RequirementKind;
 
 /// Default file mode, `0644`: writable only by the owner.
@@ -77,11 +77,9 @@ fn pod_spec(spec: &mut Map<String, Value>) {
         volume(item);
     }
     if let Some(Value::Object(resources)) = spec.get_mut("resources") {
-        round_resources(resources);
+        round_quantities(resources, &["limits", "requests"]);
     }
-    if let Some(Value::Object(overhead)) = spec.get_mut("overhead") {
-        round_up(overhead);
-    }
+    round_quantities(spec, &["overhead"]);
 }
 
 /// Keeps `serviceAccountName` and its deprecated alias `serviceAccount` in sync.
@@ -101,7 +99,7 @@ fn container(container: &mut Map<String, Value>) {
     text(container, "imagePullPolicy", policy);
     text(container, "terminationMessagePath", "/dev/termination-log");
     text(container, "terminationMessagePolicy", "File");
-    round_resources(child_mut(container, "resources"));
+    round_quantities(child_mut(container, "resources"), &["limits", "requests"]);
     for port in each(container, "ports") {
         text(port, "protocol", "TCP");
     }
@@ -214,25 +212,5 @@ fn default_requests_to_limits(resources: &mut Map<String, Value>) {
     let requests = child_mut(resources, "requests");
     for (name, amount) in limits {
         requests.entry(name).or_insert(amount);
-    }
-}
-
-fn round_resources(resources: &mut Map<String, Value>) {
-    for list in ["limits", "requests"] {
-        if let Some(Value::Object(amounts)) = resources.get_mut(list) {
-            round_up(amounts);
-        }
-    }
-}
-
-/// Rounds resource quantities up to three decimal places.
-fn round_up(amounts: &mut Map<String, Value>) {
-    for amount in amounts.values_mut() {
-        if let Some(exact) = quantity::of(amount) {
-            let rounded = exact.rounded_to_milli();
-            if rounded != exact {
-                *amount = Value::from(rounded.to_string());
-            }
-        }
     }
 }

@@ -1,17 +1,20 @@
 //! Pod subresources that update part of the spec (resize and ephemeralcontainers), each with its own permissions. Changes to other fields
 //! are ignored.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{EPHEMERAL_CONTAINERS, RESIZE};
 use crate::kind::Kind;
 use crate::object::{self, child_mut, map_of};
 use crate::schema::without_zeros;
 use crate::strategy::keep;
-use crate::validation::items;
+use crate::validation::{items, text};
 
 /// Replaces the submitted pod with the stored pod plus the subresource's changes.
 pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
+    if part == "status" {
+        complete_status(&mut new["status"], &old["status"]);
+    }
     if part != EPHEMERAL_CONTAINERS && part != RESIZE {
         return;
     }
@@ -50,4 +53,17 @@ fn resized(sent: &Value, stored: &[Value]) -> Value {
         keep(map_of(&mut container), sent, field);
     }
     container
+}
+
+/// Keeps an omitted QoS class, and derives `podIP` or `podIPs` if a client sends only the other.
+fn complete_status(status: &mut Value, old: &Value) {
+    if text(status, "qosClass").is_empty() {
+        keep(map_of(status), old, "qosClass");
+    }
+    match (text(status, "podIP"), text(&status["podIPs"][0], "ip")) {
+        ("", "") => {}
+        ("", first) => status["podIP"] = json!(first),
+        (address, "") => status["podIPs"] = json!([{"ip": address}]),
+        _ => {}
+    }
 }

@@ -1,5 +1,6 @@
 //! Validation of pods and pod templates.
 
+pub(super) mod annotations;
 mod container;
 mod environment;
 pub(super) mod ephemeral;
@@ -7,32 +8,73 @@ mod pod_resources;
 mod probe;
 mod pvcs;
 pub(super) mod resize;
+mod resource_claims;
 mod restart;
 mod scheduling;
+mod security;
+pub(super) mod status;
 mod update;
 mod volume;
-
-use std::net::IpAddr;
+mod windows;
 
 use serde_json::Value;
 
 use super::restart_delay;
 use crate::names;
 use crate::object::{at, i64_at};
-use crate::validation::{Path, Report, items, metadata, text};
+use crate::validation::{Path, Report, ip, items, metadata, text};
 
+pub(super) use scheduling::{PREFERRED, REQUIRED};
 pub(crate) use scheduling::{node_selector, tolerations};
 pub(super) use update::update;
 pub(crate) use volume::host_path;
 
 const DEADLINE_SECONDS: i64 = i32::MAX as i64;
-const PROFILE_TYPES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
+
 const DNS_POLICIES: [&str; 4] = ["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"];
 
 pub(super) fn pod(report: &mut Report, object: &Value) {
     let root = Path::Root;
     spec(report, &root.child("spec"), at(object, &["spec"]));
     restart_delay::validate(report, &root, object);
+    annotations::validate(report.ratcheted(), &root.child("metadata"), object);
+    // A template may leave these for an admission webhook to complete.
+    each_container(report, &root.child("spec"), &object["spec"], |report, path, container| {
+        let image = text(container, "image");
+        if image.trim() != image {
+            report.invalid(
+                &path.child("image"),
+                image,
+                "must not have leading or trailing whitespace",
+            );
+        }
+    });
+    volume::of_pod(report, object);
+}
+
+/// Applies the rules that hold only when a pod is created.
+pub(super) fn create(report: &mut Report, object: &Value) {
+    let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+    ephemeral::none(report, &path, spec);
+    annotations::match_profiles(report.ratcheted(), &path, object);
+    if !text(spec, "nodeName").is_empty() && !items(spec, "schedulingGates").is_empty() {
+        report.ratcheted().forbidden(
+            &path.child("nodeName"),
+            "cannot be set until all schedulingGates have been cleared",
+        );
+    }
+}
+
+/// Checks the init, regular and ephemeral containers of the pod spec at `path`.
+pub(super) fn each_container<'v>(
+    report: &mut Report,
+    path: &Path<'_>,
+    spec: &'v Value,
+    mut check: impl FnMut(&mut Report, &Path<'_>, &'v Value),
+) {
+    for list in ["initContainers", "containers", "ephemeralContainers"] {
+        report.each(path, spec, list, &mut check);
+    }
 }
 
 /// Validates a pod template.
@@ -40,6 +82,8 @@ pub(crate) fn template(report: &mut Report, path: &Path<'_>, template: &Value) {
     spec(report, &path.child("spec"), &template["spec"]);
     ephemeral::none(report, &path.child("spec"), &template["spec"]);
     restart_delay::validate(report, path, template);
+    annotations::validate(report.ratcheted(), path, template);
+    annotations::match_profiles(report.ratcheted(), &path.child("spec"), template);
 }
 
 /// Validates the spec of a pod or a template.
@@ -60,26 +104,34 @@ fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     tolerations(report, &path.child("tolerations"), spec);
     scheduling::affinity(report, &path.child("affinity"), &spec["affinity"]);
     scheduling::spread(report, &path.child("topologySpreadConstraints"), spec);
-    for (index, alias) in items(spec, "hostAliases").iter().enumerate() {
-        let list = path.child("hostAliases");
-        let path = list.index(index);
-        if text(alias, "ip").parse::<IpAddr>().is_err() {
-            report.invalid(&path.child("ip"), text(alias, "ip"), "must be a valid IP address");
-        }
-        for hostname in items(alias, "hostnames").iter().filter_map(Value::as_str) {
-            report.reasons(&path.child("hostnames"), hostname, names::dns_subdomain(hostname));
-        }
+    scheduling::gates(report.ratcheted(), path, spec);
+    report.each(path, spec, "hostAliases", |report, path, alias| {
+        ip::parse(report, &path.child("ip"), text(alias, "ip"));
+        report.each(path, alias, "hostnames", |report, path, name| {
+            report.syntax(path, name, names::dns_subdomain);
+        });
+    });
+    if !spec["preemptionPolicy"].is_null() {
+        report.ratcheted().required_one_of(
+            &path.child("preemptionPolicy"),
+            &spec["preemptionPolicy"],
+            &["PreemptLowerPriority", "Never"],
+        );
     }
-    for (index, secret) in items(spec, "imagePullSecrets").iter().enumerate() {
-        if text(secret, "name").is_empty() {
-            report.required(&path.child("imagePullSecrets").index(index).child("name"), "");
-        }
-    }
+    container::quantities(
+        report.ratcheted(),
+        &path.child("overhead").child("limits"),
+        &spec["overhead"],
+    );
+    resource_claims::validate(report, path, spec);
+    windows::validate(report.ratcheted(), path, spec);
     dns(report, path, spec);
     hostname_override(report, path, spec);
     namespaces(report, path, spec);
-    security(report, &path.child("securityContext"), &spec["securityContext"]);
-    not_yet(report, path, spec);
+    security::pod(report, &path.child("securityContext"), spec);
+    for field in ["schedulingGroup", "evictionResponders"] {
+        report.not_yet_if_set(path, spec, field);
+    }
 }
 
 fn names_of(report: &mut Report, path: &Path<'_>, spec: &Value) {
@@ -95,9 +147,8 @@ fn names_of(report: &mut Report, path: &Path<'_>, spec: &Value) {
             report.reasons(&path.child(field), name, names::dns_label(name));
         }
     }
-    let scheduler = text(spec, "schedulerName");
-    if !scheduler.is_empty() {
-        report.reasons(&path.child("schedulerName"), scheduler, names::dns_subdomain(scheduler));
+    if spec["runtimeClassName"] == "" {
+        report.ratcheted().reasons(&path.child("runtimeClassName"), "", names::dns_subdomain(""));
     }
 }
 
@@ -114,6 +165,9 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let path = path.child("dnsConfig");
     let config = &spec["dnsConfig"];
     let servers = items(config, "nameservers");
+    if text(spec, "dnsPolicy") == "None" && config.is_null() {
+        return report.required(&path, "must provide `dnsConfig` when `dnsPolicy` is None");
+    }
     if text(spec, "dnsPolicy") == "None" && servers.is_empty() {
         let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
         report.required(&path.child("nameservers"), detail);
@@ -123,13 +177,7 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
         report.invalid(&path, servers.to_vec(), "must not have more than 3 nameservers");
     }
     for (index, server) in servers.iter().filter_map(Value::as_str).enumerate() {
-        if server.parse::<IpAddr>().is_err() {
-            report.invalid(
-                &path.child("nameservers").index(index),
-                server,
-                "must be valid IP address",
-            );
-        }
+        ip::parse(report, &path.child("nameservers").index(index), server);
     }
     let searches = items(config, "searches");
     if searches.len() > 32 {
@@ -180,77 +228,16 @@ fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
 fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if spec["shareProcessNamespace"] == true && spec["hostPID"] == true {
         let detail = "may not be set together with `hostPID`";
-        report.invalid(&path.child("shareProcessNamespace"), true, detail);
+        report.invalid(&path.child("securityContext").child("shareProcessNamespace"), true, detail);
     }
+    each_container(report.ratcheted(), path, spec, |report, path, container| {
+        if spec["hostUsers"] == false && !items(container, "volumeDevices").is_empty() {
+            report.forbidden(&path.child("volumeDevices"), "when `hostUsers` is false");
+        }
+    });
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
         if spec["hostUsers"] == false && spec[field] == true {
             report.forbidden(&path.child(field), "when `hostUsers` is false");
         }
-    }
-}
-
-/// Validates the pod security context, including user and group IDs.
-fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
-    for field in ["runAsUser", "runAsGroup", "fsGroup"] {
-        identity(report, &path.child(field), &context[field]);
-    }
-    for (index, group) in items(context, "supplementalGroups").iter().enumerate() {
-        identity(report, &path.child("supplementalGroups").index(index), group);
-    }
-    report.one_of(
-        &path.child("fsGroupChangePolicy"),
-        &context["fsGroupChangePolicy"],
-        &["Always", "OnRootMismatch"],
-    );
-    profile(report, &path.child("seccompProfile"), &context["seccompProfile"]);
-    for (index, sysctl) in items(context, "sysctls").iter().enumerate() {
-        let name = text(sysctl, "name");
-        let reasons = names::sysctl(name);
-        report.reasons(&path.child("sysctls").index(index).child("name"), name, reasons);
-    }
-    for (field, values) in [
-        ("supplementalGroupsPolicy", ["Merge", "Strict"]),
-        ("seLinuxChangePolicy", ["MountOption", "Recursive"]),
-    ] {
-        report.ratcheted().one_of(&path.child(field), &context[field], &values);
-    }
-    app_armor(report, &path.child("appArmorProfile"), &context["appArmorProfile"]);
-}
-
-/// Nodes have no AppArmor, so the runtime's default is no profile.
-fn app_armor(report: &mut Report, path: &Path<'_>, profile: &Value) {
-    if text(profile, "type") == "Localhost" {
-        return report.not_yet(&path.child("type"));
-    }
-    report.ratcheted().one_of(&path.child("type"), &profile["type"], &PROFILE_TYPES);
-    report.ratcheted().not_yet_if_set(path, profile, "localhostProfile");
-}
-
-fn identity(report: &mut Report, path: &Path<'_>, id: &Value) {
-    if id.as_i64().is_some_and(|id| !(0..=i64::from(u32::MAX)).contains(&id)) {
-        report.invalid(path, id.clone(), &format!("must be between 0 and {}, inclusive", u32::MAX));
-    }
-}
-
-fn profile(report: &mut Report, path: &Path<'_>, profile: &Value) {
-    if profile.is_null() {
-        return;
-    }
-    match text(profile, "type") {
-        "" => report.required(&path.child("type"), "type is required when seccompProfile is set"),
-        "Localhost" => return report.not_yet(&path.child("type")),
-        _ => report.one_of(&path.child("type"), &profile["type"], &PROFILE_TYPES),
-    }
-    report.ratcheted().not_yet_if_set(path, profile, "localhostProfile");
-}
-
-/// Rejects unimplemented fields that would change how the pod runs.
-fn not_yet(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    for field in ["resourceClaims", "schedulingGroup", "evictionResponders"] {
-        report.not_yet_if_set(path, spec, field);
-    }
-    report.ratcheted().one_of(&path.child("os"), &spec["os"]["name"], &["linux", "windows"]);
-    if text(&spec["os"], "name") == "windows" {
-        report.not_yet(&path.child("os").child("name"));
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn service(object: &mut Value) {
         absent(spec, "allocateLoadBalancerNodePorts", true);
     }
     if kind != "ExternalName" {
-        text(spec, "internalTrafficPolicy", "Cluster");
+        absent(spec, "internalTrafficPolicy", "Cluster");
     }
 }
 

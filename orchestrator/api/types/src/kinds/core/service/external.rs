@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use crate::names;
 use crate::object::{at, child_mut, i64_at, list_at, map_of};
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, ip, items, text};
 
 /// The legacy annotation form of `spec.loadBalancerSourceRanges`.
 pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -67,7 +67,7 @@ pub(super) fn default_modes(object: &mut Value) {
     let points = points.into_iter().flatten().filter_map(Value::as_object_mut);
     let has_address = |point: &&mut Map<String, Value>| point.get("ip").is_some_and(|ip| ip != "");
     for point in points.filter(has_address) {
-        crate::defaults::text(point, "ipMode", "VIP");
+        crate::defaults::absent(point, "ipMode", "VIP");
     }
 }
 
@@ -112,15 +112,15 @@ fn health_port(report: &mut Report, path: &Path<'_>, spec: &Value, old: Option<&
 }
 
 fn source_ranges(report: &mut Report, object: &Value) {
-    const RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
     let root = Path::Root;
     let spec = at(object, &["spec"]);
     let mut check = |path: &Path<'_>, ranges: Vec<&str>| {
         if !ranges.is_empty() && !is_load_balancer(spec) {
             report.forbidden(path, BALANCED);
         }
-        for range in ranges.into_iter().filter(|range| source_range(range).is_none()) {
-            report.invalid(path, range, RANGE);
+        for (index, range) in ranges.into_iter().enumerate() {
+            let path = if matches!(path, Path::Key(..)) { *path } else { path.index(index) };
+            ip::cidr(report, &path, range.trim());
         }
     };
     let listed = items(spec, "loadBalancerSourceRanges").iter().filter_map(Value::as_str);
@@ -143,13 +143,21 @@ pub(super) fn validate_status(report: &mut Report, object: &Value) {
         let path = list.index(index);
         let (address, name) = (text(point, "ip"), text(point, "hostname"));
         if !address.is_empty() {
-            report.reasons(&path.child("ip"), address, names::ip_address(address));
+            ip::parse(report, &path.child("ip"), address);
+            ip::warn_if_not_canonical(report, &path, address);
         } else if !point["ipMode"].is_null() {
             report.forbidden(&path.child("ipMode"), "may not be used when `ip` is not set");
         }
         report.one_of(&path.child("ipMode"), &point["ipMode"], &["Proxy", "VIP"]);
         if !name.is_empty() {
             report.reasons(&path.child("hostname"), name, names::dns_subdomain(name));
+        }
+        if name.parse::<IpAddr>().is_ok() {
+            report.ratcheted().invalid(
+                &path.child("hostname"),
+                name,
+                "must be a DNS name, not an IP address",
+            );
         }
     }
 }
@@ -177,7 +185,10 @@ mod tests {
             assert_eq!(invalid_fields(spec("LoadBalancer")), Vec::<String>::new());
         }
         let wrong = json!({"type": "LoadBalancer", "externalIPs": ["127.0.0.1"], "loadBalancerSourceRanges": ["10.0.0.0/33"]});
-        assert_eq!(invalid_fields(wrong), ["spec.externalIPs[0]", "spec.loadBalancerSourceRanges"]);
+        assert_eq!(
+            invalid_fields(wrong),
+            ["spec.externalIPs[0]", "spec.loadBalancerSourceRanges[0]"]
+        );
     }
 
     #[test]

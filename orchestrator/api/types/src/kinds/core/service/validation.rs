@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 
 use crate::names;
-use crate::object::{at, i64_at};
-use crate::validation::{Path, Report, items, metadata, text};
+use crate::object::{annotation, at, i64_at};
+use crate::validation::{Path, Report, ip, items, metadata, text};
 
 const HEADLESS: &str = "None";
 const ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
@@ -43,6 +43,53 @@ pub(super) fn service(report: &mut Report, object: &Value) {
     report.one_of(&path.child("ipFamilyPolicy"), &spec["ipFamilyPolicy"], &families);
     let near = ["PreferClose", "PreferSameNode", "PreferSameZone"];
     report.one_of(&path.child("trafficDistribution"), &spec["trafficDistribution"], &near);
+    topology_annotations(report.ratcheted(), object);
+    ignored_fields(report, spec);
+}
+
+fn topology_annotations(report: &mut Report, object: &Value) {
+    let (legacy, key) =
+        ("service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode");
+    let Some(hints) = annotation(object, legacy) else { return };
+    report
+        .warn(&Path::Root, &format!("annotation {legacy} is deprecated, please use {key} instead"));
+    if let Some(mode) = annotation(object, key).filter(|mode| *mode != hints) {
+        report.invalid(
+            &Path::Root.child("metadata.annotations").key(key),
+            mode,
+            &format!("must match annotations[{legacy}] when both are specified"),
+        );
+    }
+}
+
+/// Warns about fields that have no effect on this type of Service.
+fn ignored_fields(report: &mut Report, spec: &Value) {
+    let (is_headless, is_alias) = (spec["clusterIP"] == HEADLESS, spec["type"] == "ExternalName");
+    let (has_external, requested) =
+        (!items(spec, "externalIPs").is_empty(), text(spec, "loadBalancerIP"));
+    let headless = "for headless services";
+    for (field, is_ignored, when) in [
+        ("loadBalancerIP", is_headless && !requested.is_empty(), headless),
+        ("externalIPs", is_headless && has_external, headless),
+        ("SessionAffinity", is_headless && spec["sessionAffinity"] != "None", headless),
+        ("externalIPs", is_alias && has_external, r#"when spec.type is "ExternalName""#),
+        (
+            "externalName",
+            !is_alias && !text(spec, "externalName").is_empty(),
+            r#"when spec.type is not "ExternalName""#,
+        ),
+    ] {
+        if is_ignored {
+            report.warn(&Path::Root, &format!("spec.{field} is ignored {when}"));
+        }
+    }
+    ip::warn_if_not_canonical(report, &Path::Root.child("spec.loadBalancerIP"), requested);
+    if spec["trafficDistribution"] == "PreferClose" {
+        report.warn(
+            &Path::Root.child("spec.trafficDistribution"),
+            r#""PreferClose" is deprecated; use "PreferSameZone""#,
+        );
+    }
 }
 
 fn affinity(report: &mut Report, spec: &Value) {
@@ -93,9 +140,7 @@ fn addresses(report: &mut Report, path: &Path<'_>, kind: &str, spec: &Value) {
     }
     for (index, address) in items(spec, "externalIPs").iter().filter_map(Value::as_str).enumerate()
     {
-        if address.parse::<IpAddr>().is_err() {
-            report.invalid(&path.child("externalIPs").index(index), address, ADDRESS);
-        }
+        ip::address(report, &path.child("externalIPs").index(index), address);
     }
 }
 
@@ -152,6 +197,11 @@ fn one_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Va
         report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
     }
     port_or_name(report, &path.child("targetPort"), &port["targetPort"]);
+    report.ratcheted().syntax_if_set(
+        &path.child("appProtocol"),
+        &port["appProtocol"],
+        names::qualified_name,
+    );
 }
 
 /// Validates a container port given by number or name.
@@ -164,7 +214,7 @@ pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
             }
         }
         Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => {
-            report.required(path, "");
+            port_or_name(report, path, &json!(0));
         }
     }
 }

@@ -4,14 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{app_armor, environment, ephemeral, identity, probe, profile, resize, restart, volume};
+use super::{environment, ephemeral, probe, resize, restart, security, volume};
 use crate::names;
 use crate::object::{at, bool_at, i64_at};
 use crate::quantity::{self, Quantity};
-use crate::validation::{Path, Report, entries, items, text};
-
-/// The unprefixed resource names that containers may request.
-const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+use crate::validation::{Path, Report, entries, items, resources, text};
 
 /// Validates each container, and the fields that must be unique across containers.
 pub(super) fn containers(
@@ -31,19 +28,22 @@ pub(super) fn containers(
         let path = list.index(index);
         unique_name(report, &path, item, &mut named);
         container(report, &path, item, volumes, host_network);
-        probe::all(report, &path, item);
+        probe::all(report, &path, item, spec);
         resize::policy(report, &path, item, spec);
     }
-    host_ports(report, &list, containers);
+    host_ports(report, &list, containers.iter().enumerate());
     let list = path.child("initContainers");
     for (index, item) in items(spec, "initContainers").iter().enumerate() {
         let path = list.index(index);
         unique_name(report, &path, item, &mut named);
         container(report, &path, item, volumes, host_network);
         if text(item, "restartPolicy") == "Always" {
-            probe::all(report, &path, item);
+            probe::all(report, &path, item, spec);
             resize::policy(report, &path, item, spec);
         } else {
+            resize::policy(report.ratcheted(), &path, item, spec);
+            // These containers run one at a time, so they may use the same port.
+            host_ports(report, &list, [(index, item)].into_iter());
             for field in ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle"] {
                 if !item[field].is_null() {
                     let detail = "may not be set for init containers without restartPolicy=Always";
@@ -52,7 +52,8 @@ pub(super) fn containers(
             }
         }
     }
-    host_ports(report, &list, items(spec, "initContainers"));
+    let init = items(spec, "initContainers").iter().enumerate();
+    host_ports(report, &list, init.filter(|(_, it)| it["restartPolicy"] == "Always"));
     let (list, targets) = (path.child("ephemeralContainers"), named.clone());
     for (index, item) in items(spec, "ephemeralContainers").iter().enumerate() {
         let path = list.index(index);
@@ -91,8 +92,6 @@ fn container(
     let image = text(item, "image");
     if image.is_empty() {
         report.required(&path.child("image"), "");
-    } else if image.trim() != image {
-        report.invalid(&path.child("image"), image, "must not have leading or trailing whitespace");
     }
     let policies = ["Always", "IfNotPresent", "Never"];
     report.one_of(&path.child("imagePullPolicy"), &item["imagePullPolicy"], &policies);
@@ -106,8 +105,8 @@ fn container(
     environment::variables(report, &path.child("env"), item);
     environment::sources(report, &path.child("envFrom"), item);
     volume::mounts(report, &path.child("volumeMounts"), item, volumes);
-    resources(report, &path.child("resources"), &item["resources"]);
-    security(report, &path.child("securityContext"), &item["securityContext"]);
+    requirements(report, &path.child("resources"), &item["resources"]);
+    security::container(report, &path.child("securityContext"), &item["securityContext"]);
     restart::policy(report, path, item);
 }
 
@@ -139,8 +138,8 @@ fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: 
             if !host_network {
                 host_address(report, &path.child("hostIP"), text(port, "hostIP"));
             } else if on_host != number {
-                let detail = "must match `hostPort` when `hostNetwork` is true";
-                report.invalid(&path.child("containerPort"), number, detail);
+                let detail = "must match `containerPort` when `hostNetwork` is true";
+                report.invalid(&path.child("hostPort"), on_host, detail);
             }
         }
         report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
@@ -159,9 +158,13 @@ fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
 }
 
 /// Rejects duplicate host ports.
-fn host_ports(report: &mut Report, list: &Path<'_>, containers: &[Value]) {
+fn host_ports<'a>(
+    report: &mut Report,
+    list: &Path<'_>,
+    containers: impl Iterator<Item = (usize, &'a Value)>,
+) {
     let mut taken: Vec<String> = Vec::new();
-    for (index, container) in containers.iter().enumerate() {
+    for (index, container) in containers {
         for (port_index, port) in items(container, "ports").iter().enumerate() {
             let number = i64_at(port, &["hostPort"]).unwrap_or_default();
             if number == 0 {
@@ -179,74 +182,39 @@ fn host_ports(report: &mut Report, list: &Path<'_>, containers: &[Value]) {
     }
 }
 
-fn resources(report: &mut Report, path: &Path<'_>, resources: &Value) {
+/// Validates a map of requests or limits.
+pub(super) fn quantities(report: &mut Report, path: &Path<'_>, amounts: &Value) {
+    for (name, amount) in amounts.as_object().into_iter().flatten() {
+        resources::container_name(report, &path.key(name), name);
+        resources::amount(report, &path.key(name), name, amount);
+    }
+}
+
+fn requirements(report: &mut Report, path: &Path<'_>, requirements: &Value) {
     for list in ["limits", "requests"] {
-        let path = path.child(list);
-        for (name, amount) in entries(resources, list) {
-            let path = path.key(name);
-            resource_name(report, &path, name);
-            if let Some(amount) = quantity::of(amount) {
-                if amount.is_negative() {
-                    report.invalid(&path, amount.to_string(), "must be greater than or equal to 0");
-                }
-                if name.contains('/') && !amount.is_whole() {
-                    report.invalid(&path, amount.to_string(), "must be an integer");
-                }
+        quantities(report, &path.child(list), &requirements[list]);
+    }
+    for (name, request) in entries(requirements, "requests") {
+        match (quantity::of(request), quantity::of(at(requirements, &["limits", name]))) {
+            (Some(request), Some(limit)) => {
+                exceeds(report, &path.child("requests"), name, request, limit);
             }
+            (_, None) if !resources::is_native(name) => {
+                let detail = "Limit must be set for non overcommitable resources";
+                report.ratcheted().required(&path.child("limits"), detail);
+            }
+            _ => {}
         }
-    }
-    for (name, request) in entries(resources, "requests") {
-        let limit = quantity::of(at(resources, &["limits", name]));
-        let (Some(request), Some(limit)) = (quantity::of(request), limit) else { continue };
-        exceeds(report, &path.child("requests"), name, request, limit);
-    }
-    if !items(resources, "claims").is_empty() {
-        report.not_yet(&path.child("claims"));
     }
 }
 
 fn exceeds(report: &mut Report, path: &Path<'_>, name: &str, request: Quantity, limit: Quantity) {
     // Extended resources cannot be overcommitted.
-    if name.contains('/') && request != limit {
+    if !resources::is_native(name) && request != limit {
         let detail = format!("must be equal to {name} limit of {limit}");
         report.invalid(path, request.to_string(), &detail);
     } else if request > limit {
         let detail = format!("must be less than or equal to {name} limit of {limit}");
         report.invalid(path, request.to_string(), &detail);
-    }
-}
-
-fn resource_name(report: &mut Report, path: &Path<'_>, name: &str) {
-    report.reasons(path, name, names::qualified_name(name));
-    if !name.starts_with("hugepages-") && !name.contains('/') && !STANDARD_RESOURCES.contains(&name)
-    {
-        report.invalid(path, name, "must be a standard resource type or fully qualified");
-        report.invalid(path, name, "must be a standard resource for containers");
-    }
-}
-
-fn security(report: &mut Report, path: &Path<'_>, context: &Value) {
-    for field in ["runAsUser", "runAsGroup"] {
-        identity(report, &path.child(field), &context[field]);
-    }
-    profile(report, &path.child("seccompProfile"), &context["seccompProfile"]);
-    let privileged = bool_at(context, &["privileged"]);
-    if context["allowPrivilegeEscalation"] == false {
-        if privileged {
-            let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
-            report.invalid(path, context.clone(), detail);
-        }
-        let added = items(&context["capabilities"], "add");
-        if added.iter().any(|capability| capability == "CAP_SYS_ADMIN" || capability == "SYS_ADMIN")
-        {
-            let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
-            report.invalid(path, context.clone(), detail);
-        }
-    }
-    let types = ["Default", "Unmasked"];
-    report.ratcheted().one_of(&path.child("procMount"), &context["procMount"], &types);
-    app_armor(report, &path.child("appArmorProfile"), &context["appArmorProfile"]);
-    if text(context, "procMount") == "Unmasked" {
-        report.not_yet(&path.child("procMount"));
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use crate::names;
 use crate::validation::{Path, Report, items, text};
+use crate::{names, quantity};
 
 /// Pod fields that the downward API exposes as environment variables.
 const FIELDS: [&str; 9] = [
@@ -16,6 +16,14 @@ const FIELDS: [&str; 9] = [
     "status.hostIPs",
     "status.podIP",
     "status.podIPs",
+];
+/// Pod fields that the downward API exposes as files.
+pub(super) const FILE_FIELDS: [&str; 5] = [
+    "metadata.annotations",
+    "metadata.labels",
+    "metadata.name",
+    "metadata.namespace",
+    "metadata.uid",
 ];
 /// Container resources that the downward API exposes as environment variables.
 const RESOURCES: [&str; 6] = [
@@ -61,65 +69,65 @@ fn value_from(report: &mut Report, path: &Path<'_>, value: &str, source: &Value)
     for field in given {
         let (path, source) = (path.child(field), &source[field]);
         match field {
-            "fieldRef" => field_reference(report, &path, source, &["annotations", "labels"]),
+            "fieldRef" => field_reference(report, &path, source, &FIELDS),
             "resourceFieldRef" => resource_reference(report, &path, source),
             _ => key_reference(report, &path, source),
         }
     }
 }
 
-/// Validates a fieldRef. `subscripts` lists the maps that can be indexed, as in `metadata.labels['a']`.
+/// Validates a fieldRef to one of `fields`, or to one label or annotation, as in `metadata.labels['a']`.
 pub(super) fn field_reference(
     report: &mut Report,
     path: &Path<'_>,
     source: &Value,
-    subscripts: &[&str],
+    fields: &[&str],
 ) {
     if source["apiVersion"] != "v1" {
         report.ratcheted().not_yet_if_set(path, source, "apiVersion");
     }
-    let field = text(source, "fieldPath");
-    let path = path.child("fieldPath");
-    if field.is_empty() {
-        report.required(&path, "");
-        return;
-    }
-    let Some((map, key)) =
-        field.split_once("['").and_then(|(map, key)| Some((map, key.strip_suffix("']")?)))
-    else {
-        if !FIELDS.contains(&field) {
-            if ["metadata.labels", "metadata.annotations"].contains(&field) {
-                report.not_supported(&path, &source["fieldPath"], &FIELDS);
-            } else {
-                report.invalid(
-                    &path,
-                    field,
-                    &format!("error converting fieldPath: field label not supported: {field}"),
-                );
-            }
+    let (own, field) = (path.child("fieldPath"), text(source, "fieldPath"));
+    match field.strip_suffix("']").and_then(|it| it.split_once("['")) {
+        Some(("metadata.labels", key)) => report.reasons(path, key, names::qualified_name(key)),
+        Some(("metadata.annotations", key)) => {
+            report.reasons(path, key, names::qualified_name(&key.to_lowercase()));
         }
-        return;
-    };
-    match map.strip_prefix("metadata.").filter(|map| subscripts.contains(map)) {
-        Some("labels") => report.reasons(&path, key, names::qualified_name(key)),
-        Some(_) => report.reasons(&path, key, names::qualified_name(&key.to_lowercase())),
-        None => report.invalid(&path, map, "does not support subscript"),
+        Some((map, _)) => report.invalid(&own, map, "does not support subscript"),
+        None if field.is_empty() => report.required(&own, ""),
+        None if FIELDS.contains(&field) => report.ratcheted().one_of(&own, &field.into(), fields),
+        None if FILE_FIELDS.contains(&field) => report.one_of(&own, &field.into(), fields),
+        None => {
+            let detail = format!("error converting fieldPath: field label not supported: {field}");
+            report.invalid(&own, field, &detail);
+        }
     }
 }
 
 pub(super) fn resource_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
     let resource = text(source, "resource");
-    if resource.is_empty() {
-        report.required(&path.child("resource"), "");
+    if !["limits.hugepages-", "requests.hugepages-"].iter().any(|it| resource.starts_with(it)) {
+        report.required_one_of(&path.child("resource"), &source["resource"], &RESOURCES);
+    }
+    let Some(divisor) = quantity::of(&source["divisor"]).filter(|it| !it.is_zero()) else { return };
+    let units = if resource.ends_with(".cpu") {
+        "1m, 1"
     } else {
-        report.one_of(&path.child("resource"), &source["resource"], &RESOURCES);
+        "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei"
+    };
+    let divisor = divisor.to_string();
+    if !units.split(", ").any(|unit| unit == divisor) {
+        report.ratcheted().invalid(
+            &path.child("divisor"),
+            divisor,
+            &format!("must be one of {units} for {resource}"),
+        );
     }
 }
 
 fn key_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
-    if text(source, "name").is_empty() {
-        report.required(&path.child("name"), "");
-    }
+    let names_report =
+        if text(source, "name").is_empty() { &mut *report } else { report.ratcheted() };
+    names_report.syntax(&path.child("name"), &source["name"], names::dns_subdomain);
     let key = text(source, "key");
     if key.is_empty() {
         report.required(&path.child("key"), "");
@@ -140,12 +148,16 @@ pub(super) fn sources(report: &mut Report, list: &Path<'_>, container: &Value) {
             .filter(|field| !source[*field].is_null())
             .collect();
         match given.as_slice() {
-            [] => report.invalid(&path, "", "must specify one of: `configMapRef` or `secretRef`"),
+            [] => report.invalid(list, "", "must specify one of: `configMapRef` or `secretRef`"),
             [field] if text(&source[*field], "name").is_empty() => {
                 report.required(&path.child(field).child("name"), "");
             }
-            [_] => {}
-            _ => report.invalid(&path, "", "may not have more than one field specified at a time"),
+            [field] => report.ratcheted().syntax(
+                &path.child(field).child("name"),
+                &source[*field]["name"],
+                names::dns_subdomain,
+            ),
+            _ => report.invalid(list, "", "may not have more than one field specified at a time"),
         }
     }
 }

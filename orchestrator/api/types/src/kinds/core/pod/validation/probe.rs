@@ -12,11 +12,24 @@ const SIGNALS: &str = "ABRT ALRM BUS CHLD CONT FPE HUP ILL INT IO KILL PIPE PROF
     TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
 /// Validates the probes and hooks of a long-running container.
-pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value) {
+pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value, spec: &Value) {
     for field in ["livenessProbe", "readinessProbe", "startupProbe"] {
         probe(report, &path.child(field), &container[field], field != "readinessProbe");
     }
     lifecycle(report, &path.child("lifecycle"), &container["lifecycle"]);
+    let grace = spec["terminationGracePeriodSeconds"].as_i64().unwrap_or(i64::MAX);
+    for hook in ["postStart", "preStop"] {
+        if let Some(seconds) =
+            i64_at(container, &["lifecycle", hook, "sleep", "seconds"]).filter(|it| *it > grace)
+        {
+            let detail = format!("must not exceed terminationGracePeriodSeconds ({grace})");
+            report.ratcheted().invalid(
+                &path.child("lifecycle").child(hook).child("sleep"),
+                seconds,
+                &detail,
+            );
+        }
+    }
 }
 
 /// `kills_container` marks a probe whose failure kills the container. Its success threshold must be 1.
@@ -101,7 +114,7 @@ fn handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds: &[&str])
                     report.ratcheted().not_yet_if_set(&path, handler, "mode");
                 }
             }
-            "sleep" => report.not_negative(&path.child("seconds"), &handler["seconds"]),
+            "sleep" => report.not_negative(&path, &handler["seconds"]),
             _ => port_or_name(report, &path.child("port"), &handler["port"]),
         }
     }
@@ -119,9 +132,7 @@ fn http(report: &mut Report, path: &Path<'_>, request: &Value) {
     if request["protocol"] != "HTTP1" {
         report.ratcheted().not_yet_if_set(path, request, "protocol");
     }
-    for (index, header) in items(request, "httpHeaders").iter().enumerate() {
-        let name = text(header, "name");
-        let path = path.child("httpHeaders");
-        report.reasons(&path.index(index).child("name"), name, names::http_header(name));
+    for header in items(request, "httpHeaders") {
+        report.syntax(&path.child("httpHeaders"), &header["name"], names::http_header);
     }
 }

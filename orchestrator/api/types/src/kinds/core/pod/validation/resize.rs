@@ -15,16 +15,14 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value, sp
     let list = path.child("resizePolicy");
     let mut named = BTreeSet::new();
     for (index, policy) in items(container, "resizePolicy").iter().enumerate() {
-        let path = list.index(index);
         let (name, restart) = (text(policy, "resourceName"), text(policy, "restartPolicy"));
-        report.one_of(&path.child("resourceName"), &name.into(), &RESIZABLE);
         if !named.insert(name) {
-            report.duplicate(&path.child("resourceName"), name);
+            report.duplicate(&list.index(index), name);
         }
-        let path = path.child("restartPolicy");
-        report.one_of(&path, &restart.into(), &["NotRequired", "RestartContainer"]);
-        if restart == "RestartContainer" && spec["restartPolicy"] == "Never" {
-            report.invalid(&path, restart, "must be NotRequired in a pod that never restarts");
+        report.required_one_of(&list, &name.into(), &RESIZABLE);
+        report.required_one_of(&list, &restart.into(), &["NotRequired", "RestartContainer"]);
+        if restart != "NotRequired" && spec["restartPolicy"] == "Never" {
+            report.invalid(&list, restart, "must be NotRequired in a pod that never restarts");
         }
     }
 }

@@ -10,7 +10,8 @@ const MOST_CODES: usize = 255;
 
 pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
     let rules = items(container, "restartPolicyRules");
-    if !text(container, "restartPolicy").is_empty() {
+    if let Some(policy) = container["restartPolicy"].as_str() {
+        let report = if policy.is_empty() { report.ratcheted() } else { &mut *report };
         let policies = ["Always", "OnFailure", "Never"];
         report.one_of(&path.child("restartPolicy"), &container["restartPolicy"], &policies);
     } else if !rules.is_empty() {
@@ -30,6 +31,10 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
             action => report.one_of(&path.child("action"), &action.into(), &["Restart"]),
         }
         let (path, codes) = (path.child("exitCodes"), &rule["exitCodes"]);
+        if codes.is_null() {
+            report.required(&path, "");
+            continue;
+        }
         report.one_of(&path.child("operator"), &text(codes, "operator").into(), &["In", "NotIn"]);
         let count = items(codes, "values").len();
         if count > MOST_CODES {

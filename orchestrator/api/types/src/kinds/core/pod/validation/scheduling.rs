@@ -1,11 +1,15 @@
 //! Validation of pod scheduling constraints: tolerations, affinity and topology spread.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::Value;
 
 use crate::names;
 use crate::object::{at, i64_at};
-use crate::validation::{Path, Report, items, selector, text};
+use crate::validation::{Path, Report, entries, items, selector, text};
 
+pub(in super::super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+pub(in super::super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// Each term may require the scheduler to scan all pods.
 const MOST_POD_TERMS: usize = 16;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
@@ -48,13 +52,15 @@ pub(crate) fn tolerations(report: &mut Report, list: &Path<'_>, spec: &Value) {
 }
 
 pub(super) fn affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
-    const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-    const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     let node = path.child("nodeAffinity");
     let required = at(affinity, &["nodeAffinity", REQUIRED]);
     if !required.is_null() {
         node_selector(report, &node.child(REQUIRED), required);
     }
+    report.ratcheted().each(&node, &affinity["nodeAffinity"], PREFERRED, |report, path, term| {
+        weight(report, path, term);
+        node_term(report, &path.child("preference"), &term["preference"]);
+    });
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = path.child(kind);
         let terms =
@@ -67,28 +73,102 @@ pub(super) fn affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
         }
         let list = path.child(PREFERRED);
         for (index, preferred) in items(&affinity[kind], PREFERRED).iter().enumerate() {
-            let (path, weight) =
-                (list.index(index), i64_at(preferred, &["weight"]).unwrap_or_default());
-            if !(1..=100).contains(&weight) {
-                report.invalid(&path.child("weight"), weight, "must be in the range 1-100");
-            }
+            let path = list.index(index);
+            weight(report, &path, preferred);
             pod_term(report, &path.child("podAffinityTerm"), &preferred["podAffinityTerm"]);
         }
     }
 }
 
 fn pod_term(report: &mut Report, path: &Path<'_>, term: &Value) {
-    topology_key(report, path, term);
+    if text(term, "topologyKey").is_empty() {
+        report.required(&path.child("topologyKey"), "can not be empty");
+    }
+    report.syntax(&path.child("topologyKey"), &term["topologyKey"], names::qualified_name);
+    for name in items(term, "namespaces") {
+        report.ratcheted().syntax(&path.child("namespace"), name, names::dns_label);
+    }
+    label_keys(report.ratcheted(), path, term);
     for field in ["labelSelector", "namespaceSelector"] {
         selector::label_selector(report, &path.child(field), &term[field]);
     }
 }
 
-fn topology_key(report: &mut Report, path: &Path<'_>, term: &Value) {
-    match text(term, "topologyKey") {
-        "" => report.required(&path.child("topologyKey"), "can not be empty"),
-        key => report.reasons(&path.child("topologyKey"), key, names::qualified_name(key)),
+fn weight(report: &mut Report, path: &Path<'_>, term: &Value) {
+    let weight = term["weight"].as_i64().unwrap_or_default();
+    if !(1..=100).contains(&weight) {
+        report.invalid(&path.child("weight"), weight, "must be in the range 1-100");
     }
+}
+
+fn label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
+    let selector = &term["labelSelector"];
+    for field in ["matchLabelKeys", "mismatchLabelKeys"] {
+        if selector.is_null() && !items(term, field).is_empty() {
+            report.forbidden(
+                &path.child(field),
+                "must not be specified when labelSelector is not set",
+            );
+        } else {
+            report.each(path, term, field, |report, path, key| {
+                report.syntax(path, key, names::qualified_name);
+            });
+        }
+    }
+    // A pod's selector has each of these keys once, because they were merged into it.
+    let mut keys: BTreeSet<_> = entries(selector, "matchLabels").map(|(key, _)| key).collect();
+    let expressions = items(selector, "matchExpressions").iter().map(|it| text(it, "key"));
+    let repeated: BTreeSet<_> = expressions.filter(|key| !keys.insert(*key)).collect();
+    let opposed: BTreeSet<_> =
+        items(term, "mismatchLabelKeys").iter().filter_map(Value::as_str).collect();
+    for (index, key) in items(term, "matchLabelKeys").iter().filter_map(Value::as_str).enumerate() {
+        if repeated.contains(key) {
+            report.invalid(
+                &path.index(index),
+                key,
+                "exists in both matchLabelKeys and labelSelector",
+            );
+        }
+        if opposed.contains(key) {
+            report.invalid(
+                &path.child("matchLabelKeys").index(index),
+                key,
+                "exists in both matchLabelKeys and mismatchLabelKeys",
+            );
+        }
+    }
+}
+
+/// Validates the scheduling gates and readiness gates.
+pub(super) fn gates(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let mut named = BTreeSet::new();
+    report.each(path, spec, "schedulingGates", |report, path, gate| {
+        report.syntax(path, &gate["name"], names::qualified_name);
+        if !named.insert(text(gate, "name")) {
+            report.duplicate(path, text(gate, "name"));
+        }
+    });
+    report.each(path, spec, "readinessGates", |report, path, gate| {
+        report.syntax(&path.child("conditionType"), &gate["conditionType"], names::qualified_name);
+    });
+}
+
+fn node_name_requirement(report: &mut Report, path: &Path<'_>, requirement: &Value) {
+    match text(requirement, "operator") {
+        "In" | "NotIn" if items(requirement, "values").len() > 1 => {
+            report.required(
+                &path.child("values"),
+                "must be only one value for a node field selector",
+            );
+        }
+        operator @ ("Exists" | "DoesNotExist" | "Gt" | "Lt") => {
+            report.invalid(&path.child("operator"), operator, "not a valid selector operator");
+        }
+        _ => {}
+    }
+    report.each(path, requirement, "values", |report, path, name| {
+        report.syntax(path, name, names::dns_subdomain);
+    });
 }
 
 /// Validates the node selector of a pod or a PersistentVolume.
@@ -99,6 +179,16 @@ pub(crate) fn node_selector(report: &mut Report, path: &Path<'_>, selector: &Val
     }
     for (index, term) in terms.iter().enumerate() {
         node_term(report, &path.index(index), term);
+        report.ratcheted().each(
+            &path.index(index),
+            term,
+            "matchExpressions",
+            |report, path, it| {
+                report.each(path, it, "values", |report, path, value| {
+                    report.syntax(path, value, names::label_value);
+                });
+            },
+        );
     }
 }
 
@@ -115,6 +205,7 @@ fn node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
                         "must be specified when `operator` is 'In' or 'NotIn'",
                     );
                 }
+                "Exists" | "DoesNotExist" | "Gt" | "Lt" if field == "matchFields" => {}
                 "Exists" | "DoesNotExist" if values > 0 => {
                     let detail =
                         "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
@@ -134,22 +225,45 @@ fn node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
                 report.reasons(&path.child("key"), key, names::qualified_name(key));
             } else if key != "metadata.name" {
                 report.invalid(&path.child("key"), key, "not a valid field selector key");
+            } else {
+                node_name_requirement(report.ratcheted(), &path, requirement);
             }
         }
     }
 }
 
 pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
+    let mut indexes = BTreeMap::new();
     for (index, constraint) in items(spec, "topologySpreadConstraints").iter().enumerate() {
         let path = list.index(index);
         let skew = i64_at(constraint, &["maxSkew"]).unwrap_or_default();
         if skew <= 0 {
             report.invalid(&path.child("maxSkew"), skew, "must be greater than zero");
         }
-        topology_key(report, &path, constraint);
+        let (key, action) =
+            (text(constraint, "topologyKey"), text(constraint, "whenUnsatisfiable"));
+        if key.is_empty() {
+            report.required(&path.child("topologyKey"), "can not be empty");
+        }
+        if let Some(earlier) = indexes.insert((key, action), index) {
+            report.ratcheted().duplicate(
+                &list.index(earlier).child("{topologyKey, whenUnsatisfiable}"),
+                format!("{{{key}, {action}}}"),
+            );
+        }
+        if let Some(domains) = constraint["minDomains"].as_i64() {
+            let (report, path) = (report.ratcheted(), path.child("minDomains"));
+            if domains <= 0 {
+                report.invalid(&path, domains, "must be greater than zero");
+            }
+            if action != "DoNotSchedule" {
+                report.invalid(&path, domains, "requires whenUnsatisfiable: DoNotSchedule");
+            }
+        }
         for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
             report.ratcheted().one_of(&path.child(field), &constraint[field], &["Honor", "Ignore"]);
         }
+        label_keys(report.ratcheted(), &path, constraint);
         let actions = ["DoNotSchedule", "ScheduleAnyway"];
         report.one_of(&path.child("whenUnsatisfiable"), &constraint["whenUnsatisfiable"], &actions);
         if constraint["whenUnsatisfiable"].is_null() {

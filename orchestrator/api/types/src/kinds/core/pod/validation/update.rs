@@ -2,10 +2,11 @@
 
 use serde_json::{Map, Value};
 
+use super::{REQUIRED, annotations};
 use crate::kind::Kind;
-use crate::object::{at, i64_at};
+use crate::object::{at, child_mut, i64_at, list_at};
 use crate::schema::without_zeros;
-use crate::validation::{Path, Report, items, text};
+use crate::validation::{Path, Report, entries, items, text};
 
 const UPDATES: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -13,6 +14,7 @@ const UPDATES: &str = "pod updates may not change fields other than `spec.contai
 const NAMED: usize = 10;
 
 pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
+    annotations::update(report.ratcheted(), new, old);
     let root = Path::Root;
     let path = root.child("spec");
     let kind = Kind::built_in("", "v1", "Pod");
@@ -26,19 +28,52 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
     deadline(report, &path, new, old);
     tolerations(report, &path, new, old);
-    for gate in items(new, "schedulingGates") {
+    for (index, gate) in items(new, "schedulingGates").iter().enumerate() {
         if !items(old, "schedulingGates").contains(gate) {
             let name = text(gate, "name");
             let detail =
                 format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            report.forbidden(&path.child("schedulingGates"), &detail);
+            report.forbidden(&path.child("schedulingGates").index(index).child("name"), &detail);
         }
     }
+    let is_gated = !items(old, "schedulingGates").is_empty();
+    if is_gated {
+        narrowed_placement(report, &path, new, old);
+    }
     let mut changed = Vec::new();
-    differences("spec", &immutable_part(new), &immutable_part(old), &mut changed);
+    differences(
+        "spec",
+        &immutable_part(new, is_gated),
+        &immutable_part(old, is_gated),
+        &mut changed,
+    );
     if !changed.is_empty() {
         changed.truncate(NAMED);
         report.forbidden(&path, &format!("{UPDATES}\nchanged: {}", changed.join(", ")));
+    }
+}
+
+/// While a pod has scheduling gates, the set of nodes that it may run on can shrink (KEP-3838).
+fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
+    let detail = "only additions are allowed (no mutations or deletions)";
+    if entries(old, "nodeSelector").any(|(key, value)| new["nodeSelector"][key] != *value) {
+        report.invalid(&path.child("nodeSelector"), new["nodeSelector"].clone(), detail);
+    }
+    let fields = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
+    let (name, new, old) = (fields.join("."), list_at(new, &fields), list_at(old, &fields));
+    let path = path.child(&name);
+    if !old.is_empty() && new.len() != old.len() {
+        return report.invalid(&path, new, "terms may not be added or removed");
+    }
+    let lists = ["matchExpressions", "matchFields"];
+    // An empty term matches no node, so adding to it would widen the set.
+    let is_empty = |term| lists.iter().all(|list| items(term, list).is_empty());
+    for (index, (new, old)) in new.iter().zip(old).enumerate() {
+        if is_empty(new) != is_empty(old)
+            || !lists.iter().all(|it| items(new, it).starts_with(items(old, it)))
+        {
+            report.invalid(&path.index(index), new.clone(), detail);
+        }
     }
 }
 
@@ -76,8 +111,12 @@ fn deadline(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
 }
 
 /// The spec without its mutable fields.
-fn immutable_part(spec: &Value) -> Value {
+fn immutable_part(spec: &Value, is_gated: bool) -> Value {
     let mut spec = spec.as_object().cloned().unwrap_or_default();
+    if is_gated {
+        spec.remove("nodeSelector");
+        child_mut(&mut spec, "affinity").remove("nodeAffinity");
+    }
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
         spec.remove(field);
     }

@@ -8,10 +8,10 @@ use super::{environment, pvcs};
 use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
 use crate::kinds::core::persistent_volume::validate_nfs;
 use crate::names;
-use crate::quantity;
 use crate::validation::selector::label_selector;
 use crate::validation::token::seconds as token_seconds;
 use crate::validation::{Path, Report, items, signer, text};
+use crate::{object, quantity};
 
 /// The volume sources that nodes support.
 const SOURCES: [&str; 11] = [
@@ -80,6 +80,31 @@ pub(super) fn volumes<'a>(
     named
 }
 
+/// Applies the volume rules that hold for a pod but not for a template.
+pub(super) fn of_pod(report: &mut Report, pod: &Value) {
+    let claim_name = |volume| format!("{}-{}", object::name(pod), text(volume, "name"));
+    let ephemeral = items(&pod["spec"], "volumes").iter().filter(|it| it["ephemeral"].is_object());
+    let generated: BTreeSet<_> = ephemeral.map(claim_name).collect();
+    report.each(&Path::Root.child("spec"), &pod["spec"], "volumes", |report, path, volume| {
+        if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
+            report.required(&path.child("image.reference"), "");
+        }
+        if volume["ephemeral"].is_object() && claim_name(volume).len() > names::SUBDOMAIN_BYTES {
+            let detail = "the PVC name, which joins the pod's name and this one, is too long";
+            report.ratcheted().invalid(&path.child("name"), text(volume, "name"), detail);
+        }
+        let claim = text(&volume["persistentVolumeClaim"], "claimName");
+        if generated.contains(claim) {
+            let detail = "must not reference a PVC that gets created for an ephemeral volume";
+            report.ratcheted().invalid(
+                &path.child("persistentVolumeClaim.claimName"),
+                claim,
+                detail,
+            );
+        }
+    });
+}
+
 fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
     report.ratcheted().not_yet_if_set(path, source, "defaultUser");
     match kind {
@@ -95,12 +120,8 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
                 );
             }
             let limit = quantity::of(&source["sizeLimit"]);
-            if let Some(limit) = limit.filter(|limit| limit.is_negative()) {
-                report.invalid(
-                    &path.child("sizeLimit"),
-                    limit.to_string(),
-                    "must be greater than or equal to 0",
-                );
+            if limit.is_some_and(crate::Quantity::is_negative) {
+                report.forbidden(&path.child("sizeLimit"), "must be greater than or equal to 0");
             }
         }
         "hostPath" => host_path(report, path, source),
@@ -109,9 +130,6 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
         "csi" => pvcs::inline(report, path, source),
         "nfs" => validate_nfs(report, path, source),
         "image" => {
-            if text(source, "reference").is_empty() {
-                report.required(&path.child("reference"), "");
-            }
             let policies = ["Always", "IfNotPresent", "Never"];
             report.one_of(&path.child("pullPolicy"), &source["pullPolicy"], &policies);
         }
@@ -155,76 +173,65 @@ fn files(report: &mut Report, path: &Path<'_>, name: &str, source: &Value) {
 }
 
 fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
-    for (index, item) in items(source, "items").iter().enumerate() {
-        let list = path.child("items");
-        let path = list.index(index);
+    // Kubernetes reports most errors without the item's index.
+    report.each(path, source, "items", |report, own, item| {
         file_path(report, &path.child("path"), text(item, "path"));
         mode(report, &path.child("mode"), &item["mode"]);
-        report.ratcheted().not_yet_if_set(&path, item, "user");
+        report.ratcheted().not_yet_if_set(own, item, "user");
         let (field, resource) = (&item["fieldRef"], &item["resourceFieldRef"]);
-        if !field.is_null() && !resource.is_null() {
-            report.invalid(
-                &path,
-                item.clone(),
-                "fieldRef and resourceFieldRef can not be specified simultaneously",
-            );
-        } else if !field.is_null() {
-            // A volume can also expose the entire label or annotation map.
-            if !["metadata.labels", "metadata.annotations"].contains(&text(field, "fieldPath")) {
-                environment::field_reference(
-                    report,
-                    &path.child("fieldRef"),
-                    field,
-                    &["annotations", "labels"],
-                );
-            }
-        } else if !resource.is_null() {
-            if text(resource, "containerName").is_empty() {
-                report.required(&path.child("resourceFieldRef").child("containerName"), "");
-            }
-            environment::resource_reference(report, &path.child("resourceFieldRef"), resource);
-        } else {
-            report.required(
+        if !field.is_null() {
+            environment::field_reference(
+                report,
                 &path.child("fieldRef"),
-                "one of fieldRef and resourceFieldRef is required",
+                field,
+                &environment::FILE_FIELDS,
             );
+            if !resource.is_null() {
+                let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+                report.invalid(path, item.clone(), detail);
+            }
+        } else if resource.is_null() {
+            report.required(path, "one of fieldRef and resourceFieldRef is required");
+        } else if text(resource, "containerName").is_empty() {
+            report.required(&path.child("resourceFieldRef.containerName"), "");
+        } else {
+            environment::resource_reference(report, &path.child("resourceFieldRef"), resource);
         }
-    }
+    });
 }
 
-fn projected(report: &mut Report, path: &Path<'_>, source: &Value) {
-    mode(report, &path.child("defaultMode"), &source["defaultMode"]);
-    let all = projected_files(source);
-    for (index, part) in items(source, "sources").iter().enumerate() {
-        let list = path.child("sources");
-        let path = list.index(index);
-        let mut count = 0_usize;
+fn projected(report: &mut Report, volume: &Path<'_>, source: &Value) {
+    mode(report, &volume.child("defaultMode"), &source["defaultMode"]);
+    let (all, mut taken) = (projected_files(source), BTreeSet::new());
+    report.each(volume, source, "sources", |report, path, part| {
         for (kind, source) in part.as_object().into_iter().flatten() {
-            count += 1;
             let path = path.child(kind);
             match kind.as_str() {
-                _ if count > 1 => {
-                    report.forbidden(&path, "may not specify more than 1 volume type");
-                }
                 "configMap" | "secret" => files(report, &path, "name", source),
                 "downwardAPI" => downward(report, &path, source),
-                "serviceAccountToken" => token(report, &path, source),
+                "serviceAccountToken" => {
+                    token_seconds(
+                        report,
+                        &path.child("expirationSeconds"),
+                        &source["expirationSeconds"],
+                    );
+                    file_path(report, &volume.child("path"), text(source, "path"));
+                    report.not_yet_if_set(&path, source, "user");
+                }
                 "clusterTrustBundle" => trust_bundle(report, &path, source, &all),
                 "podCertificate" => certificate(report, &path, source, &all),
                 _ => report.not_yet(&path),
             }
+            for file in items(source, "items").iter().map(|it| text(it, "path")) {
+                if !file.is_empty() && !taken.insert(file) {
+                    report.ratcheted().invalid(volume, file, "conflicting duplicate paths");
+                }
+            }
         }
-        if count == 0 {
-            let sources = "configMap, secret, downwardAPI, serviceAccountToken, clusterTrustBundle and podCertificate";
-            report.required(&path, &format!("must specify one of {sources}"));
+        if part.as_object().is_some_and(|part| part.len() > 1) {
+            report.forbidden(path, "may not specify more than 1 volume type");
         }
-    }
-}
-
-fn token(report: &mut Report, path: &Path<'_>, source: &Value) {
-    token_seconds(report, &path.child("expirationSeconds"), &source["expirationSeconds"]);
-    file_path(report, &path.child("path"), text(source, "path"));
-    report.not_yet_if_set(path, source, "user");
+    });
 }
 
 fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
@@ -298,7 +305,7 @@ fn file_path(report: &mut Report, path: &Path<'_>, file: &str) {
     }
 }
 
-fn stays_below(report: &mut Report, path: &Path<'_>, file: &str) {
+pub(super) fn stays_below(report: &mut Report, path: &Path<'_>, file: &str) {
     if file.starts_with('/') {
         report.invalid(path, file, "must be a relative path");
     }
@@ -319,7 +326,8 @@ pub(super) fn mounts(
         let name = text(mount, "name");
         if name.is_empty() {
             report.required(&path.child("name"), "");
-        } else if !volumes.contains(name) {
+        }
+        if !volumes.contains(name) {
             report.not_found(&path.child("name"), name);
         }
         let mount_path = text(mount, "mountPath");
@@ -329,8 +337,9 @@ pub(super) fn mounts(
             report.invalid(&path.child("mountPath"), mount_path, "must be unique");
         }
         taken.push(mount_path);
+        // Kubernetes reports several fields without the mount's index.
         for field in ["subPath", "subPathExpr"] {
-            stays_below(report, &path.child(field), text(mount, field));
+            stays_below(report, &list.child(field), text(mount, field));
         }
         if !text(mount, "subPath").is_empty() && !text(mount, "subPathExpr").is_empty() {
             report.invalid(
@@ -341,12 +350,18 @@ pub(super) fn mounts(
         }
         let propagation_modes = ["Bidirectional", "HostToContainer", "None"];
         report.one_of(
-            &path.child("mountPropagation"),
+            &list.child("mountPropagation"),
             &mount["mountPropagation"],
             &propagation_modes,
         );
+        if mount["mountPropagation"] == "Bidirectional"
+            && container["securityContext"]["privileged"] != true
+        {
+            let detail =
+                "Bidirectional mount propagation is available only to privileged containers";
+            report.ratcheted().forbidden(&list.child("mountPropagation"), detail);
+        }
         report.ratcheted().not_yet_if_set(&path, mount, "bindMountOptions");
-        // Kubernetes reports this field without the mount's index.
         recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
     }
 }

@@ -1,0 +1,34 @@
+//! Resolution of `matchLabelKeys` and `mismatchLabelKeys` when a pod is created (KEP-3633, KEP-3243).
+
+use serde_json::{Map, Value, json};
+
+use super::validation::{PREFERRED, REQUIRED};
+use crate::defaults::each;
+use crate::object::{child_mut, map_of};
+
+/// Adds the pod's own values of those labels to the selectors of its affinity terms and topology spread constraints.
+pub(super) fn merge_into_selectors(pod: &mut Value) {
+    let labels = pod["metadata"]["labels"].clone();
+    let spec = child_mut(map_of(pod), "spec");
+    each(spec, "topologySpreadConstraints").for_each(|term| merge(term, &labels));
+    for kind in ["podAffinity", "podAntiAffinity"] {
+        let Some(Value::Object(terms)) = spec.get_mut("affinity").and_then(|it| it.get_mut(kind))
+        else {
+            continue;
+        };
+        each(terms, REQUIRED).for_each(|term| merge(term, &labels));
+        each(terms, PREFERRED).for_each(|it| merge(child_mut(it, "podAffinityTerm"), &labels));
+    }
+}
+
+fn merge(term: &mut Map<String, Value>, labels: &Value) {
+    for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        let Some(Value::Array(keys)) = term.get(field).cloned() else { continue };
+        let Some(Value::Object(selector)) = term.get_mut("labelSelector") else { return };
+        for key in keys.iter().filter_map(Value::as_str).filter(|key| labels[*key].is_string()) {
+            if let Value::Array(list) = selector.entry("matchExpressions").or_insert(json!([])) {
+                list.push(json!({"key": key, "operator": operator, "values": [labels[key]]}));
+            }
+        }
+    }
+}
