@@ -30,6 +30,7 @@ types:
     - {dnsPolicy: None, dnsConfig: {nameservers: ~}}
     - {hostNetwork: true, containers: [{image: a, ports: [{containerPort: 80}]}]}
     - {hostPID: true}
+    - {hostIPC: true}
     - {hostUsers: false}
     - {hostUsers: false, hostPID: true, hostIPC: true, hostNetwork: true}
     - {hostNetwork: true, containers: [{image: a, ports: [{containerPort: 80, hostPort: 81}]}]}
@@ -105,6 +106,7 @@ types:
     - {ports: ~, clusterIP: 10.96.0.21, clusterIPs: [10.96.0.21]}
     - {type: ExternalName, externalName: ~}
     - {type: NodePort, ports: [{nodePort: 80}]}
+    - {type: NodePort, ports: [{nodePort: 30002}]}
     - {clusterIP: None, sessionAffinity: ClientIP}
   LoadBalancerIngress: [{ip: ~}]
 
@@ -260,6 +262,7 @@ fields:
   HTTPIngressPath.path: *absolute
   ServiceReference.path: *absolute
   nonResourceURLs: [/sample, "*", /a/*, /a*/b]
+  LimitRangeSpec.limits: []
   limits: &resources [{cpu: "1"}, {memory: 100m}, {example.com/gpu: "1"}, {example.com/gpu: 500m}, {hugepages-2Mi: 2Mi}, {sample: "1"}]
   ResourceRequirements.requests: *resources
   hard: *resources
@@ -305,6 +308,10 @@ fields:
   completedIndexes: *indexes
   failedIndexes: *indexes
   allocationMode: [ExactCount, All]
+  reinvocationPolicy: [IfNeeded, Never]
+  RuleWithOperations.scope: &scope [Cluster, Namespaced, "*"]
+  NamedRuleWithOperations.scope: *scope
+  matchingPrecedence: [500, 1]
   selectPolicy: [Max, Min, Disabled]
   signerName: [example.com/sample, kubernetes.io/legacy-unknown]
   url: ["https://127.0.0.1:1/", "http://127.0.0.1:1/", "https://a@127.0.0.1:1/?a#b"]

@@ -50,11 +50,13 @@ fn csr_decisions_require_signer_permission() {
             pipeline.patch(&bob, &target, &patch, &options).await.map(|written| written.object)
         };
         let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
-        let certificate = json!({"certificate": "AAAA"});
+        let pem = pem::write([vec![0]]);
+        let encoded = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, pem);
+        let certificate = json!({"certificate": encoded});
         let made = decide("ours", "approval", approved.clone()).await.expect("approved");
         assert_eq!(made["status"]["conditions"][0]["lastUpdateTime"], "2026-11-21T10:00:00Z");
         let made = decide("ours", "status", certificate.clone()).await.expect("signed");
-        assert_eq!(made["status"]["certificate"], "AAAA");
+        assert_eq!(made["status"]["certificate"], encoded);
         for (part, status, verb) in
             [("approval", approved, "approve"), ("status", certificate, "sign")]
         {
@@ -95,7 +97,7 @@ fn trust_bundle_accepts_only_ca_certificates() {
         ] {
             let anchors = format!("{}{second}", anchor());
             let made = world.create(resources::CLUSTER_TRUST_BUNDLES, bundle("b", "", &anchors));
-            let changed = world.update(&key, bundle("roots", "", &anchors));
+            let changed = world.merge(&key, "", bundle("roots", "", &anchors));
             for (code, _, message) in [error_of(made.await), error_of(changed.await)] {
                 let cause = format!("spec.trustBundle: Invalid value: \"<value omitted>\": {why}");
                 assert_eq!((code, message.ends_with(&cause)), (422, true), "{message}");

@@ -24,6 +24,7 @@ const MERGE: &[MergeMarker] = &[
     ("ValidatingAdmissionPolicySpec", "matchConditions", by("name")),
     ("ValidatingAdmissionPolicySpec", "variables", by("name")),
 ];
+const CEL_KEYWORDS: &str = "as break const continue else false for function if import in let loop namespace null package return true var void while";
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 /// As in Kubernetes.
 const ANNOTATIONS_MAX: usize = 20;
@@ -141,7 +142,8 @@ pub(super) fn require_non_blank(report: &mut Report, path: &Path<'_>, owner: &Va
 fn variables(report: &mut Report, path: &Path<'_>, all: &[Value]) {
     let identifier = |name: &str| {
         let is_one = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
-            && !name.starts_with(|it: char| it.is_ascii_digit());
+            && !name.starts_with(|it: char| it.is_ascii_digit())
+            && !CEL_KEYWORDS.split(' ').any(|keyword| keyword == name);
         Vec::from_iter((!is_one).then(|| "name is not a valid CEL identifier".to_owned()))
     };
     let mut seen = BTreeSet::new();
@@ -169,6 +171,9 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for (index, validation) in validations.iter().enumerate() {
         let (path, message) = (list.index(index), text(validation, "message"));
         require_non_blank(report, &path, validation, "expression");
+        if !message.is_empty() && message.trim().is_empty() {
+            report.invalid(&path.child("message"), message, "must be non-empty if specified");
+        }
         if message.trim().contains(['\n', '\r']) {
             report.invalid(&path.child("message"), message, "message must not contain line breaks");
         }

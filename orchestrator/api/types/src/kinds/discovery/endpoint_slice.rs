@@ -13,7 +13,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{
     AGE, Column, NAME, NONE, UNSET, name, since_creation, string, text as text_cell,
 };
-use crate::validation::{Path, Report, ip, items, text};
+use crate::validation::{Path, Report, items, text};
 
 /// `endpointslices.discovery.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("discovery.k8s.io", "endpointslices");
@@ -131,12 +131,23 @@ fn address_of(report: &mut Report, path: &Path<'_>, kind: &str, address: &str) {
         report.invalid(path, address, why);
     }
     match (kind, address.parse::<IpAddr>()) {
-        ("IPv4", Ok(IpAddr::V4(_))) | ("IPv6", Ok(IpAddr::V6(_))) => {
-            ip::address(report, path, address);
+        ("IPv4", Ok(IpAddr::V4(_))) => {}
+        ("IPv6", Ok(IpAddr::V6(_))) => {
+            report.ratcheted().reasons(path, address, names::ip_address(address));
         }
         ("IPv4", _) => report.invalid(path, address, "must be a valid IPv4 address"),
         ("IPv6", _) => report.invalid(path, address, "must be a valid IPv6 address"),
-        _ => report.reasons(path, address, names::dns_subdomain(address)),
+        _ => {
+            let name = address.strip_suffix('.').unwrap_or(address);
+            report.reasons(path, address, names::dns_subdomain(name));
+            if !name.contains('.') {
+                report.invalid(
+                    path,
+                    address,
+                    "should be a domain with at least two segments separated by dots",
+                );
+            }
+        }
     }
 }
 

@@ -49,7 +49,11 @@ impl Rules for IngressClass {
         let path = root.child("spec");
         let (field, controller) = (path.child("controller"), text(spec, "controller"));
         let is_path = |(domain, path): (&str, &str)| {
-            names::dns_subdomain(domain).is_empty() && !path.is_empty()
+            names::dns_subdomain(domain).is_empty()
+                && !path.is_empty()
+                && path
+                    .chars()
+                    .all(|it| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it))
         };
         if let Some(old) = old {
             report.immutable(&field, &spec["controller"], &old["spec"]["controller"]);

@@ -61,7 +61,7 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
         report.name(&path.child("container"), &source["container"], names::dns_label);
     }
     let (path, target) = (path.child("target"), &source["target"]);
-    metric_target(report, &path, target, &["AverageValue", "Utilization"]);
+    metric_target(report, &path, target, &["AverageValue", "Utilization", "Value"]);
     match (target["averageUtilization"].is_null(), target["averageValue"].is_null()) {
         (true, true) => report.required(
             &path.child("averageUtilization"),
