@@ -112,6 +112,84 @@
   matches:
     - {mismatch: '^(Accepted|MissingCause) .endpoints: conflict', request: '^\S+/EndpointSlice scenario apply'}
 
+- summary: A new pod gets no default tolerations, and a new Node no `not-ready` taint.
+  reason: The [eviction delay](../concepts/node-failure.md) is a cluster setting, and the scheduler reads the Ready condition.
+  category: intended
+  matches:
+    - mismatch: '^Object \S*\.spec(\.tolerations|\.taints)?: expected .*node.kubernetes.io/not-ready'
+
+- summary: A DaemonSet has no annotation `deprecated.daemonset.template.generation`.
+  reason: It carries a field of the removed `extensions/v1beta1` API.
+  category: intended
+  matches:
+    - mismatch: '^(Object|ManagedFields) .*deprecated.daemonset.template.generation'
+
+- summary: A pod status without a phase is `Pending`, and clients cannot set the `status.used` of a ResourceQuota.
+  reason: The server maintains these values.
+  category: intended
+  matches:
+    - {mismatch: '^Object .status.phase: expected null', request: '^v1/Pod '}
+    - {mismatch: '^Object \S*.status.used', request: '^v1/ResourceQuota '}
+
+- summary: A volume's `emptyDir.medium`, `nfs.server`, `claimName` and `nodeStageSecretRef` must be well-formed.
+  reason: Kubernetes stores such a volume, which then cannot be mounted.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) \S+\.(emptyDir.medium|nfs.server|claimName|nodeStageSecretRef.\w+): '
+
+- summary: A claim's `dataSource` is validated and kept, whatever its kind.
+  reason: Kubernetes silently drops a source that it does not know, and provisions an empty volume.
+  category: intended
+  matches:
+    - {mismatch: '^(Rejected|ExtraCause|Object) \S*spec.dataSource', request: 'dataSource'}
+
+- summary: The metadata of Job templates and `volumeClaimTemplates` must be valid, and the status of the latter is ignored.
+  reason: In Kubernetes, such an error appears only when the controller creates the Job or claim.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) spec.(jobTemplate|volumeClaimTemplates\[\d\]).metadata'
+    - {mismatch: '^(Rejected|ExtraCause) \S+name: Duplicate', request: 'spec.volumeClaimTemplates '}
+    - {mismatch: '^(Object \S+status|(Accepted|MissingCause) spec: Forbidden)', request: 'volumeClaimTemplates\[0\].status'}
+
+- summary: An Event must be in its object's namespace, a Job's selector cannot be empty, and a LimitRange needs a name.
+  reason: Kubernetes applies the same rules to Events without `eventTime`, to other workloads and to other kinds.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) involvedObject.namespace'
+    - mismatch: '^Rejected spec.selector: .* empty selector is invalid for job'
+    - {mismatch: '^Rejected metadata.name: Required', request: '^v1/LimitRange '}
+
+- summary: A forbidden list is accepted if it is empty, such as the `ports` of an ephemeral container.
+  reason: Empty optional lists are dropped before validation, as a Go client drops them before sending.
+  category: intended
+  matches:
+    - {mismatch: '^(Accepted|MissingCause) \S+\.(ports|resizePolicy|restartPolicyRules|resources|claims|managedFields|ownerReferences|finalizers): Forbidden', request: '( \w+ \[\]|\[0\] \w+ missing)$'}
+
+- summary: A dry run checks the range of node ports.
+  reason: Kubernetes checks it only when it allocates the port.
+  category: intended
+  matches:
+    - mismatch: '^(Rejected|ExtraCause) .* provided port is not in the valid range'
+
+- summary: Some errors name the field of the manifest, such as `spec.taints`, where kube-apiserver names `metadata.taints`.
+  reason: The other path does not exist in the object.
+  category: intended
+  matches:
+    - mismatch: '^(Missing|Extra)Cause ((metadata|spec).taints|(spec.)?(volumeMode|nodeAffinity): .*immutable|reportingCo\w+:|\S+\.([hH]ost(PID|IPC)|shareProcessNamespace|[lL]oadBalancerSourceRanges\S+|metadata.(uID|uid)|csi.(nodePublishSecretRef.)?name):)'
+
+- summary: A container may set `lifecycle.stopSignal`, and a pod the `seLinuxChangePolicy` `MountOption`.
+  reason: Their feature gates are off in the reference.
+  category: version
+  matches:
+    - {mismatch: '^(Object|ManagedFields|Rejected|ExtraCause) ', request: 'lifecycle.stopSignal'}
+    - mismatch: '^(Accepted|MissingCause) \S+seLinuxChangePolicy: Unsupported value: "MountOption"'
+
+- summary: The traffic distribution `PreferClose` gets a deprecation warning.
+  reason: Kubernetes 1.36 sends it.
+  category: version
+  matches:
+    - mismatch: '^ExtraWarning spec.trafficDistribution'
+
 - summary: CSINode has a `status` subresource.
   reason: It is part of the Kubernetes 1.37 API.
   category: version
