@@ -20,17 +20,6 @@ impl MutatingPlugin for Priority {
         pod: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if let Some(old) = review.old.filter(|_| {
-                review.operation == Operation::Update
-                    && *review.resource.stored_as() == resources::PODS
-            }) {
-                // A replaced manifest lacks the fields that this plugin set at creation.
-                for field in ["priority", "preemptionPolicy"] {
-                    if pod["spec"][field].is_null() && !old["spec"][field].is_null() {
-                        pod["spec"][field] = old["spec"][field].clone();
-                    }
-                }
-            }
             if !review.creates(&resources::PODS) {
                 return Ok(());
             }

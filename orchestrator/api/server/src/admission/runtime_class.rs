@@ -26,11 +26,16 @@ impl MutatingPlugin for RuntimeClasses {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let name = str_at(pod, &["spec", "runtimeClassName"]).unwrap_or_default();
-            if name.is_empty() || !review.creates(&resources::PODS) {
+            // A stored template may have an overhead without a class, and must still yield pods.
+            if !review.creates(&resources::PODS) || (name.is_empty() && review.user.is_cluster()) {
                 return Ok(());
             }
-            let given =
-                class(name, review.state).and_then(|class| apply_class(&class, &mut pod["spec"]));
+            let given = match name {
+                "" if amounts(&pod["spec"]["overhead"]).is_empty() => Ok(()),
+                "" => Err("spec.overhead may only be set by a RuntimeClass".to_owned()),
+                _ => class(name, review.state)
+                    .and_then(|class| apply_class(&class, &mut pod["spec"])),
+            };
             given.map_err(|why| Status::forbidden(&review.resource.names, object::name(pod), &why))
         })
     }

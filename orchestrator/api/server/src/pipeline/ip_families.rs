@@ -67,8 +67,7 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
 pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Cause> {
     let is_headless_without_selector = spec["clusterIP"] == "None"
         && spec["selector"].as_object().is_none_or(serde_json::Map::is_empty);
-    let policy =
-        [&*spec, old].into_iter().find_map(|it| it[POLICY].as_str().filter(|it| !it.is_empty()));
+    let policy = [&*spec, old].into_iter().find_map(|it| it[POLICY].as_str());
     let policy =
         policy.unwrap_or(if is_headless_without_selector { REQUIRE } else { SINGLE }).to_owned();
     spec[POLICY] = json!(policy);

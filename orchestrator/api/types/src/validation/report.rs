@@ -8,7 +8,7 @@ use super::{Cause, CauseReason};
 
 /// Each warning is a response header, and clients limit the total size of headers.
 const WARNINGS_MAX: usize = 64;
-const WARNING_CHARS_MAX: usize = 1024;
+const WARNING_CHARS_MAX: usize = 2048;
 
 /// A field path, built during traversal and formatted only on error.
 #[derive(Debug, Clone, Copy)]

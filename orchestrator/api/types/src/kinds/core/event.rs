@@ -156,7 +156,7 @@ fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>
         for field in fields
             .into_iter()
             .chain(DEPRECATED)
-            .filter(|it| !is_unset(&event[*it]) || !is_unset(&old[*it]))
+            .filter(|it| *it == "related" || !is_unset(&event[*it]) || !is_unset(&old[*it]))
         {
             report.immutable(&path.child(field), &event[field], &old[field]);
         }

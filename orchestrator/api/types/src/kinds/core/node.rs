@@ -12,6 +12,7 @@ use crate::object::{self, at, bool_at, child_mut, list_at, map_of, str_at};
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, SET, by};
 use crate::selector::Field;
+use crate::strategy::keep;
 use crate::table::{
     AGE, Column, NAME, UNKNOWN, condition, name, or_none, since_creation, string, text as text_cell,
 };
@@ -63,6 +64,15 @@ impl Rules for Node {
         let capacity = object.get("status").and_then(|status| status.get("capacity")).cloned();
         if let Some(capacity) = capacity {
             absent(child_mut(map_of(object), "status"), "allocatable", capacity);
+        }
+    }
+
+    /// A client may know only one of the two fields for the pod CIDR.
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        for [field, other] in [["podCIDR", "podCIDRs"], ["podCIDRs", "podCIDR"]] {
+            if new["spec"][field].is_null() && !new["spec"][other].is_null() {
+                keep(map_of(&mut new["spec"]), &old["spec"], field);
+            }
         }
     }
 

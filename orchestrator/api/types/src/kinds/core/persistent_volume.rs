@@ -67,7 +67,11 @@ impl Rules for Volume {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"phase": "Pending"}));
+        let mut status = json!({"phase": "Pending"});
+        if let Some(now) = object["metadata"].get("creationTimestamp") {
+            status["lastPhaseTransitionTime"] = now.clone();
+        }
+        map_of(object).insert("status".to_owned(), status);
         object::add_finalizer(object, VOLUME_PROTECTION);
     }
 
@@ -177,7 +181,11 @@ fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
         return report.required(path, "must specify a volume type");
     };
     for (other, _) in sources {
-        report.forbidden(&path.child(other), "may not specify more than 1 volume type");
+        if SOURCES.contains(&other.as_str()) {
+            report.forbidden(&path.child(other), "may not specify more than 1 volume type");
+        } else {
+            report.not_yet(&path.child(other));
+        }
     }
     let own = path.child(kind);
     match kind.as_str() {

@@ -20,6 +20,7 @@ use crate::qos;
 use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by, retaining};
 use crate::selector::Field;
+use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, string};
 use crate::validation::Report;
 
@@ -143,6 +144,15 @@ impl Rules for Pod {
             }]);
         }
         label_keys::merge_into_selectors(object);
+    }
+
+    /// A replaced manifest lacks the fields that the Priority admission plugin set at creation.
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        for field in ["priority", "preemptionPolicy"] {
+            if new["spec"][field].is_null() {
+                keep(map_of(&mut new["spec"]), &old["spec"], field);
+            }
+        }
     }
 
     fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {

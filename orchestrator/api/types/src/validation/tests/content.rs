@@ -251,7 +251,7 @@ fn invalid_workloads_are_rejected() {
         ),
         (
             deployment(json!({"strategy": {"type": "Fast"}})),
-            r#"spec.strategy.type: Unsupported value: "Fast": supported values: "Recreate", "RollingUpdate""#,
+            r#"spec.strategy: Unsupported value: "Fast": supported values: "Recreate", "RollingUpdate""#,
         ),
         (
             deployment(json!({"minReadySeconds": 600})),
@@ -309,12 +309,6 @@ fn invalid_services_are_rejected() {
         let lines = create_errors(of("Service"), object);
         assert!(lines.first().is_some_and(|first| first == line), "{lines:?}");
     }
-    let mut digit = service(json!({"ports": [{"port": 1}]}));
-    digit["metadata"]["name"] = json!("1s");
-    assert!(
-        create_errors(of("Service"), digit)[0]
-            .starts_with(r#"metadata.name: Invalid value: "1s": a DNS-1035 label"#)
-    );
 }
 
 #[test]

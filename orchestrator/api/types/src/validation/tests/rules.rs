@@ -80,3 +80,18 @@ fn describe(result: Result<Vec<String>, Vec<Cause>>) -> String {
     };
     text.replace("spec.containers[0]", "CONTAINER")
 }
+
+#[test]
+fn new_pod_reports_its_gates_and_resolves_its_label_keys() {
+    let mut pod = valid("Pod");
+    pod["metadata"]["labels"] = json!({"a": "b"});
+    pod["spec"]["schedulingGates"] = json!([{"name": "wait"}]);
+    pod["spec"]["topologySpreadConstraints"] =
+        json!([{"labelSelector": {}, "matchLabelKeys": ["a", "absent"]}]);
+    let pod = prepared(of("Pod"), pod);
+    assert_eq!(pod["status"]["conditions"][0]["reason"], "SchedulingGated");
+    assert_eq!(
+        pod["spec"]["topologySpreadConstraints"][0]["labelSelector"]["matchExpressions"],
+        json!([{"key": "a", "operator": "In", "values": ["b"]}])
+    );
+}

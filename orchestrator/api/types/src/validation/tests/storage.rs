@@ -94,7 +94,10 @@ fn storage_validation_names_the_invalid_field() {
         assert_eq!(fields(&create_errors(of(kind), object.clone())), wrong, "{object}");
     }
     let moved = volume(&json!({"nfs": {"server": "other", "path": "/"}}));
-    assert_eq!(fields(&update_errors(of(pv), moved, volume(&json!({"nfs": nfs})))), "spec.nfs");
+    assert_eq!(
+        fields(&update_errors(of(pv), moved, volume(&json!({"nfs": nfs})))),
+        "spec.persistentvolumesource"
+    );
 }
 
 #[test]
@@ -133,5 +136,5 @@ fn pod_devices_and_mounts_must_reference_its_claims() {
         json!([{"name": "v", "mountPath": "/v"}]);
     assert_eq!(fields(&create_errors(of("StatefulSet"), set.clone())), "");
     let changed = update_errors(of("StatefulSet"), set, deployment(json!({})));
-    assert_eq!(fields(&changed), "spec.volumeClaimTemplates");
+    assert_eq!(fields(&changed), "spec");
 }

@@ -228,7 +228,7 @@ fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
 fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if spec["shareProcessNamespace"] == true && spec["hostPID"] == true {
         let detail = "may not be set together with `hostPID`";
-        report.invalid(&path.child("securityContext").child("shareProcessNamespace"), true, detail);
+        report.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
     each_container(report.ratcheted(), path, spec, |report, path, container| {
         if spec["hostUsers"] == false && !items(container, "volumeDevices").is_empty() {

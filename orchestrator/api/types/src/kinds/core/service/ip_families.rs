@@ -47,6 +47,7 @@ fn addresses(report: &mut Report, path: &Path<'_>, given: &[Value], families: &[
             report.invalid(&path.index(index), text, &why);
         } else if let Some(family) = families.get(index).and_then(Value::as_str)
             && family != own
+            && FAMILIES.contains(&family)
         {
             let why = format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
             report.invalid(&path.index(index), text, &why);

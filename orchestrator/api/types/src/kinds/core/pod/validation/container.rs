@@ -28,6 +28,7 @@ pub(super) fn containers(
         let path = list.index(index);
         unique_name(report, &path, item, &mut named);
         container(report, &path, item, volumes, host_network);
+        restart::policy(report, &path, item);
         probe::all(report, &path, item, spec);
         resize::policy(report, &path, item, spec);
     }
@@ -37,6 +38,7 @@ pub(super) fn containers(
         let path = list.index(index);
         unique_name(report, &path, item, &mut named);
         container(report, &path, item, volumes, host_network);
+        restart::policy(report, &path, item);
         if text(item, "restartPolicy") == "Always" {
             probe::all(report, &path, item, spec);
             resize::policy(report, &path, item, spec);
@@ -59,6 +61,7 @@ pub(super) fn containers(
         let path = list.index(index);
         unique_name(report, &path, item, &mut named);
         container(report, &path, item, volumes, host_network);
+        resize::policy(report.ratcheted(), &path, item, spec);
         ephemeral::container(report, &path, item, &targets);
     }
 }
@@ -107,7 +110,6 @@ fn container(
     volume::mounts(report, &path.child("volumeMounts"), item, volumes);
     requirements(report, &path.child("resources"), &item["resources"]);
     security::container(report, &path.child("securityContext"), &item["securityContext"]);
-    restart::policy(report, path, item);
 }
 
 fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: bool) {

@@ -69,10 +69,20 @@ fn value_from(report: &mut Report, path: &Path<'_>, value: &str, source: &Value)
     for field in given {
         let (path, source) = (path.child(field), &source[field]);
         match field {
-            "fieldRef" => field_reference(report, &path, source, &FIELDS),
+            "fieldRef" => {
+                api_version(report, &path, source);
+                field_reference(report, &path, source, &FIELDS);
+            }
             "resourceFieldRef" => resource_reference(report, &path, source),
             _ => key_reference(report, &path, source),
         }
+    }
+}
+
+/// Rejects a fieldRef in another API version than `v1`.
+pub(super) fn api_version(report: &mut Report, path: &Path<'_>, source: &Value) {
+    if source["apiVersion"] != "v1" {
+        report.ratcheted().not_yet_if_set(path, source, "apiVersion");
     }
 }
 
@@ -83,9 +93,6 @@ pub(super) fn field_reference(
     source: &Value,
     fields: &[&str],
 ) {
-    if source["apiVersion"] != "v1" {
-        report.ratcheted().not_yet_if_set(path, source, "apiVersion");
-    }
     let (own, field) = (path.child("fieldPath"), text(source, "fieldPath"));
     match field.strip_suffix("']").and_then(|it| it.split_once("['")) {
         Some(("metadata.labels", key)) => report.reasons(path, key, names::qualified_name(key)),

@@ -48,7 +48,11 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
 /// Applies the rules specific to ephemeral containers. `targets` are the names of the pod's regular containers.
 pub(super) fn container(report: &mut Report, path: &Path<'_>, item: &Value, targets: &[&str]) {
     let detail = "may not be set for ephemeral containers";
-    for field in FORBIDDEN_FIELDS.into_iter().filter(|field| says_something(&item[*field])) {
+    let is_set = |field: &&str| match *field {
+        "lifecycle" => !item[*field].is_null(),
+        _ => says_something(&item[*field]),
+    };
+    for field in FORBIDDEN_FIELDS.into_iter().filter(is_set) {
         report.forbidden(&path.child(field), detail);
     }
     for (index, mount) in items(item, "volumeMounts").iter().enumerate() {

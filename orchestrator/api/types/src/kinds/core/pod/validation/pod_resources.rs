@@ -1,6 +1,6 @@
 //! Validation of pod-level resources (KEP-2837) and huge pages.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::requirements::RequirementKind::{Limits, Requests};
 use crate::requirements::{HUGE_PAGES, huge_page_bytes};
@@ -22,6 +22,13 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
                 }
             }
         }
+    }
+    if let Some(overhead) = spec.get("overhead") {
+        huge_pages(
+            report.ratcheted(),
+            &path.child("overhead"),
+            &json!({"resources": {"limits": overhead}}),
+        );
     }
     if spec["resources"].is_null() {
         return;

@@ -8,7 +8,7 @@ use crate::object::i64_at;
 use crate::validation::{Path, Report, items, text};
 
 /// Linux signal names without `SIG`. Of the real-time signals, only the first and last are listed.
-const SIGNALS: &str = "ABRT ALRM BUS CHLD CONT FPE HUP ILL INT IO KILL PIPE PROF PWR QUIT RTMAX RTMIN SEGV STKFLT STOP SYS TERM TRAP \
+const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT RTMAX RTMIN SEGV STKFLT STOP SYS TERM TRAP \
     TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
 /// Validates the probes and hooks of a long-running container.

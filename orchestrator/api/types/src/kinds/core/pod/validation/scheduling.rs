@@ -225,7 +225,8 @@ fn node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
                 report.reasons(&path.child("key"), key, names::qualified_name(key));
             } else if key != "metadata.name" {
                 report.invalid(&path.child("key"), key, "not a valid field selector key");
-            } else {
+            }
+            if field == "matchFields" {
                 node_name_requirement(report.ratcheted(), &path, requirement);
             }
         }

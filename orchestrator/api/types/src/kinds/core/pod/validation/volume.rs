@@ -180,6 +180,7 @@ fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
         report.ratcheted().not_yet_if_set(own, item, "user");
         let (field, resource) = (&item["fieldRef"], &item["resourceFieldRef"]);
         if !field.is_null() {
+            environment::api_version(report, &own.child("fieldRef"), field);
             environment::field_reference(
                 report,
                 &path.child("fieldRef"),
