@@ -56,8 +56,13 @@ fn answer(
     request: Request<'_>,
 ) -> io::Result<Vec<u8>> {
     Ok(match request {
-        Request::Check { expressions, variables } => {
-            let faults = expressions.iter().map(|it| language.check(it, &variables).err());
+        Request::Check { expressions, variables, results } => {
+            let faults = expressions.iter().map(|it| {
+                language
+                    .check(it, &variables)
+                    .and_then(|()| language.check_result(it, &results))
+                    .err()
+            });
             wire::frame(&faults.collect::<Vec<_>>())
         }
         Request::Evaluate { bindings, variables, expressions, decisions } => {

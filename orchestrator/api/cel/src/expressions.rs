@@ -16,6 +16,17 @@ pub trait CelEngine: Send + Sync {
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
+        self.check_typed(expressions, variables, &[])
+    }
+
+    /// Compiles like [`Self::check`]. Unless `results` is empty, also checks types, with all variables as `dyn`, and requires one of these
+    /// result types.
+    fn check_typed<'a>(
+        &'a self,
+        expressions: &'a [String],
+        variables: &'a [&'a str],
+        results: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>>;
 
     /// Checks the types and the estimated costs of a schema's `x-kubernetes-validations`. Field paths are relative to the schema.
@@ -90,9 +101,10 @@ impl CelEngine for NoCelEngine {
         Self::refuse()
     }
 
-    fn check<'a>(
+    fn check_typed<'a>(
         &'a self,
         _: &'a [String],
+        _: &'a [&'a str],
         _: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
         Self::refuse()

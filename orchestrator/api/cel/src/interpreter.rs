@@ -4,7 +4,7 @@
 //! because the library's deep-copies a field on every selection, returns `false` for a field of a value that has no fields, and lacks type
 //! values, object literals (`JSONPatch{…}`), two-variable macros and lazy evaluation.
 //!
-//! Only the rules of CRDs are type-checked ([`type_check`]). Other expressions report type errors at run time.
+//! The type checker ([`type_check`]) knows field types only in the rules of CRDs. Elsewhere a wrong field fails at run time.
 
 mod authorizer;
 mod check;

@@ -93,9 +93,11 @@ impl Pool {
         &self,
         expressions: &[String],
         variables: &[&str],
+        results: &[&str],
     ) -> Result<Vec<Option<String>>, WorkerFailure> {
         let variables = variables.iter().map(|it| (*it).to_owned()).collect();
-        let request = Request::Check { expressions: expressions.into(), variables };
+        let results = results.iter().map(|it| (*it).to_owned()).collect();
+        let request = Request::Check { expressions: expressions.into(), variables, results };
         self.ask(FlowKey::of(expressions, ""), &request, None).await
     }
 
@@ -103,10 +105,11 @@ impl Pool {
         &self,
         expressions: &[String],
         variables: &[&str],
+        results: &[&str],
     ) -> Result<Vec<Option<String>>, WorkerFailure> {
         let (mut faults, mut batch_size) = (Vec::new(), CHECK_BATCH_SIZE);
         while let Some(some) = expressions[faults.len()..].chunks(batch_size).next() {
-            match self.check_batch(some, variables).await {
+            match self.check_batch(some, variables, results).await {
                 Ok(found) if found.len() == some.len() => faults.extend(found),
                 Ok(_) => return Err(WorkerFailure::Crashed),
                 // An expression in this batch crashes the parser. Report the first one that does, and skip the rest.
@@ -199,12 +202,13 @@ impl Shared {
 }
 
 impl CelEngine for Pool {
-    fn check<'a>(
+    fn check_typed<'a>(
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
+        results: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
-        Box::pin(async move { Ok(self.check_all(expressions, variables).await?) })
+        Box::pin(async move { Ok(self.check_all(expressions, variables, results).await?) })
     }
 
     fn check_rules<'a>(

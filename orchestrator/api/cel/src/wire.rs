@@ -15,7 +15,7 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 6 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request<'a> {
     /// The response is a `Vec<Option<String>>`.
-    Check { expressions: Cow<'a, [String]>, variables: Vec<String> },
+    Check { expressions: Cow<'a, [String]>, variables: Vec<String>, results: Vec<String> },
     /// The response is an [`EvaluationResult`].
     Evaluate {
         bindings: Cow<'a, Map<String, Value>>,

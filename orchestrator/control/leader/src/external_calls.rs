@@ -66,12 +66,13 @@ impl WebhookClient for WaitNotifier {
 }
 
 impl CelEngine for WaitNotifier {
-    fn check<'a>(
+    fn check_typed<'a>(
         &'a self,
         expressions: &'a [String],
         variables: &'a [&'a str],
+        results: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
-        self.during(self.outside.expressions.check(expressions, variables))
+        self.during(self.outside.expressions.check_typed(expressions, variables, results))
     }
 
     fn check_rules<'a>(

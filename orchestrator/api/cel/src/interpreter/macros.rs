@@ -21,6 +21,14 @@ pub(super) struct Macro<'a> {
 impl<'a> Macro<'a> {
     pub(super) fn of(call: &'a CallExpr) -> Option<Self> {
         let name = call.func_name.as_str();
+        if let ("bind", Some(namespace), [variable, target, body]) =
+            (name, &call.target, &call.args[..])
+            && let (Expr::Ident(namespace), Expr::Ident(variable)) =
+                (&namespace.expr, &variable.expr)
+            && namespace == "cel"
+        {
+            return Some(Self { name, target, binds: vec![variable], filter: None, body });
+        }
         let count = match (name, call.args.len()) {
             ("sortBy" | "optMap" | "optFlatMap", 2) => 1,
             ("all" | "exists" | "exists_one" | "existsOne", 3)
@@ -63,6 +71,9 @@ impl Scope<'_> {
 
     pub(super) fn expand(&mut self, it: &Macro<'_>) -> Outcome {
         let target = self.value(it.target)?;
+        if it.name == "bind" {
+            return self.body(it, &Value::Null, &target)?.map_or_else(no_overload, Ok);
+        }
         if it.name.starts_with("opt") {
             let Some(inner) = values::as_optional(&target).map_or_else(no_overload, Ok)? else {
                 return Ok(target);

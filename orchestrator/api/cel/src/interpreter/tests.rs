@@ -97,3 +97,10 @@ fn check_finds_undeclared_references_without_evaluating() {
         assert!(fault.ends_with(&format!("undeclared reference to '{name}'")), "{fault}");
     }
 }
+
+#[test]
+fn cel_bind_declares_and_binds_its_variable() {
+    let (interpreter, expression) = (Interpreter::new(), "cel.bind(a, 1 + 1, a * a) == 4");
+    assert_eq!(interpreter.check(expression, &[]), Ok(()));
+    assert_eq!(Scope::new(&interpreter, &[], None).run(expression), Ok(true.into()));
+}

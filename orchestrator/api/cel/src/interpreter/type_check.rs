@@ -23,6 +23,18 @@ const LIST_COST: Cost = Saturating(10);
 const MAP_COST: Cost = Saturating(30);
 
 impl Interpreter {
+    /// Checks that an expression over `dyn` variables can have one of these types. Checks nothing if there are none.
+    pub(crate) fn check_result(&self, expression: &str, results: &[String]) -> Result<(), String> {
+        if results.is_empty() {
+            return Ok(());
+        }
+        let (ty, _) = self.type_check(expression, Vec::new())?;
+        if results.iter().any(|it| ty.may_be(it)) {
+            return Ok(());
+        }
+        Err(format!("must evaluate to {} but got {ty}", results.join(" or ")))
+    }
+
     /// Returns the type and the estimated cost of an expression with these variables.
     pub(crate) fn type_check(
         &self,
@@ -154,6 +166,7 @@ impl<'a> Checker<'a> {
     fn macro_call(&mut self, name: &str, it: &Macro<'a>) -> Checked {
         let (range, range_cost) = self.check(it.target)?;
         let ([key, value], size) = match name {
+            "bind" => ([Type::Dyn, range.clone()], 1),
             "optMap" | "optFlatMap" => ([Type::Dyn, range.element().with_size(0)], 0),
             _ => (iteration_types(&range)?, range.size()),
         };
@@ -166,7 +179,7 @@ impl<'a> Checker<'a> {
         let (ty, condition) = match name {
             "sortBy" => (range, filter),
             "optMap" => (Type::Optional(body.into()), filter),
-            "optFlatMap" | "transformMapEntry" => (body, filter),
+            "bind" | "optFlatMap" | "transformMapEntry" => (body, filter),
             "transformList" => (Type::List(body.with_size(0).into(), size), filter),
             "transformMap" => (Type::Map(key.into(), body.with_size(0).into(), size), filter),
             _ => (Type::BOOL, body),

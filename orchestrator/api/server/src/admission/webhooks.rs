@@ -289,7 +289,11 @@ impl ValidatingPlugin for WebhookConditions {
                 return Ok(());
             }
             let texts: Vec<String> = new.iter().map(|(_, text)| text.clone()).collect();
-            let checked = review.pipeline.outside().expressions.check(&texts, &CONDITION_VARIABLES);
+            let checked = review.pipeline.outside().expressions.check_typed(
+                &texts,
+                &CONDITION_VARIABLES,
+                &["bool"],
+            );
             let mut causes = Vec::new();
             for ((field, text), why) in
                 new.into_iter().zip(checked.await.map_err(Status::internal)?)

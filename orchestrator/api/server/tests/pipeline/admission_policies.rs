@@ -266,6 +266,8 @@ async fn invalid_policies_and_bindings_are_rejected_on_write() {
     let later =
         json!([{"name": "a", "expression": "variables.b"}, {"name": "b", "expression": "1"}]);
     for (resource, spec, field) in [
+        (POLICIES, must("pods", "1"), "validations[0].expression"),
+        (POLICIES, must("pods", "1 == 'a'"), "validations[0].expression"),
         (POLICIES, must("pods", "1 +"), "validations[0].expression"),
         (POLICIES, must("pods", "params.a"), "validations[0].expression"),
         (POLICIES, must("pods", "Object{} == {}"), "validations[0].expression"),

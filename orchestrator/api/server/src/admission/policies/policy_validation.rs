@@ -101,7 +101,22 @@ async fn compile_errors(
         return Ok(Vec::new());
     }
     let seen: Vec<&str> = seen.iter().map(String::as_str).collect();
-    let compile_errors = review.pipeline.outside().expressions.check(&expressions, &seen).await;
+    let results: &[&str] = match (list, path) {
+        // Type errors that an earlier release accepted do not block changes to other fields.
+        _ if review.old.is_some_and(|old| {
+            items.iter().all(|(index, it)| old["spec"][list][index] == **it)
+        }) =>
+        {
+            &[]
+        }
+        ("mutations", _) => &[],
+        ("variables", _) => &["dyn"],
+        ("auditAnnotations", _) => &["string", "null"],
+        (_, ["messageExpression"]) => &["string"],
+        _ => &["bool"],
+    };
+    let compile_errors =
+        review.pipeline.outside().expressions.check_typed(&expressions, &seen, results).await;
     let compile_errors = compile_errors.map_err(Status::internal)?;
     let cause = |((index, expression), fault): ((usize, String), Option<String>)| {
         let message = format!("Invalid value: {expression:?}: {}", fault?);
