@@ -29,6 +29,7 @@ mod ip_families;
 pub mod join;
 mod lease;
 mod managed_fields;
+mod metadata;
 mod node_ports;
 mod options;
 pub(crate) mod pod_cidrs;

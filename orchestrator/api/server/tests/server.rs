@@ -253,7 +253,7 @@ async fn bodies_use_the_negotiated_media_types() {
     // No content type: JSON.
     let made = server.create(CONFIG_MAPS, &map).await;
     assert_eq!(made["kind"], "ConfigMap");
-    let yaml = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: y}\ndata: {a: 'yes'}\n";
+    let yaml = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: 'y'}\ndata: {a: 'yes'}\n";
     let (code, _, text) =
         server.call("POST", CONFIG_MAPS, &[("content-type", "application/yaml")], yaml).await;
     assert_eq!((code, &parsed(&text)["data"]["a"]), (201, &json!("yes")));

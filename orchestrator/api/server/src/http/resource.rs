@@ -274,14 +274,9 @@ fn answer(target: &Target<'_>, view: View, code: u16, written: WriteResult) -> R
 fn version(context: &RequestContext<'_>) -> Result<Option<u64>, Status> {
     let Some(text) = context.query.get("resourceVersion") else { return Ok(None) };
     text.parse().map(Some).map_err(|_| {
-        Status::invalid_field(
-            "ListOptions.meta.k8s.io \"\"",
-            "resourceVersion",
-            "FieldValueInvalid",
-            &format!(
-                "Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
-            ),
-        )
+        Status::bad_request(format!(
+            "invalid resource version: {text:?} is not an unsigned integer"
+        ))
     })
 }
 

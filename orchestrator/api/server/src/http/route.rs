@@ -1,8 +1,9 @@
 //! URL path router.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use podium_types::Resource;
+use podium_types::kind::resources;
 use podium_types::resource::{Action, ReviewKind, Subresource};
 
 use crate::pipeline::Target;
@@ -134,7 +135,14 @@ impl ResourcePath {
 impl Route {
     /// Returns the deprecation warnings of the requested version.
     pub(super) fn warnings(&self) -> &[String] {
+        static ENDPOINTS: LazyLock<[String; 1]> = LazyLock::new(|| {
+            ["v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"
+                .to_owned()]
+        });
         let Self::Resource(path) = self else { return &[] };
+        if *path.resource.stored_as() == resources::ENDPOINTS {
+            return &*ENDPOINTS;
+        }
         path.resource.definition.custom.as_ref().map_or(&[], |version| version.warning.as_slice())
     }
 

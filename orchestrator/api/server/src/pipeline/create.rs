@@ -1,5 +1,6 @@
 //! The create verb, including batched creation.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -16,7 +17,7 @@ use super::store_capacity::{self, Growth};
 use super::write::PendingWrite;
 use super::{
     ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, allocation, decode,
-    managed_fields,
+    managed_fields, metadata,
 };
 use crate::authentication::User;
 use crate::host_traits;
@@ -34,7 +35,7 @@ const ADMISSION_BATCH_MAX: usize = 64;
 /// Message text that identifies an aborted CEL expression, regardless of status code.
 const CANCELLED: &str = "operation cancelled";
 /// Metadata fields that clients cannot set on create.
-const SERVER_FIELDS: [&str; 6] = [
+pub(super) const SERVER_FIELDS: [&str; 6] = [
     "uid",
     "creationTimestamp",
     "deletionTimestamp",
@@ -258,6 +259,7 @@ impl Pipeline {
     ) -> Result<Decoded, Status> {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
+        metadata::check(target, &decoded.object, None)?;
         managed_fields::take(&mut decoded.object);
         complete(user, target, &mut decoded.object)?;
         Ok(decoded)
@@ -290,6 +292,11 @@ impl Pipeline {
         let mut object = wanted.clone();
         let namespace = self.namespace_of_new(target, object::name(&object), view)?;
         self.settle_name(&mut object);
+        if *resource.stored_as() == resources::NAMESPACES {
+            // The name label needs the generated name.
+            resource.rules().set_defaults(&mut object);
+        }
+        metadata::dedupe_owners(&mut object, &warnings);
         let review = AdmissionRequest {
             user,
             operation: AdmissionOperation::Create,
@@ -312,9 +319,16 @@ impl Pipeline {
         self.stamp(resource, &mut object);
         self.establish(target, &mut object);
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
-        let causes = validation::create(&resource.definition, &object);
-        if !causes.is_empty() {
-            return Err(Status::invalid(&resource.kind, object::name(&object), &causes));
+        let write = validation::Write {
+            resource,
+            part: None,
+            old: None,
+            is_from_cluster: user.is_cluster(),
+        };
+        let invalid =
+            |causes: Vec<_>| Status::invalid(&resource.kind, object::name(&object), &causes);
+        for warning in write.validate(&object).map_err(invalid)? {
+            warnings.say(warning);
         }
         self.authorize_signer(user, target, None, &object).await?;
         self.admit(AdmissionRequest { name: object::name(&object), ..review }, &object).await?;
@@ -451,11 +465,12 @@ pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value,
 
 /// Rejects an object whose name or namespace differs from the path.
 fn reconcile_with_path(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
-    if object::resource_version(object).is_some() {
+    if object::resource_version(object).is_some_and(|it| it.parse::<NonZeroU64>().is_ok()) {
         return Err(Status::bad_request(
             "resourceVersion should not be set on objects to be created",
         ));
     }
+    object::set_resource_version(object, None);
     if !target.name.is_empty() && object::name(object) != target.name {
         return Err(other_name(object::name(object), target.name));
     }
@@ -469,7 +484,7 @@ pub(super) fn other_name(object: &str, path: &str) -> Status {
 }
 
 /// Sets the namespace from the path, rejecting a conflicting one.
-fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+pub(super) fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     check_namespace(target, object)?;
     if !target.resource.namespaced() {
         object::set_metadata(object, "namespace", None);

@@ -36,6 +36,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = [namespace::DEFAULT, namespace::SYSTEM, namespace::PUBLIC];
+const ORPHANED_PODS: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
+                             or set propagationPolicy=Orphan to suppress this warning";
 
 /// The result of a delete.
 #[derive(Debug, Clone)]
@@ -91,7 +93,13 @@ impl Pipeline {
     ) -> Result<DeleteResult, Status> {
         self.authorize_target(user, "delete", target).await?;
         check_verb(target, Verb::Delete)?;
-        self.delete_object(user, target, options).await
+        let mut deleted = self.delete_object(user, target, options).await?;
+        if options.propagation.is_none()
+            && *target.resource.stored_as() == podium_types::kind::resources::JOBS
+        {
+            deleted.warnings.push(ORPHANED_PODS.to_owned());
+        }
+        Ok(deleted)
     }
 
     /// Deletes all matching objects one by one and returns each [`Pipeline::delete`] result.
@@ -273,14 +281,14 @@ impl DeleteOptions {
         let text = |path: &[&str]| object::str_at(object, path).map(str::to_owned);
         let policy = text(&["propagationPolicy"]);
         let orphan = object::at(object, &["orphanDependents"]).as_bool();
-        let refuse = |field: &str, message: &str| {
+        let refuse = |reason: &str, message: &str| {
             let subject = "DeleteOptions.meta.k8s.io \"\"";
-            Err(Status::invalid_field(subject, field, "FieldValueInvalid", message))
+            Err(Status::invalid_field(subject, "propagationPolicy", reason, message))
         };
         let propagation = match (policy.as_deref(), orphan) {
             (Some(_), Some(_)) => {
                 return refuse(
-                    "propagationPolicy",
+                    "FieldValueInvalid",
                     "Invalid value: \"orphanDependents and deletionPropagation cannot be both set\": may not be set together",
                 );
             }
@@ -290,9 +298,9 @@ impl DeleteOptions {
             (Some("Foreground"), None) => Some(Propagation::Foreground),
             (Some(other), None) => {
                 let message = format!(
-                    "Unsupported value: {other:?}: supported values: \"Background\", \"Foreground\", \"Orphan\""
+                    "Unsupported value: {other:?}: supported values: \"Foreground\", \"Background\", \"Orphan\", \"nil\""
                 );
-                return refuse("propagationPolicy", &message);
+                return refuse("FieldValueNotSupported", &message);
             }
         };
         let dry_run = object::list_at(object, &["dryRun"]).iter().any(|value| value == "All");

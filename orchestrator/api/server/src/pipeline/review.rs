@@ -1,15 +1,18 @@
 //! Review APIs: SubjectAccessReview and its variants, SelfSubjectRulesReview, SelfSubjectReview and TokenReview. The result is returned in
 //! the status and not stored.
 
+mod validation;
+
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use podium_cel::expressions::CelAuthorizer;
 use podium_types::resource::{DefaultRules, ResourceDefinition, ReviewKind};
-use podium_types::schema::{Decoded, Schema};
+use podium_types::schema::{Decoded, Schema, omit_empty};
 use podium_types::{GroupResource, Kind, Resource, object};
 use serde_json::{Value, json};
 
+use super::create::{SERVER_FIELDS, settle_namespace};
 use super::{Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::{User, user_info};
 use crate::authorization::{Attributes, Decision, Subject};
@@ -27,6 +30,27 @@ impl Pipeline {
     ) -> Result<WriteResult, Status> {
         let Decoded { mut object, warnings } =
             decode::decode(target.kind(), input, options.field_validation)?;
+        omit_empty(&target.kind().schema, &mut object, &Value::Null);
+        settle_namespace(target, &mut object)?;
+        for field in SERVER_FIELDS {
+            object::set_metadata(&mut object, field, None);
+        }
+        match question {
+            ReviewKind::Access | ReviewKind::AccessOf => {
+                let causes = validation::access_review(
+                    &object,
+                    question == ReviewKind::AccessOf,
+                    target.namespace,
+                );
+                if !causes.is_empty() {
+                    return Err(Status::invalid(target.kind(), "", &causes));
+                }
+            }
+            ReviewKind::Identity => {
+                object["metadata"] = json!({"creationTimestamp": self.now().time()})
+            }
+            _ => {}
+        }
         let spec = object::at(&object, &["spec"]);
         let status = match question {
             ReviewKind::Identity => json!({"userInfo": user_info(user)}),
@@ -36,7 +60,7 @@ impl Pipeline {
             ReviewKind::Token => self.review_token(spec).await?,
             ReviewKind::Access => self.access(user, spec, target.kind()).await?,
             ReviewKind::AccessOf => {
-                let asked = subject_of(spec, target)?;
+                let asked = subject_of(spec);
                 self.access(&asked, spec, target.kind()).await?
             }
             ReviewKind::Rules => {
@@ -117,35 +141,19 @@ impl CelAuthorizer for AdmissionRequest<'_> {
 }
 
 /// Returns the user that a SubjectAccessReview specifies.
-fn subject_of(spec: &Value, target: &Target<'_>) -> Result<User, Status> {
+fn subject_of(spec: &Value) -> User {
     let texts = |list: &Value| -> Vec<String> {
         let list = list.as_array().into_iter().flatten();
         list.filter_map(Value::as_str).map(str::to_owned).collect()
     };
     let name = object::str_at(spec, &["user"]).unwrap_or_default();
     let groups = texts(object::at(spec, &["groups"]));
-    if name.is_empty() && groups.is_empty() {
-        let why = "at least one of user or group must be specified";
-        return Err(invalid(target.kind(), "spec.user", why));
-    }
-    if target.resource.namespaced() {
-        if !object::at(spec, &["nonResourceAttributes"]).is_null() {
-            let why = "disallowed on this kind of request";
-            return Err(invalid(target.kind(), "spec.nonResourceAttributes", why));
-        }
-        let asked = object::str_at(spec, &["resourceAttributes", "namespace"]).unwrap_or_default();
-        if asked != target.namespace {
-            let wanted = target.namespace;
-            let why = format!("spec.resourceAttributes.namespace must match namespace: {wanted}");
-            return Err(Status::bad_request(why));
-        }
-    }
     let extra = object::at(spec, &["extra"]).as_object().into_iter().flatten();
-    Ok(User {
+    User {
         uid: object::str_at(spec, &["uid"]).filter(|uid| !uid.is_empty()).map(str::to_owned),
         extra: extra.map(|(key, values)| (key.clone(), texts(values))).collect(),
         ..User::of(name, groups)
-    })
+    }
 }
 
 fn invalid(kind: &Kind, field: &str, why: &str) -> Status {

@@ -18,7 +18,7 @@ use super::version_skew::Skew;
 use super::write::PendingWrite;
 use super::{
     ATTEMPTS_MAX, FieldValidation, Input, Pipeline, Target, WriteOptions, WriteResult, allocation,
-    custom_resources, decode, delete, managed_fields, resource_quota, scale,
+    custom_resources, decode, delete, managed_fields, metadata, resource_quota, scale,
 };
 use crate::authentication::User;
 use crate::patch::{Managers, Patch, PatchError};
@@ -267,6 +267,10 @@ impl Pipeline {
     ) -> Result<(Value, Vec<String>), Status> {
         let (resource, warnings) = (&target.resource, Warnings::default());
         let (part, mut object) = (part_of(target), wanted.object);
+        if target.subresource.is_none() && !user.is_cluster() {
+            metadata::check(target, &object, Some(stored))?;
+            metadata::dedupe_owners(&mut object, &warnings);
+        }
         let sent = managed_fields::take(&mut object);
         set_defaults(user, resource, &mut object, stored);
         for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
@@ -307,14 +311,15 @@ impl Pipeline {
         self.establish(target, &mut object);
         custom_resources::check_crd_removal(target, view, &object)?;
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
-        let causes = match part {
-            Some(part) => {
-                validation::update_subresource(&resource.definition, part, &object, stored)
-            }
-            None => validation::update(&resource.definition, &object, stored),
+        let write = validation::Write {
+            resource,
+            part,
+            old: Some(stored),
+            is_from_cluster: user.is_cluster(),
         };
-        if !causes.is_empty() {
-            return Err(Status::invalid(&resource.kind, target.name, &causes));
+        let invalid = |causes: Vec<_>| Status::invalid(&resource.kind, target.name, &causes);
+        for warning in write.validate(&object).map_err(invalid)? {
+            warnings.say(warning);
         }
         self.admit(review, &object).await?;
         owners.note(&resource.definition, &mut object);
@@ -409,10 +414,22 @@ fn apply_patch(
         PatchError::Malformed(why) => Status::bad_request(why),
         PatchError::Unfit(why) => Status::unprocessable(why),
     })?;
-    decode::set_header(kind, &mut patched);
-    let decoded = schema::check(kind, patched, validation).map_err(|error| {
+    let invalid = |error: &str| {
         let message = format!("Invalid value: {:?}: {error}", patch.to_string());
         Status::invalid_field(" \"\"", "patch", "FieldValueInvalid", &message)
-    })?;
+    };
+    for (field, expected) in [("apiVersion", kind.api_version()), ("kind", &*kind.name)] {
+        match patched[field].as_str().unwrap_or_default() {
+            found if found == expected || patched[field] == present[field] => {}
+            // The target of a strategic merge patch has a fixed type.
+            _ if matches!(patch, Patch::Strategic(_)) => {}
+            "" if field == "kind" => {}
+            "" => return Err(Status::bad_request("a patch may not remove apiVersion")),
+            found => return Err(invalid(&format!("{field} must be {expected:?}, not {found:?}"))),
+        }
+    }
+    decode::set_header(kind, &mut patched);
+    let decoded =
+        schema::check(kind, patched, validation).map_err(|error| invalid(&error.to_string()))?;
     Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
 }

@@ -160,7 +160,7 @@ async fn access_reviews_match_the_authorizer() {
     let asked = of("bob", pods("default", "get"));
     assert_eq!(local("default", &asked).await.1["status"]["allowed"], false);
     assert_eq!(local("kube-system", &asked).await.0, 403);
-    assert_eq!(local("default", &of("bob", pods("kube-system", "get"))).await.0, 400);
+    assert_eq!(local("default", &of("bob", pods("kube-system", "get"))).await.0, 422);
 
     let ada = server.pki.identity("ada", &[]);
     let (path, asked) =

@@ -250,6 +250,10 @@ async fn cel_rules_compile_on_write_and_timeouts_fail_one_request() {
     );
 
     let endless = "!has(self.many) || self.many.all(a, self.many.all(b, self.many.all(c, self.many.all(d, a + b + c + d >= 0))))";
+    let why = refusal("POST", DEFINITIONS, ruled(&["self.sise > 0", endless])).await;
+    assert!(why.contains("undefined field 'sise'") && why.contains("exceeds budget"), "{why}");
+    // The estimate knows no sizes of dynamic values, so only the time limit stops this rule.
+    let endless = &endless.replace("self.many.all", "dyn(self.many).all");
     server
         .create(DEFINITIONS, &ruled(&["self.size < 10", "self.size >= oldSelf.size", endless]))
         .await;

@@ -313,7 +313,7 @@ async fn kubelet_port_authorizes_each_path_for_its_node() {
         (Some("bob"), "m", "/pods", Some("403")),
         (Some("bob"), "n", "/stats/summary", Some("403")),
         (Some("bob"), "n", "/version", Some("403")),
-        (Some("bob"), "n", "/pods/../containerLogs/default/p/c", Some("404")),
+        (Some("bob"), "n", "/pods/../containerLogs/default/p/c", Some("403")),
         (Some("bob"), "n/status?", "/pods", None),
         (None, "n", "/metrics", Some("401")),
     ] {

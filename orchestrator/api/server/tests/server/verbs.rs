@@ -63,3 +63,34 @@ async fn openapi_lists_enum_values() {
     assert_eq!(claim["properties"]["accessModes"]["items"]["enum"][0], "ReadOnlyMany");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn patch_cannot_change_the_type_or_start_a_deletion() {
+    let server = server().await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
+    let (path, merge) =
+        (format!("{CONFIG_MAPS}/a"), ("content-type", "application/merge-patch+json"));
+    for (patch, code) in [
+        (json!({"kind": "Secret"}), 422),
+        (json!({"apiVersion": null}), 400),
+        (json!({"metadata": {"deletionGracePeriodSeconds": 2}}), 422),
+    ] {
+        assert_eq!(
+            server.call("PATCH", &path, &[merge], &patch.to_string()).await.0,
+            code,
+            "{patch}"
+        );
+    }
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn generated_namespace_gets_its_name_label_and_unique_owners() {
+    let server = server().await;
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1"});
+    let namespace = json!({"metadata": {"generateName": "a-", "ownerReferences": [owner, owner]}});
+    let metadata = server.create("/api/v1/namespaces", &namespace).await["metadata"].take();
+    assert_eq!(metadata["labels"]["kubernetes.io/metadata.name"], metadata["name"]);
+    assert_eq!(metadata["ownerReferences"], json!([owner]));
+    server.stop().await;
+}

@@ -105,6 +105,10 @@ impl<'a> Cursor<'a> {
     /// The granularity of field ownership at this position.
     #[must_use]
     pub fn parts(self) -> Granularity<'a> {
+        // A RawExtension has a single owner.
+        if matches!(self.shape, FieldType::Any) && !self.is_custom() {
+            return Granularity::Atomic;
+        }
         self.owners.parts(self.shape, |index| self.tree.ty(index))
     }
 

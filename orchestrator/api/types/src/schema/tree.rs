@@ -55,8 +55,13 @@ pub(crate) struct Field {
 impl Field {
     /// Returns true if Go serializes the field even when it is unset: it lacks `omitempty`, or is a struct and not a pointer.
     pub(crate) fn is_always_serialized(&self) -> bool {
-        let is_struct = self.wire.zero_is_none && matches!(self.shape, FieldType::Object(_));
-        self.wire.number_path != 0 && (is_struct || !self.wire.omit_empty)
+        self.wire.number_path != 0 && (self.is_plain_struct() || !self.wire.omit_empty)
+    }
+
+    /// Returns true if the Go field is an optional struct and not a pointer, so that an empty value equals none.
+    pub(crate) fn is_plain_struct(&self) -> bool {
+        (self.wire.zero_is_none || self.name == "metadata")
+            && matches!(self.shape, FieldType::Object(_))
     }
 }
 

@@ -36,10 +36,14 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
             object.retain(|name, value| {
                 let Some(field) = ty.field(name) else { return true };
                 omit(tree, &field.shape, value, &stored[name]);
-                !value.is_null() && !is_omitted(field, value)
+                let is_added = stored.as_object().is_some_and(|it| !it.contains_key(name));
+                !(value.is_null()
+                    || is_omitted(field, value)
+                    || is_added && is_empty_struct(field, value))
             });
             for (name, value) in stored.as_object().into_iter().flatten() {
-                if ty.field(name).is_some_and(|field| is_omitted(field, value)) {
+                let Some(field) = ty.field(name) else { continue };
+                if is_omitted(field, value) || is_empty_struct(field, value) {
                     object.entry(name).or_insert_with(|| value.clone());
                 }
             }
@@ -57,6 +61,10 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
         }
         _ => {}
     }
+}
+
+fn is_empty_struct(field: &Field, value: &Value) -> bool {
+    field.is_plain_struct() && value.as_object().is_some_and(serde_json::Map::is_empty)
 }
 
 fn is_omitted(field: &Field, value: &Value) -> bool {

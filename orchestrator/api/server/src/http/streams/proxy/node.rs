@@ -52,11 +52,14 @@ fn page(path: &str) -> Option<MetricsEndpoint> {
 }
 
 /// Returns the Node subresource with which the kubelet authorizes a path, if it is not `proxy`.
-pub(super) fn subresource(path: &str) -> Option<&str> {
-    match path.split('/').nth(1)? {
-        name @ ("healthz" | "metrics" | "pods" | "stats") => Some(name),
-        "logs" => Some("log"),
-        _ => None,
+pub(super) fn subresource(path: &str) -> Option<&'static str> {
+    match path.trim_end_matches('/') {
+        "/healthz" | "/healthz/ping" => Some("healthz"),
+        "/pods" => Some("pods"),
+        "/stats/summary" => Some("stats"),
+        "/logs" | "/logs/gateway.log" | "/logs/machine.log" => Some("log"),
+        "/metrics/resource" => Some("metrics"),
+        _ => page(path).map(|_| "metrics"),
     }
 }
 

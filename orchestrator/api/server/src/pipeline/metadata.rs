@@ -1,0 +1,76 @@
+//! Checks of client-supplied metadata that the pipeline replaces before validation could see it.
+
+use std::collections::BTreeSet;
+
+use podium_types::object;
+use podium_types::validation::{Cause, CauseReason};
+use serde_json::Value;
+
+use super::Target;
+use super::admission_chain::Warnings;
+use super::allocation::invalid;
+use crate::status::Status;
+
+/// Rejects invalid values of server-owned fields. `stored` is `None` for a new object.
+pub(super) fn check(
+    target: &Target<'_>,
+    object: &Value,
+    stored: Option<&Value>,
+) -> Result<(), Status> {
+    let (metadata, mut causes) = (&object["metadata"], Vec::new());
+    if let Some(stored) = stored {
+        for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
+            if !metadata[field].is_null() && stored["metadata"][field].is_null() {
+                causes.push(invalid(
+                    &format!("metadata.{field}"),
+                    &metadata[field],
+                    "field is immutable",
+                ));
+            }
+        }
+    } else if !target.resource.definition.counts_generations && object::generation(object) < 0 {
+        causes.push(invalid(
+            "metadata.generation",
+            &metadata["generation"],
+            "must be greater than or equal to 0",
+        ));
+    }
+    let is_changed =
+        stored.is_none_or(|it| it["metadata"]["managedFields"] != metadata["managedFields"]);
+    for (index, entry) in object::list_at(metadata, &["managedFields"]).iter().enumerate() {
+        for (field, limit) in [("manager", 128), ("subresource", 256)] {
+            if is_changed && entry[field].as_str().is_some_and(|it| it.len() > limit) {
+                causes.push(Cause {
+                    reason: CauseReason::TooLong,
+                    field: format!("metadata.managedFields[{index}].{field}"),
+                    message: format!("Too long: may not be more than {limit} bytes"),
+                });
+            }
+        }
+    }
+    if causes.is_empty() {
+        return Ok(());
+    }
+    Err(Status::invalid(&target.resource.kind, object::name(object), &causes))
+}
+
+/// Removes identical owner references, with a warning.
+pub(super) fn dedupe_owners(object: &mut Value, warnings: &Warnings) {
+    let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
+    let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
+    let (mut seen, mut duplicates) = (BTreeSet::new(), Vec::new());
+    owners.retain(|owner| {
+        let is_new = seen.insert(owner.to_string());
+        if !is_new {
+            duplicates.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+        }
+        is_new
+    });
+    if !duplicates.is_empty() {
+        warnings.say(format!(
+            ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may reject such \
+             requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+            duplicates.join(", ")
+        ));
+    }
+}
