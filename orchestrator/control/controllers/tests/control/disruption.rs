@@ -47,7 +47,8 @@ fn pdb_counts_against_desired_replicas() {
     cluster.settle();
     // 30 % of four are rounded up.
     assert_eq!(counts(&cluster), [4, 2, 4, 2]);
-    cluster.put(budget(&json!({"minAvailable": 4})));
+    let changed = budget(&json!({"minAvailable": 4, "maxUnavailable": null}));
+    cluster.patch(&objects::key_of(&changed), None, changed);
     cluster.settle();
     assert_eq!(counts(&cluster), [4, 4, 4, 0]);
     let conditions = status(&cluster).conditions.expect("conditions");

@@ -245,7 +245,8 @@ fn pending_provisioning_counts_against_storage_capacity() {
         ["n2", "n2", ""]
     );
     assert!(cluster.verdict("c").contains("3 node(s) did not have enough free storage"));
-    cluster.put(room("n3", "2Gi"));
+    let grown = room("n3", "2Gi");
+    cluster.patch(&objects::key_of(&grown), None, grown);
     cluster.settle();
     assert_eq!(cluster.selected("c").as_deref(), Some("n3"));
     assert_at_rest(&cluster);
