@@ -21,6 +21,7 @@ pub(crate) mod machine;
 pub(crate) mod new;
 pub(crate) mod objects;
 mod packet_drops;
+mod plan;
 mod recover;
 mod rotate;
 mod service_path;
@@ -42,6 +43,9 @@ pub(crate) enum Command {
     Status(status::Options),
     /// Diagnose the cluster or one object, and suggest a fix.
     Why(why::Options),
+    /// Predict the effect of a drain, machine loss, upgrade or apply.
+    #[command(subcommand)]
+    Plan(plan::Command),
     /// Trace connectivity from a pod to a Service.
     Path(service_path::Options),
     /// Show recently dropped packets and the reason for each.
@@ -107,6 +111,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Status(options) => status::run(dir, &options),
         Command::Why(options) => why::run(dir, &options),
+        Command::Plan(command) => plan::run(dir, command),
         Command::Drops(options) => packet_drops::run(dir, &options),
         Command::Path(options) => service_path::run(dir, &options),
         Command::Top(options) => top::run(dir, &options),

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Cluster setup", &["cluster", "config", "form", "token"]),
     (
         "Inspection and troubleshooting",
-        &["status", "why", "top", "logs", "page", "path", "drops", "support"],
+        &["status", "why", "plan", "top", "logs", "page", "path", "drops", "support"],
     ),
     ("Access", &["kubeconfig", "user", "rotate"]),
     ("Machines", &["machine", "upgrade", "reset", "expel"]),

@@ -20,6 +20,7 @@ mod multi_node;
 mod native;
 mod operations;
 mod outbound;
+mod plan;
 mod pod_environment;
 mod power_loss;
 mod process_restart;

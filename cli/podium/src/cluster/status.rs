@@ -9,9 +9,11 @@ use std::path::Path;
 use clap::Args;
 use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
+use podium_diagnostics::plan::FaultTolerance;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, PodState, address, leader, text};
+use super::plan;
 use crate::connect::{Api, ClusterArgs};
 use crate::rig::control::{self, MachineStatus, RigStatus};
 use crate::{output, progress};
@@ -93,6 +95,7 @@ struct Objects {
     machines: BTreeMap<String, Value>,
     pods: Vec<Value>,
     leader: Option<String>,
+    fault_tolerance: Option<FaultTolerance>,
 }
 
 impl Objects {
@@ -105,6 +108,7 @@ impl Objects {
             machines: by_name(api.items(MACHINES)?),
             pods: api.items("/api/v1/pods")?,
             leader: leader(api),
+            fault_tolerance: plan::fault_tolerance(api),
         })
     }
 
@@ -120,7 +124,10 @@ impl Objects {
             })
         };
         let machines: Vec<Value> = self.machines.iter().map(machine).collect();
-        json!({"cluster": cluster, "leader": self.leader, "machines": machines, "podsOnNoNode": pods("")})
+        json!({
+            "cluster": cluster, "leader": self.leader, "machines": machines, "podsOnNoNode": pods(""),
+            "faultTolerance": self.fault_tolerance,
+        })
     }
 
     fn role(&self, name: &str) -> &'static str {
@@ -162,6 +169,10 @@ impl Objects {
             .collect()
     }
 
+    fn fault_tolerance_section(&self) -> Option<String> {
+        self.fault_tolerance.as_ref().map(|it| format!("\n{}", plan::render_fault_tolerance(it)))
+    }
+
     fn pods_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
         self.pods.iter().filter(move |pod| text(pod, "/spec/nodeName") == name)
     }
@@ -185,6 +196,7 @@ fn draw(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
         out.push(node);
     }
     out.extend(objects.map(Objects::waiting).unwrap_or_default());
+    out.extend(objects.and_then(Objects::fault_tolerance_section));
     if !rig.links.is_empty() {
         out.extend([String::new(), "link faults".to_owned()]);
         out.extend(branches(&rig.links));
@@ -227,6 +239,7 @@ fn draw_machines(objects: &Objects, said: &BTreeMap<String, Vec<String>>) -> Str
         out.extend(branches(&under));
     }
     out.extend(objects.waiting());
+    out.extend(objects.fault_tolerance_section());
     out.join("\n") + "\n"
 }
 

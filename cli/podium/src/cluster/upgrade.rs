@@ -97,6 +97,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         }
     };
     let object = ask(present, wanted, options)?;
+    if !options.stage {
+        super::plan::preview_upgrade(&api, options.max_unavailable);
+    }
     let generation = write(&api, &object)?;
     let version = text(&object, "/spec/version");
     let words = if options.no_wait {

@@ -28,6 +28,7 @@ mod ingress;
 mod load_balancer;
 mod namespace;
 mod node;
+pub mod plan;
 mod pod;
 mod pvc;
 mod quarantine;

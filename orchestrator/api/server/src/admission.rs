@@ -76,6 +76,17 @@ impl Pipeline {
     ) -> Self {
         Self::from_parts(store, clock, ids, AdmissionChain::new(config.pod_security), config)
     }
+
+    /// Returns a pipeline with the same configuration over a copy of the store. It evaluates admission policies but calls no webhooks.
+    #[must_use]
+    pub fn fork(&self, store: Arc<dyn StoreHandle>, clock: Arc<dyn Clock>) -> Self {
+        let config = self.config().clone();
+        let mut admission = AdmissionChain::new(config.pod_security);
+        admission.configured = vec![Arc::new(Policies::default())];
+        Self::from_parts(store, clock, Arc::new(crate::host_traits::SystemIds), admission, config)
+            .with_registry(crate::registry::Registry::starting_from(self.resources()))
+            .with_expressions(Arc::clone(&self.outside().expressions))
+    }
 }
 
 impl Default for AdmissionChain {

@@ -75,6 +75,7 @@ pub use connection::limits::{ClientLimits, Limits, SeatLimits};
 pub use connection::listen::{ServeError, TlsParts, serve, tls_config, tls_config_from_store};
 pub use non_resource::backups::{BackupRequest, BackupResponse, Backups};
 pub use non_resource::health::{GIT_VERSION, version};
+pub use non_resource::plan::Planner;
 pub use non_resource::prometheus::ExtraMetrics;
 pub use non_resource::recovery::Recovery;
 pub use non_resource::rotation::{Rotation, RotationRequest};
@@ -91,6 +92,7 @@ pub struct Server {
     recovery: OnceLock<Arc<dyn Recovery>>,
     rotation: OnceLock<Arc<dyn Rotation>>,
     backups: OnceLock<Arc<dyn Backups>>,
+    planner: OnceLock<Arc<dyn Planner>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
     certifier: OnceLock<Arc<dyn ClientCertSigner>>,
     aggregator: OnceLock<Arc<Aggregator>>,
@@ -168,6 +170,7 @@ impl Server {
             recovery: OnceLock::new(),
             rotation: OnceLock::new(),
             backups: OnceLock::new(),
+            planner: OnceLock::new(),
             machines: OnceLock::new(),
             certifier: OnceLock::new(),
             aggregator: OnceLock::new(),
@@ -195,6 +198,12 @@ impl Server {
     pub fn set_backups(&self, backups: Arc<dyn Backups>) {
         // Repeated calls are ignored.
         let _ = self.backups.set(backups);
+    }
+
+    /// Enables `podium plan` and the fault tolerance check. Call once.
+    pub fn set_planner(&self, planner: Arc<dyn Planner>) {
+        // Repeated calls are ignored.
+        let _ = self.planner.set(planner);
     }
 
     /// Enables the machine endpoints. Call once.
@@ -335,6 +344,9 @@ impl Server {
             }
             Route::NotFound if context.path.starts_with(rotation::PATH) => {
                 self.rotate(context, parts).await
+            }
+            Route::NotFound if non_resource::plan::serves(context.path) => {
+                self.handle_plan(context, incoming).await
             }
             Route::NotFound if let Some(found) = self.backups_at(context.path) => {
                 self.handle_backups(context, found, incoming).await

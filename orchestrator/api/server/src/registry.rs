@@ -142,6 +142,11 @@ impl Default for Registry {
 }
 
 impl Registry {
+    /// Returns an independent registry that reuses the CRDs already compiled in `resources`.
+    pub(crate) fn starting_from(resources: Arc<Resources>) -> Self {
+        Self(Arc::new(Mutex::new((resources, Revision(0)))))
+    }
+
     /// Returns the snapshot for the store's applied state.
     #[must_use]
     pub fn of(&self, store: &dyn StoreHandle) -> Arc<Resources> {

@@ -1,4 +1,4 @@
-//! In-memory, single-member store without a log, for tests of higher layers.
+//! In-memory, single-member store without a log, for `podium plan` and for tests of higher layers.
 //!
 //! It has the real state, history and watches, persists nothing and completes every call immediately.
 
@@ -15,7 +15,7 @@ use crate::member::{MemberId, Membership};
 use crate::planted_bugs::Bugs;
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
-use crate::state::{Command, Position};
+use crate::state::{Command, Position, State};
 use crate::view::View;
 use crate::watch::Watch;
 
@@ -37,6 +37,14 @@ impl EphemeralStore {
     #[must_use]
     pub fn new(limits: HistoryLimits) -> Self {
         Self { replica: Replica::new(limits, Bugs::NONE), index: Arc::new(AtomicU64::new(0)) }
+    }
+
+    /// Creates a store that starts with the records of `view`, which it shares instead of copying.
+    #[must_use]
+    pub fn from_view(view: View) -> Self {
+        let store = Self::default();
+        store.replica.install(State { view, ..State::new() });
+        store
     }
 
     /// Compacts the history up to and including a revision, as a real leader does after a few minutes.

@@ -7,6 +7,8 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod planner;
+
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -21,6 +23,8 @@ use podium_store::{
 };
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
+
+pub use planner::PlanRunner;
 
 /// The API server's port on every node.
 pub const API_PORT: u16 = 6443;

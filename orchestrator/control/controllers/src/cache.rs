@@ -138,7 +138,7 @@ impl Change {
     }
 }
 
-/// The controller cache: all objects at one revision. Cloning copies all maps, so only tests do it.
+/// The controller cache: all objects at one revision. Cloning copies all maps, so the leader never does it.
 #[derive(Debug, Clone, Default)]
 pub struct Cache {
     revision: u64,

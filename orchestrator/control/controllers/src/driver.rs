@@ -249,6 +249,16 @@ impl Driver {
     /// Starts from a snapshot: every object in `world` counts as new.
     #[must_use]
     pub fn new(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
+        let mut driver = Self::resume(controllers, world);
+        for object in driver.world.objects().cloned().collect::<Vec<_>>() {
+            driver.enqueue(&Change::added(object));
+        }
+        driver
+    }
+
+    /// Starts from a snapshot that is already reconciled, so that only later changes cause work.
+    #[must_use]
+    pub fn resume(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
         let urgent = (0..controllers.len()).filter(|index| controllers[*index].is_high_priority());
         let queue = WorkQueue::with_urgent(urgent);
         let mut driver = Self {
@@ -266,9 +276,6 @@ impl Driver {
             dropped_events: 0,
         };
         driver.queue.reached(driver.world.revision());
-        for object in driver.world.objects().cloned().collect::<Vec<_>>() {
-            driver.enqueue(&Change::added(object));
-        }
         driver
     }
 

@@ -29,6 +29,7 @@ use crate::pod::Pod;
 use crate::scheduler::filter;
 
 mod attach_detach;
+pub mod availability;
 mod binding;
 mod ephemeral;
 mod index_keys;

@@ -49,6 +49,7 @@ use podium_types::kinds::metrics::summary::Summary;
 use podium_types::{Now, ObjectKey};
 
 pub use scheduler_metrics::SchedulingAttempts;
+pub use term::{cache_of, event_of, execute_calls};
 pub use voters::VoterManager;
 
 use term::Term;

@@ -268,6 +268,14 @@ impl<'a> Term<'a> {
 }
 
 /// Makes a run's calls in dependency order, with independent calls together.
+pub fn execute_calls<'a>(
+    pipeline: &'a Pipeline,
+    user: &'a User,
+    calls: Vec<Call>,
+) -> BoxFuture<'a, Vec<CallResult>> {
+    make(pipeline, user, calls).boxed()
+}
+
 async fn make(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Vec<CallResult> {
     let mut results: Vec<Option<CallResult>> = vec![None; calls.len()];
     let mut waiting: Vec<(usize, Call)> = calls.into_iter().enumerate().collect();
@@ -402,7 +410,9 @@ async fn inquire(
     Input::Found(Box::new(MetricsResponse { inquiry, scale, results: answers }))
 }
 
-fn cache_of(view: &View) -> Cache {
+/// Builds a controller cache from a view of the store.
+#[must_use]
+pub fn cache_of(view: &View) -> Cache {
     let mut world = Cache::new();
     for record in view.range(ROOT) {
         if let Some(key) = ObjectKey::parse(&record.key) {
@@ -413,7 +423,9 @@ fn cache_of(view: &View) -> Cache {
     world
 }
 
-fn event_of(event: &WatchEvent) -> Option<ObjectEvent> {
+/// Converts a watch event of the store. Returns `None` if its key is not that of an API object.
+#[must_use]
+pub fn event_of(event: &WatchEvent) -> Option<ObjectEvent> {
     let key = ObjectKey::parse(&event.key)?;
     Some(match &event.record {
         Some(record) => ObjectEvent::shared(key, event.revision.0, record.value.clone()),

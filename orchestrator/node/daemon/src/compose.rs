@@ -611,6 +611,7 @@ impl NodeContext {
         }));
         self.start_backups(voter, &server, Arc::clone(&machine));
         server.set_machine_streams(self.machines(machine));
+        server.set_planner(Arc::new(podium_control_plane::PlanRunner::new(voter.pipeline.clone())));
         server.set_audit_directory(AUDIT_DIR.into());
         server.set_telemetry(voter.metrics.clone(), Arc::clone(&self.spans));
         voter.aggregate(&server);

@@ -6,6 +6,7 @@ pub(super) mod discovery;
 pub(super) mod health;
 pub(super) mod openapi;
 pub(super) mod openid;
+pub(super) mod plan;
 pub(super) mod prometheus;
 pub(super) mod recovery;
 pub(super) mod rotation;

@@ -68,7 +68,7 @@ impl Server {
     }
 }
 
-async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, Status> {
+pub(super) async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, Status> {
     let says = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
     if says > BODY_BYTES {
         return Err(Status::too_large(BODY_BYTES));

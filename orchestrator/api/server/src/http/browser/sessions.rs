@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderValue, Method, Request};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::body::{Body as _, Incoming};
 use jiff::SignedDuration;
+use podium_diagnostics::plan::FAULT_TOLERANCE_PATH;
 use podium_types::kind::resources;
 use podium_types::time::print_time;
 use serde_json::json;
@@ -87,7 +88,7 @@ impl Server {
             }
             // Discovery.
             Route::GroupVersion(..) => method == Method::GET,
-            _ => false,
+            _ => method == Method::GET && request.uri().path() == FAULT_TOLERANCE_PATH,
         }
     }
 

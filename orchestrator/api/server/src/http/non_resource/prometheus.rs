@@ -34,6 +34,9 @@ impl Server {
         let mut page = Exposition::default();
         self.meter.counts.write(&mut page);
         self.turns.write(&mut page);
+        if let Some(planner) = self.planner.get() {
+            super::plan::write_metrics(&mut page, &planner.fault_tolerance().await);
+        }
         let (pipeline, more) = (self.pipeline.clone(), self.more_metrics.get().map(Arc::clone));
         // This scans every store key.
         let write = move || {

@@ -22,6 +22,7 @@ export const quantity = (text = '') => parseFloat(text) * (UNITS[text.match(/[a-
 
 export const namespaces = () => watched('/api/v1/namespaces', () => ({}));
 export const troubles = (namespace) => polled(path(PODIUM, namespace, 'troubles'), { followsChanges: true });
+export const faultTolerance = () => polled('/podium/v1/fault-tolerance');
 export const trouble = (kind, namespace, name) =>
   polled(path(PODIUM, namespace, `troubles/${encodeURIComponent(`${kind.toLowerCase()}.${name}`)}`), { followsChanges: true });
 

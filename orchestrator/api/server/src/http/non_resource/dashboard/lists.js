@@ -41,9 +41,22 @@ export function overview(namespace) {
       upgrade.waitsFor?.map((it) => h('p.quiet', it)))),
     moving.length > 0 && section('Progressing or unhealthy workloads', workloadTable(moving, namespace, 10)),
     machines.items.length > 0 && section('Machines', machineCards(worstFirst(machines.items), pods.items, 12)),
+    machines.items.length > 0 && faultTolerance(kinds.faultTolerance().value),
     machines.refusal && workloads.length > moving.length && section('Workloads', workloadTable(workloads.filter((it) => !moving.includes(it)), namespace, 10, 'Healthy workloads')),
     warnings.length > 0 && section('Recent warnings', eventTable(warnings, true, 5)),
   ];
+}
+
+// Shows whether the cluster would survive the loss of any one machine.
+function faultTolerance(result) {
+  if (!result?.checked) return null;
+  const points = Object.entries(result.singlePointsOfFailure);
+  const [shown, more] = some('single points of failure', points, 5);
+  const summary = points.length > 0 ? `${count(points.length, 'machine is a single point', 'machines are single points')} of failure.`
+    : result.checked === result.machines ? 'The cluster would survive the loss of any one machine.'
+      : `No single point of failure among the ${result.checked} of ${result.machines} machines checked.`;
+  return section('Fault tolerance', h('div.card', h('p', summary),
+    shown.map(([name, [first]]) => h('p.quiet', { key: name }, `Losing ${name}: ${first.object} ${first.message}`)), more));
 }
 
 export function troubleCard({ metadata, about, severity, cause, next, since, affected }) {

@@ -1,0 +1,255 @@
+//! `podium plan`: asks the cluster to simulate a drain, a machine failure, an upgrade or an apply, and prints the prediction.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::Subcommand;
+use podium_client::exit::ExitReason;
+use podium_diagnostics::plan::{
+    FAULT_TOLERANCE_PATH, FaultTolerance, Finding, PLAN_PATH, PlanReport, PlanRequest,
+};
+use podium_init::config::Manifests;
+use serde_json::{Value, json};
+
+use crate::connect::{Api, ClusterArgs, api};
+use crate::{output, progress};
+
+/// The API server's limit on a request body.
+const MAX_FILE_BYTES: u64 = 3 << 20;
+/// The most rows of a list in text output.
+const MAX_ROWS: usize = 40;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Predict the effect of draining a machine.
+    Drain {
+        /// Name of the machine.
+        machine: String,
+        #[command(flatten)]
+        at: ClusterArgs,
+    },
+    /// Predict the effect of losing machines permanently.
+    Lose {
+        /// Names of the machines.
+        #[arg(value_name = "MACHINE", required_unless_present = "zone")]
+        machines: Vec<String>,
+        /// Lose every machine with this `topology.kubernetes.io/zone` label.
+        #[arg(long)]
+        zone: Option<String>,
+        #[command(flatten)]
+        at: ClusterArgs,
+    },
+    /// Predict the effect of a rolling OS upgrade.
+    Upgrade {
+        /// Maximum number of machines down at once.
+        #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+        max_unavailable: Option<u16>,
+        #[command(flatten)]
+        at: ClusterArgs,
+    },
+    /// Predict the effect of `kubectl apply`.
+    Apply {
+        /// YAML or JSON file, a directory of such files, or `-` for standard input. May be repeated.
+        #[arg(long, short, required = true, value_name = "FILE")]
+        filename: Vec<PathBuf>,
+        /// Namespace for objects that have none (defaults to the context's).
+        #[arg(long, short)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        at: ClusterArgs,
+    },
+}
+
+pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
+    let (request, api) = match command {
+        Command::Drain { machine, at } => (PlanRequest::Drain { machine }, at.api(dir)?),
+        Command::Lose { machines, zone, at } => {
+            (PlanRequest::Lose { machines, zone }, at.api(dir)?)
+        }
+        Command::Upgrade { max_unavailable, at } => {
+            (PlanRequest::Upgrade { max_unavailable }, at.api(dir)?)
+        }
+        Command::Apply { filename, namespace, at } => {
+            let objects = read_all(&filename)?;
+            ensure!(!objects.is_empty(), "--filename: the input contains no objects");
+            let api = at.api(dir)?;
+            let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
+            (PlanRequest::Apply { namespace, objects }, api)
+        }
+    };
+    let report = fetch(&api, &request)?;
+    output::print_result(&json!(report), render(&report))?;
+    if report.blockers.is_empty() {
+        Ok(())
+    } else {
+        Err(ExitReason::Trouble.because("the plan has blockers"))
+    }
+}
+
+fn fetch(api: &Api, request: &PlanRequest) -> anyhow::Result<PlanReport> {
+    let response =
+        api.request("POST", PLAN_PATH, "application/json", &serde_json::to_vec(request)?)?;
+    let is_unknown_path = response.status == 404 && !response.body.starts_with(b"{");
+    ensure!(
+        !is_unknown_path,
+        "the API server does not support plans; they need Podium 0.2.0 or later"
+    );
+    serde_json::from_value(api::json(&response)?).context("cannot decode the plan")
+}
+
+/// Prints the plan of an upgrade to stderr. The upgrade does not depend on it, so an error is only reported.
+pub(super) fn preview_upgrade(api: &Api, max_unavailable: Option<u16>) {
+    match fetch(api, &PlanRequest::Upgrade { max_unavailable }) {
+        Ok(report) => progress::note(output::sanitize(&render(&report))),
+        Err(error) => progress::note(format!("continuing without a plan: {error:#}")),
+    }
+}
+
+/// Fetches the fault tolerance result, if the server supports it and the user may read it.
+pub(super) fn fault_tolerance(api: &Api) -> Option<FaultTolerance> {
+    serde_json::from_value(api.read(FAULT_TOLERANCE_PATH).ok()?).ok()
+}
+
+/// Formats the fault tolerance section of `podium status`.
+pub(super) fn render_fault_tolerance(result: &FaultTolerance) -> String {
+    let verdict = match result.survives() {
+        Some(true) => "yes".to_owned(),
+        Some(false) => "no; `podium plan lose MACHINE` has the details".to_owned(),
+        None => format!("unknown; checked {} machines so far", result.checked),
+    };
+    let machines = result.single_points_of_failure.iter();
+    let lines = machines.filter_map(|(name, blockers)| {
+        Some(format!("losing {name}: {}", sentence(blockers.first()?)))
+    });
+    format!("survives the loss of any one machine: {verdict}{}", indented(lines.collect()))
+}
+
+fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
+    let objects = paths
+        .iter()
+        .map(|path| read(path).with_context(|| format!("cannot read {}", path.display())));
+    Ok(objects.collect::<anyhow::Result<Vec<_>>>()?.concat())
+}
+
+fn read(path: &Path) -> anyhow::Result<Vec<Value>> {
+    if path == Path::new("-") {
+        return parse(&mut std::io::stdin());
+    }
+    if !path.is_dir() {
+        return parse(&mut File::open(path)?);
+    }
+    let mut files =
+        path.read_dir()?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;
+    files.retain(|file| {
+        file.is_file()
+            && file.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json")
+    });
+    files.sort();
+    read_all(&files)
+}
+
+/// Parses multi-document YAML and flattens lists. Errors do not quote the input, which may contain Secrets.
+fn parse(input: &mut dyn Read) -> anyhow::Result<Vec<Value>> {
+    let mut text = String::new();
+    input.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
+    ensure!(text.len() as u64 <= MAX_FILE_BYTES, "the file is larger than {MAX_FILE_BYTES} bytes");
+    let manifests: Manifests = serde_json::from_value(text.trim_start_matches('\u{feff}').into())?;
+    let flatten = |document: Value| match document["items"].as_array() {
+        Some(items) if document["metadata"]["name"].is_null() => items.clone(),
+        _ => vec![document],
+    };
+    Ok(manifests
+        .documents()
+        .map_err(|error| anyhow!(error))?
+        .into_iter()
+        .flat_map(flatten)
+        .collect())
+}
+
+fn render(report: &PlanReport) -> String {
+    let pods = report.pods.iter().map(|it| {
+        let to = if it.pending { "Pending" } else { it.to.as_deref().unwrap_or("(removed)") };
+        [
+            it.workload.as_str(),
+            it.pod.as_deref().unwrap_or("(new)"),
+            it.from.as_deref().unwrap_or_default(),
+            to,
+        ]
+    });
+    let pods = if report.pods.is_empty() {
+        String::new()
+    } else {
+        output::table(["WORKLOAD", "POD", "FROM", "TO"], pods)
+    };
+    let ready = report
+        .workloads
+        .iter()
+        .map(|it| format!("{}: {} -> {}", it.workload, it.ready_before, it.ready_after));
+    let quorum = report.quorum;
+    let verdict = match report.blockers.len() {
+        0 => "No blockers".to_owned(),
+        1 => "1 blocker".to_owned(),
+        count => format!("{count} blockers"),
+    };
+    let state = if quorum.holds { "holds" } else { "is lost" };
+    let mut text =
+        format!("{verdict}. Quorum {state} with {} of {} voters.", quorum.available, quorum.voters);
+    for (title, lines) in [
+        ("Blockers", report.blockers.iter().map(sentence).collect::<Vec<_>>()),
+        ("Warnings", report.warnings.iter().map(sentence).collect()),
+        ("Reboot order", report.reboots.chunks(10).map(|names| names.join(", ")).collect()),
+        ("Pods", pods.lines().map(str::to_owned).collect()),
+        ("Ready pods", ready.collect()),
+        ("Not simulated", report.unknowns.clone()),
+    ] {
+        if !lines.is_empty() {
+            text += &format!("\n\n{title}:{}", indented(lines));
+        }
+    }
+    text
+}
+
+fn sentence(finding: &Finding) -> String {
+    format!("{} {}", finding.object, finding.message)
+}
+
+fn indented(mut lines: Vec<String>) -> String {
+    if lines.len() > MAX_ROWS {
+        let omitted = lines.split_off(MAX_ROWS).len();
+        lines.push(format!("and {omitted} more; `-o json` lists all"));
+    }
+    lines.iter().flat_map(|line| ["\n  ", line]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variants_of_a_manifest_parse_to_the_same_objects() {
+        for text in [
+            "kind: Pod\n",
+            "\u{feff}---\r\nkind: Pod\r\n---\r\n# end\r\n",
+            "{\"kind\": \"Pod\"}",
+            "kind: List\nitems:\n- kind: Pod\n",
+        ] {
+            assert_eq!(parse(&mut text.as_bytes()).expect(text), [json!({"kind": "Pod"})]);
+        }
+    }
+
+    #[test]
+    fn syntax_error_does_not_quote_a_secret() {
+        let error = parse(&mut &b"kind: Secret\nstringData: {password: hunter2\n"[..])
+            .expect_err("unclosed map")
+            .to_string();
+        assert!(error.contains("line") && !error.contains("hunter2"), "{error}");
+    }
+
+    #[test]
+    fn endless_input_is_rejected() {
+        let error = parse(&mut std::io::repeat(b' ')).expect_err("too large");
+        assert_eq!(error.to_string(), "the file is larger than 3145728 bytes");
+    }
+}

@@ -1,0 +1,108 @@
+//! The endpoints behind `podium plan` and the fault tolerance check. The embedding program runs the simulations.
+
+use futures::future::BoxFuture;
+use http::Method;
+use hyper::body::Incoming;
+use podium_diagnostics::plan::{
+    FAULT_TOLERANCE_PATH, FaultTolerance, PLAN_PATH, PlanReport, PlanRequest,
+};
+use podium_telemetry::Exposition;
+use podium_types::GroupResource;
+use podium_types::kind::resources;
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::authentication::User;
+use crate::http::response::{self, Reply};
+use crate::http::{RequestContext, Server, request_body};
+use crate::status::Status;
+
+/// The resources that a plan reports on. The user must be allowed to list them in all namespaces.
+const REPORTED: [GroupResource; 14] = [
+    resources::PODS,
+    resources::NODES,
+    resources::MACHINES,
+    resources::SERVICES,
+    resources::PERSISTENT_VOLUME_CLAIMS,
+    resources::POD_DISRUPTION_BUDGETS,
+    resources::RESOURCE_QUOTAS,
+    resources::DEPLOYMENTS,
+    resources::REPLICA_SETS,
+    resources::STATEFUL_SETS,
+    resources::HORIZONTAL_POD_AUTOSCALERS,
+    resources::CUSTOM_RESOURCE_DEFINITIONS,
+    GroupResource::new("admissionregistration.k8s.io", "mutatingwebhookconfigurations"),
+    GroupResource::new("admissionregistration.k8s.io", "validatingwebhookconfigurations"),
+];
+
+/// Runs simulations on a copy of the cluster state.
+pub trait Planner: Send + Sync {
+    /// Simulates an action on the current state.
+    fn plan(&self, user: User, request: PlanRequest) -> BoxFuture<'_, Result<PlanReport, Status>>;
+
+    /// Returns the latest fault tolerance result, after a short wait for a new one if it is outdated.
+    fn fault_tolerance(&self) -> BoxFuture<'_, FaultTolerance>;
+}
+
+pub(in crate::http) fn serves(path: &str) -> bool {
+    [PLAN_PATH, FAULT_TOLERANCE_PATH].contains(&path)
+}
+
+impl Server {
+    pub(in crate::http) async fn handle_plan(
+        &self,
+        context: &RequestContext<'_>,
+        mut incoming: Incoming,
+    ) -> Result<Reply, Status> {
+        let limits = &self.clients.limits;
+        if let Err(status) = self.authorize_plan(context.user).await {
+            request_body::discard(incoming, context.user, limits.refused_body).await;
+            return Err(status);
+        }
+        let Some(planner) = self.planner.get() else { return Ok(response::not_found()) };
+        match (context.method, context.path) {
+            (&Method::GET, FAULT_TOLERANCE_PATH) => {
+                Ok(response::json(&json!(planner.fault_tolerance().await)))
+            }
+            (&Method::POST, PLAN_PATH) => {
+                let body =
+                    timeout(limits.body, request_body::read(&mut incoming, context.memory)).await;
+                let body = body.map_err(|_| {
+                    Status::timeout("the body of the request did not arrive in time")
+                })??;
+                let request = serde_json::from_slice(&body);
+                let request = request.map_err(|error| {
+                    Status::bad_request(format!("invalid plan request: {error}"))
+                })?;
+                Ok(response::json(&json!(planner.plan(context.user.clone(), request).await?)))
+            }
+            _ => Err(Status::method_not_allowed_on_path()),
+        }
+    }
+
+    async fn authorize_plan(&self, user: &User) -> Result<(), Status> {
+        for resource in &REPORTED {
+            self.pipeline
+                .authorize_target(user, "list", &self.pipeline.collection(resource, "")?)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn write_metrics(page: &mut Exposition, result: &FaultTolerance) {
+    if let Some(survives) = result.survives() {
+        page.gauge(
+            "podium_cluster_survives_machine_loss",
+            "Whether the cluster would survive the failure of any one machine.",
+        );
+        page.count(&[], survives.into());
+    }
+    page.gauge(
+        "podium_single_point_of_failure",
+        "Number of blockers that the failure of this machine would cause.",
+    );
+    for (machine, blockers) in &result.single_points_of_failure {
+        page.count(&[("machine", machine)], blockers.len() as u64);
+    }
+}

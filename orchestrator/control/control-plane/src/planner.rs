@@ -1,0 +1,110 @@
+//! Runs the simulations of `podium plan` one at a time on a low-priority thread, and caches the fault tolerance result.
+//!
+//! A simulation works on an immutable view of the store, so it holds no lock that the API server or the controllers need.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use podium_api::http::Planner;
+use podium_api::{Pipeline, Status, User};
+use podium_diagnostics::plan::{FaultTolerance, PlanReport, PlanRequest};
+use podium_plan::Snapshot;
+use podium_store::View;
+use podium_types::panic_containment::contain;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, oneshot, watch};
+use tokio::time::timeout;
+
+/// The time limit of one plan, and of its wait for earlier plans.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit for simulating the failure of each machine.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a reader waits for a running check before it gets the previous result.
+const CHECK_WAIT: Duration = Duration::from_secs(2);
+/// A check's result is reused for this multiple of its duration, so that checks take at most 5% of a core.
+const REUSE_FACTOR: u32 = 20;
+const NICENESS: i32 = 10;
+
+/// The [`Planner`] of a control-plane member.
+#[derive(Clone)]
+pub struct PlanRunner {
+    pipeline: Pipeline,
+    /// Held by the thread of the running simulation.
+    running: Arc<Mutex<()>>,
+    /// The earliest time of the next fault tolerance check. A running check holds the lock.
+    next_check: Arc<Mutex<Instant>>,
+    latest: watch::Sender<FaultTolerance>,
+}
+
+impl PlanRunner {
+    #[must_use]
+    pub fn new(pipeline: Pipeline) -> Self {
+        let next_check = Arc::new(Mutex::new(Instant::now()));
+        Self { pipeline, running: Arc::default(), next_check, latest: watch::Sender::default() }
+    }
+
+    /// Runs `simulate` on a new thread. Dropping the future cancels the simulation.
+    async fn run<T: Send + 'static>(
+        &self,
+        view: View,
+        limit: Duration,
+        simulate: impl FnOnce(&Snapshot<'_>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let running = timeout(PLAN_TIMEOUT, Arc::clone(&self.running).lock_owned()).await;
+        let running = running
+            .map_err(|_| Status::too_many_requests("other plans are running; try again later"))?;
+        let (pipeline, runtime) = (self.pipeline.clone(), Handle::current());
+        let (sender, receiver) = oneshot::channel();
+        let thread = move || {
+            // Admission policies reach the CEL evaluators through the runtime.
+            let _guards = (running, runtime.enter());
+            // On Linux this affects only the calling thread. If it fails, the plan runs at normal priority.
+            let _ = rustix::process::nice(NICENESS);
+            let started = Instant::now();
+            let is_overdue = || sender.is_closed() || started.elapsed() > limit;
+            let result = contain("plan", || simulate(&Snapshot::new(&pipeline, view, &is_overdue)));
+            let _ = sender.send(result);
+        };
+        std::thread::Builder::new()
+            .name("plan".to_owned())
+            .spawn(thread)
+            .map_err(Status::internal)?;
+        receiver.await.map_err(Status::internal)?.map_err(Status::internal)
+    }
+
+    /// Starts a fault tolerance check if the state has changed and the previous result has expired.
+    fn refresh(&self) {
+        let Ok(mut next_check) = Arc::clone(&self.next_check).try_lock_owned() else { return };
+        let (view, started, runner) = (self.pipeline.store().local(), Instant::now(), self.clone());
+        if started < *next_check || view.revision().0 == self.latest.borrow().revision {
+            return;
+        }
+        tokio::spawn(async move {
+            let result = runner
+                .run(view, CHECK_TIMEOUT, |snapshot: &Snapshot<'_>| snapshot.fault_tolerance())
+                .await;
+            runner.latest.send_replace(result.unwrap_or_default());
+            let reuse = started.elapsed().min(CHECK_TIMEOUT).saturating_mul(REUSE_FACTOR);
+            *next_check = started.checked_add(reuse).unwrap_or(started);
+        });
+    }
+}
+
+impl Planner for PlanRunner {
+    fn plan(&self, user: User, request: PlanRequest) -> BoxFuture<'_, Result<PlanReport, Status>> {
+        Box::pin(async move {
+            let view =
+                self.pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
+            self.run(view, PLAN_TIMEOUT, move |snapshot| snapshot.plan(&user, &request)).await?
+        })
+    }
+
+    fn fault_tolerance(&self) -> BoxFuture<'_, FaultTolerance> {
+        Box::pin(async move {
+            self.refresh();
+            drop(timeout(CHECK_WAIT, self.next_check.lock()).await);
+            self.latest.borrow().clone()
+        })
+    }
+}

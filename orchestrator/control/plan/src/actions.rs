@@ -1,0 +1,143 @@
+//! The machine operations that a plan can simulate: drain, failure and rolling upgrade.
+
+use std::collections::BTreeSet;
+
+use podium_api::Status;
+use podium_controllers::Cache;
+use podium_controllers::cache::ZONE;
+use podium_types::kind::resources::{CLUSTER_UPGRADES, MACHINES, NODES};
+use podium_types::{ClusterUpgrade, ObjectKey, Step, object};
+use serde_json::json;
+
+use crate::findings::describe;
+use crate::nodes::PLANNED_IMAGE;
+use crate::simulation::Simulation;
+
+/// Resolves machine names and a zone to a non-empty list of node names.
+pub(crate) fn select(
+    cache: &Cache,
+    machines: &[String],
+    zone: Option<&str>,
+) -> Result<Vec<String>, Status> {
+    if let Some(unknown) = machines.iter().find(|name| cache.node(name).is_none()) {
+        return Err(Status::not_found(&MACHINES, unknown));
+    }
+    let mut selected = BTreeSet::new();
+    if let Some(zone) = zone {
+        let nodes = cache
+            .of(&NODES)
+            .filter(|node| node.metadata.labels.get(ZONE).is_some_and(|it| it == zone));
+        selected.extend(nodes.map(|node| node.key.name.clone()));
+        if selected.is_empty() {
+            return Err(Status::path_not_found(format!(
+                "zone: no node has the label {ZONE}={zone}"
+            )));
+        }
+    } else if machines.is_empty() {
+        return Err(Status::bad_request("machines: at least one machine or a zone is required"));
+    }
+    selected.extend(machines.iter().cloned());
+    Ok(selected.into_iter().collect())
+}
+
+/// Cordons a node and retries the eviction of its pods, as `kubectl drain --ignore-daemonsets --force` does.
+pub(crate) fn drain(simulation: &mut Simulation<'_>, machine: &str) -> Result<(), Status> {
+    let cache = &simulation.snapshot.cache;
+    select(cache, &[machine.to_owned()], None)?;
+    let (node, patch) =
+        (ObjectKey::new(NODES, "", machine), json!({"spec": {"unschedulable": true}}));
+    simulation.fork.call(Step::Patch { key: node.clone(), subresource: None, patch })?;
+    let pods = cache
+        .pods_on(machine)
+        .filter(|pod| pod.is_movable() || pod.metadata.controller().is_none());
+    let mut remaining: Vec<_> = pods.filter(|pod| !pod.finished()).map(|pod| (pod, None)).collect();
+    if !remaining.is_empty() && !simulation.nodes.is_up(machine) {
+        let message = "is unreachable, so its pods stay Terminating and the drain does not finish";
+        simulation.findings.block("NodeUnreachable", describe("Node", &node), message.to_owned());
+    }
+    simulation.converge(&mut |fork| {
+        remaining.retain_mut(|(pod, error)| {
+            let evict = Step::Evict { pod: (*pod.key).clone(), uid: pod.metadata.uid.to_string() };
+            *error = fork.call(evict).err().filter(|status| ![404, 409].contains(&status.code));
+            error.is_some()
+        });
+    })?;
+    for (pod, status) in remaining.into_iter().filter_map(|(pod, error)| Some((pod, error?))) {
+        let cause =
+            status.details.causes.first().map_or(&status.message, |(_, message, _)| message);
+        let reason =
+            if [429, 500].contains(&status.code) { "DisruptionBudget" } else { "Rejected" };
+        simulation.findings.block(
+            reason,
+            describe("Pod", &pod.key),
+            format!("cannot be evicted: {cause}"),
+        );
+    }
+    Ok(())
+}
+
+/// Lets the controllers react to machines that stop sending heartbeats. Without quorum, no controller runs.
+pub(crate) fn lose(simulation: &mut Simulation<'_>, lost: &[String]) -> Result<(), Status> {
+    let cache = &simulation.snapshot.cache;
+    simulation.findings.record_outage(cache, lost, &|node| simulation.nodes.is_up(node), true);
+    simulation
+        .changed_pods
+        .extend(lost.iter().flat_map(|node| cache.pods_on(node)).map(|pod| (*pod.key).clone()));
+    let quorum = simulation.quorum();
+    if quorum.holds {
+        return simulation.converge(&mut |_| {});
+    }
+    let message = format!(
+        "loses quorum with {} of {} voters: the API rejects writes and no pod is rescheduled",
+        quorum.available, quorum.voters
+    );
+    simulation.findings.block("QuorumLost", "Cluster".to_owned(), message);
+    Ok(())
+}
+
+/// Requests an upgrade to an imaginary image, without the soak period and reboot windows of a release channel.
+pub(crate) fn upgrade(
+    simulation: &mut Simulation<'_>,
+    max_unavailable: Option<u16>,
+) -> Result<(), Status> {
+    if max_unavailable == Some(0) {
+        return Err(Status::bad_request("maxUnavailable: must be greater than 0"));
+    }
+    let key = ObjectKey::new(CLUSTER_UPGRADES, "", "cluster");
+    let current = simulation.fork.get(&key);
+    let limit =
+        max_unavailable.map(i64::from).or(object::i64_at(&current, &["spec", "maxUnavailable"]));
+    let spec = json!({"version": "999.0.0", "image": {"digest": PLANNED_IMAGE}, "maxUnavailable": limit.unwrap_or(1)});
+    let object = json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": key.name}, "spec": spec});
+    if current.is_null() {
+        simulation.fork.call(Step::Create { resource: CLUSTER_UPGRADES, object })?;
+    } else {
+        simulation.fork.edit(&key, &|stored| {
+            stored["spec"] = spec.clone();
+            stored["metadata"]["generation"] =
+                json!(object::generation(&current).saturating_add(1));
+        })?;
+    }
+    simulation.converge(&mut |_| {})?;
+    let upgrade = simulation.driver.world().get::<ClusterUpgrade>(&key);
+    let status = upgrade.and_then(|it| it.status.clone()).unwrap_or_default();
+    if status.updated < status.machines {
+        let message = format!(
+            "stops after {} of {} machines: {}",
+            status.updated,
+            status.machines,
+            status.waits_for.join("; ")
+        );
+        simulation.findings.block("UpgradeBlocked", describe("ClusterUpgrade", &key), message);
+    }
+    if simulation.quorum().voters < 3 {
+        let message =
+            "has fewer than three voters, so the API is unavailable while a voter reboots";
+        simulation.findings.warn("QuorumLost", "Cluster".to_owned(), message.to_owned());
+    }
+    simulation
+        .findings
+        .unknowns
+        .insert("The new image is assumed to pass its checks and to boot.".to_owned());
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! Collects the blockers, warnings and unknowns of a plan, and detects Service and volume outages while the simulation runs.
+
+use std::collections::BTreeSet;
+
+use podium_controllers::Cache;
+use podium_controllers::pod::Pod;
+use podium_controllers::selector::Labels;
+use podium_controllers::storage::availability::{VolumeImpact, affected_claims};
+use podium_diagnostics::plan::Finding;
+use podium_types::ObjectKey;
+use podium_types::k8s::api::core::v1::Service;
+
+/// Tells whether the named node is running.
+pub(crate) type IsUp<'a> = &'a dyn Fn(&str) -> bool;
+
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) blockers: BTreeSet<Finding>,
+    pub(crate) warnings: BTreeSet<Finding>,
+    pub(crate) unknowns: BTreeSet<String>,
+    /// The Services that had no Ready pod at some point.
+    pub(crate) interrupted_services: BTreeSet<ObjectKey>,
+}
+
+impl Findings {
+    pub(crate) fn block(&mut self, reason: &str, object: String, message: String) {
+        self.blockers.insert(Finding { reason: reason.to_owned(), object, message });
+    }
+
+    pub(crate) fn warn(&mut self, reason: &str, object: String, message: String) {
+        self.warnings.insert(Finding { reason: reason.to_owned(), object, message });
+    }
+
+    /// Records the Services that select `pod` and have no Ready pod left.
+    pub(crate) fn check_services(&mut self, cache: &Cache, pod: &Pod, is_up: IsUp<'_>) {
+        for (key, _) in cache.selecting::<Service>(&pod.key.namespace, &pod.likeness.labels) {
+            if has_endpoints(cache, key, is_up) == Some(false) {
+                self.interrupted_services.insert((**key).clone());
+            }
+        }
+    }
+
+    /// Records the immediate effect on Services and volumes when the nodes in `down` fail permanently or reboot.
+    pub(crate) fn record_outage(
+        &mut self,
+        cache: &Cache,
+        down: &[String],
+        is_up: IsUp<'_>,
+        is_permanent: bool,
+    ) {
+        for pod in down.iter().flat_map(|node| cache.pods_on(node)) {
+            self.check_services(cache, pod, is_up);
+        }
+        let when = format!(
+            "{} {}",
+            if is_permanent { "without" } else { "during the reboot of" },
+            down.join(", ")
+        );
+        for (key, impact) in affected_claims(cache, down, is_up) {
+            let object = describe("PersistentVolumeClaim", key);
+            if impact == VolumeImpact::Degraded {
+                self.warn("VolumeDegraded", object, format!("has fewer in-sync replicas {when}"));
+            } else if is_permanent {
+                self.block("VolumeUnavailable", object, format!("is unavailable {when}"));
+            } else {
+                self.warn("VolumeUnavailable", object, format!("is unavailable {when}"));
+            }
+        }
+    }
+}
+
+/// Returns whether a Service selects a Ready pod on a running node, or `None` if there is no such Service or it has no selector.
+pub(crate) fn has_endpoints(cache: &Cache, key: &ObjectKey, is_up: IsUp<'_>) -> Option<bool> {
+    let selector: &Labels =
+        cache.get::<Service>(key)?.spec.as_ref()?.selector.as_ref().filter(|it| !it.is_empty())?;
+    let groups = cache.tallies_with(&key.namespace, Some(selector));
+    let groups = groups.filter(|(group, _)| {
+        selector.iter().all(|(name, value)| group.labels.get(name) == Some(value))
+    });
+    Some(groups.flat_map(|(_, counts)| counts.pods()).any(|pod| is_serving(pod, is_up)))
+}
+
+pub(crate) fn is_serving(pod: &Pod, is_up: IsUp<'_>) -> bool {
+    pod.active() && pod.ready() && is_up(&pod.node)
+}
+
+/// Formats an object reference as `Kind namespace/name`, or `Kind name` for a cluster-scoped object.
+pub(crate) fn describe(kind: &str, ObjectKey { namespace, name, .. }: &ObjectKey) -> String {
+    if namespace.is_empty() {
+        format!("{kind} {name}")
+    } else {
+        format!("{kind} {namespace}/{name}")
+    }
+}

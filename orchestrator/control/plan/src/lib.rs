@@ -1,0 +1,104 @@
+//! What-if analysis for `podium plan`: runs the shipped scheduler, controllers and admission chain on a copy of the cluster state.
+//!
+//! ```text
+//!   Snapshot ──► Simulation: forked store + API pipeline + controller driver + simulated nodes ──► PlanReport
+//!                    ▲
+//!                  action: drain, lose, upgrade or apply
+//! ```
+//!
+//! The fork shares unchanged objects with the real store and has no webhook client, so a plan has no side effects. Time is simulated.
+//! The functions block until they finish; the caller chooses the thread and the deadline.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
+mod actions;
+mod apply;
+mod findings;
+mod fork;
+mod nodes;
+mod report;
+mod simulation;
+
+use std::collections::BTreeSet;
+
+use podium_api::{Pipeline, Status, User};
+use podium_controllers::Cache;
+use podium_controllers::node_lifecycle::condition;
+use podium_diagnostics::plan::{FaultTolerance, PlanReport, PlanRequest};
+use podium_store::View;
+use podium_types::Machine;
+use podium_types::k8s::api::core::v1::Node;
+
+use simulation::Simulation;
+
+/// The cluster state at one revision, from which any number of plans can start.
+pub struct Snapshot<'a> {
+    pipeline: &'a Pipeline,
+    view: View,
+    cache: Cache,
+    /// The nodes that send heartbeats.
+    reachable: BTreeSet<String>,
+    is_overdue: &'a dyn Fn() -> bool,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Indexes `view`. `pipeline` supplies the API server's configuration. Plans fail once `is_overdue` returns true.
+    #[must_use]
+    pub fn new(pipeline: &'a Pipeline, view: View, is_overdue: &'a dyn Fn() -> bool) -> Self {
+        let cache = podium_leader::cache_of(&view);
+        let nodes =
+            cache.all::<Node>().filter(|(_, node)| !condition::is(node, "Ready", "Unknown"));
+        let reachable = nodes.map(|(key, _)| key.name.clone()).collect();
+        Self { pipeline, view, cache, reachable, is_overdue }
+    }
+
+    /// Simulates an action until the cluster converges. Objects are applied with the permissions of `user`.
+    ///
+    /// # Errors
+    /// The request is invalid, or the simulation exceeds its time or memory limit.
+    pub fn plan(&self, user: &User, request: &PlanRequest) -> Result<PlanReport, Status> {
+        let lost = match request {
+            PlanRequest::Lose { machines, zone } => {
+                actions::select(&self.cache, machines, zone.as_deref())?
+            }
+            _ => Vec::new(),
+        };
+        let mut simulation = Simulation::new(self, &lost)?;
+        match request {
+            PlanRequest::Drain { machine } => actions::drain(&mut simulation, machine)?,
+            PlanRequest::Lose { .. } => actions::lose(&mut simulation, &lost)?,
+            PlanRequest::Upgrade { max_unavailable } => {
+                actions::upgrade(&mut simulation, *max_unavailable)?
+            }
+            PlanRequest::Apply { namespace, objects } => {
+                apply::run(&mut simulation, user, namespace, objects)?
+            }
+        }
+        Ok(report::build(simulation, request))
+    }
+
+    /// Simulates the failure of each reachable machine, control-plane machines first, until the deadline.
+    #[must_use]
+    pub fn fault_tolerance(&self) -> FaultTolerance {
+        let mut machines: Vec<_> = self.reachable.iter().collect();
+        machines.sort_by_key(|name| !self.voters().any(|voter| voter == *name));
+        let (revision, count) = (self.cache.revision(), machines.len());
+        let mut result = FaultTolerance { revision, machines: count, ..FaultTolerance::default() };
+        for name in machines.into_iter().take_while(|_| !(self.is_overdue)()) {
+            let request = PlanRequest::Lose { machines: vec![name.clone()], zone: None };
+            let Ok(report) = self.plan(&User::anonymous(), &request) else { continue };
+            result.checked += 1;
+            if !report.blockers.is_empty() {
+                result.single_points_of_failure.insert(name.clone(), report.blockers);
+            }
+        }
+        result
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &String> {
+        self.cache
+            .all::<Machine>()
+            .filter(|(_, machine)| machine.is_voter())
+            .map(|(key, _)| &key.name)
+    }
+}

@@ -1,0 +1,183 @@
+//! Simulated nodes and CSI attachers, on which every operation succeeds: pods start and stop, volumes are created, and machines reboot.
+
+use std::collections::BTreeSet;
+
+use podium_api::Status;
+use podium_controllers::pod::{Phase, Pod};
+use podium_controllers::storage::availability::unattached_claim;
+use podium_controllers::{Cache, TypedView};
+use podium_types::kind::resources::NODES;
+use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::{Machine, ObjectKey, OsPhase, OsSlot, Step};
+use serde_json::json;
+
+use crate::findings::Findings;
+use crate::fork::Fork;
+
+/// The digest of the imaginary OS image that a planned upgrade installs.
+pub(crate) const PLANNED_IMAGE: &str =
+    "sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff";
+
+pub(crate) struct SimulatedNodes {
+    /// The names of the running nodes.
+    pub(crate) up: BTreeSet<String>,
+    /// The machines that have rebooted, in order.
+    pub(crate) reboots: Vec<String>,
+    /// The objects that a node may have to act on.
+    queue: BTreeSet<ObjectKey>,
+}
+
+impl SimulatedNodes {
+    pub(crate) fn new(cache: &Cache, up: BTreeSet<String>) -> Self {
+        let terminating = cache.all::<Pod>().filter(|(_, pod)| pod.terminating());
+        Self {
+            up,
+            reboots: Vec::new(),
+            queue: terminating.map(|(key, _)| (**key).clone()).collect(),
+        }
+    }
+
+    pub(crate) fn is_up(&self, node: &str) -> bool {
+        self.up.contains(node)
+    }
+
+    /// Queues changed objects. A pod that a real node already has keeps its real status until it is deleted.
+    pub(crate) fn observe(&mut self, before: &Cache, now: &Cache, keys: Vec<ObjectKey>) {
+        self.queue.extend(keys.into_iter().filter(|key| {
+            let pods = before.get::<Pod>(key).zip(now.get::<Pod>(key));
+            !pods.is_some_and(|(old, new)| {
+                old.bound() && old.metadata.uid == new.metadata.uid && !new.terminating()
+            })
+        }));
+    }
+
+    /// Completes the nodes' pending operations.
+    pub(crate) fn work(
+        &mut self,
+        fork: &Fork,
+        cache: &Cache,
+        findings: &mut Findings,
+    ) -> Result<(), Status> {
+        let rebooted = self.reboots.len();
+        for key in std::mem::take(&mut self.queue) {
+            let Some(object) = cache.object(&key) else { continue };
+            match &object.view {
+                TypedView::Pod(pod) if self.is_up(&pod.node) => self.run_pod(fork, cache, pod)?,
+                TypedView::Machine(machine) if self.is_up(&key.name) => {
+                    self.upgrade(fork, &key, machine)?
+                }
+                TypedView::ReplicatedVolume(volume) => self.sync_replicas(fork, &key, volume)?,
+                TypedView::Allotment(it)
+                    if self.is_up(&it.spec.node_name) && it.status.phase.is_none() =>
+                {
+                    fork.edit(&key, &|stored| {
+                        stored["status"] = json!({"phase": "Ready", "bytes": it.spec.bytes})
+                    })?;
+                }
+                TypedView::Attachment(_) if object.terminating() => {
+                    let patch = json!({"metadata": {"finalizers": null}});
+                    fork.call(Step::Patch { key, subresource: None, patch })?;
+                }
+                TypedView::Attachment(_) => {
+                    fork.edit(&key, &|stored| stored["status"]["attached"] = json!(true))?
+                }
+                _ => {}
+            }
+        }
+        let down = &self.reboots[rebooted..];
+        if !down.is_empty() {
+            findings.record_outage(
+                cache,
+                down,
+                &|node| self.is_up(node) && !down.iter().any(|it| it == node),
+                false,
+            );
+        }
+        Ok(())
+    }
+
+    fn run_pod(&mut self, fork: &Fork, cache: &Cache, pod: &Pod) -> Result<(), Status> {
+        if pod.terminating() {
+            if !pod.spec.claims.is_empty() {
+                // The attach/detach controller keeps the volumes that the node's other pods need.
+                let node = ObjectKey::new(NODES, "", &*pod.node);
+                fork.edit(&node, &|stored| stored["status"]["volumesInUse"] = json!([]))?;
+            }
+            if !pod.finished() {
+                // The API server releases the pod's quota with this write.
+                let patch = json!({"status": {"phase": "Failed"}});
+                fork.call(Step::Patch {
+                    key: (*pod.key).clone(),
+                    subresource: Some("status"),
+                    patch,
+                })?;
+            }
+            if !pod.is_shut_down() && !fork.get(&pod.key).is_null() {
+                fork.call(pod.remove())?;
+            }
+        } else if unattached_claim(cache, pod).is_some() {
+            self.queue.insert((*pod.key).clone());
+        } else if pod.phase == Phase::Pending {
+            let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": fork.pipeline.now().time()});
+            fork.edit(&pod.key, &|stored| {
+                stored["status"]["phase"] = json!("Running");
+                stored["status"]["conditions"] = json!([ready]);
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Brings the replicas on running nodes in sync, if the volume is new or has an in-sync replica on a running node.
+    fn sync_replicas(
+        &self,
+        fork: &Fork,
+        key: &ObjectKey,
+        volume: &ReplicatedVolume,
+    ) -> Result<(), Status> {
+        if !volume.status.in_sync.is_empty()
+            && !volume.in_sync().any(|it| self.is_up(&it.node_name))
+        {
+            return Ok(());
+        }
+        let mut status = volume.status.clone();
+        for replica in volume.spec.copies.iter().filter(|it| self.is_up(&it.node_name)) {
+            if volume.spec.is_member(replica.id) {
+                let state = status.copy_mut(replica.id);
+                (state.phase, state.bytes, state.was_in_sync) =
+                    (Some(AllotmentPhase::Ready), volume.spec.bytes, true);
+                status.in_sync.insert(replica.id);
+                status.bytes = volume.spec.bytes;
+            } else {
+                status.copy_mut(replica.id).phase = Some(AllotmentPhase::Erased);
+                status.in_sync.remove(&replica.id);
+            }
+        }
+        fork.edit(key, &|stored| stored["status"] = json!(status))
+    }
+
+    /// Stages or boots the planned image, as the upgrade controller requests.
+    fn upgrade(&mut self, fork: &Fork, key: &ObjectKey, machine: &Machine) -> Result<(), Status> {
+        let Some(order) = machine.spec.os.as_ref().filter(|it| it.image.digest == PLANNED_IMAGE)
+        else {
+            return Ok(());
+        };
+        let mut status = machine.status.as_ref().and_then(|it| it.os.clone()).unwrap_or_default();
+        if status.running.digest == PLANNED_IMAGE {
+            return Ok(());
+        }
+        let slot = OsSlot {
+            version: order.version.clone(),
+            digest: PLANNED_IMAGE.to_owned(),
+            blessed: order.boot,
+        };
+        status.generation = order.generation;
+        if order.boot {
+            (status.phase, status.running) = (OsPhase::Running, slot);
+            self.reboots.push(key.name.clone());
+        } else {
+            (status.phase, status.other) = (OsPhase::Staged, Some(slot));
+        }
+        fork.edit(key, &|stored| stored["status"]["os"] = json!(status))
+    }
+}

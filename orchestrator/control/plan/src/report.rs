@@ -1,0 +1,247 @@
+//! Builds the report of a plan by comparing the converged simulation with the snapshot that it started from.
+
+use std::collections::BTreeMap;
+
+use podium_controllers::pod::Pod;
+use podium_controllers::storage::availability::{awaited_provisioner, unattached_claim};
+use podium_controllers::{Cache, Object};
+use podium_diagnostics::plan::{PlanReport, PlanRequest, PodChange, WorkloadChange};
+use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, HORIZONTAL_POD_AUTOSCALERS};
+use podium_types::{GroupResource, ObjectKey, kinds};
+
+use crate::apply::rejection_reason;
+use crate::findings::{Findings, IsUp, describe, has_endpoints, is_serving};
+use crate::simulation::Simulation;
+
+/// The most objects that one message names.
+const MAX_NAMES: usize = 5;
+
+/// The pods that one workload loses and gains.
+#[derive(Default)]
+struct PodDiff<'a> {
+    removed: Vec<&'a Pod>,
+    added: Vec<&'a Pod>,
+}
+
+pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> PlanReport {
+    let mut findings = std::mem::take(&mut simulation.findings);
+    let (before, after) = (&simulation.snapshot.cache, simulation.driver.world());
+    let was_up = |node: &str| simulation.snapshot.reachable.contains(node);
+    let is_up = |node: &str| simulation.nodes.is_up(node);
+    let mut report = PlanReport {
+        revision: before.revision(),
+        quorum: simulation.quorum(),
+        ..PlanReport::default()
+    };
+    for (key, message) in &simulation.rejected_creates {
+        findings.block(
+            rejection_reason(message),
+            workload_of(after, key),
+            format!("cannot create a pod: {message}"),
+        );
+    }
+    for (workload, diff) in diff_pods(&simulation) {
+        diff.added.iter().for_each(|pod| explain_pending(&mut findings, after, &workload, pod));
+        let namespace =
+            diff.removed.first().or(diff.added.first()).map_or("", |pod| &pod.key.namespace);
+        let nodes = ready_pods(after, namespace, &workload, &is_up);
+        let ready_before = ready_pods(before, namespace, &workload, &was_up).values().sum();
+        // Applying a manifest removes the pods of a workload on purpose.
+        let is_intended = |pod: &Pod| {
+            matches!(request, PlanRequest::Apply { .. }) && pod.metadata.controller().is_some()
+        };
+        if let Some(pod) = diff
+            .removed
+            .get(diff.added.len())
+            .filter(|pod| report.quorum.holds && !is_intended(pod))
+        {
+            explain_missing_replacement(&mut findings, after, &workload, pod);
+        }
+        report.pods.extend(pair_pods(&workload, &diff));
+        report.workloads.push(WorkloadChange {
+            workload,
+            ready_before,
+            ready_after: nodes.values().sum(),
+            nodes,
+        });
+    }
+    for key in std::mem::take(&mut findings.interrupted_services) {
+        let object = describe("Service", &key);
+        match (has_endpoints(before, &key, &was_up), has_endpoints(after, &key, &is_up)) {
+            (Some(true), Some(false)) => {
+                findings.block("NoEndpoints", object, "loses all endpoints".to_owned())
+            }
+            (Some(true), Some(true)) => {
+                findings.warn(
+                    "NoEndpoints",
+                    object,
+                    "has no endpoints until a pod is Ready again".to_owned(),
+                );
+            }
+            _ => {}
+        }
+    }
+    report.reboots.clone_from(&simulation.nodes.reboots);
+    report.blockers = findings.blockers.into_iter().collect();
+    report.warnings = findings.warnings.into_iter().collect();
+    report.unknowns = general_unknowns(after).into_iter().chain(findings.unknowns).collect();
+    report
+}
+
+/// Groups the pods that differ between the snapshot and the result by workload. A pod on a lost machine counts as removed.
+fn diff_pods<'a>(simulation: &'a Simulation<'_>) -> BTreeMap<String, PodDiff<'a>> {
+    let (before, after) = (&simulation.snapshot.cache, simulation.driver.world());
+    let mut diffs = BTreeMap::<_, PodDiff<'a>>::new();
+    for key in &simulation.changed_pods {
+        let old = before.get::<Pod>(key).filter(|pod| pod.active());
+        let new = after
+            .get::<Pod>(key)
+            .filter(|pod| pod.active() && (!pod.bound() || simulation.nodes.is_up(&pod.node)));
+        if old
+            .zip(new)
+            .is_some_and(|(old, new)| old.metadata.uid == new.metadata.uid && old.node == new.node)
+        {
+            continue;
+        }
+        if let Some(pod) = old {
+            diffs.entry(workload_of(before, key)).or_default().removed.push(pod);
+        }
+        if let Some(pod) = new {
+            diffs.entry(workload_of(after, key)).or_default().added.push(pod);
+        }
+    }
+    diffs
+}
+
+/// Pairs removed and added pods in name order, which matches the pods of a StatefulSet with their replacements.
+fn pair_pods(workload: &str, PodDiff { removed, added }: &PodDiff<'_>) -> Vec<PodChange> {
+    let node = |pod: &&Pod| pod.bound().then(|| pod.node.to_string());
+    let change = |index: usize| PodChange {
+        workload: workload.to_owned(),
+        pod: removed.get(index).map(|pod| pod.key.name.clone()),
+        from: removed.get(index).and_then(node),
+        to: added.get(index).and_then(node),
+        pending: added.get(index).is_some_and(|pod| !pod.ready()),
+    };
+    (0..removed.len().max(added.len())).map(change).collect()
+}
+
+/// Describes the workload of an object: a pod's controller, or the Deployment of a ReplicaSet.
+fn workload_of(cache: &Cache, key: &ObjectKey) -> String {
+    let Some(mut object) = cache.object(key) else { return key.to_string() };
+    for kind in ["Pod", "ReplicaSet"] {
+        if object.type_names().1 == kind {
+            object =
+                object.metadata.controller().and_then(|it| cache.by_uid(&it.uid)).unwrap_or(object);
+        }
+    }
+    describe(object.type_names().1, &object.key)
+}
+
+/// Counts a workload's Ready pods on each running node.
+fn ready_pods(
+    cache: &Cache,
+    namespace: &str,
+    workload: &str,
+    is_up: IsUp<'_>,
+) -> BTreeMap<String, usize> {
+    let mut nodes = BTreeMap::<_, usize>::new();
+    for (group, counts) in cache.tallies(namespace) {
+        let belongs = |pod: &Pod| workload_of(cache, &pod.key) == workload;
+        let is_managed = group.controller().is_some();
+        if is_managed && !counts.pods().next().is_some_and(|pod| belongs(pod)) {
+            continue;
+        }
+        for pod in
+            counts.pods().filter(|pod| is_serving(pod, is_up) && (is_managed || belongs(pod)))
+        {
+            *nodes.entry(pod.node.to_string()).or_default() += 1;
+        }
+    }
+    nodes
+}
+
+fn explain_pending(findings: &mut Findings, cache: &Cache, workload: &str, pod: &Pod) {
+    if pod.ready() {
+        return;
+    }
+    let awaited = if let Some(claim) = unattached_claim(cache, pod) {
+        let message = format!(
+            "has a pod that cannot start on {}: PVC {claim} is attached to another node",
+            pod.node
+        );
+        return findings.block("VolumeInUse", workload.to_owned(), message);
+    } else if let Some(provisioner) = awaited_provisioner(cache, pod) {
+        format!("the external provisioner {provisioner}")
+    } else if pod.spec.gated {
+        "the removal of its scheduling gates".to_owned()
+    } else if let Some(refusal) = &pod.refusal {
+        return findings.block(
+            "Unschedulable",
+            workload.to_owned(),
+            format!("has pods that stay Pending: {}", refusal.message),
+        );
+    } else {
+        format!("an external scheduler or extender (schedulerName: {})", pod.spec.scheduler)
+    };
+    findings.unknowns.insert(format!("{workload} waits for {awaited}."));
+}
+
+fn explain_missing_replacement(findings: &mut Findings, cache: &Cache, workload: &str, pod: &Pod) {
+    let is_built_in = |owner: &Object| kinds::stored(&owner.key.resource).is_some();
+    let message = match pod.metadata.controller() {
+        None => "has no controller, so it is not recreated".to_owned(),
+        Some(_)
+            if !pod.is_movable() || findings.blockers.iter().any(|it| it.object == workload) =>
+        {
+            return;
+        }
+        Some(owner) if !cache.by_uid(&owner.uid).is_some_and(is_built_in) => {
+            findings
+                .unknowns
+                .insert(format!("{workload} depends on its operator to replace its pods."));
+            return;
+        }
+        Some(_) if cache.by_uid(&pod.metadata.uid).is_some() => {
+            format!(
+                "does not replace pod {} until node {} returns or is deleted",
+                pod.key.name, pod.node
+            )
+        }
+        Some(_) => format!("does not replace pod {}", pod.key.name),
+    };
+    findings.block("NotReplaced", workload.to_owned(), message);
+}
+
+/// Lists the components of this cluster that act outside the simulation.
+fn general_unknowns(cache: &Cache) -> Vec<String> {
+    let webhooks = |resource| GroupResource::new("admissionregistration.k8s.io", resource);
+    let mut unknowns =
+        vec!["New pods are assumed to start, become Ready and keep running.".to_owned()];
+    for (resource, statement) in [
+        (webhooks("mutatingwebhookconfigurations"), "Mutating webhooks are not called"),
+        (webhooks("validatingwebhookconfigurations"), "Validating webhooks are not called"),
+        (HORIZONTAL_POD_AUTOSCALERS, "HorizontalPodAutoscalers are not run"),
+        (CUSTOM_RESOURCE_DEFINITIONS, "The operators of these custom resources are not run"),
+    ] {
+        let has_instances = |name: &&str| {
+            let parts = name.split_once('.');
+            parts.is_some_and(|(plural, group)| {
+                cache.of(&GroupResource::named(group, plural)).next().is_some()
+            })
+        };
+        let names = cache.of(&resource).map(|object| object.key.name.as_str());
+        let is_relevant = |name: &&str| {
+            resource != CUSTOM_RESOURCE_DEFINITIONS
+                || (!name.ends_with(".k8s.io") && has_instances(name))
+        };
+        let names: Vec<_> = names.filter(is_relevant).collect();
+        let (shown, rest) = names.split_at(names.len().min(MAX_NAMES));
+        let more =
+            if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+        unknowns.extend(
+            (!shown.is_empty()).then(|| format!("{statement}: {}{more}.", shown.join(", "))),
+        );
+    }
+    unknowns
+}

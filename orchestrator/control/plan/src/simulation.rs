@@ -1,0 +1,212 @@
+//! The simulation loop: alternates between the controllers and the simulated nodes, and advances the clock when both are idle.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use futures::executor::block_on;
+use podium_api::{Status, User};
+use podium_controllers::driver::{Action, Call, CallResult, Driver, Input};
+use podium_controllers::node_health::{Heartbeat, NodeHealth, Timings, eviction_delay};
+use podium_controllers::object::ROOT_CA;
+use podium_controllers::pod::Pod;
+use podium_controllers::scheduler::{Scheduler, filter};
+use podium_controllers::{
+    Cache, Controller, Settings, autoscaler, controllers, cron_job, deployment, leader_lease,
+    node_lease, rebalancer, volume_drivers,
+};
+use podium_diagnostics::plan::Quorum;
+use podium_types::k8s::api::coordination::v1::Lease;
+use podium_types::k8s::api::core::v1::ConfigMap;
+use podium_types::kind::resources::{PERSISTENT_VOLUME_CLAIMS, PODS};
+use podium_types::namespace::SYSTEM;
+use podium_types::{ObjectKey, Step};
+
+use crate::Snapshot;
+use crate::findings::Findings;
+use crate::fork::{Fork, too_large};
+use crate::nodes::SimulatedNodes;
+
+/// The first clock step after a write. Each step without a write is twice as long as the previous one.
+const FIRST_TICK: Duration = Duration::from_millis(250);
+/// The cluster has converged after this long without a write, plus its eviction delay. It outlasts the usual toleration of 300 s.
+const QUIET_PERIOD: Duration = Duration::from_secs(360);
+/// The limit on the growth of the forked store.
+const MAX_GROWTH_BYTES: usize = 16 << 20;
+
+pub(crate) struct Simulation<'a> {
+    pub(crate) snapshot: &'a Snapshot<'a>,
+    pub(crate) fork: Fork,
+    pub(crate) driver: Driver,
+    pub(crate) nodes: SimulatedNodes,
+    pub(crate) findings: Findings,
+    /// The pods that were written, or that ran on a lost machine.
+    pub(crate) changed_pods: BTreeSet<ObjectKey>,
+    /// The workloads whose pods or PVCs the API rejected during the latest clock step, with the error.
+    pub(crate) rejected_creates: BTreeMap<ObjectKey, String>,
+}
+
+impl<'a> Simulation<'a> {
+    /// Forks the snapshot. The machines in `lost` send no heartbeats.
+    pub(crate) fn new(snapshot: &'a Snapshot<'a>, lost: &[String]) -> Result<Self, Status> {
+        let (fork, cache) = (Fork::new(snapshot.pipeline, &snapshot.view)?, &snapshot.cache);
+        let up: BTreeSet<_> =
+            snapshot.reachable.iter().filter(|name| !lost.contains(name)).cloned().collect();
+        let lease = cache.named::<Lease>(SYSTEM, leader_lease::NAME);
+        let holder = lease.and_then(|it| it.spec.as_ref()?.holder_identity.as_ref());
+        let leader = holder.into_iter().chain(snapshot.voters()).find(|name| up.contains(*name));
+        let ca = cache
+            .named::<ConfigMap>(SYSTEM, ROOT_CA)
+            .and_then(|it| it.data.as_ref()?.get("ca.crt"));
+        let settings = Settings {
+            leader: leader.cloned().unwrap_or_default(),
+            root_ca_pem: ca.cloned().unwrap_or_default(),
+            ..Settings::default()
+        };
+        let now = fork.pipeline.now();
+        // The failure detector must not mistake the long clock steps for a paused leader.
+        let timings = Timings { stall: Duration::MAX, ..Timings::default() };
+        let health = NodeHealth::new(timings, &settings.leader, now.monotonic);
+        let driver = Driver::resume(simulated_controllers(&settings), cache.clone())
+            .with_health_monitor(health, now);
+        let nodes = SimulatedNodes::new(cache, up);
+        let (findings, changed_pods, rejected_creates) = Default::default();
+        Ok(Self { snapshot, fork, driver, nodes, findings, changed_pods, rejected_creates })
+    }
+
+    pub(crate) fn quorum(&self) -> Quorum {
+        let voters = self.snapshot.voters().count();
+        let available = self.snapshot.voters().filter(|name| self.nodes.is_up(name)).count();
+        Quorum { voters, available, holds: available > voters / 2 }
+    }
+
+    /// Runs until nothing changes any more. `client` is called at every clock step, like a command that retries its requests.
+    pub(crate) fn converge(&mut self, client: &mut dyn FnMut(&Fork)) -> Result<(), Status> {
+        let quiet_period = QUIET_PERIOD.saturating_add(eviction_delay(self.driver.world()));
+        let mut tick = FIRST_TICK;
+        while tick < quiet_period {
+            let revision = self.fork.view().revision();
+            self.rejected_creates.clear();
+            self.fork.advance_clock(tick);
+            self.send_heartbeats();
+            self.run_controllers()?;
+            client(&self.fork);
+            self.run_controllers()?;
+            self.nodes.work(&self.fork, self.driver.world(), &mut self.findings)?;
+            self.run_controllers()?;
+            tick = if self.fork.view().revision() == revision {
+                tick.saturating_mul(2)
+            } else {
+                FIRST_TICK
+            };
+        }
+        Ok(())
+    }
+
+    fn send_heartbeats(&mut self) {
+        let now = self.fork.pipeline.now();
+        for name in &self.nodes.up {
+            let ready = self.driver.world().node(name).is_some_and(|node| filter::ready(node));
+            self.driver.step(
+                now,
+                Input::Heartbeat(Heartbeat { from: name.clone(), ready, hears: BTreeMap::new() }),
+            );
+        }
+    }
+
+    /// Runs the controllers until they are idle, without advancing the clock.
+    pub(crate) fn run_controllers(&mut self) -> Result<(), Status> {
+        let now = self.fork.pipeline.now();
+        let mut actions = VecDeque::new();
+        loop {
+            self.check_limits()?;
+            actions.extend(self.deliver_events()?);
+            let input = match actions.pop_front() {
+                Some(Action::Run { run, controller, key, calls }) => {
+                    Input::Finished { run, results: self.execute(controller, &key, &calls) }
+                }
+                Some(Action::Fence { run }) => {
+                    Input::Fenced { run, revision: self.fork.view().revision().0 }
+                }
+                // Events are discarded, and requests to metrics servers and scheduler extenders are not sent.
+                Some(_) => continue,
+                None if self.driver.next_wake() == Some(Duration::ZERO) => continue,
+                None => return Ok(()),
+            };
+            actions.extend(self.driver.step(now, input));
+        }
+    }
+
+    fn check_limits(&self) -> Result<(), Status> {
+        if (self.snapshot.is_overdue)() {
+            return Err(Status::timeout("the plan exceeds its time limit; plan a smaller change"));
+        }
+        let growth = self.fork.view().bytes().saturating_sub(self.snapshot.view.bytes());
+        if growth > MAX_GROWTH_BYTES { Err(too_large()) } else { Ok(()) }
+    }
+
+    fn deliver_events(&mut self) -> Result<Vec<Action>, Status> {
+        let events = self.fork.take_events()?;
+        let keys: Vec<_> = events.iter().map(|event| event.key.clone()).collect();
+        let is_serving = |cache: &Cache, key| {
+            cache.get::<Pod>(key).filter(|pod| pod.ready() && pod.active()).cloned()
+        };
+        let served: Vec<_> =
+            keys.iter().filter_map(|key| is_serving(self.driver.world(), key)).collect();
+        let through = self.fork.view().revision().0;
+        let actions =
+            self.driver.step(self.fork.pipeline.now(), Input::Observed { events, through });
+        for pod in served {
+            self.findings.check_services(self.driver.world(), &pod, &|node| self.nodes.is_up(node));
+        }
+        self.changed_pods.extend(keys.iter().filter(|key| key.resource == PODS).cloned());
+        self.nodes.observe(&self.snapshot.cache, self.driver.world(), keys);
+        Ok(actions)
+    }
+
+    /// Makes a controller's API calls, and records rejected creates and preemptions.
+    fn execute(&mut self, controller: &str, key: &ObjectKey, calls: &[Call]) -> Vec<CallResult> {
+        let user = User::system(&format!("controller:{controller}"));
+        let results =
+            block_on(podium_leader::execute_calls(&self.fork.pipeline, &user, calls.to_vec()));
+        for (call, result) in calls.iter().zip(&results) {
+            match (&call.step, result) {
+                (Step::Create { resource, .. }, CallResult::Refused { message })
+                    if [PODS, PERSISTENT_VOLUME_CLAIMS].contains(resource) =>
+                {
+                    self.rejected_creates.insert(key.clone(), message.clone());
+                }
+                (
+                    Step::Delete { key, .. } | Step::Evict { pod: key, .. },
+                    CallResult::Done { .. },
+                ) if controller == Scheduler.name() => {
+                    if let Some(pod) = self.snapshot.cache.get::<Pod>(key) {
+                        let message =
+                            format!("is preempted on {} by a pod of higher priority", pod.node);
+                        self.findings.warn(
+                            "Preempted",
+                            crate::findings::describe("Pod", key),
+                            message,
+                        );
+                    }
+                }
+                _ => {}
+            }
+        }
+        results
+    }
+}
+
+/// Returns all controllers except those that act on elapsed time or on metrics, whose changes are not effects of the planned action.
+fn simulated_controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
+    let excluded = [
+        autoscaler::Autoscaler.name(),
+        cron_job::CronJobController.name(),
+        deployment::RollbackController.name(),
+        node_lease::NodeLease.name(),
+        rebalancer::Rebalancer.name(),
+        volume_drivers::ReplicaRebalancer.name(),
+    ];
+    let mut all = controllers(settings);
+    all.retain(|controller| !excluded.contains(&controller.name()));
+    all
+}
