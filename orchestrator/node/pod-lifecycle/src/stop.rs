@@ -26,6 +26,10 @@ const SLACK: Duration = Duration::from_secs(5);
 /// Grace period for disk eviction, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
+/// A container keeps running for this long after its image changes. The kubelet polls its runtime, so clients expect a pod that they have
+/// just patched to still be Ready.
+const IMAGE_RESTART_DELAY: Duration = Duration::from_secs(2);
+
 /// The state of a pod's termination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stop {
@@ -104,6 +108,11 @@ impl PodLifecycle {
             }
             self.tick_stop(index, now, out);
         }
+        for container in &mut self.containers {
+            if matches!(container.state, State::Stopping { .. }) {
+                container.run_due_probes(now, out);
+            }
+        }
         if self.containers.iter().any(Container::is_waited_for) && stop.limit > now.monotonic {
             return false;
         }
@@ -155,7 +164,12 @@ impl PodLifecycle {
         let hook = hook.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
         let is_held = self.is_sidecar_needed(index) && !grace.is_zero();
         let Some(container) = self.containers.get_mut(index) else { return };
-        let ready = cause == StopCause::Pod && container.readiness().ready;
+        let probes =
+            if let (State::Running { probes, .. }, StopCause::Pod) = (&container.state, cause) {
+                probes.for_termination()
+            } else {
+                None
+            };
         let (State::PostStart { run } | State::Running { run, .. }) = &container.state else {
             return;
         };
@@ -171,7 +185,7 @@ impl PodLifecycle {
         } else {
             signal(instance, deadline, grace, now, out)
         };
-        container.state = State::Stopping { run, cause, step, deadline, ready };
+        container.state = State::Stopping { run, cause, step, deadline, probes };
     }
 
     /// Advances a container's stop sequence when its timer expires.
@@ -240,23 +254,31 @@ impl PodLifecycle {
         }
     }
 
-    /// Restarts containers whose image in the spec is not the one they run.
+    /// Restarts containers whose image in the spec is not the one they run, after [`IMAGE_RESTART_DELAY`].
     pub(super) fn stop_redefined(&mut self, now: Now, out: &mut Vec<PodCommand>) {
-        if self.intent != Intent::Run {
+        let scheduled = self.image_restart_at.take();
+        let outdated: Vec<_> =
+            (0..self.containers.len()).filter(|index| self.runs_outdated_image(*index)).collect();
+        if self.intent != Intent::Run || outdated.is_empty() {
             return;
         }
-        for index in 0..self.containers.len() {
-            let wanted = self.container_spec(index).and_then(|spec| spec.image.clone());
-            let other = self.containers.get(index).is_some_and(|known| {
-                let runs = known.image.as_ref().map(|image| &image.requested);
-                runs.is_some()
-                    && runs != wanted.as_ref()
-                    && matches!(known.state, State::Running { .. })
-            });
-            if other {
-                self.begin_stop(index, StopCause::Definition, None, now, out);
-            }
+        let due = scheduled.unwrap_or(now.monotonic.saturating_add(IMAGE_RESTART_DELAY));
+        if due > now.monotonic {
+            self.image_restart_at = Some(due);
+            return;
         }
+        for index in outdated {
+            self.begin_stop(index, StopCause::Definition, None, now, out);
+        }
+    }
+
+    fn runs_outdated_image(&self, index: usize) -> bool {
+        let running =
+            self.containers.get(index).filter(|it| matches!(it.state, State::Running { .. }));
+        running.and_then(|it| it.image.as_ref()).is_some_and(|image| {
+            self.container_spec(index)
+                .is_some_and(|spec| spec.image.as_ref() != Some(&image.requested))
+        })
     }
 
     /// Marks all live instances as exited because the sandbox is gone.
