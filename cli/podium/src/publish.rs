@@ -138,10 +138,15 @@ fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
         Ok(path)
     };
     fs::copy(current_exe()?, place("bin/podium")?)?;
-    let licence = project.join("LICENSE");
-    fs::copy(&licence, place("share/doc/podium/LICENSE")?).with_context(|| {
-        format!("cannot read {}: --project must point to the Podium source tree", licence.display())
-    })?;
+    for name in ["LICENSE", "NOTICE"] {
+        let source = project.join(name);
+        fs::copy(&source, place(&format!("share/doc/podium/{name}"))?).with_context(|| {
+            format!(
+                "cannot read {}: --project must point to the Podium source tree",
+                source.display()
+            )
+        })?;
+    }
     for (shell, name) in COMPLETIONS {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Arguments::command(), "podium", &mut script);
