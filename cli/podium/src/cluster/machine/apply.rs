@@ -114,8 +114,6 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 fn follow(config: &Config, digest: &str, before: &Value, options: &Options) -> anyhow::Result<()> {
     let (begun, limit) = (Instant::now(), Duration::from_secs(options.timeout));
     let mut against = "the machine did not respond with the new config".to_owned();
-    // An immediate response may still describe the previous node process.
-    std::thread::sleep(POLL_INTERVAL);
     let kept = progress::until(limit.saturating_add(RETURN), POLL_INTERVAL, || {
         // The node is restarting, and may be unreachable.
         let Ok(now) = config.look() else { return Ok(None) };
@@ -125,6 +123,7 @@ fn follow(config: &Config, digest: &str, before: &Value, options: &Options) -> a
                 begun.elapsed().as_secs()
             );
         }
+        // PID 1 activates the config and kills the node in one step, so only the restarted node reports the new digest.
         if now["digest"] != digest {
             return Ok(None);
         }
