@@ -25,7 +25,7 @@ pub(crate) const DEFAULT: &str = "demo";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Rig: start a local cluster and wait until it is ready.
+    /// Start a local cluster and wait until it is ready.
     Up(Box<up::Options>),
     /// Stop a local cluster and keep its disks.
     Down(up::DownArgs),
