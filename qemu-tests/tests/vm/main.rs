@@ -3,6 +3,7 @@
 //! Tests in a module named `native` use the native provider; the others boot QEMU. Tests in a module named `extended` run in
 //! `make long` and not in `make test`.
 
+mod add_ons;
 mod boot;
 mod boot_slots;
 mod bootstrap;

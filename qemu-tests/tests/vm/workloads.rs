@@ -87,7 +87,8 @@ fn a_cron_job_runs_by_itself(rig: &mut Rig) -> anyhow::Result<()> {
 /// These need the cgroup controllers and the kernel of the image.
 #[test]
 fn pods_are_limited_isolated_and_measured() -> anyhow::Result<()> {
-    let scenarios: [Scenario; 4] = [
+    let scenarios: [Scenario; 5] = [
+        ("the host suits add-ons", |rig| crate::add_ons::run_pod(rig, "host")),
         (
             "a pod is debugged and resized",
             debug_and_resize::a_pod_is_debugged_resized_and_heard_after_its_end,
@@ -112,7 +113,11 @@ mod native {
 
     #[test]
     fn every_kind_of_workload_runs() -> anyhow::Result<()> {
-        let scenarios: [Scenario; 5] = [
+        let scenarios: [Scenario; 6] = [
+            (
+                "an unknown handler fails on the node",
+                crate::add_ons::unknown_handler_fails_on_the_node,
+            ),
             (
                 "a job finds stateful pods by name",
                 an_indexed_job_with_a_sidecar_finds_stateful_pods_by_name,
