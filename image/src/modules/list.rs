@@ -124,6 +124,9 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("dummy", LoadStage::Data, "requested by rtnetlink: holds the DNS address"),
     wanted("vxlan", LoadStage::Late, "requested by rtnetlink: cluster.overlay vxlan"),
     wanted("wireguard", LoadStage::Late, "requested by rtnetlink: cluster.overlay wireguard"),
+    // The kernel requests the tables of legacy iptables, but not the socket options that lead to them.
+    wanted("ip_tables", LoadStage::Late, "iptables-legacy in pods"),
+    wanted("ip6_tables", LoadStage::Late, "ip6tables-legacy in pods"),
     // nftables: the subsystem, chain types, expressions.
     wanted("nf_tables", LoadStage::Data, "requested by nfnetlink"),
     wanted("nfnetlink", LoadStage::Data, "requested by sockets of the netfilter family"),

@@ -217,7 +217,8 @@ pub fn unspecified(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     let containers =
         || list_at(spec, &["initContainers"]).iter().chain(list_at(spec, &["containers"]));
     let lacks = |bound: RequirementKind, name: &str| {
-        let lacking = containers().filter(|it| !bound.of_container(it).contains_key(name));
+        let has = |owner: &Value| bound.of_container(owner).contains_key(name);
+        let lacking = containers().filter(|it| !has(it) && !has(spec));
         let mut names: Vec<&str> = lacking.filter_map(|it| str_at(it, &["name"])).collect();
         names.sort_unstable();
         names.join(",")

@@ -60,6 +60,7 @@ pub(crate) fn field(
 
 /// The value of a container's resource, divided and rounded up.
 pub(crate) fn resource(
+    pod: &Pod,
     container: &Container,
     selector: &ResourceFieldSelector,
     facts: &FieldInputs,
@@ -74,8 +75,9 @@ pub(crate) fn resource(
             return Err(format!("unsupported container resource: {}", selector.resource));
         }
     };
-    let given =
-        list.and_then(|list| list.get(name)).and_then(|given| Quantity::parse(&given.0).ok());
+    let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
+    let lists = [list, pod_limits.filter(|_| selector.resource.starts_with("limits."))];
+    let given = lists.into_iter().find_map(|list| Quantity::parse(&list?.get(name)?.0).ok());
     let milli = match given {
         Some(given) => i128::from(given.milli_value()),
         None if selector.resource.starts_with("requests.") => 0,
@@ -161,6 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn resource_field_ref_defaults_to_the_pod_level_limit() {
+        let pod = json!({"spec": {"containers": [], "resources": {"limits": {"memory": "1Ki"}}}});
+        let pod = serde_json::from_value(pod).expect("a pod");
+        let selector =
+            serde_json::from_value(json!({"resource": "limits.memory"})).expect("a selector");
+        assert_eq!(
+            resource(&pod, &Container::default(), &selector, &facts()).as_deref(),
+            Ok("1024")
+        );
+    }
+
+    #[test]
     fn resource_field_ref_rounds_up_and_defaults_to_allocatable() {
         let container: Container = serde_json::from_value(json!({
             "name": "c", "resources": {"limits": {"cpu": "1500m", "memory": "64Mi"}, "requests": {"cpu": "250m"}}
@@ -189,7 +203,7 @@ mod tests {
                     ));
             }
             assert_eq!(
-                resource(container, &selector, &facts()).as_deref(),
+                resource(&Pod::default(), container, &selector, &facts()).as_deref(),
                 Ok(expected),
                 "{name} / {divisor}"
             );

@@ -197,7 +197,7 @@ fn value_from(
                 .ok_or_else(|| format!("container {name} not found"))?,
             None => container,
         };
-        return downward_api::resource(of, selector, facts).map(Some);
+        return downward_api::resource(pod, of, selector, facts).map(Some);
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);

@@ -104,6 +104,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn missing_runtime_class_is_built_in_only_behind_an_older_voter() {
+        let replica = Replica::new(Arc::new(EphemeralStore::default()));
+        let machine = |version: &str| json!({"status": {"os": {"running": {"version": version}}}});
+        for (id, resource, name, object, expected) in [
+            (1, resources::MACHINES, "n1", machine("0.2.0"), None),
+            (2, resources::MACHINES, "n2", machine("0.1.0"), Some("podium")),
+            (3, resources::RUNTIME_CLASSES, "other", json!({"handler": "runc"}), None),
+            (4, resources::RUNTIME_CLASSES, "class", json!({"handler": "runsc"}), Some("runsc")),
+        ] {
+            let key = ObjectKey::new(resource, "", name).storage_key().into();
+            let operations =
+                vec![Operation::Put { key, value: object.to_string().into_bytes().into() }];
+            let transaction = Transaction { id: TransactionId(id), guards: Vec::new(), operations };
+            replica.store.transact(transaction).await.expect("committed");
+            assert_eq!(replica.runtime_handler("class").as_deref(), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn trust_bundles_are_found_by_name_prefix() {
         let put = |name: &str| {
             let key = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", name).storage_key();

@@ -59,7 +59,7 @@ fn text_of(request: &Request<'_>, item: &DownwardAPIVolumeFile) -> Result<String
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
     match spec::containers(request.pod).find(|it| it.name == name) {
-        Some(container) => downward_api::resource(container, selector, request.facts),
+        Some(container) => downward_api::resource(request.pod, container, selector, request.facts),
         None => Err(format!("container {name} not found")),
     }
 }
