@@ -3,6 +3,7 @@
 //! Tests in a module named `native` use the native provider; the others boot QEMU. Tests in a module named `extended` run in
 //! `make long` and not in `make test`.
 
+mod add_ons;
 mod boot;
 mod boot_slots;
 mod bootstrap;
@@ -20,6 +21,7 @@ mod multi_node;
 mod native;
 mod operations;
 mod outbound;
+mod plan;
 mod pod_environment;
 mod power_loss;
 mod process_restart;
