@@ -14,11 +14,11 @@
     - mismatch: '^Object \S+ expected ([{},]|"\w+":|""|0|false|null)+, got null$'
     - mismatch: '^Object \S+ expected null, got \[\]$'
 
-- summary: A new HorizontalPodAutoscaler or CSIDriver has `metadata.generation` 1.
+- summary: A new HorizontalPodAutoscaler or CSIDriver has `metadata.generation` 1, whatever the client sends.
   reason: Clients can compare it with an observed generation, as for other kinds with a spec.
   category: intended
   matches:
-    - {mismatch: '^Object \S*\.metadata\.generation:', request: '^\S+/(HorizontalPodAutoscaler|CSIDriver) '}
+    - {mismatch: '^(Object \S*\.|Accepted )metadata\.generation:', request: '^\S+/(HorizontalPodAutoscaler|CSIDriver) '}
 
 - summary: A ServiceCIDR gets its finalizer at creation.
   reason: A controller adds it in Kubernetes, so the range is briefly unprotected there.
@@ -87,10 +87,11 @@
   matches:
     - {mismatch: '^(Accepted|Status|MissingCause|ExtraCause)', request: '(acquire|renew|event|lastObserved)Time \w+ "2001-01-01T00:00:00Z"$'}
 
-- summary: An autoscaler's empty `policies` and a CRD schema's empty `dependencies` count as absent instead of invalid.
+- summary: Empty autoscaler `policies`, pod `overhead` and CRD schema `dependencies` count as absent instead of invalid.
   reason: Empty optional lists and maps are dropped before validation, as a Go client drops them before sending.
   category: intended
   matches:
+    - {mismatch: '^Accepted 403', request: '^v1/Pod spec.overhead( create \{\}|\[cpu\] create missing)$'}
     - mismatch: '^Accepted spec.behavior.\w+.policies: Required'
     - {mismatch: '^Accepted \S+dependencies: Forbidden', request: 'dependencies( \w+ \{\}|\[sample\] \w+ missing)$'}
 

@@ -115,7 +115,7 @@ types:
   DaemonSet: *spec
   Deployment: *spec
   StatefulSet: *spec
-  StatefulSetSpec: [{}, {volumeClaimTemplates: [{metadata: {name: data}, spec: ~}]}]
+  StatefulSetSpec: [{serviceName: ~}, {serviceName: ~, volumeClaimTemplates: [{metadata: {name: data}, spec: ~}]}]
   ReplicaSet: [{spec: {template: ~}}]
   RollingUpdateDaemonSet: [{}, {maxUnavailable: 0, maxSurge: 1}]
   Job: *spec
