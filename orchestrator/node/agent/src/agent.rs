@@ -27,6 +27,7 @@ use crate::http::dial_error;
 use crate::interface::{Change, PodRef};
 use crate::logs::{self, LogError, LogOptions, LogStream};
 use crate::node::{self, Capacity, NodeFacts};
+use crate::plugin_watcher;
 use crate::pod::runtime::PodRuntime;
 use crate::pod::spec;
 use crate::pods::Pods;
@@ -88,12 +89,13 @@ impl Agent {
         })?;
         let (refresh_tx, refresh_rx) = mpsc::unbounded_channel();
         let host = Arc::new(Host::new(config, env, capacity, refresh_tx));
-        host.claims.open().map_err(|source| AgentError::Folder {
-            action: "watch for CSI drivers in",
+        plugin_watcher::start(&host).map_err(|source| AgentError::Folder {
+            action: "watch for plugins in",
             path: host.config.kubelet_dir.clone(),
             source,
         })?;
         let pods = Pods::start(Arc::clone(&host));
+        host.devices.serve(&host.config.kubelet_dir, Arc::downgrade(&pods));
         tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         tokio::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
@@ -182,7 +184,14 @@ impl Agent {
     pub async fn node_facts(&self) -> NodeFacts {
         let host = &self.host;
         let images = host.env.images.list().await;
-        node::facts(&host.capacity, &host.config, images, host.has_disk_pressure())
+        let mut facts = node::facts(&host.capacity, &host.config, images, host.has_disk_pressure());
+        host.devices.advertise(&mut facts);
+        facts
+    }
+
+    /// Completes when the device counts in [`Agent::node_facts`] have changed. Only one task may wait.
+    pub async fn devices_changed(&self) {
+        self.host.devices.capacity_changed.notified().await;
     }
 
     /// Whether the node has disk pressure. Costs one system call, unlike the full [`Agent::node_facts`].

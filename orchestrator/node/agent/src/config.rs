@@ -37,6 +37,8 @@ pub struct AgentConfig {
     pub state_dir: PathBuf,
     /// Directory for CSI driver registration and PVC mounts. Driver manifests expect the kubelet's path.
     pub kubelet_dir: PathBuf,
+    /// The directories of CDI spec files, in order of rising priority.
+    pub cdi_dirs: Vec<PathBuf>,
     /// Pods' logs.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
@@ -76,6 +78,7 @@ impl AgentConfig {
             run_dir: PathBuf::from("/run/podium/pods"),
             state_dir: PathBuf::from("/var/lib/podium/pods"),
             kubelet_dir: PathBuf::from("/var/lib/kubelet"),
+            cdi_dirs: vec![PathBuf::from("/etc/cdi"), PathBuf::from("/var/run/cdi")],
             log_dir: PathBuf::from("/var/log/pods"),
             cgroup_root: PathBuf::from("/sys/fs/cgroup"),
             cgroup_parent: "/kubepods".to_owned(),

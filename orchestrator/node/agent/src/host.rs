@@ -12,6 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::certificates::Certificates;
 use crate::config::AgentConfig;
+use crate::devices::DeviceManager;
 use crate::downward_api::FieldInputs;
 use crate::interface::{
     CertificateSource, EventSink, ImageStore, ObjectReader, PodNetwork, ShimLauncher, StatusSink,
@@ -38,7 +39,7 @@ pub struct AgentEnv {
     pub tokens: Arc<dyn TokenSource>,
     /// Source of pod certificates.
     pub certificates: Arc<dyn CertificateSource>,
-    /// API access to PVCs, PVs and the node's volume status.
+    /// API access to PVCs, PVs, ResourceClaims and the node's volume status.
     pub storage: Arc<dyn StorageApi>,
     pub drivers: BuiltInDrivers,
     /// Starts shims. Production uses [`crate::ProcessLauncher`].
@@ -54,6 +55,7 @@ pub(crate) struct Host {
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
     pub(crate) claims: Arc<VolumeManager>,
+    pub(crate) devices: Arc<DeviceManager>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) starts: Semaphore,
@@ -65,7 +67,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// The channel receives the UIDs of pods whose certificates changed or whose PVC volumes became available.
+    /// The channel receives the UIDs of pods whose certificates changed or whose PVC volumes or devices became available.
     pub(crate) fn new(
         config: AgentConfig,
         env: AgentEnv,
@@ -73,6 +75,7 @@ impl Host {
         refreshes: mpsc::UnboundedSender<String>,
     ) -> Self {
         let claims = VolumeManager::new(&config, env.clone(), refreshes.clone());
+        let devices = DeviceManager::new(&config, Arc::clone(&env.storage), refreshes.clone());
         let (source, events) = (Arc::clone(&env.certificates), Arc::clone(&env.events));
         let certificates = Arc::new(Certificates::new(source, events, refreshes));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
@@ -81,6 +84,7 @@ impl Host {
             pulls: Semaphore::new(config.max_concurrent_pulls.max(1)),
             volumes: Volumes::new(&env.objects, &tokens, &certificates),
             claims,
+            devices,
             tokens,
             certificates,
             addresses: watch::Sender::new(config.host_addresses.clone()),

@@ -30,6 +30,7 @@ pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
 
 async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
     host.claims.release(&pod.uid).await?;
+    host.devices.release(&pod.uid).await?;
     let (host, pod) = (Arc::clone(host), pod.clone());
     let removed = tokio::task::spawn_blocking(move || {
         remove_data(&host, &pod.uid)?;

@@ -17,7 +17,6 @@
 //! - A volume is written to its [`record`] before it is listed, staged or published.
 //! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread or shutdown.
 //! - A running pod keeps its volumes across a process restart without contacting the API or a driver.
-//! - Without such volumes or drivers, there is only one idle task, which waits for driver sockets.
 
 pub(crate) mod bind_mount;
 mod csi;
@@ -31,9 +30,9 @@ mod source;
 mod state;
 mod storage_api;
 pub(crate) mod usage;
+mod vol_data;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -117,14 +116,6 @@ impl VolumeManager {
             retries,
             runtime: Handle::current(),
         })
-    }
-
-    /// Creates the directories that CSI drivers expect and starts accepting registrations.
-    pub(crate) fn open(self: &Arc<Self>) -> io::Result<()> {
-        for folder in [csi::SOCKETS, "plugins", "pods"] {
-            std::fs::create_dir_all(self.root.join(folder))?;
-        }
-        csi::watch(self)
     }
 
     /// Resumes from the on-disk records, and releases the volumes of pods that are not `known`.

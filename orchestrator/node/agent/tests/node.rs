@@ -4,6 +4,8 @@
 mod certificates;
 #[path = "node/csi.rs"]
 mod csi;
+#[path = "node/devices.rs"]
+mod devices;
 #[path = "node/fake_shims.rs"]
 mod fake_shims;
 #[path = "node/fixture.rs"]

@@ -137,6 +137,7 @@ impl Registration {
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 Ok(()) = self.addresses.changed() => {}
+                () = self.agent.devices_changed() => {}
                 Ok(()) = self.os.changed() => {}
                 Ok(()) = self.store_key.changed() => {}
                 Ok(()) = self.config_committed.changed() => {}
@@ -369,8 +370,11 @@ impl Registration {
 fn keep_extended(present: &Value, status: &mut Value) {
     let all = present["capacity"].as_object().into_iter().flatten();
     for (name, amount) in all.filter(|(name, _)| is_extended(name)) {
-        status["capacity"][name] = amount.clone();
-        status["allocatable"][name] = amount.clone();
+        // The agent reports the resources of device plugins.
+        if status["capacity"].get(name).is_none() {
+            status["capacity"][name] = amount.clone();
+            status["allocatable"][name] = amount.clone();
+        }
     }
 }
 

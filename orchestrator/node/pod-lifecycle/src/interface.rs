@@ -182,6 +182,13 @@ pub enum PodEvent {
         /// The volume and the cause, for the event.
         message: String,
     },
+    /// [`PodCommand::PrepareVolumes`] failed because the pod's devices, which are prepared after its volumes, are not ready.
+    DevicesFailed {
+        /// The reason of the Event.
+        reason: &'static str,
+        /// The cause, for the Event.
+        message: String,
+    },
     /// [`PodCommand::PrepareVolumes`] failed because a volume is not attached to the node.
     VolumesNotAttached {
         /// The cause, for the Event.

@@ -294,6 +294,9 @@ impl PodLifecycle {
             PodEvent::VolumesFailed { message } => {
                 self.on_setup_failed(setup::SetupFailure::Volumes, &message, now, out);
             }
+            PodEvent::DevicesFailed { reason, message } => {
+                self.on_setup_failed(setup::SetupFailure::Devices(reason), &message, now, out);
+            }
             PodEvent::VolumesNotAttached { message } => {
                 self.on_setup_failed(setup::SetupFailure::Attachment, &message, now, out);
             }

@@ -58,6 +58,8 @@ pub(super) enum SetupFailure {
     Volumes,
     /// Volume setup failed because a volume is not attached to the node.
     Attachment,
+    /// Device setup failed, with this Event reason.
+    Devices(&'static str),
     Sandbox,
     Network,
 }
@@ -148,7 +150,9 @@ impl PodLifecycle {
     ) {
         let Stage::Setup(step) = &mut self.stage else { return };
         let what = match failed {
-            SetupFailure::Volumes | SetupFailure::Attachment => SetupStage::Volumes,
+            SetupFailure::Volumes | SetupFailure::Attachment | SetupFailure::Devices(_) => {
+                SetupStage::Volumes
+            }
             SetupFailure::Sandbox => SetupStage::Sandbox,
             SetupFailure::Network => SetupStage::Network,
         };
@@ -164,6 +168,7 @@ impl PodLifecycle {
         out.push(match failed {
             SetupFailure::Volumes => events::warning("FailedMount", message.to_owned()),
             SetupFailure::Attachment => events::warning("FailedAttachVolume", message.to_owned()),
+            SetupFailure::Devices(reason) => events::warning(reason, message.to_owned()),
             SetupFailure::Sandbox | SetupFailure::Network => events::warning(
                 "FailedCreatePodSandBox",
                 format!("Failed to create pod sandbox: {message}"),

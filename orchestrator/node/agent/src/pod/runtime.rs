@@ -15,6 +15,7 @@ use podium_shim_protocol::{self as protocol, paths};
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::Notify;
 
+use crate::devices::DeviceError;
 use crate::host::Host;
 use crate::interface::{PodRef, PulledImage};
 use crate::sandbox::{self, describe};
@@ -110,7 +111,12 @@ impl PodRuntime {
     pub(super) async fn execute(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
-                Ok(()) => PodEvent::VolumesReady,
+                Ok(()) => match self.host.devices.prepare(&self.pod()).await {
+                    Ok(()) => PodEvent::VolumesReady,
+                    Err(DeviceError { reason, message }) => {
+                        PodEvent::DevicesFailed { reason, message }
+                    }
+                },
                 Err(BlockReason::Failed(message) | BlockReason::InProgress(message)) => {
                     PodEvent::VolumesFailed { message }
                 }
@@ -288,6 +294,7 @@ impl PodRuntime {
 
     async fn remove_volumes(self: &Arc<Self>) -> Result<(), String> {
         self.host.claims.release(&self.name.uid).await?;
+        self.host.devices.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || pod_cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
     }

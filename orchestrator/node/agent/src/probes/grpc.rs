@@ -4,12 +4,13 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use podium_plugin_api::health::health_check_response::ServingStatus;
+use podium_plugin_api::health::{HealthCheckRequest, HealthCheckResponse};
+use podium_plugin_api::{GrpcError, UNIMPLEMENTED, client, decode, encode};
 use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::GRPCAction;
-use podium_types::protobuf::{Fields, Message, WireValue};
 use tokio::net::TcpStream;
 
-use crate::grpc::{self, GrpcError, UNIMPLEMENTED};
 use crate::http::dial_error;
 
 /// Response size limit. A valid response has seven bytes, and the pod is untrusted.
@@ -38,10 +39,10 @@ async fn call_health(
     service: &str,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(address).await.map_err(|error| dial_error(address, &error))?;
-    let mut check_request = Message::default();
-    check_request.bytes(1, service.as_bytes());
+    let request = encode(&HealthCheckRequest { service: service.to_owned(), ..Default::default() });
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
-    let answer = match grpc::call(stream, &url, check_request, RESPONSE_BYTES_MAX).await {
+    let answer = match client::open(stream, &url, request, RESPONSE_BYTES_MAX).await?.single().await
+    {
         Err(GrpcError::Status { code: UNIMPLEMENTED, .. }) => {
             return Err("this server does not implement the grpc health protocol".into());
         }
@@ -50,12 +51,10 @@ async fn call_health(
         }
         answer => answer?,
     };
-    let status = match Fields::of(&answer).next() {
-        Some(Ok((1, WireValue::Number(1)))) => return Ok(()),
-        Some(Ok((1, WireValue::Number(2)))) => "NOT_SERVING",
-        _ => "UNKNOWN",
-    };
-    Err(format!("service unhealthy (responded with {status:?})").into())
+    match decode::<HealthCheckResponse>(&answer)?.status.enum_value_or_default() {
+        ServingStatus::SERVING => Ok(()),
+        status => Err(format!("service unhealthy (responded with \"{status:?}\")").into()),
+    }
 }
 
 #[cfg(test)]
@@ -77,7 +76,7 @@ mod tests {
     > {
         assert_eq!(request.uri().path(), "/grpc.health.v1.Health/Check");
         let (body, status) = match &*request.collect().await?.to_bytes() {
-            b"\0\0\0\0\x02\x0a\0" => ("\0\0\0\0\x02\x08\x01", 0),
+            b"\0\0\0\0\0" => ("\0\0\0\0\x02\x08\x01", 0),
             b"\0\0\0\0\x05\x0a\x03ill" => ("\0\0\0\0\x02\x08\x02", 0),
             _ => ("", 5),
         };

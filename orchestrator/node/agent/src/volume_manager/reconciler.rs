@@ -17,7 +17,7 @@ use super::driver::{DriverError, VolumeDriver};
 use super::record::{MountProgress, Record, VolumeId};
 use super::state::{BlockReason, NextAction, Outcome, Step, VolumeState};
 use super::storage_api::{self, StorageError};
-use super::{Entry, VolumeManager};
+use super::{Entry, VolumeManager, vol_data};
 
 pub(super) struct VolumeReconciler {
     manager: Arc<VolumeManager>,
@@ -229,6 +229,11 @@ fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
             )));
         }
         removed => removed.map_err(DriverError::of("remove", place))?,
+    }
+    vol_data::remove(place);
+    if vol_data::is_block_staging(place) {
+        // All block volumes share the parent.
+        return Ok(());
     }
     let plugins = root.join("plugins");
     // Outside pod directories, remove only the parent: higher levels are shared with volumes being set up.

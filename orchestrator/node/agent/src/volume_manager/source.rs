@@ -135,7 +135,12 @@ impl Source {
     pub(super) fn record(&self, root: &Path) -> Record {
         let VolumeId { driver, handle } = &self.id;
         // API validation rejects slashes in driver names.
-        let staging = root.join(PLUGIN).join(driver).join(digest(handle)).join("globalmount");
+        let staging = match storage::is_block(&self.volume) {
+            true => {
+                root.join(PLUGIN).join("volumeDevices/staging").join(object::name(&self.volume))
+            }
+            false => root.join(PLUGIN).join(driver).join(digest(handle)).join("globalmount"),
+        };
         Record {
             id: self.id.clone(),
             name: object::name(&self.volume).to_owned(),
@@ -149,11 +154,9 @@ impl Source {
     /// Builds a pod's mount of the volume.
     pub(super) fn user(&self, requester: &PodContext, root: &Path) -> PodMount {
         let (name, uid) = (object::name(&self.volume), &requester.pod.uid);
-        // An inline volume may share a PersistentVolume's name. Names are lowercase, so the prefix prevents collisions.
-        let folder = if self.claim.is_some() { name.to_owned() } else { format!("Inline-{name}") };
         let target: PathBuf = match storage::is_block(&self.volume) {
-            true => [PLUGIN, "volumeDevices/publish", &folder, uid].iter().collect(),
-            false => ["pods", uid, "volumes/kubernetes.io~csi", &folder, "mount"].iter().collect(),
+            true => [PLUGIN, "volumeDevices/publish", name, uid].iter().collect(),
+            false => ["pods", uid, "volumes/kubernetes.io~csi", name, "mount"].iter().collect(),
         };
         PodMount {
             target: root.join(target),

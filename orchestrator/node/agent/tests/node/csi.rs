@@ -222,10 +222,7 @@ fn csi_volume_lifecycle_follows_the_specification() {
         let (slot, tier) = ("2{1:slot 2:3}", "{1:tier 2:fast}");
         for (method, request) in [
             ("NodeStageVolume", format!("1:abc {slot} 3:{STAGING} 4{how} 5{secret} 6{tier}")),
-            (
-                "NodePublishVolume",
-                format!("1:abc {slot} 3:{STAGING} 4:{target} 5{how} 8{tier} 6=0"),
-            ),
+            ("NodePublishVolume", format!("1:abc {slot} 3:{STAGING} 4:{target} 5{how} 8{tier}")),
             ("NodeGetVolumeStats", format!("1:abc 2:{target} 3:{STAGING}")),
             (
                 "NodeExpandVolume",
@@ -269,10 +266,19 @@ fn inline_csi_volume_gets_pod_info_and_is_republished() {
             "8{1:csi.storage.k8s.io/serviceAccount.name 2:robot}",
             "8{1:csi.storage.k8s.io/serviceAccount.tokens 2:{\"vault\":{",
             "6=1",
+            "4:/kubelet/pods/a/volumes/kubernetes.io~csi/v/mount",
         ] {
             assert!(request().contains(part), "{part} in {}", request());
         }
+        let data =
+            fs::read(machine.path("kubelet/pods/a/volumes/kubernetes.io~csi/v/vol_data.json"));
+        let data: serde_json::Value = serde_json::from_slice(&data.expect("a file")).expect("JSON");
+        assert_eq!(
+            [&data["specVolID"], &data["driverName"], &data["volumeLifecycleMode"]],
+            ["v", NAME, "Ephemeral"]
+        );
         delete(&machine, &agent, "a").await;
+        assert!(!machine.path("kubelet/pods/a").exists());
         assert!(
             driver.last_request("NodeUnpublishVolume").is_some()
                 && driver.last_request("NodeStageVolume").is_none()

@@ -80,6 +80,7 @@ impl Machine {
         config.run_dir = self.path("run");
         config.state_dir = self.path("state");
         config.kubelet_dir = self.path("kubelet");
+        config.cdi_dirs = vec![self.path("cdi")];
         config.log_dir = self.path("logs");
         config.cgroup_root = self.path("cgroup");
         let around = Arc::new(self.clone());

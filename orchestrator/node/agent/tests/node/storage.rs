@@ -20,9 +20,14 @@ struct Inner {
     is_down: bool,
 }
 
-/// PVCs are in the namespace `ns`.
+/// PVCs and ResourceClaims are in the namespace `ns`.
 fn key(resource: GroupResource, name: &str) -> ObjectKey {
-    let namespace = if resource == resources::PERSISTENT_VOLUME_CLAIMS { "ns" } else { "" };
+    let namespace =
+        if [resources::PERSISTENT_VOLUME_CLAIMS, resources::RESOURCE_CLAIMS].contains(&resource) {
+            "ns"
+        } else {
+            ""
+        };
     ObjectKey::new(resource, namespace, name)
 }
 

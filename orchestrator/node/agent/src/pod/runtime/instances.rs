@@ -44,6 +44,11 @@ impl PodRuntime {
             }
             Some(_) => {}
             None => {
+                if let Err(message) =
+                    self.host.devices.pre_start(&self.name.uid, &instance.container).await
+                {
+                    return failed(StartStage::Config, message);
+                }
                 let runtime = Arc::clone(self);
                 let wanted = instance.clone();
                 let running = status.containers.clone();
@@ -112,7 +117,7 @@ impl PodRuntime {
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
         create_instance_dirs(&paths)
             .map_err(|error| format!("cannot create {}: {error}", paths.root.display()))?;
-        container::container_config(ContainerInputs {
+        let mut config = container::container_config(ContainerInputs {
             config: &self.host.config,
             pod: &pod,
             container: spec,
@@ -121,7 +126,9 @@ impl PodRuntime {
             environment,
             volumes: &volumes,
             memory_bytes: self.host.capacity.memory_bytes,
-        })
+        })?;
+        self.host.devices.inject(&self.name.uid, spec, &mut config)?;
+        Ok(config)
     }
 
     pub(super) async fn run_hook(&self, instance: Instance, hook: Hook) -> PodEvent {

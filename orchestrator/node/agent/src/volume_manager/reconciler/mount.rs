@@ -16,7 +16,7 @@ use crate::volume_manager::driver::{AccessMode, DriverError, NodeVolume, Publish
 use crate::volume_manager::record::PodMount;
 use crate::volume_manager::source::{self, PodContext, Source};
 use crate::volume_manager::state::BlockReason;
-use crate::volume_manager::{fs_group, storage_api};
+use crate::volume_manager::{fs_group, storage_api, vol_data};
 
 /// Prefix of the volume context keys that carry pod information.
 const CONTEXT: &str = "csi.storage.k8s.io";
@@ -33,16 +33,11 @@ impl VolumeReconciler {
         let mut volume = source.describe(&self.record(), requester);
         volume.attachment = self.attachment(&source, &csi_driver).await?;
         self.stage(&source, volume.clone()).await?;
-        let (user, uid) = (source.user(requester, &self.manager.root), &requester.pod.uid);
+        let uid = &requester.pod.uid;
         // From here on, pod termination waits for the remaining steps.
-        let is_wanted = self.with_state(|it| {
-            let is_wanted = it.wanted.contains_key(uid);
-            it.record.users.extend(is_wanted.then(|| (uid.clone(), user.clone())));
-            is_wanted
-        });
-        if !is_wanted {
+        let Some(user) = self.add_user(uid, source.user(requester, &self.manager.root)) else {
             return Ok(());
-        }
+        };
         self.update_record(|_| {}).await?;
         self.node_publish(&source, volume, requester, &user).await?;
         let gives =
@@ -54,6 +49,30 @@ impl VolumeReconciler {
         self.update_progress(|done| done.published.extend([uid.clone()])).await?;
         self.manager.request_retry(uid);
         Ok(())
+    }
+
+    /// Adds a pod's mount to the record, unless the pod has released the volume. A recorded target path never changes.
+    fn add_user(&self, uid: &str, mut user: PodMount) -> Option<PodMount> {
+        let mut table = self.manager.table();
+        let mut mounts =
+            table.volumes.values().filter_map(|it| it.volume_state.record.users.get(uid));
+        let is_taken = mounts.any(|it| it.target == user.target);
+        let state = &mut table.volumes.get_mut(&self.id)?.volume_state;
+        state.wanted.get(uid)?;
+        if let Some(recorded) = state.record.users.get(uid) {
+            user.target.clone_from(&recorded.target);
+        } else if is_taken {
+            // An inline volume has the name of one of the pod's PersistentVolumes. Names are lowercase, so the prefix is unique.
+            let directory = format!("Second-{}", state.record.name);
+            user.target = user.target.parent()?.with_file_name(directory).join("mount");
+        }
+        state.record.users.insert(uid.to_owned(), user.clone());
+        Some(user)
+    }
+
+    /// Returns the contents of `vol_data.json`, which only volumes of external drivers have.
+    fn vol_data(&self, source: &Source) -> Option<Value> {
+        (!self.is_built_in()).then(|| vol_data::of(source, &self.manager.node))
     }
 
     /// Resolves the current source of the pod's volume.
@@ -144,9 +163,10 @@ impl VolumeReconciler {
         }
         volume.secrets = self.secrets(source, STAGE_SECRET)?;
         self.update_record(|record| record.staged = true).await?;
-        let driver = self.driver()?;
+        let (driver, data) = (self.driver()?, self.vol_data(source));
         self.run_on_thread(move || {
             create_dir(&volume.location.staging)?;
+            data.map_or(Ok(()), |it| vol_data::write(&volume.location.staging, &it))?;
             driver.stage(&volume)
         })
         .await?;
@@ -173,9 +193,10 @@ impl VolumeReconciler {
             place.insert(format!("{CONTEXT}/serviceAccount.tokens"), tokens);
         }
         let to = PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
-        let driver = self.driver()?;
+        let (driver, data) = (self.driver()?, self.vol_data(source));
         self.run_on_thread(move || {
             to.target.parent().map_or(Ok(()), create_dir)?;
+            data.map_or(Ok(()), |it| vol_data::write(&to.target, &it))?;
             driver.publish(&volume, &to)
         })
         .await

@@ -1,0 +1,194 @@
+//! Device manager (the counterpart of the kubelet's device manager and DRA manager).
+//!
+//! A pod gets devices from [`plugins`], as extended resources, and from [`dra`] drivers, as ResourceClaims. Both describe a device as
+//! container edits, directly or by naming an entry of a [`cdi`] spec. [`pod_resources`] reports the assignments to monitoring agents.
+//!
+//! # Invariants
+//!
+//! - A pod's devices are in its [`record`] before any of its containers is created, and a claim is before its driver is called.
+//! - A pod keeps its devices across a process restart without contacting the API or a plugin. After a reboot they are prepared again.
+//! - Calls for one pod are sequential. No lock that other pods need is held while a plugin works, except that of a shared claim.
+
+mod cdi;
+mod dra;
+mod plugins;
+mod pod_resources;
+mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use podium_plugin_api::server::{self, Handler};
+use podium_shim_protocol::ContainerConfig;
+use podium_types::k8s::api::core::v1::{Container, Pod};
+use podium_types::requirements::is_extended;
+use tokio::sync::{Notify, mpsc};
+
+use crate::config::AgentConfig;
+use crate::disk_usage;
+use crate::interface::PodRef;
+use crate::pod::spec;
+use crate::pods::Pods;
+use crate::volume_manager::StorageApi;
+
+use record::{PodDevices, Records};
+
+/// The reason and message of the Event for a pod whose devices are not ready.
+pub(crate) struct DeviceError {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+pub(crate) struct DeviceManager {
+    api: Arc<dyn StorageApi>,
+    cdi_dirs: Vec<PathBuf>,
+    records: Records,
+    state: Mutex<State>,
+    /// This is notified when the device counts of the Node status change.
+    pub(crate) capacity_changed: Notify,
+    /// This channel takes the UIDs of pods that should retry.
+    retries: mpsc::UnboundedSender<String>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The devices of each pod, by UID.
+    pods: BTreeMap<String, PodDevices>,
+    /// Every extended resource that a device plugin has ever registered on this node.
+    resources: BTreeMap<String, plugins::Resource>,
+    /// The registered DRA drivers, newest last. A driver has two entries during its rolling update.
+    drivers: Vec<dra::Driver>,
+    claim_locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// The UIDs of the pods whose devices are not ready.
+    waiting: BTreeSet<String>,
+}
+
+impl DeviceManager {
+    /// Creates the manager from the records on disk.
+    pub(crate) fn new(
+        config: &AgentConfig,
+        api: Arc<dyn StorageApi>,
+        retries: mpsc::UnboundedSender<String>,
+    ) -> Arc<Self> {
+        let records = Records::of(config);
+        let resources =
+            records.resources().map(|name| (name, plugins::Resource::default())).collect();
+        let state = Mutex::new(State { pods: records.pods(), resources, ..State::default() });
+        let cdi_dirs = config.cdi_dirs.clone();
+        Arc::new(Self { api, cdi_dirs, records, state, capacity_changed: Notify::new(), retries })
+    }
+
+    /// Opens the sockets for device plugins and monitoring agents. A failure, as on a full disk, must not keep other pods from running.
+    pub(crate) fn serve(self: &Arc<Self>, root: &Path, pods: Weak<Pods>) {
+        let plugin_dir = root.join("device-plugins");
+        for (directory, handler) in [
+            (plugin_dir.clone(), plugins::handler(Arc::clone(self), plugin_dir)),
+            (root.join("pod-resources"), pod_resources::handler(Arc::clone(self), pods)),
+        ] {
+            if let Err(error) = listen(&directory, handler) {
+                tracing::error!(directory = %directory.display(), %error, "cannot create kubelet.sock");
+            }
+        }
+    }
+
+    /// Makes all devices of a pod ready. The caller retries on error.
+    pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), DeviceError> {
+        let uid = PodRef::of(pod).uid;
+        if !may_use_devices(pod) || self.records.is_ready(&uid) {
+            return Ok(());
+        }
+        let failed = |reason| move |message| DeviceError { reason, message };
+        self.state().waiting.insert(uid.clone());
+        self.prepare_claims(pod).await.map_err(failed("FailedPrepareDynamicResources"))?;
+        self.allocate(pod).await.map_err(failed("FailedAllocateDevices"))?;
+        self.save(&uid, true).await.map_err(failed("FailedAllocateDevices"))?;
+        self.state().waiting.remove(&uid);
+        Ok(())
+    }
+
+    /// Releases the devices of a pod whose processes have exited. The caller retries on error.
+    pub(crate) async fn release(&self, uid: &str) -> Result<(), String> {
+        self.state().waiting.remove(uid);
+        if !self.state().pods.contains_key(uid) {
+            return Ok(());
+        }
+        self.records.clear_ready(uid)?;
+        self.unprepare_claims(uid).await?;
+        self.records.remove(uid)?;
+        self.state().pods.remove(uid);
+        self.retry_waiting_pods();
+        Ok(())
+    }
+
+    /// Adds a container's devices to its configuration. Blocks.
+    pub(crate) fn inject(
+        &self,
+        uid: &str,
+        container: &Container,
+        config: &mut ContainerConfig,
+    ) -> Result<(), String> {
+        let devices = self.devices_of(uid);
+        let mut cdi_names = Vec::new();
+        for assignment in devices.assignments.iter().filter(|it| it.container == container.name) {
+            // As in the kubelet, a plugin's variables override those of the image but not those of the pod.
+            let mut edits = assignment.edits.clone();
+            let is_set = |name| container.env.iter().flatten().any(|it| it.name == name);
+            edits
+                .env
+                .retain(|entry| !is_set(entry.split('=').next().unwrap_or_default().to_owned()));
+            edits.apply(config)?;
+            cdi_names.extend(&assignment.cdi_names);
+        }
+        let claimed = devices.claims.iter().flat_map(|claim| claim.devices_of(container));
+        cdi_names.extend(claimed.flat_map(|device| &device.cdi_names));
+        cdi::inject(&self.cdi_dirs, &cdi_names, config)
+    }
+
+    fn devices_of(&self, uid: &str) -> PodDevices {
+        self.state().pods.get(uid).cloned().unwrap_or_default()
+    }
+
+    fn update<T>(&self, uid: &str, change: impl FnOnce(&mut PodDevices) -> T) -> T {
+        change(self.state().pods.entry(uid.to_owned()).or_default())
+    }
+
+    async fn save(&self, uid: &str, is_ready: bool) -> Result<(), String> {
+        let (records, devices, uid) =
+            (self.records.clone(), self.update(uid, |it| it.clone()), uid.to_owned());
+        let written = tokio::task::spawn_blocking(move || records.write(&uid, devices, is_ready));
+        written.await.map_err(|error| error.to_string())?
+    }
+
+    fn retry_waiting_pods(&self) {
+        for uid in &self.state().waiting {
+            // The receiver is only dropped when the process exits.
+            let _ended = self.retries.send(uid.clone());
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // Poisoning is harmless: no lock holder leaves partial updates.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn may_use_devices(pod: &Pod) -> bool {
+    let limits = spec::containers(pod).filter_map(|it| it.resources.as_ref()?.limits.as_ref());
+    pod.spec.as_ref().is_some_and(|spec| spec.resource_claims.is_some())
+        || limits.flatten().any(|(name, _)| is_extended(name))
+}
+
+/// Removes all sockets of a directory, which tells device plugins to register again, and serves `kubelet.sock` in it.
+fn listen(directory: &Path, handler: Handler) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    for (_, path) in disk_usage::entries(directory) {
+        if path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket()) {
+            let _removed_by_its_plugin = fs::remove_file(path);
+        }
+    }
+    server::serve(&directory.join("kubelet.sock"), handler)
+}

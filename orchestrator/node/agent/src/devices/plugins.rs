@@ -1,0 +1,353 @@
+//! Device plugin API (`deviceplugin/v1beta1`): registration, device health, and the assignment of devices to containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_plugin_api::client::Service;
+use podium_plugin_api::device_plugin::{self as api, Empty};
+use podium_plugin_api::server::Handler;
+use podium_plugin_api::{GrpcError, INVALID_ARGUMENT, decode, encode};
+use podium_pod_lifecycle::resources::Resources;
+use podium_types::k8s::api::core::v1::{Container, Pod};
+use podium_types::names;
+use podium_types::quantity::Quantity;
+use podium_types::requirements::is_extended;
+use tokio::task::AbortHandle;
+
+use super::cdi::{ContainerEdits, DeviceNode, Mount};
+use super::record::Assignment;
+use super::{DeviceManager, State};
+use crate::interface::PodRef;
+use crate::node::NodeFacts;
+use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
+
+const VERSION: &str = "v1beta1";
+/// This is the kubelet's timeout for PreStartContainer, the slowest call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An extended resource that belongs to a device plugin.
+#[derive(Default)]
+pub(super) struct Resource {
+    /// The plugin, while it is connected.
+    plugin: Option<Plugin>,
+    /// The last device list, by ID.
+    pub(super) devices: BTreeMap<String, api::Device>,
+    /// The task of the newest registration. Only that task may update the other fields.
+    task: Option<AbortHandle>,
+}
+
+#[derive(Clone)]
+struct Plugin {
+    service: Service,
+    options: api::DevicePluginOptions,
+}
+
+impl Resource {
+    pub(super) fn healthy(&self) -> impl Iterator<Item = &String> {
+        self.devices
+            .values()
+            .filter(|it| self.plugin.is_some() && it.health == "Healthy")
+            .map(|it| &it.ID)
+    }
+}
+
+/// One container's request for one resource.
+struct Request<'a> {
+    pod_uid: &'a str,
+    container: &'a str,
+    resource: &'a str,
+    count: usize,
+    /// The pod's init containers that exit before this container starts, and whose devices it can therefore reuse.
+    exited: &'a [&'a str],
+    /// The pod's containers that start after this one. They have assignments only from an earlier attempt or boot.
+    later: &'a [&'a Container],
+}
+
+/// Builds the Registration service for the plugins whose sockets are in `directory`.
+pub(super) fn handler(manager: Arc<DeviceManager>, directory: PathBuf) -> Handler {
+    Arc::new(move |method, request| {
+        if method != "/v1beta1.Registration/Register" {
+            return Err(GrpcError::unimplemented(method));
+        }
+        let request: api::RegisterRequest = decode(request)?;
+        let socket = directory.join(request.endpoint.trim_start_matches('/'));
+        let result = manager.register_plugin(&request.resource_name, &[request.version], socket);
+        result.map_err(|message| GrpcError::Status { code: INVALID_ARGUMENT, message })?;
+        Ok(encode(&Empty::new()))
+    })
+}
+
+impl DeviceManager {
+    /// Starts following a plugin's device list. It replaces an earlier plugin for the same resource.
+    pub(crate) fn register_plugin(
+        self: &Arc<Self>,
+        name: &str,
+        versions: &[String],
+        socket: PathBuf,
+    ) -> Result<(), String> {
+        if !versions.iter().any(|it| it == VERSION) {
+            return Err(format!("version: {versions:?} is not supported; use {VERSION}"));
+        }
+        if !is_extended(name) || !names::qualified_name(name).is_empty() {
+            return Err(format!(
+                "resource_name: {name:?} is not an extended resource name, such as example.com/gpu"
+            ));
+        }
+        let service = Service { socket, name: "v1beta1.DevicePlugin", timeout: CALL_TIMEOUT };
+        let mut state = self.state();
+        let task = tokio::spawn(Arc::clone(self).follow(name.to_owned(), service)).abort_handle();
+        if let Some(earlier) =
+            state.resources.entry(name.to_owned()).or_default().task.replace(task)
+        {
+            earlier.abort();
+        }
+        tracing::info!(resource = name, "device plugin registered");
+        Ok(())
+    }
+
+    /// Reconnects for as long as the socket exists, and for a minute in any case: a plugin may register before it listens.
+    async fn follow(self: Arc<Self>, name: String, service: Service) {
+        let mut wait = BACKOFF_INITIAL;
+        while wait < BACKOFF_MAX || service.socket.exists() {
+            let error = self.list_and_watch(&name, &service).await.err();
+            if wait == BACKOFF_INITIAL {
+                tracing::warn!(resource = name, error, "device plugin disconnected");
+            }
+            self.update_resource(&name, |resource| resource.plugin = None);
+            tokio::time::sleep(wait).await;
+            wait = BACKOFF_MAX.min(wait.saturating_mul(2));
+        }
+        self.update_resource(&name, |resource| resource.devices.clear());
+    }
+
+    async fn list_and_watch(&self, name: &str, service: &Service) -> Result<(), String> {
+        let options = service.call("GetDevicePluginOptions", Empty::new()).await?;
+        let plugin = Plugin { service: service.clone(), options };
+        let (records, resource) = (self.records.clone(), name.to_owned());
+        tokio::task::spawn_blocking(move || records.add_resource(&resource))
+            .await
+            .map_err(|it| it.to_string())??;
+        let mut lists = service.open("ListAndWatch", encode(&Empty::new())).await?;
+        while let Some(list) = lists.message().await.map_err(|it| it.to_string())? {
+            let list: api::ListAndWatchResponse = decode(&list).map_err(|it| it.to_string())?;
+            self.update_resource(name, |resource| {
+                resource.plugin = Some(plugin.clone());
+                resource.devices = list.devices.into_iter().map(|it| (it.ID.clone(), it)).collect();
+            });
+        }
+        Ok(())
+    }
+
+    fn update_resource(&self, name: &str, change: impl FnOnce(&mut Resource)) {
+        let mut state = self.state();
+        let is_current =
+            |it: &&mut Resource| it.task.as_ref().map(AbortHandle::id) == tokio::task::try_id();
+        let Some(resource) = state.resources.get_mut(name).filter(is_current) else { return };
+        let counts = |it: &Resource| (it.devices.len(), it.healthy().count());
+        let before = counts(resource);
+        change(resource);
+        if counts(resource) != before {
+            drop(state);
+            self.capacity_changed.notify_one();
+            self.retry_waiting_pods();
+        }
+    }
+
+    /// Adds all devices to the node's capacity, and the healthy ones to its allocatable resources.
+    pub(crate) fn advertise(&self, facts: &mut NodeFacts) {
+        // The API stores 1000 as `1k`, and any other spelling would look like a change.
+        let quantity =
+            |count: usize| Quantity::from_value(count.try_into().unwrap_or(i64::MAX)).to_string();
+        for (name, resource) in &self.state().resources {
+            facts.capacity.insert(name.clone(), quantity(resource.devices.len()));
+            facts.allocatable.insert(name.clone(), quantity(resource.healthy().count()));
+        }
+    }
+
+    /// Assigns devices to each container, in start order. Extended resources that never had a plugin need no devices.
+    pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
+        let (uid, mut exited) = (PodRef::of(pod).uid, Vec::new());
+        let containers: Vec<&Container> = crate::pod::spec::containers(pod).collect();
+        let init =
+            pod.spec.as_ref().and_then(|it| it.init_containers.as_deref()).unwrap_or_default();
+        let mut remaining = &containers[..];
+        while let Some((container, later)) = remaining.split_first() {
+            let limits = container.resources.as_ref().and_then(|it| it.limits.as_ref());
+            let limits = limits.map(Resources::from).unwrap_or_default();
+            let resources: Vec<String> = self.state().resources.keys().cloned().collect();
+            for resource in &resources {
+                if let Ok(count @ 1..) = usize::try_from(limits.get(resource)) {
+                    let container = container.name.as_str();
+                    let request = Request {
+                        pod_uid: &uid,
+                        container,
+                        resource,
+                        count,
+                        exited: &exited,
+                        later,
+                    };
+                    let result = self.assign(&request).await;
+                    result.map_err(|why| {
+                        format!("cannot allocate {resource} for container {container}: {why}")
+                    })?;
+                }
+            }
+            if container.restart_policy.as_deref() != Some("Always")
+                && init.iter().any(|it| it.name == container.name)
+            {
+                exited.push(container.name.as_str());
+            }
+            remaining = later;
+        }
+        Ok(())
+    }
+
+    async fn assign(&self, request: &Request<'_>) -> Result<(), String> {
+        let plugin = self.plugin(request.resource).ok_or("its device plugin is not running")?;
+        let (held, free) = self.state().candidates(request)?;
+        let mut preferred = Vec::new();
+        if plugin.options.get_preferred_allocation_available && held.len() < request.count {
+            preferred = plugin.preferred(held, free, request.count).await?;
+        }
+        let devices_ids = self.state().reserve(request, &preferred)?;
+        let container_requests =
+            vec![api::ContainerAllocateRequest { devices_ids, ..Default::default() }];
+        let call = api::AllocateRequest { container_requests, ..Default::default() };
+        let mut response: api::AllocateResponse = plugin.service.call("Allocate", call).await?;
+        let response =
+            response.container_responses.pop().ok_or("Allocate: container_responses is empty")?;
+        self.update(request.pod_uid, |pod| {
+            if let Some(reserved) = pod.assignments.last_mut() {
+                (reserved.cdi_names, reserved.edits) = (cdi_names(&response), edits(response));
+            }
+        });
+        Ok(())
+    }
+
+    /// Calls PreStartContainer on the plugins that require it.
+    pub(crate) async fn pre_start(&self, uid: &str, container: &str) -> Result<(), String> {
+        for assignment in self.devices_of(uid).assignments {
+            if assignment.container == container && assignment.needs_pre_start {
+                let missing =
+                    || format!("the device plugin for {} is not running", assignment.resource);
+                let plugin = self.plugin(&assignment.resource).ok_or_else(missing)?;
+                let request = api::PreStartContainerRequest {
+                    devices_ids: assignment.ids,
+                    ..Default::default()
+                };
+                let _: api::PreStartContainerResponse =
+                    plugin.service.call("PreStartContainer", request).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn plugin(&self, resource: &str) -> Option<Plugin> {
+        self.state().resources.get(resource)?.plugin.clone()
+    }
+}
+
+impl State {
+    /// Returns the healthy devices that a container can have: those that its pod holds, its own first, and the free ones.
+    fn candidates(&self, request: &Request<'_>) -> Result<(Vec<String>, Vec<String>), String> {
+        let (mut taken, mut own, mut reusable) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for (uid, pod) in &self.pods {
+            for assignment in pod.assignments.iter().filter(|it| it.resource == request.resource) {
+                let name = assignment.container.as_str();
+                let is_idle = request.exited.contains(&name)
+                    || request.later.iter().any(|it| it.name == name);
+                match uid == request.pod_uid {
+                    true if name == request.container => own.extend(&assignment.ids),
+                    true if is_idle => reusable.extend(&assignment.ids),
+                    _ => taken.extend(&assignment.ids),
+                }
+            }
+        }
+        let healthy = self.resources.get(request.resource).into_iter().flat_map(Resource::healthy);
+        let mut available: Vec<String> =
+            healthy.filter(|it| !taken.contains(it)).cloned().collect();
+        if available.len() < request.count {
+            return Err(format!(
+                "not enough healthy devices: requested {}, available {}",
+                request.count,
+                available.len()
+            ));
+        }
+        available.sort_by_key(|it| !own.contains(it));
+        Ok(available.into_iter().partition(|it| own.contains(it) || reusable.contains(it)))
+    }
+
+    /// Selects the devices and appends the assignment. Another pod may have taken a preferred device in the meantime.
+    fn reserve(
+        &mut self,
+        request: &Request<'_>,
+        preferred: &[String],
+    ) -> Result<Vec<String>, String> {
+        let (held, mut free) = self.candidates(request)?;
+        let preferred: BTreeSet<&String> = preferred.iter().collect();
+        free.sort_by_key(|it| !preferred.contains(it));
+        let ids: Vec<String> = held.into_iter().chain(free).take(request.count).collect();
+        let plugin = self.resources.get(request.resource).and_then(|it| it.plugin.as_ref());
+        let assignments = &mut self.pods.entry(request.pod_uid.to_owned()).or_default().assignments;
+        assignments
+            .retain(|it| it.container != request.container || it.resource != request.resource);
+        assignments.push(Assignment {
+            container: request.container.to_owned(),
+            resource: request.resource.to_owned(),
+            ids: ids.clone(),
+            needs_pre_start: plugin.is_some_and(|it| it.options.pre_start_required),
+            ..Assignment::default()
+        });
+        Ok(ids)
+    }
+}
+
+impl Plugin {
+    async fn preferred(
+        &self,
+        held: Vec<String>,
+        free: Vec<String>,
+        count: usize,
+    ) -> Result<Vec<String>, String> {
+        let container_requests = vec![api::ContainerPreferredAllocationRequest {
+            available_deviceIDs: [held.clone(), free].concat(),
+            must_include_deviceIDs: held,
+            allocation_size: count.try_into().unwrap_or(i32::MAX),
+            ..Default::default()
+        }];
+        let request = api::PreferredAllocationRequest { container_requests, ..Default::default() };
+        let mut response: api::PreferredAllocationResponse =
+            self.service.call("GetPreferredAllocation", request).await?;
+        Ok(response.container_responses.pop().unwrap_or_default().deviceIDs)
+    }
+}
+
+/// Returns the CDI devices of a response. Older plugins list them in annotations.
+fn cdi_names(response: &api::ContainerAllocateResponse) -> Vec<String> {
+    let annotated = response.annotations.iter().filter(|(key, _)| key.starts_with("cdi.k8s.io/"));
+    let annotated = annotated.flat_map(|(_, names)| names.split(',')).map(str::to_owned);
+    response.cdi_devices.iter().map(|it| it.name.clone()).chain(annotated).collect()
+}
+
+fn edits(response: api::ContainerAllocateResponse) -> ContainerEdits {
+    let node = |it: api::DeviceSpec| DeviceNode {
+        path: it.container_path,
+        host_path: it.host_path,
+        permissions: it.permissions,
+        ..DeviceNode::default()
+    };
+    let mount = |it: api::Mount| Mount {
+        host_path: it.host_path,
+        container_path: it.container_path,
+        options: it.read_only.then(|| "ro".to_owned()).into_iter().collect(),
+    };
+    ContainerEdits {
+        env: response.envs.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        device_nodes: response.devices.into_iter().map(node).collect(),
+        mounts: response.mounts.into_iter().map(mount).collect(),
+        ..ContainerEdits::default()
+    }
+}

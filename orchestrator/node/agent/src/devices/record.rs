@@ -1,0 +1,175 @@
+//! Persistent device manager state (compare the kubelet's checkpoints).
+//!
+//! Each pod has a record on disk, and an empty file on tmpfs once its devices are ready in this boot. Each device plugin resource has an
+//! empty file on disk, so that no pod starts without its devices before the plugin has registered again.
+//!
+//! The encoding is not self-describing. Never change a released variant of [`VersionedRecord`]; add a new one.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use podium_shim_protocol::record;
+use podium_types::k8s::api::core::v1::Container;
+use serde::{Deserialize, Serialize};
+
+use super::cdi::ContainerEdits;
+use crate::config::AgentConfig;
+use crate::disk_usage;
+use crate::sandbox::describe;
+
+const FILE: &str = "devices";
+
+#[derive(Serialize, Deserialize)]
+enum VersionedRecord {
+    V1(PodDevices),
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct PodDevices {
+    pub(super) assignments: Vec<Assignment>,
+    pub(super) claims: Vec<PreparedClaim>,
+}
+
+/// The devices that one container has from one device plugin.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Assignment {
+    pub(super) container: String,
+    pub(super) resource: String,
+    pub(super) ids: Vec<String>,
+    pub(super) needs_pre_start: bool,
+    pub(super) edits: ContainerEdits,
+    pub(super) cdi_names: Vec<String>,
+}
+
+/// A ResourceClaim that one driver may have prepared.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PreparedClaim {
+    /// The name of the entry in the pod's `spec.resourceClaims`.
+    pub(super) entry: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+    pub(super) uid: String,
+    pub(super) driver: String,
+    pub(super) devices: Vec<PreparedDevice>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PreparedDevice {
+    /// The requests that the device serves. An empty list means all.
+    pub(super) requests: Vec<String>,
+    pub(super) pool: String,
+    pub(super) name: String,
+    pub(super) share_id: Option<String>,
+    pub(super) cdi_names: Vec<String>,
+}
+
+impl PreparedClaim {
+    /// Returns the devices that a container's `resources.claims` select.
+    pub(super) fn devices_of<'a>(
+        &'a self,
+        container: &'a Container,
+    ) -> impl Iterator<Item = &'a PreparedDevice> {
+        self.devices.iter().filter(move |device| {
+            let uses = container.resources.iter().flat_map(|it| it.claims.iter().flatten());
+            uses.filter(|it| it.name == self.entry).any(|it| {
+                let request = it.request.as_deref().unwrap_or_default();
+                // A subrequest is named `request/subrequest`.
+                let is_served =
+                    device.requests.iter().any(|it| it.split('/').next() == Some(request));
+                request.is_empty() || device.requests.is_empty() || is_served
+            })
+        })
+    }
+}
+
+/// The directories of the records. All methods block.
+#[derive(Clone)]
+pub(super) struct Records {
+    pods: PathBuf,
+    ready: PathBuf,
+    resources: PathBuf,
+}
+
+impl Records {
+    pub(super) fn of(config: &AgentConfig) -> Self {
+        Self {
+            pods: config.state_dir.clone(),
+            ready: config.run_dir.with_file_name("ready-devices"),
+            resources: config.state_dir.with_file_name("device-resources"),
+        }
+    }
+
+    /// Reads the records of all pods. A pod with a corrupt record prepares its devices again.
+    pub(super) fn pods(&self) -> BTreeMap<String, PodDevices> {
+        let read = |(uid, directory): (String, PathBuf)| {
+            let stored = record::read(&directory.join(FILE)).inspect_err(|error| {
+                tracing::error!(pod = uid, %error, "cannot read a device record");
+                let _on_tmpfs = self.clear_ready(&uid);
+            });
+            let VersionedRecord::V1(devices) = stored.ok()??;
+            Some((uid, devices))
+        };
+        disk_usage::entries(&self.pods).filter_map(read).collect()
+    }
+
+    pub(super) fn write(
+        &self,
+        uid: &str,
+        devices: PodDevices,
+        is_ready: bool,
+    ) -> Result<(), String> {
+        let directory = self.pods.join(uid);
+        fs::create_dir_all(&directory)
+            .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
+        record::write(&directory.join(FILE), &VersionedRecord::V1(devices))
+            .map_err(|error| describe(&error))?;
+        if is_ready { touch(&self.ready, uid) } else { Ok(()) }
+    }
+
+    pub(super) fn is_ready(&self, uid: &str) -> bool {
+        self.ready.join(uid).exists()
+    }
+
+    pub(super) fn clear_ready(&self, uid: &str) -> Result<(), String> {
+        remove(&self.ready.join(uid))
+    }
+
+    pub(super) fn remove(&self, uid: &str) -> Result<(), String> {
+        remove(&self.pods.join(uid).join(FILE))
+    }
+
+    pub(super) fn resources(&self) -> impl Iterator<Item = String> {
+        disk_usage::entries(&self.resources).map(|(name, _)| name.replace('~', "/"))
+    }
+
+    pub(super) fn add_resource(&self, name: &str) -> Result<(), String> {
+        touch(&self.resources, &name.replace('/', "~"))
+    }
+}
+
+fn touch(directory: &Path, name: &str) -> Result<(), String> {
+    let path = directory.join(name);
+    let created = fs::create_dir_all(directory).and_then(|()| File::create(&path)?.sync_all());
+    created.map_err(|error| format!("cannot create {}: {error}", path.display()))
+}
+
+fn remove(path: &Path) -> Result<(), String> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(format!("cannot remove {}: {error}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn device_record_format_matches_its_fixtures() {
+        podium_formats::Format::new("device-record", 1)
+            .postcard::<super::VersionedRecord>("record")
+            .check();
+    }
+}

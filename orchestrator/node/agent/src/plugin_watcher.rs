@@ -1,0 +1,130 @@
+//! Plugin registration (the kubelet's plugin watcher, `pluginregistration/v1`) for CSI drivers, DRA drivers and device plugins. A plugin is
+//! registered while its socket exists in or below the registration directory.
+//!
+//! ```text
+//!   socket created ──▶ GetInfo ──▶ volume manager or device manager ──▶ NotifyRegistrationStatus
+//! ```
+//!
+//! Nothing is persisted: after a process restart every socket is registered again.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_plugin_api::client::Service;
+use podium_plugin_api::registration::{
+    InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
+};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
+use tokio::task::JoinHandle;
+
+use crate::disk_usage;
+use crate::host::Host;
+
+/// The registration directory, relative to the kubelet root.
+const SOCKETS: &str = "plugins_registry";
+
+/// Initial and maximum registration backoff. A new socket exists shortly before it listens, and a stale one may remain from an earlier
+/// boot.
+pub(crate) const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Registration calls do no work, so only an overloaded node comes near this timeout.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
+pub(crate) type Socket = (PathBuf, u64, i64, i64);
+
+/// Creates the directories that plugins expect and starts accepting registrations.
+pub(crate) fn start(host: &Arc<Host>) -> io::Result<()> {
+    for directory in [SOCKETS, "plugins", "pods"] {
+        std::fs::create_dir_all(host.config.kubelet_dir.join(directory))?;
+    }
+    let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+    // An inotify descriptor can be read like a pipe.
+    tokio::spawn(follow(Arc::clone(host), Receiver::from_owned_fd_unchecked(changes)?));
+    Ok(())
+}
+
+async fn follow(host: Arc<Host>, mut changes: Receiver) {
+    let mut known: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
+    loop {
+        let present = scan(&host.config.kubelet_dir.join(SOCKETS), &changes);
+        let gone: Vec<_> = known.extract_if(.., |socket, _| !present.contains(socket)).collect();
+        for (socket, task) in gone {
+            task.abort();
+            let _aborted = task.await;
+            host.claims.deregister_driver(&socket);
+            host.devices.deregister_driver(&socket);
+        }
+        for socket in present {
+            let start = |it: &Socket| tokio::spawn(register(Arc::clone(&host), it.clone()));
+            known.entry(socket).or_insert_with_key(start);
+        }
+        // Events only trigger a rescan. The buffer is large enough for any single event.
+        if let Err(error) = changes.read(&mut [0; 512]).await {
+            tracing::error!(%error, "cannot watch the plugin directory; no more plugins can register");
+            return;
+        }
+    }
+}
+
+/// Lists the sockets of a directory tree, and watches each directory before reading it.
+fn scan(directory: &Path, changes: &Receiver) -> Vec<Socket> {
+    let events = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
+    if let Err(error) = inotify::add_watch(changes, directory, events) {
+        tracing::warn!(directory = %directory.display(), %error, "cannot watch for plugins");
+    }
+    let mut sockets = Vec::new();
+    for (_, path) in disk_usage::entries(directory).filter(|(name, _)| !name.starts_with('.')) {
+        match path.symlink_metadata() {
+            Ok(found) if found.is_dir() => sockets.extend(scan(&path, changes)),
+            Ok(found) if found.file_type().is_socket() => {
+                sockets.push((path, found.ino(), found.mtime(), found.mtime_nsec()));
+            }
+            _ => {}
+        }
+    }
+    sockets
+}
+
+async fn register(host: Arc<Host>, socket: Socket) {
+    let mut wait = BACKOFF_INITIAL;
+    while let Err(error) = attempt(&host, &socket).await {
+        tracing::debug!(socket = %socket.0.display(), error, "plugin registration failed; will retry");
+        tokio::time::sleep(wait).await;
+        wait = BACKOFF_MAX.min(wait.saturating_mul(2));
+    }
+}
+
+async fn attempt(host: &Host, socket: &Socket) -> Result<(), String> {
+    let service = Service {
+        socket: socket.0.clone(),
+        name: "pluginregistration.Registration",
+        timeout: CALL_TIMEOUT,
+    };
+    let info: PluginInfo = service.call("GetInfo", InfoRequest::new()).await?;
+    let endpoint = match info.endpoint.trim_start_matches("unix://") {
+        "" => socket.0.clone(),
+        path => PathBuf::from(path),
+    };
+    let result = match info.type_.as_str() {
+        "CSIPlugin" => host.claims.register_driver(socket, &info, endpoint).await,
+        "DRAPlugin" => host.devices.register_driver(socket, &info, endpoint),
+        "DevicePlugin" => {
+            host.devices.register_plugin(&info.name, &info.supported_versions, endpoint)
+        }
+        other => Err(format!("plugins of the type {other:.64} are not supported")),
+    };
+    let mut status = RegistrationStatus { plugin_registered: result.is_ok(), ..Default::default() };
+    if let Err(error) = &result {
+        tracing::warn!(socket = %socket.0.display(), error, "cannot register a plugin");
+        status.error.clone_from(error);
+    }
+    let _: RegistrationStatusResponse = service.call("NotifyRegistrationStatus", status).await?;
+    result
+}

@@ -1,0 +1,115 @@
+//! gRPC client for unary and server-streaming calls. Each call has its own connection.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::http::response::Parts;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use protobuf::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
+
+use crate::wire::{self, GrpcError, MESSAGE_BYTES_MAX, decode, encode, transport};
+
+/// A service that a plugin offers on a Unix socket. Errors are user-facing messages that name the method.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    pub socket: PathBuf,
+    /// The service's name, with its package.
+    pub name: &'static str,
+    /// The timeout of a unary call.
+    pub timeout: Duration,
+}
+
+impl Service {
+    /// Makes a unary call.
+    pub async fn call<R: Message>(&self, method: &str, request: impl Message) -> Result<R, String> {
+        let response = self.call_encoded(method, encode(&request)).await?;
+        decode(&response).map_err(|error| format!("{method}: {error}"))
+    }
+
+    async fn call_encoded(&self, method: &str, request: Bytes) -> Result<Bytes, String> {
+        let call = async {
+            let responses = self.open(method, request).await?;
+            responses.single().await.map_err(|error| format!("{method}: {error}"))
+        };
+        let timed_out = |_| Err(format!("{method}: timed out after {:?}", self.timeout));
+        tokio::time::timeout(self.timeout, call).await.unwrap_or_else(timed_out)
+    }
+
+    /// Starts a server-streaming call with an [`encode`]d request. There is no timeout.
+    pub async fn open(&self, method: &str, request: Bytes) -> Result<Responses, String> {
+        let stream = UnixStream::connect(&self.socket).await;
+        let stream =
+            stream.map_err(|error| format!("cannot reach {}: {error}", self.socket.display()))?;
+        let url = format!("http://localhost/{}/{method}", self.name);
+        open(stream, &url, request, MESSAGE_BYTES_MAX)
+            .await
+            .map_err(|error| format!("{method}: {error}"))
+    }
+}
+
+/// Sends an [`encode`]d request to the method at `url`. The caller enforces the timeout.
+pub async fn open(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    url: &str,
+    request: Bytes,
+    message_bytes_max: usize,
+) -> Result<Responses, GrpcError> {
+    let handshake =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(transport)?;
+    // The connection task exits when the response is dropped.
+    tokio::spawn(connection);
+    let request = hyper::Request::post(url)
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(wire::frame(&request)))
+        .map_err(transport)?;
+    let (head, body) = sender.send_request(request).await.map_err(transport)?.into_parts();
+    if !head.status.is_success() {
+        return Err(GrpcError::NotGrpc(head.status));
+    }
+    Ok(Responses { head, body, buffer: BytesMut::new(), message_bytes_max })
+}
+
+/// The response messages of one call.
+pub struct Responses {
+    head: Parts,
+    body: Incoming,
+    buffer: BytesMut,
+    message_bytes_max: usize,
+}
+
+impl Responses {
+    /// Returns the next message, or `None` once the call has ended with the status OK.
+    pub async fn message(&mut self) -> Result<Option<Bytes>, GrpcError> {
+        loop {
+            if let Some(message) = wire::unframe(&mut self.buffer, self.message_bytes_max)? {
+                return Ok(Some(message));
+            }
+            let Some(frame) = self.body.frame().await else { break };
+            match frame.map_err(transport)?.into_data() {
+                Ok(data) => self.buffer.extend_from_slice(&data),
+                Err(frame) => self.head.headers = frame.into_trailers().unwrap_or_default(),
+            }
+        }
+        match wire::status(&self.head.headers) {
+            Some((0, _)) => Ok(None),
+            Some((code, message)) => Err(GrpcError::Status { code, message }),
+            None => Err(GrpcError::NotGrpc(self.head.status)),
+        }
+    }
+
+    /// Returns the response of a unary call.
+    pub async fn single(mut self) -> Result<Bytes, GrpcError> {
+        let message = self.message().await?.ok_or(GrpcError::NotGrpc(self.head.status))?;
+        match self.message().await? {
+            None => Ok(message),
+            Some(_) => Err(transport("a unary call returned several messages")),
+        }
+    }
+}
