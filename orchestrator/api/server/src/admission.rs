@@ -6,6 +6,7 @@
 mod address_pools;
 mod certificates;
 mod crd_validation;
+mod device_requests;
 mod event_times;
 mod external_ips;
 mod ingress;
@@ -43,6 +44,7 @@ pub use crate::pipeline::admission_chain::{
 pub use address_pools::AddressPools;
 pub use certificates::CertificateRequests;
 pub use crd_validation::CrdValidationRules;
+pub use device_requests::DeviceRequests;
 pub use event_times::EventTimes;
 pub use external_ips::ExternalIps;
 pub use ingress::IngressAdmission;
@@ -127,6 +129,7 @@ impl AdmissionChain {
                 Arc::new(IpFamilyProtection),
                 Arc::new(PodNetworkAdmission),
                 Arc::new(ExternalIps),
+                Arc::new(DeviceRequests),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),
                 Arc::new(PolicyValidator),

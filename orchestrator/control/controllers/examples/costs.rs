@@ -127,6 +127,7 @@ impl Harness {
                 Action::Run { run, calls, .. } => self.runs.push_back((run, calls)),
                 Action::Report(steps) => steps.iter().for_each(|step| drop(self.call(step))),
                 Action::Measure(_) | Action::Inquire(_) => unreachable!("there are no autoscalers"),
+                Action::SelectDevices(_) => unreachable!("there are no devices"),
                 Action::Consult(_) => unreachable!("there are no extenders"),
                 Action::Fence { run } => self.step(Input::Fenced { run, revision: self.revision }),
                 Action::Unreadable { key, reason } => panic!("{key}: {reason}"),

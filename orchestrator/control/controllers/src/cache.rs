@@ -1,8 +1,8 @@
 //! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with derived aggregates.
 //!
 //! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health ([`Cache::judgement`]),
-//! autoscaler recommendations and extender state. Indexes are updated together with the objects, so they are exact after every call. All
-//! iterated collections are ordered, so iteration is the same on every node.
+//! autoscaler recommendations, extender state and device selector results. Indexes are updated together with the objects, so they are
+//! exact after every call. All iterated collections are ordered, so iteration is the same on every node.
 //!
 //! # Aggregates
 //!
@@ -28,6 +28,7 @@ use crate::autoscaler::Recommendation;
 use crate::node_health::NodeAssessment;
 use crate::object::{Object, Typed};
 use crate::pod::{Pod, PodClass, Spec};
+use crate::scheduler::device_selectors::SelectorCache;
 use crate::scheduler::extenders::ExtenderPods;
 use crate::selector::Labels;
 use crate::storage::IndexKey;
@@ -152,6 +153,7 @@ pub struct Cache {
     pub(crate) quarantined_pods: Vec<Arc<Pod>>,
     /// The scheduler extender state of pending pods.
     pub(crate) cases: ExtenderPods,
+    pub(crate) selectors: SelectorCache,
     /// The latest recommendation for each HPA, by UID.
     pub(crate) advice: BTreeMap<Arc<str>, Recommendation>,
 }

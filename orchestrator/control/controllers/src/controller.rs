@@ -33,6 +33,7 @@ use crate::pod_roster::RosterController;
 use crate::rebalancer::Rebalancer;
 use crate::reloader::Reloader;
 use crate::replica_set::ReplicaSetController;
+use crate::resource_claim::ResourceClaimController;
 use crate::role_aggregation::RoleAggregation;
 use crate::scheduler::Scheduler;
 use crate::service_cidr::ServiceCidrController;
@@ -62,7 +63,7 @@ pub trait Controller: Send + Sync {
         Vec::new()
     }
 
-    /// The keys to reconcile when scheduler extenders have responded.
+    /// The keys to reconcile when scheduler extenders have responded or device selectors have been evaluated.
     fn keys_for_answer(&self) -> Vec<ObjectKey> {
         Vec::new()
     }
@@ -197,5 +198,6 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(Reloader),
         Box::new(RollbackController),
         Box::new(Rebalancer),
+        Box::new(ResourceClaimController),
     ]
 }

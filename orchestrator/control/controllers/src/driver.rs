@@ -25,6 +25,7 @@
 //! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::Inquire`] one [`Input::Found`], within seconds.
 //! - [`Input::Waiting`] reports when a run starts and stops waiting for an external server.
 //! - Each [`Action::Consult`] gets one [`Input::Consulted`], within the extenders' timeouts.
+//! - Each [`Action::SelectDevices`] gets one [`Input::DevicesSelected`].
 //!
 //! # Guarantees
 //!
@@ -61,6 +62,7 @@ use crate::controller::Controller;
 use crate::node_health::{Heartbeat, NodeHealth, eviction_delay};
 use crate::object::{Event, Typed};
 use crate::plan::{Report, StepRef, Verb};
+use crate::scheduler::device_selectors::{self, SelectorRequest, SelectorResponse};
 use crate::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
 
 mod backlog;
@@ -128,6 +130,8 @@ pub enum Input {
     },
     /// The response to [`Action::Consult`].
     Consulted(ExtenderResponse),
+    /// The response to [`Action::SelectDevices`].
+    DevicesSelected(SelectorResponse),
     /// A node heartbeat. It is only recorded, so it is very cheap.
     Heartbeat(Heartbeat),
     /// The response to [`Action::Measure`], omitting nodes that did not respond.
@@ -189,6 +193,8 @@ pub enum Action {
     },
     /// Query the scheduler extenders about a pod.
     Consult(ExtenderRequest),
+    /// Evaluate CEL device selectors.
+    SelectDevices(SelectorRequest),
     /// Make these independent calls, fire-and-forget.
     Report(Vec<Step>),
     /// Perform a linearizable read and respond with [`Input::Fenced`].
@@ -357,6 +363,10 @@ impl Driver {
                 self.world.cases.record_response(answer, now.monotonic);
                 enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
             }
+            Input::DevicesSelected(response) => {
+                self.world.selectors.record(response, now.monotonic);
+                enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
+            }
             Input::Heartbeat(beat) => {
                 if let Some(health) = &mut self.health {
                     health.record_heartbeat(beat, now.monotonic);
@@ -466,6 +476,9 @@ impl Driver {
             if let Some(errands) = plan.extender_requests.take() {
                 actions.extend(self.world.cases.apply(*errands).into_iter().map(Action::Consult));
             }
+            let requests =
+                device_selectors::requests(&mut self.world, &plan.device_selectors, now.monotonic);
+            actions.extend(requests.into_iter().map(Action::SelectDevices));
             plans += 1 + plan.steps.len();
             if breadth >= LARGE_SCAN {
                 self.queue.cool_down(

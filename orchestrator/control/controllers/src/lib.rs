@@ -55,6 +55,7 @@ pub mod pod_roster;
 pub mod rebalancer;
 pub mod reloader;
 pub mod replica_set;
+pub mod resource_claim;
 pub mod role_aggregation;
 pub mod scheduler;
 pub mod selector;

@@ -125,6 +125,8 @@ pub enum TypedView {
     ReplicatedVolume(Arc<ReplicatedVolume>),
     /// A custom resource of [`crate::volume_snapshot`].
     Snapshotting(Arc<serde_json::Value>),
+    /// A DeviceClass, ResourceClaim, ResourceClaimTemplate or ResourceSlice.
+    Devices(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
     Outline(Arc<CrdSummary>),
     /// A Secret or any other ConfigMap.
@@ -320,6 +322,8 @@ impl Object {
             Some(ReplicationController::decode(json))
         } else if crate::volume_snapshot::is_kind(&key.resource) {
             Some(read(json).map(|object| TypedView::Snapshotting(Arc::new(object))))
+        } else if crate::resource_claim::is_kind(&key.resource) {
+            Some(read(json).map(|object| TypedView::Devices(Arc::new(object))))
         } else if key.resource == CrdSummary::RESOURCE {
             Some(read(json).map(|outline| TypedView::Outline(Arc::new(outline))))
         } else if key.resource == resources::SECRETS

@@ -2,10 +2,12 @@
 //!
 //! A rejected step does not stop the others; the key is reconciled again against a newer cache.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use podium_types::{EventRecord, Step};
 
+use crate::scheduler::device_selectors::Selectors;
 use crate::scheduler::extenders::ExtenderWork;
 
 /// The result of reconciling one key: API calls, Events and a requeue delay.
@@ -23,6 +25,8 @@ pub struct Plan {
     pub may_wait: Option<Duration>,
     /// Asynchronous requests to scheduler extenders.
     pub extender_requests: Option<Box<ExtenderWork>>,
+    /// The device selectors of pending pods. The driver requests their missing results.
+    pub device_selectors: BTreeSet<Selectors>,
 }
 
 /// An Event and the step that it depends on.

@@ -25,7 +25,9 @@ mod spec;
 pub use deletion_rank::DeletionRank;
 pub(crate) use deletion_rank::first_to_go;
 pub use podium_pod_lifecycle::{NODE_LOST, NODE_NOT_READY};
-pub use spec::{ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, Spec};
+pub use spec::{
+    ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, ResourceClaimUse, Spec,
+};
 
 /// A cached Pod.
 #[derive(Debug, Clone, PartialEq)]

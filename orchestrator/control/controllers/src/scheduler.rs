@@ -31,6 +31,8 @@ use crate::pod::Pod;
 
 mod candidates;
 mod cycle;
+pub mod device_selectors;
+mod devices;
 pub mod extenders;
 mod fair_share;
 pub mod filter;
@@ -82,6 +84,7 @@ impl Controller for Scheduler {
                 resources::SCHEDULER_PROFILES,
             ]
             .contains(&change.key.resource)
+                || crate::resource_claim::is_kind(&change.key.resource)
         };
         let pending =
             (matters && world.waiting().next().is_some()) || volume_binding::matters(world, change);

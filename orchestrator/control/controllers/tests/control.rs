@@ -6,6 +6,7 @@ mod control {
     mod crds;
     mod cron_jobs;
     mod daemon_sets;
+    mod devices;
     mod disruption;
     mod endpoints;
     mod fair_share;

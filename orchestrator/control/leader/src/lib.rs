@@ -24,6 +24,7 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod device_selectors;
 mod eviction_delay;
 mod extenders;
 mod external_calls;

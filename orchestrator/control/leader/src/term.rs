@@ -24,7 +24,10 @@ use crate::planted_bugs::{self, Bug};
 use crate::scheduler_metrics::SchedulingCycle;
 use crate::term_store::TermStore;
 use crate::voters::TermVoters;
-use crate::{ControllerManager, LeaderEnv, RETRY_DELAY, eviction_delay, extenders, external_calls};
+use crate::{
+    ControllerManager, LeaderEnv, RETRY_DELAY, device_selectors, eviction_delay, extenders,
+    external_calls,
+};
 
 /// The store prefix of API objects.
 const ROOT: &str = "/registry/";
@@ -206,6 +209,7 @@ impl<'a> Term<'a> {
             Input::Fenced { .. }
             | Input::Waiting { .. }
             | Input::Consulted(_)
+            | Input::DevicesSelected(_)
             | Input::Heartbeat(_)
             | Input::Woken => 0,
         };
@@ -250,6 +254,10 @@ impl<'a> Term<'a> {
             Action::Consult(question) => {
                 extenders::ask(pipeline, question).map(Input::Consulted).map(Some).boxed()
             }
+            Action::SelectDevices(request) => device_selectors::evaluate(pipeline, request)
+                .map(Input::DevicesSelected)
+                .map(Some)
+                .boxed(),
             Action::Fence { run } => {
                 fence(pipeline, Arc::clone(self.surroundings), run).map(Some).boxed()
             }

@@ -3,7 +3,7 @@
 //! A node may:
 //! - Read Services and their CIDRs, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies,
 //!   PodRosters, Announcements, BGPPeers, the TelemetryExport, Nodes and Machines.
-//! - Read its own pods and, by name, the ConfigMaps and Secrets that they reference.
+//! - Read its own pods and, by name, the ConfigMaps, Secrets and ResourceClaims that they reference.
 //! - Update its own Node, Machine and Lease.
 //! - Update the status of its pods, delete them, and request their tokens and certificates.
 //! - Create Events and increment their counts.
@@ -29,6 +29,7 @@ use podium_types::{ObjectKey, References, Resource, VoterEligibility, namespace,
 use serde_json::{Value, json};
 
 use crate::authentication::identity;
+use crate::stored_objects::lookup;
 
 /// Attributes of a node's request.
 #[derive(Clone, Copy)]
@@ -111,6 +112,9 @@ pub(super) fn authorize(
             _ => Err(String::new()),
         };
     }
+    if *resource == resources::RESOURCE_CLAIMS && (request.subresource, verb) == ("", "get") {
+        return read_resource_claim(node, request, state);
+    }
     if *resource == resources::ALLOTMENTS {
         return match (request.subresource, verb) {
             ("", "get") | ("status", "update" | "patch") => read_bound(node, request, state),
@@ -154,6 +158,21 @@ fn read_reference(
         Some(name) if refers(node, NodeRequest { name, ..request }, state) => Ok(()),
         Some(_) => Err(unrelated(node)),
     }
+}
+
+/// Allows reading a ResourceClaim that a pod on the node names or owns. A node writes pod statuses, so those prove nothing.
+fn read_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+    let key = ObjectKey::new(resources::RESOURCE_CLAIMS, request.namespace, request.name);
+    let claim = lookup(state)(&key).unwrap_or_default();
+    let owners = object::list_at(&claim, &["metadata", "ownerReferences"]);
+    let prefix = ObjectKey::prefix(&resources::PODS, Some(request.namespace));
+    let is_used = state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
+        let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let entries = object::list_at(&pod, &["spec", "resourceClaims"]);
+        entries.iter().any(|it| it["resourceClaimName"] == request.name)
+            || owners.iter().any(|it| it["uid"] == object::uid(&pod))
+    });
+    if is_used { Ok(()) } else { Err(unrelated(node)) }
 }
 
 fn unrelated(node: &str) -> String {

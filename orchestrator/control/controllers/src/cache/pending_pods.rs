@@ -106,5 +106,8 @@ fn queue(pod: &Pod) -> (String, usize) {
 }
 
 fn is_untried(pod: &Pod) -> bool {
-    pod.refusal.is_none() && pod.spec.scheduler.is_empty() && pod.spec.claims.is_empty()
+    pod.refusal.is_none()
+        && pod.spec.scheduler.is_empty()
+        && pod.spec.claims.is_empty()
+        && pod.spec.resource_claims.is_empty()
 }

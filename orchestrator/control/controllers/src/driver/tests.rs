@@ -62,6 +62,7 @@ fn runs(actions: &[Action]) -> Vec<RunId> {
         Action::Run { run, .. } => Some(*run),
         Action::Report(_)
         | Action::Consult(_)
+        | Action::SelectDevices(_)
         | Action::Measure(_)
         | Action::Inquire(_)
         | Action::Fence { .. }
@@ -109,6 +110,7 @@ fn family_keys_run_one_at_a_time_in_fifo_order() {
         Action::Run { key, .. } => Some(key.name.as_str()),
         Action::Report(_)
         | Action::Consult(_)
+        | Action::SelectDevices(_)
         | Action::Measure(_)
         | Action::Inquire(_)
         | Action::Fence { .. }

@@ -15,7 +15,9 @@ use podium_types::{ObjectKey, storage};
 use serde::Deserialize;
 use serde::de::{Error as _, IgnoredAny};
 
-use super::spec::{ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, Spec};
+use super::spec::{
+    ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, ResourceClaimUse, Spec,
+};
 use super::{Exit, Network, Phase, Pod, PodClass, PodHistory, Unschedulable};
 use crate::cache::Interner;
 use crate::object::{Metadata, StoredMetadata};
@@ -34,7 +36,12 @@ impl Pod {
         let text: StoredPod = serde_json::from_str(json)?;
         let [spec_text, status_text] =
             pick(json, ["spec", "status"]).map(Option::unwrap_or_default);
-        let (spec, status) = (text.spec.unwrap_or_default(), text.status.unwrap_or_default());
+        let (mut spec, status) = (text.spec.unwrap_or_default(), text.status.unwrap_or_default());
+        for entry in spec.resource_claims.iter_mut().flatten().filter(|it| it.claim.is_none()) {
+            let mut generated = status.resource_claim_statuses.iter().flatten();
+            entry.claim =
+                generated.find(|it| it.name == entry.name).and_then(|it| it.claim.clone());
+        }
         let record = record(&text.metadata, &status);
         let metadata = Arc::new(Metadata::new(text.metadata, shared));
         let controller = metadata.controller().map(|owner| Arc::clone(&owner.uid));
@@ -183,6 +190,7 @@ struct StoredSpec {
     resources: Option<Requirements>,
     overhead: Option<BTreeMap<String, Quantity>>,
     node_selector: Option<Labels>,
+    resource_claims: Option<Vec<ResourceClaimUse>>,
 }
 
 #[derive(Deserialize)]
@@ -204,6 +212,7 @@ struct Requirements {
 #[serde(rename_all = "camelCase", default)]
 struct StoredStatus {
     phase: Option<String>,
+    resource_claim_statuses: Option<Vec<ResourceClaimUse>>,
     nominated_node_name: Option<String>,
     #[serde(rename = "podIP")]
     pod_ip: Option<String>,
@@ -276,6 +285,7 @@ impl StoredSpec {
             ports: self.ports(),
             containers: self.lasting().map(Container::lasting).collect(),
             claims: claims(volumes.unwrap_or_default(), pod)?,
+            resource_claims: self.resource_claims.clone().unwrap_or_default(),
         })
     }
 

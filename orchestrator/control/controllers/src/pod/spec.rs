@@ -8,6 +8,7 @@ use podium_pod_lifecycle::resources::{PodRequests, Resources};
 use podium_types::k8s::api::core::v1::{
     Affinity, PodAffinityTerm, Toleration, TopologySpreadConstraint,
 };
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::selector::Labels;
@@ -37,6 +38,19 @@ pub struct Spec {
     pub containers: Vec<LongRunningContainer>,
     /// The pod's PVCs, deduplicated.
     pub claims: Vec<ClaimUse>,
+    pub resource_claims: Vec<ResourceClaimUse>,
+}
+
+/// An entry of a pod's `spec.resourceClaims`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(default)]
+pub struct ResourceClaimUse {
+    pub name: String,
+    /// The ResourceClaim's name. For a template it comes from the pod's status, once the claim is created.
+    #[serde(rename = "resourceClaimName")]
+    pub claim: Option<String>,
+    #[serde(rename = "resourceClaimTemplateName")]
+    pub template: Option<String>,
 }
 
 /// A pod's reference to a PVC.

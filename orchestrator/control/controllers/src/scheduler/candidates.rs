@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use podium_pod_lifecycle::resources::{PodRequests, Usage};
 
+use super::devices::AssumedClaims;
 use super::fair_share::FairShares;
 use super::volume_binding::AssumedBindings;
 use crate::cache::{Cache, NodeId, NodeInfo, PodCounts};
@@ -61,6 +62,7 @@ pub(super) struct Candidates<'a> {
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
     pub(super) shares: FairShares<'a>,
     pub(super) promises: AssumedBindings<'a>,
+    pub(super) devices: AssumedClaims<'a>,
     /// The number of nodes and pods examined, as a measure of the cycle's work.
     examined: Cell<usize>,
 }
@@ -87,6 +89,7 @@ impl<'a> Candidates<'a> {
             arrivals: Vec::new(),
             shares: FairShares::new(world),
             promises: AssumedBindings::default(),
+            devices: AssumedClaims::default(),
             examined: Cell::new(0),
         }
     }

@@ -12,6 +12,7 @@ use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 
 use super::NAME;
 use super::candidates::Candidates;
+use super::devices::Claims;
 use super::extenders::ExtenderChain;
 use super::fair_share::FairShares;
 use super::pod_group::PodGroup;
@@ -137,7 +138,7 @@ struct SchedulingCycle<'a> {
 impl<'a> SchedulingCycle<'a> {
     /// The number of placements and steps so far.
     fn done(&self) -> usize {
-        self.placed.len() + self.plan.steps.len()
+        self.placed.len() + self.plan.steps.len() + self.candidates.devices.count()
     }
 
     /// Places the queue's next pod or preempts for it. Otherwise marks all remaining pods unschedulable and returns `false`.
@@ -174,6 +175,9 @@ impl<'a> SchedulingCycle<'a> {
             }
             return true;
         }
+        if group.devices.is_undecided.get() {
+            return false;
+        }
         let next = queue.pods.peek().map(|(_, pod)| *pod);
         let room = next.and_then(|pod| self.preemption.preempt(candidates, group, pod));
         if let Some((pod, room)) = next.zip(room) {
@@ -188,16 +192,33 @@ impl<'a> SchedulingCycle<'a> {
         if group.depends_only_on_spec() {
             self.refusals.insert(queue.spec, refusal.clone());
         }
+        if !queue.spec.resource_claims.is_empty() {
+            for (_, pod) in queue.pods.clone() {
+                self.candidates.devices.unreserve(self.candidates.world, pod);
+            }
+        }
         self.mark_unschedulable(queue, &refusal);
         false
     }
 
     fn place(&mut self, pod: &'a Arc<Pod>, node: usize) {
         let volumes = Volumes::new(self.candidates.world, &pod.key.namespace, &pod.spec);
-        if volumes.are_ready() {
-            self.placed.push((pod, node));
-        } else {
+        let claims = Claims::new(&self.candidates, &pod.key.namespace, &pod.spec);
+        let has_devices = claims.are_reserved_for(pod);
+        if !has_devices && !claims.reserve(&mut self.candidates, pod, node) {
+            let message =
+                "A ResourceClaim of the pod is in use by the maximum number of pods.".to_owned();
+            let refusal =
+                Unschedulable { reason: "Unschedulable".to_owned(), message, nominated: None };
+            return self
+                .plan
+                .steps
+                .extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
+        }
+        if !volumes.are_ready() {
             self.prepare(pod, &volumes, node);
+        } else if has_devices {
+            self.placed.push((pod, node));
         }
         self.reserve(pod, node);
     }
@@ -295,8 +316,9 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// Adds a single Bind step for all placed pods.
+    /// Adds the ResourceClaim writes and a single Bind step for all placed pods.
     fn finish(mut self) -> Plan {
+        self.candidates.devices.finish(self.candidates.world, &mut self.plan);
         if self.placed.is_empty() {
             return self.plan;
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use podium_pod_lifecycle::resources::PodRequests;
 
 use super::candidates::Candidates;
+use super::devices::Claims;
 use super::filter::{self, Reason};
 use super::inter_pod_affinity::InterPodAffinity;
 use super::node_ranking::NodeRanking;
@@ -32,6 +33,7 @@ pub(super) struct PodGroup<'a> {
     spreads: Vec<TopologySpread>,
     company: InterPodAffinity<'a>,
     pub(super) volumes: Volumes<'a>,
+    pub(super) devices: Claims<'a>,
     /// The candidates to consider: one or all.
     pub(super) among: Range<usize>,
     shortlist: Option<NodeRanking>,
@@ -58,6 +60,7 @@ impl<'a> PodGroup<'a> {
             spreads,
             company,
             volumes,
+            devices: Claims::new(candidates, &likeness.namespace, spec),
             among: only.map_or(0..candidates.nodes.len(), |node| node..node + 1),
             shortlist: None,
             is_sampled: false,
@@ -149,7 +152,8 @@ impl<'a> PodGroup<'a> {
         let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.book).is_none()
             && self.company.objection(candidate.book).is_none()
-            && self.volumes.objection(candidates, node).is_none();
+            && self.volumes.objection(candidates, node).is_none()
+            && self.devices.objection(candidates, node).is_none();
         fits.then(|| {
             score::of_node(&self.profile, self.spec, candidate).saturating_add(
                 score::of_pod_affinity(
@@ -165,6 +169,7 @@ impl<'a> PodGroup<'a> {
         filter::by_node(self.spec, candidates.nodes[node].book).is_none()
             && self.volumes.objection(candidates, node).is_none()
             && self.by_neighbours(candidates, node).is_none()
+            && self.devices.objection(candidates, node).is_none()
     }
 
     /// The topology spread or inter-pod affinity failure for a node, if any.
@@ -181,6 +186,7 @@ impl<'a> PodGroup<'a> {
     pub(super) fn depends_only_on_spec(&self) -> bool {
         self.company.allows_all()
             && self.spec.claims.is_empty()
+            && self.spec.resource_claims.is_empty()
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
     }
 
@@ -215,7 +221,7 @@ impl<'a> PodGroup<'a> {
 
     /// The FailedScheduling message, with node counts per reason.
     pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
-        match &self.volumes.obstacle {
+        match self.volumes.obstacle.as_ref().or(self.devices.obstacle.as_ref()) {
             Some(obstacle) => {
                 format!("0/{} nodes are available: {obstacle}.", candidates.nodes.len())
             }
@@ -247,6 +253,8 @@ impl<'a> PodGroup<'a> {
                 by_room.for_each(&mut note);
             } else if let Some(why) = self.by_neighbours(candidates, node) {
                 note(why);
+            } else if let Some(why) = self.devices.objection(candidates, node) {
+                note(&why);
             }
         }
         reasons

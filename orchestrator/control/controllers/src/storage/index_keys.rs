@@ -5,11 +5,12 @@ use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 
 use super::{claim_key, listed};
 use crate::object::{Object, TypedView};
+use crate::resource_claim;
 
 /// A secondary index key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum IndexKey {
-    /// Pods that reference a PVC.
+    /// Pods that reference a PVC, a ResourceClaim or a ResourceClaimTemplate.
     Uses(ObjectKey),
     /// PVCs that reference a PV.
     Names(String),
@@ -44,7 +45,8 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
     match &object.view {
         TypedView::Pod(pod) => {
             let claims = pod.spec.claims.iter();
-            claims.map(|it| IndexKey::Uses(claim_key(&pod.key.namespace, &it.name))).collect()
+            let claims = claims.map(|it| claim_key(&pod.key.namespace, &it.name));
+            claims.chain(resource_claim::references(pod)).map(IndexKey::Uses).collect()
         }
         TypedView::Claim(claim) => {
             let unbound = || IndexKey::Unbound(claim.shape.class.clone());

@@ -55,7 +55,8 @@ pub(crate) mod tests {
 
     pub(crate) fn claiming_pod(node: &str, claim: &str) -> Value {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
-        json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes}})
+        let devices = json!([{"name": "d", "resourceClaimName": claim}]);
+        json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes, "resourceClaims": devices}})
     }
 
     /// The PVC `data` of a pod on n1 is bound to the volume `disk`. The PVC `thief` of a pod on n2 only references it.
@@ -99,6 +100,7 @@ pub(crate) mod tests {
         let attachment = format!("/{}", attachment_name("disks", "h", "n1"));
         for (resource, path) in [
             (resources::PERSISTENT_VOLUME_CLAIMS, "ns/data"),
+            (resources::RESOURCE_CLAIMS, "ns/data"),
             (resources::PERSISTENT_VOLUMES, "/disk"),
             (resources::VOLUME_ATTACHMENTS, attachment.as_str()),
             (resources::SECRETS, "system/stage"),

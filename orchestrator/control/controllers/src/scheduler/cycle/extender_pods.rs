@@ -178,7 +178,8 @@ impl<'a> SchedulingCycle<'a> {
             ))
         });
         let Some((_, Reverse(node), name)) = scores.max() else { return self.forget(pod) };
-        let may_delegate = may_delegate && group.volumes.are_ready();
+        let may_delegate =
+            may_delegate && group.volumes.are_ready() && group.devices.are_reserved_for(pod);
         let mut binders = group.profile.extenders(&pod.spec).map(|(_, it)| it);
         if let Some(binder) = binders.find(|it| may_delegate && !it.bind_verb.is_empty()) {
             let task =

@@ -1,0 +1,77 @@
+//! Evaluation of CEL device selectors for the scheduler, with one request to the CEL workers for each ResourceSlice.
+
+use podium_api::Pipeline;
+use podium_api::expressions::{CelEngine, Evaluation, EvaluationAborted};
+use podium_controllers::scheduler::device_selectors::{
+    Matches, SelectorRequest, SelectorResponse, SliceVersion,
+};
+use podium_types::object::list_at;
+use serde_json::{Map, Value, json};
+
+/// This expression builds the values of the variable `device`, whose versions and quantities have no JSON form.
+const DEVICES: &str = "devices.map(it, {
+    'index': it.index, 'driver': it.driver, 'allowMultipleAllocations': it.allowMultipleAllocations,
+    'attributes': it.attributes.transformMap(domain, entries, entries.transformMap(name, entry,
+        has(entry.version) ? semver(entry.version) : entry.map(kind, entry[kind])[0])),
+    'capacity': it.capacity.transformMap(domain, entries, entries.transformMap(name, entry, quantity(entry.value)))
+})";
+
+pub(crate) async fn evaluate(pipeline: Pipeline, request: SelectorRequest) -> SelectorResponse {
+    let slices = match_slices(&*pipeline.outside().expressions, &request).await;
+    SelectorResponse { selectors: request.selectors, slices: slices.map_err(|it| it.0) }
+}
+
+async fn match_slices(
+    engine: &dyn CelEngine,
+    request: &SelectorRequest,
+) -> Result<Vec<(SliceVersion, Matches)>, EvaluationAborted> {
+    // A selector that compiles on its own cannot close the call into which it is pasted.
+    if let Some(error) =
+        engine.check(&request.selectors, &["device"]).await?.into_iter().flatten().next()
+    {
+        return Err(EvaluationAborted(error));
+    }
+    let filters: Vec<_> =
+        request.selectors.iter().map(|it| format!(".filter(device, {it}\n)")).collect();
+    let expressions = vec![format!("{DEVICES}{}.map(device, device.index)", filters.concat())];
+    let (mut evaluation, mut results) =
+        (Evaluation { expressions, ..Evaluation::default() }, Vec::new());
+    for (version, slice) in &request.slices {
+        evaluation.bindings.insert("devices".to_owned(), devices(slice, &request.selectors));
+        let indexes = engine.evaluate(&evaluation).await?.pop().unwrap_or(Ok(Value::Null));
+        results.push((
+            version.clone(),
+            indexes.and_then(|it| serde_json::from_value(it).map_err(|it| it.to_string())),
+        ));
+    }
+    Ok(results)
+}
+
+/// Groups the attributes and capacities of a slice's devices by domain.
+fn devices(slice: &Value, selectors: &[String]) -> Value {
+    let driver = slice["spec"]["driver"].as_str().unwrap_or_default();
+    let convert = |(index, device): (usize, &Value)| {
+        let is_shared = device["allowMultipleAllocations"] == true;
+        let mut input =
+            json!({"index": index, "driver": driver, "allowMultipleAllocations": is_shared});
+        for field in ["attributes", "capacity"] {
+            input[field] = indexed_domains(selectors, field).into();
+            for (name, value) in device[field].as_object().into_iter().flatten() {
+                let (domain, name) = name.split_once('/').unwrap_or((driver, name));
+                input[field][domain][name] = value.clone();
+            }
+        }
+        input
+    };
+    list_at(slice, &["spec", "devices"]).iter().enumerate().map(convert).collect()
+}
+
+/// Returns an empty map for each domain in a `field["domain"]` of the selectors. In Kubernetes an unknown domain is empty, not an error.
+fn indexed_domains(selectors: &[String], field: &str) -> Map<String, Value> {
+    let domain = |rest: &str| {
+        let literal =
+            rest.trim_start().strip_prefix('[')?.trim_start().strip_prefix(['"', '\''])?;
+        Some((literal.split_once(['"', '\''])?.0.to_owned(), json!({})))
+    };
+    selectors.iter().flat_map(|it| it.split(field).skip(1)).filter_map(domain).collect()
+}
