@@ -3,11 +3,10 @@
 # The generator adds required fields, and replaces null with a valid value. To test a field that the first sample of its type lacks, it
 # starts from the first sample that has the field. Members of a union, and fields that depend on each other, therefore need a sample.
 
-# Cases that get one value instead of all, because they are inside a field that Podium, or both servers, reject as a whole.
-single_value:
-  - \.(awsElasticBlockStore|azureDisk|azureFile|cephfs|cinder|fc|flexVolume|flocker|gcePersistentDisk|gitRepo|glusterfs|iscsi)\.
-  - \.(photonPersistentDisk|portworxVolume|quobyte|rbd|scaleIO|storageos|vsphereVolume|inlineVolumeSpec)\.
-  - template\.spec\.ephemeralContainers\[
+# A case whose name contains one of these gets one value instead of all, because Podium, or both servers, reject the enclosing field.
+single_value: [.awsElasticBlockStore., .azureDisk., .azureFile., .cephfs., .cinder., .fc., .flexVolume., .flocker., .gcePersistentDisk.,
+  .gitRepo., .glusterfs., .iscsi., .photonPersistentDisk., .portworxVolume., .quobyte., .rbd., .scaleIO., .storageos., .vsphereVolume.,
+  .inlineVolumeSpec., "template.spec.ephemeralContainers["]
 
 types:
   Quantity: ["1", "2", "0", "-1", 100m, 1.5Gi, "0.0001", 1000]
@@ -31,6 +30,7 @@ types:
     - {dnsPolicy: None, dnsConfig: {nameservers: ~}}
     - {hostNetwork: true, containers: [{image: a, ports: [{containerPort: 80}]}]}
     - {hostPID: true}
+    - {hostIPC: true}
     - {hostUsers: false}
     - {hostUsers: false, hostPID: true, hostIPC: true, hostNetwork: true}
     - {hostNetwork: true, containers: [{image: a, ports: [{containerPort: 80, hostPort: 81}]}]}
@@ -106,6 +106,7 @@ types:
     - {ports: ~, clusterIP: 10.96.0.21, clusterIPs: [10.96.0.21]}
     - {type: ExternalName, externalName: ~}
     - {type: NodePort, ports: [{nodePort: 80}]}
+    - {type: NodePort, ports: [{nodePort: 30002}]}
     - {clusterIP: None, sessionAffinity: ClientIP}
   LoadBalancerIngress: [{ip: ~}]
 
@@ -261,6 +262,7 @@ fields:
   HTTPIngressPath.path: *absolute
   ServiceReference.path: *absolute
   nonResourceURLs: [/sample, "*", /a/*, /a*/b]
+  LimitRangeSpec.limits: []
   limits: &resources [{cpu: "1"}, {memory: 100m}, {example.com/gpu: "1"}, {example.com/gpu: 500m}, {hugepages-2Mi: 2Mi}, {sample: "1"}]
   ResourceRequirements.requests: *resources
   hard: *resources
@@ -306,6 +308,10 @@ fields:
   completedIndexes: *indexes
   failedIndexes: *indexes
   allocationMode: [ExactCount, All]
+  reinvocationPolicy: [IfNeeded, Never]
+  RuleWithOperations.scope: &scope [Cluster, Namespaced, "*"]
+  NamedRuleWithOperations.scope: *scope
+  matchingPrecedence: [500, 1]
   selectPolicy: [Max, Min, Disabled]
   signerName: [example.com/sample, kubernetes.io/legacy-unknown]
   url: ["https://127.0.0.1:1/", "http://127.0.0.1:1/", "https://a@127.0.0.1:1/?a#b"]
