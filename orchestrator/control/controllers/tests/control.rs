@@ -43,6 +43,7 @@ mod control {
 #[allow(unreachable_pub, reason = "nothing is reached from outside of a test")]
 mod support {
     pub mod api;
+    pub mod cel;
     pub mod cluster;
     pub mod environment;
     pub mod invariants;

@@ -38,7 +38,12 @@ impl ValidatingPlugin for DeviceRequests {
                     .iter()
                     .map(|(_, it)| it.as_str().unwrap_or_default().to_owned())
                     .collect();
-                let errors = review.pipeline.outside().expressions.check(&texts, &["device"]).await;
+                let errors = review
+                    .pipeline
+                    .outside()
+                    .expressions
+                    .check_typed(&texts, &["device"], &["bool"])
+                    .await;
                 for ((field, text), error) in
                     selectors.into_iter().zip(errors.map_err(Status::internal)?)
                 {

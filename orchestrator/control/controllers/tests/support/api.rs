@@ -18,6 +18,7 @@ use podium_types::{GroupResource, Now, ObjectKey, Step, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::cel::CompilesAll;
 use super::environment::{TestClock, TestIds};
 
 /// The store prefix of API objects.
@@ -40,7 +41,8 @@ impl Default for Api {
         let watch = store.watch(ROOT, Revision(0)).expect("a store that has forgotten nothing");
         let clock = Arc::new(TestClock::default());
         let ids = Arc::new(TestIds::default());
-        let pipeline = Pipeline::new(Arc::new(store), clock.clone(), ids, Config::default());
+        let pipeline = Pipeline::new(Arc::new(store), clock.clone(), ids, Config::default())
+            .with_expressions(Arc::new(CompilesAll));
         Self { pipeline, clock, watch, world: Cache::new(), events: Vec::new() }
     }
 }

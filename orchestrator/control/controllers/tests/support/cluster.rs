@@ -11,7 +11,6 @@ use podium_api::User;
 use podium_controllers::driver::{Action, Call, CallResult, Driver, Input, RunId};
 use podium_controllers::node_health::{NodeHealth, Timings};
 use podium_controllers::plan::Plan;
-use podium_controllers::scheduler::device_selectors::{SelectorRequest, SelectorResponse};
 use podium_controllers::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
 use podium_controllers::{Cache, Change, ObjectEvent, Settings, controllers};
 use podium_types::kinds::autoscaling::metric_query::{self, MetricsRequest, MetricsResponse};
@@ -19,6 +18,7 @@ use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
 use super::api::Api;
+use super::cel::select_by_prefix;
 use super::invariants::{Invariant, InvariantChecker};
 use super::nodes::{Nodes, Task};
 use super::objects;
@@ -56,21 +56,6 @@ pub struct Cluster {
 fn settings(leader: &str) -> Settings {
     let root_ca_pem = "PEM".to_owned();
     Settings { leader: leader.to_owned(), root_ca_pem, ..Settings::default() }
-}
-
-/// Stands in for CEL: a selector matches the devices whose name starts with its text.
-fn select_by_prefix(SelectorRequest { selectors, slices }: SelectorRequest) -> SelectorResponse {
-    let matches = |slice: &Value| {
-        let devices = slice["spec"]["devices"].as_array().into_iter().flatten();
-        let names = devices.filter_map(|it| it["name"].as_str()).enumerate();
-        names
-            .filter(|(_, name)| selectors.iter().all(|it| name.starts_with(it)))
-            .map(|(index, _)| index)
-            .collect()
-    };
-    let slices =
-        Ok(slices.into_iter().map(|(version, slice)| (version, Ok(matches(&slice)))).collect());
-    SelectorResponse { selectors, slices }
 }
 
 impl Cluster {

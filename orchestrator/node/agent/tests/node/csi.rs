@@ -218,7 +218,7 @@ fn csi_volume_lifecycle_follows_the_specification() {
         machine.wait("the end", |_| machine.storage.in_use().is_empty()).await;
 
         let target = "/kubelet/pods/a/volumes/kubernetes.io~csi/pv/mount";
-        let (how, secret) = ("{2{1:xfs 2:noatime 3:77} 3{1=7}}", "{1:password 2:secret}");
+        let (how, secret) = ("{3{1=7} 2{1:xfs 2:noatime 3:77}}", "{1:password 2:secret}");
         let (slot, tier) = ("2{1:slot 2:3}", "{1:tier 2:fast}");
         for (method, request) in [
             ("NodeStageVolume", format!("1:abc {slot} 3:{STAGING} 4{how} 5{secret} 6{tier}")),

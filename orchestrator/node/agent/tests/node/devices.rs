@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::fixture::Machine;
+use super::fixture::{FakeState, Machine};
 use super::pvcs::{delete, run, start, waiting_message_contains};
 
 const GPU: &str = "example.com/gpu";
@@ -216,7 +216,8 @@ fn container_reuses_the_devices_of_an_init_container() {
         register(&machine, GPU).await.expect("registered");
         let spec = json!({"initContainers": [gpu_container("i", 2)], "containers": [gpu_container("c", 2)]});
         agent.take(Change::Pod(machine.create("a", spec))).await;
-        machine.wait_running("a", "i", 0).await;
+        let started = |it: &FakeState| it.status("a")?.init_container_statuses.as_ref()?.first()?.started;
+machine.wait("the init container", |it| started(it) == Some(true)).await;
         machine.shims.exit(&machine.shim_dir("a"), &instance(&machine, "a", "i"), 0);
         machine.wait_running("a", "c", 0).await;
         assert_eq!(gpu_of(&machine, "a"), "12");
