@@ -18,6 +18,7 @@ use podium_types::{Now, ObjectKey, Step};
 use serde_json::Value;
 
 use super::api::Api;
+use super::cel::select_by_prefix;
 use super::invariants::{Invariant, InvariantChecker};
 use super::nodes::{Nodes, Task};
 use super::objects;
@@ -286,6 +287,9 @@ impl Cluster {
                 }
                 Action::Measure(nodes) => {
                     self.step(Input::Measured(self.nodes.measure(self.api.world(), nodes)));
+                }
+                Action::SelectDevices(request) => {
+                    self.step(Input::DevicesSelected(select_by_prefix(request)))
                 }
                 Action::Consult(question) => self.questions.push(question),
                 Action::Inquire(inquiry) => self.inquire(*inquiry),
