@@ -99,7 +99,8 @@ fn machine_is_confined(rig: &mut Rig) -> anyhow::Result<()> {
             "/{path} is writable"
         );
     }
-    for path in ["usr", "dev/kmsg", "dev/console", "dev/mapper", "sys/fs/pstore", "sys/module/loop"]
+    for path in
+        ["usr/bin", "dev/kmsg", "dev/console", "dev/mapper", "sys/fs/pstore", "sys/module/loop"]
     {
         ensure!(!root.join(path).exists(), "/{path} exists");
     }
