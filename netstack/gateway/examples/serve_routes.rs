@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let sites = hosts.chain(["localhost".to_owned()]).map(site).collect();
         Port { is_secure: door != TlsMode::Plain, sites }
     };
-    let backend = Some(Backend { name: "web".to_owned(), is_http2: false });
+    let backend = Some(Backend { name: "web".to_owned(), is_http2: false, tls: None });
     let targets = vec![Target { weight: 1, backend, filters: Vec::new() }];
     let doors = [(plain.parse()?, TlsMode::Plain), (secure.parse()?, TlsMode::Terminate(vec![0]))];
     let table = Table {
@@ -29,6 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         rules: vec![Rule { conditions: vec![Condition::Prefix(String::new())], action: 0 }],
         actions: vec![Action { route: "bench".to_owned(), targets, ..Action::default() }],
         certificates: vec![Certificate { chain: std::fs::read(chain)?, key: std::fs::read(key)? }],
+        ..Table::default()
     };
     let (address, second) = (Ipv4Addr::LOCALHOST.into(), Duration::from_secs(1));
     let proxy = Proxy::new(Options { address, connections: 4096, second });

@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use http::{Request, Response};
+use http::uri::Scheme;
+use http::{Request, Response, Uri};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
+use crate::backend_tls::Connector;
 use crate::body::Body;
 use crate::connection::{BUFFER_BYTES, HEAD_BYTES_MAX, Socket, WINDOW_BYTES};
 use crate::lock;
@@ -52,15 +54,37 @@ pub(crate) struct BackendResponse {
 pub(crate) struct Pool {
     endpoints: Mutex<Vec<Arc<Endpoint>>>,
     cursor: AtomicUsize,
+    tls: Option<Arc<Connector>>,
 }
 
 impl Pool {
+    pub(crate) fn new(tls: Option<Arc<Connector>>) -> Self {
+        Self { tls, ..Self::default() }
+    }
+
+    /// Returns whether the pool's connections were verified with these settings.
+    pub(crate) fn uses(&self, tls: Option<&Arc<Connector>>) -> bool {
+        self.tls.as_ref().map(|it| &it.spec) == tls.map(|it| &it.spec)
+    }
+
+    pub(crate) fn contains(&self, address: SocketAddr) -> bool {
+        lock(&self.endpoints).binary_search_by_key(&address, |it| it.address).is_ok()
+    }
+
+    /// Selects an endpoint without connecting to it.
+    pub(crate) fn next_address(&self) -> Option<SocketAddr> {
+        self.next().ok().map(|endpoint| endpoint.address)
+    }
+
     /// Replaces the endpoints. Requests in flight to removed ones continue.
     pub(crate) fn set(&self, addresses: &[SocketAddr]) {
         let mut endpoints = lock(&self.endpoints);
         let keep = |address: &SocketAddr| {
             let known = endpoints.binary_search_by_key(address, |it| it.address).ok();
-            known.map_or_else(|| Endpoint::new(*address), |at| Arc::clone(&endpoints[at]))
+            known.map_or_else(
+                || Endpoint::new(*address, self.tls.clone()),
+                |at| Arc::clone(&endpoints[at]),
+            )
         };
         let mut new: Vec<_> = addresses.iter().map(keep).collect();
         new.sort_by_key(|endpoint| endpoint.address);
@@ -99,6 +123,11 @@ impl Pool {
         &self,
         mut request: Request<Body>,
     ) -> Result<BackendResponse, Failure> {
+        if self.tls.is_some() && request.uri().scheme().is_some() {
+            let mut parts = request.uri().clone().into_parts();
+            parts.scheme = Some(Scheme::HTTPS);
+            *request.uri_mut() = Uri::from_parts(parts).map_err(|_| Failure::Broken)?;
+        }
         for _ in 0..ATTEMPTS {
             let endpoint = self.next()?;
             let sent = match request.version() {
@@ -141,6 +170,7 @@ fn again(
 #[derive(Debug)]
 struct Endpoint {
     address: SocketAddr,
+    tls: Option<Arc<Connector>>,
     /// The time of the last connection failure.
     failed: Mutex<Option<Instant>>,
     /// Idle HTTP/1.1 connections, most recently used last.
@@ -150,9 +180,9 @@ struct Endpoint {
 }
 
 impl Endpoint {
-    fn new(address: SocketAddr) -> Arc<Self> {
+    fn new(address: SocketAddr, tls: Option<Arc<Connector>>) -> Arc<Self> {
         let (failed, idle, shared) = Default::default();
-        Arc::new(Self { address, failed, idle, shared })
+        Arc::new(Self { address, tls, failed, idle, shared })
     }
 
     fn is_shunned(&self) -> bool {
@@ -170,9 +200,12 @@ impl Endpoint {
         Ok(stream)
     }
 
-    async fn socket(&self) -> Option<Socket> {
+    async fn socket(&self, protocol: &[u8]) -> Option<Socket> {
         let stream = self.connect().await.ok()?;
-        Some(TokioIo::new(Box::new(stream)))
+        let Some(tls) = &self.tls else { return Some(TokioIo::new(Box::new(stream))) };
+        let stream = Box::pin(tls.connect(stream, protocol)).await;
+        *lock(&self.failed) = stream.is_err().then(Instant::now);
+        Some(TokioIo::new(Box::new(stream.ok()?)))
     }
 
     async fn used_http1(&self) -> Option<http1::SendRequest<Body>> {
@@ -187,7 +220,7 @@ impl Endpoint {
     async fn new_http1(&self) -> Option<http1::SendRequest<Body>> {
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_BYTES);
-        let (sender, connection) = builder.handshake(self.socket().await?).await.ok()?;
+        let (sender, connection) = builder.handshake(self.socket(b"http/1.1").await?).await.ok()?;
         tokio::spawn(connection.with_upgrades());
         Some(sender)
     }
@@ -228,7 +261,7 @@ impl Endpoint {
         builder.initial_stream_window_size(WINDOW_BYTES).max_send_buf_size(BUFFER_BYTES);
         // Many clients share this connection, so a stalled one must not exhaust its flow control window.
         builder.initial_connection_window_size(1 << 30).max_header_list_size(HEAD_BYTES_MAX);
-        let (sender, connection) = builder.handshake(self.socket().await?).await.ok()?;
+        let (sender, connection) = builder.handshake(self.socket(b"h2").await?).await.ok()?;
         tokio::spawn(connection);
         Some((shared.insert(sender).clone(), false))
     }

@@ -1,4 +1,4 @@
-//! Client connections of the gateway: TLS termination or passthrough, HTTP version detection, and WebSocket tunnels.
+//! Client connections of the gateway: TCP forwarding, TLS termination or passthrough, HTTP version detection, and WebSocket tunnels.
 
 use std::convert::Infallible;
 use std::io;
@@ -45,7 +45,9 @@ pub(crate) struct Client {
     pub(crate) address: IpAddr,
     /// The local port.
     pub(crate) port: u16,
-    /// The client address and local port as header values.
+    /// The port that the client connected to.
+    pub(crate) public_port: u16,
+    /// The client address and public port as header values.
     pub(crate) forwarded_values: [HeaderValue; 2],
     /// The SNI name, which may be empty; `None` without TLS.
     pub(crate) server_name: Option<String>,
@@ -100,11 +102,13 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
     let Ok(address_header) = HeaderValue::try_from(address.to_string()) else { return };
     let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
     let stream = MonitoredSocket(stream, Arc::clone(&activity));
+    let public_port = shared.routing().public_ports.get(&port).copied().unwrap_or(port);
     let client = Client {
         shared,
         address,
         port,
-        forwarded_values: [address_header, port.into()],
+        public_port,
+        forwarded_values: [address_header, public_port.into()],
         server_name: None,
         activity: Arc::clone(&activity),
         upgrade: Mutex::default(),
@@ -117,6 +121,11 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
 }
 
 async fn open(mut client: Client, stream: MonitoredSocket) -> io::Result<()> {
+    let tcp_action = client.shared.routing().tcp_ports.get(&client.port).cloned();
+    if let Some(action) = tcp_action {
+        let port = format!(":{}", client.port);
+        return Box::pin(pass(&client, ["TCP", &port, ""], &action, (&[], stream))).await;
+    }
     let is_secure = client.shared.routing().ports.get(&client.port).is_some_and(|it| it.is_secure);
     let stream: Option<Box<dyn Stream>> = match is_secure {
         true => Box::pin(open_secure(&mut client, stream)).await?,
@@ -160,8 +169,10 @@ async fn open_secure(
             return Ok(Some(Box::new(stream)));
         }
         Some(TlsHandling::Passthrough(action)) => {
-            pass(client, &name, &action, (&read, stream)).await?
+            pass(client, ["TLS", &name, ""], &action, (&read, stream)).await?;
         }
+        // Gateway API expects a passthrough listener to close the connection without a TLS alert.
+        None if !client.shared.routing().terminates_tls(client.port) => {}
         None => stream.write_all(&UNKNOWN_NAME).await?,
     }
     Ok(None)
@@ -169,13 +180,12 @@ async fn open_secure(
 
 async fn pass(
     client: &Client,
-    name: &str,
+    request_line: [&str; 3],
     action: &Action,
     (read, mut stream): (&[u8], MonitoredSocket),
 ) -> io::Result<()> {
-    let mut line = AccessLogEntry::begin(client.address, ["TLS", name, ""]);
-    let backend = action.target(action.draw()).and_then(|target| target.backend.as_ref());
-    let connected = match backend.and_then(|backend| action.pool(backend)) {
+    let mut line = AccessLogEntry::begin(client.address, request_line);
+    let connected = match action.next_pool() {
         Some(pool) => pool.connect().await.ok(),
         None => None,
     };

@@ -5,7 +5,7 @@
 //!  node ── control ──► Proxy ── table ──► routing
 //!                        │                   │
 //!  client ── port ──► connection ──► request ──► backend ──► pod
-//!                        └───── TLS passthrough ────┘
+//!                        └── TCP, TLS passthrough ──┘
 //! ```
 //!
 //! It knows no API objects: `podium_gateway_routes` translates them and orders the rules. On a machine it runs as a separate unprivileged
@@ -19,6 +19,7 @@
 
 mod access_log;
 mod backend;
+mod backend_tls;
 mod body;
 mod connection;
 pub mod control;
@@ -30,6 +31,7 @@ mod request;
 mod routing;
 pub mod table;
 mod tls;
+mod udp;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

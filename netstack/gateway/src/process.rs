@@ -10,13 +10,13 @@ use std::net::Ipv6Addr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rustix::process::{self, DumpableBehavior, Gid, Resource, Rlimit, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
-use crate::{Options, Proxy, control};
+use crate::{Options, Proxy, backend_tls, control};
 
 /// The first argument, which selects gateway mode.
 pub const ROLE: &str = "gateway";
@@ -50,6 +50,7 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     let machine = rustix::system::sysinfo();
     let machine_bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
     let memory_bytes = (machine_bytes / MEMORY_PART).max(MEMORY_BYTES_MIN);
+    LazyLock::force(&backend_tls::SYSTEM_CAS);
     confine(&socket.with_extension("root"), user, memory_bytes)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)

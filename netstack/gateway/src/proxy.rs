@@ -1,6 +1,7 @@
 //! The gateway proxy: listeners, the active route table, and client resource limits.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -18,7 +19,7 @@ use crate::access_log::AccessLog;
 use crate::idle_timeout::Closer;
 use crate::routing::Routing;
 use crate::table::{Endpoints, Table};
-use crate::{connection, lock};
+use crate::{connection, lock, udp};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
@@ -43,7 +44,29 @@ pub struct Proxy {
     shared: Arc<Shared>,
     sessions: Arc<dyn StoresServerSessions>,
     /// The listeners. This lock also serializes all updates.
-    ports: Mutex<BTreeMap<u16, io::Result<ListenerTask>>>,
+    ports: Mutex<Listeners>,
+}
+
+type Listeners = BTreeMap<ListenPort, io::Result<ListenerTask>>;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ListenPort {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl fmt::Display for ListenPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(port) => write!(f, "{port}"),
+            Self::Udp(port) => write!(f, "{port}/udp"),
+        }
+    }
+}
+
+fn listen_ports(routing: &Routing) -> BTreeSet<ListenPort> {
+    let tcp = routing.ports.keys().chain(routing.tcp_ports.keys()).copied().map(ListenPort::Tcp);
+    tcp.chain(routing.udp_ports.keys().copied().map(ListenPort::Udp)).collect()
 }
 
 /// State shared by all connections.
@@ -52,6 +75,8 @@ pub(crate) struct Shared {
     routing: Mutex<Arc<Routing>>,
     connections: UnauthenticatedPool<oneshot::Sender<()>>,
     pub(crate) streams: UnauthenticatedPool<Closer>,
+    /// UDP sessions have their own limit, so that forged source addresses cannot evict connections.
+    pub(crate) udp_sessions: UnauthenticatedPool<oneshot::Sender<()>>,
     /// The limit on mirrored requests.
     pub(crate) mirror_quota: Quota<IpAddr>,
     pub(crate) access_log: AccessLog,
@@ -83,6 +108,7 @@ impl Proxy {
             connections: UnauthenticatedPool::new(QuotaLimits { all, each: all }),
             // A stalled stream holds more memory than a connection.
             streams: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
+            udp_sessions: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
             mirror_quota: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
             access_log: AccessLog::default(),
         };
@@ -113,13 +139,23 @@ impl Proxy {
         self.shared.routing().pools.values().for_each(|pool| pool.sweep());
     }
 
-    fn listen(&self, ports: &mut BTreeMap<u16, io::Result<ListenerTask>>) {
-        let routing = self.shared.routing();
-        ports.retain(|port, listening| listening.is_ok() && routing.ports.contains_key(port));
-        for &port in routing.ports.keys() {
+    fn listen(&self, ports: &mut Listeners) {
+        let wanted = listen_ports(&self.shared.routing());
+        ports.retain(|port, listening| listening.is_ok() && wanted.contains(port));
+        for port in wanted {
             ports.entry(port).or_insert_with(|| {
-                let listener = bind(SocketAddr::new(self.shared.options.address, port))?;
-                Ok(ListenerTask(tokio::spawn(accept(Arc::clone(&self.shared), listener, port))))
+                let (shared, address) = (Arc::clone(&self.shared), self.shared.options.address);
+                Ok(ListenerTask(match port {
+                    ListenPort::Tcp(port) => {
+                        let socket = bind((address, port).into(), Type::STREAM)?;
+                        socket.listen(BACKLOG)?;
+                        tokio::spawn(accept(shared, TcpListener::from_std(socket.into())?, port))
+                    }
+                    ListenPort::Udp(port) => {
+                        let socket = bind((address, port).into(), Type::DGRAM)?;
+                        tokio::spawn(udp::serve(shared, udp::Listener::new(socket.into())?, port))
+                    }
+                }))
             });
         }
     }
@@ -127,7 +163,7 @@ impl Proxy {
     /// Returns whether the route table has no ports.
     #[must_use]
     pub fn is_unused(&self) -> bool {
-        self.shared.routing().ports.is_empty()
+        listen_ports(&self.shared.routing()).is_empty()
     }
 
     /// The number of open client connections.
@@ -176,24 +212,25 @@ fn update_endpoints(routing: &Routing, endpoints: &Endpoints) {
     }
 }
 
-fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = match Socket::new(Domain::for_address(address), Type::STREAM, None) {
+fn bind(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = match Socket::new(Domain::for_address(address), kind, None) {
         // A kernel without IPv6.
         Err(_) if address.is_ipv6() && address.ip().is_unspecified() => {
-            return bind((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            return bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), kind);
         }
         socket => socket?,
     };
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    socket.set_reuse_address(true)?;
-    // Accepted connections inherit this option.
-    socket.set_tcp_nodelay(true)?;
+    if kind == Type::STREAM {
+        socket.set_reuse_address(true)?;
+        // Accepted connections inherit this option.
+        socket.set_tcp_nodelay(true)?;
+    }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket)
 }
 
 async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16) {
@@ -209,10 +246,9 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16) {
             }
         };
         let (client, (closer, closed)) = (client.ip().to_canonical(), oneshot::channel());
-        let (update_endpoints, shared) =
-            (shared.connections.enter(client, closer), Arc::clone(&shared));
+        let (slot, shared) = (shared.connections.enter(client, closer), Arc::clone(&shared));
         tokio::spawn(async move {
-            let _place = update_endpoints;
+            let _slot = slot;
             tokio::select! {
                 biased;
                 () = connection::serve(shared, stream, client, port) => {}

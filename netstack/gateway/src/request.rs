@@ -20,7 +20,7 @@ use crate::body::{Body, ResponseBody};
 use crate::connection::{BUFFER_BYTES, Client, InFlightRequest};
 use crate::lock;
 use crate::routing::{Action, below};
-use crate::table::{Backend, Filter, TlsMode};
+use crate::table::{ACME_PATH, ACME_PORT, Backend, Filter, TlsMode};
 
 /// The timeout of a mirrored request.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,6 +60,9 @@ pub(crate) async fn answer(
             in_flight.count_as_stream();
         }
         let upgrade = head::normalize(&mut head)?;
+        if let Some(response) = acme_response(&client, &host, head.uri.path()) {
+            return Ok((response, None));
+        }
         let (action, prefix_bytes) = find(&client, &host, &head)?;
         in_flight.note(|line| line.route = Some(Arc::clone(&action.route)));
         let matched = MatchedRequest { client: &client, action: &action, prefix_bytes, upgrade };
@@ -78,6 +81,14 @@ pub(crate) async fn answer(
     let (response, lease) =
         outcome.unwrap_or_else(|status| (error_response(status, is_grpc), None));
     response.map(|body| ResponseBody { body, lease, deadline, in_flight })
+}
+
+fn acme_response(client: &Client, host: &str, path: &str) -> Option<Response<Body>> {
+    if client.public_port != ACME_PORT || !path.starts_with(ACME_PATH) {
+        return None;
+    }
+    let text = client.shared.routing().key_authorization(host, path)?;
+    Response::builder().header(CONTENT_TYPE, "text/plain").body(Body::Buffered(text.into())).ok()
 }
 
 fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {

@@ -3,6 +3,7 @@
 //! An entry that fails to compile matches no request. The table's producer validates entries with the same functions.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -13,6 +14,7 @@ use rustls::server::StoresServerSessions;
 use rustls::sign::CertifiedKey;
 
 use crate::backend::Pool;
+use crate::backend_tls::Connector;
 use crate::table::{
     self, Backend, Certificate, Condition, Filter, StringMatch, Table, Target, TlsMode,
     VirtualHost, covering,
@@ -23,6 +25,10 @@ use crate::{path, tls};
 #[derive(Default)]
 pub(crate) struct Routing {
     pub(crate) ports: BTreeMap<u16, table::Port>,
+    pub(crate) tcp_ports: BTreeMap<u16, Arc<Action>>,
+    pub(crate) udp_ports: BTreeMap<u16, Arc<Action>>,
+    pub(crate) public_ports: BTreeMap<u16, u16>,
+    acme_hosts: BTreeMap<String, String>,
     rules: Vec<table::Rule>,
     actions: Vec<Arc<Action>>,
     /// Connection pools by backend name.
@@ -43,12 +49,26 @@ pub(crate) struct Action {
 impl Routing {
     /// Compiles `table`, reusing parts of `self`.
     pub(crate) fn next(&self, table: Table, sessions: &Arc<dyn StoresServerSessions>) -> Self {
-        let Table { ports, rules, actions, certificates } = table;
+        let Table {
+            ports,
+            tcp_ports,
+            udp_ports,
+            public_ports,
+            rules,
+            actions,
+            certificates,
+            backend_tls,
+            acme_hosts,
+        } = table;
+        let connectors: Vec<_> =
+            backend_tls.into_iter().map(Connector::new).map(Arc::new).collect();
         let mut next = Self::default();
         for spec in actions {
             let mut pools = BTreeMap::new();
-            for Backend { name, .. } in backends(&spec) {
-                let known = || self.pools.get(name).cloned().unwrap_or_default();
+            for Backend { name, tls, .. } in backends(&spec) {
+                let tls = tls.map(|at| &connectors[at]);
+                let known = self.pools.get(name).filter(|pool| pool.uses(tls)).cloned();
+                let known = || known.unwrap_or_else(|| Arc::new(Pool::new(tls.cloned())));
                 let pool = next.pools.entry(name.clone()).or_insert_with(known);
                 pools.insert(name.clone(), Arc::clone(pool));
             }
@@ -75,7 +95,20 @@ impl Routing {
                 next.tls_configs.extend(config.map(|config| (certificate_ids.clone(), config)));
             }
         }
-        Self { ports, rules, ..next }
+        let resolve = |(port, at): (u16, usize)| Some((port, Arc::clone(next.actions.get(at)?)));
+        let [tcp_ports, udp_ports] =
+            [tcp_ports, udp_ports].map(|it| it.into_iter().filter_map(resolve).collect());
+        Self { ports, tcp_ports, udp_ports, public_ports, acme_hosts, rules, ..next }
+    }
+
+    /// Returns the key authorization if the request is an HTTP-01 challenge for a host that uses ACME. Any token is answered, because the
+    /// response is useful only to the holder of the account key.
+    pub(crate) fn key_authorization(&self, host: &str, path: &str) -> Option<String> {
+        let (token, thumbprint) =
+            (path.strip_prefix(table::ACME_PATH)?, self.acme_hosts.get(host)?);
+        let is_base64url =
+            token.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+        (is_base64url && !token.is_empty()).then(|| format!("{token}.{thumbprint}"))
     }
 
     /// The names of all routes.
@@ -87,6 +120,12 @@ impl Routing {
     pub(crate) fn virtual_host(&self, port: u16, host: &str) -> Option<&VirtualHost> {
         let sites = &self.ports.get(&port)?.sites;
         covering(host).find_map(|host| sites.get(&*host))
+    }
+
+    /// Returns whether any host on the port has a certificate.
+    pub(crate) fn terminates_tls(&self, port: u16) -> bool {
+        let mut hosts = self.ports.get(&port).into_iter().flat_map(|it| it.sites.values());
+        hosts.any(|it| matches!(it.door, TlsMode::Terminate(_)))
     }
 
     /// The TLS server config for this list of certificates.
@@ -164,6 +203,17 @@ impl Action {
             behind = target.weight.saturating_add(behind);
             point < behind
         })
+    }
+
+    /// Selects a backend by weight for a new connection or UDP session.
+    pub(crate) fn next_pool(&self) -> Option<&Arc<Pool>> {
+        self.pool(self.target(self.draw())?.backend.as_ref()?)
+    }
+
+    /// Returns whether the endpoint belongs to a backend that receives traffic.
+    pub(crate) fn has_endpoint(&self, endpoint: SocketAddr) -> bool {
+        let targets = self.spec.targets.iter().filter(|it| it.weight > 0);
+        targets.filter_map(|it| self.pool(it.backend.as_ref()?)).any(|it| it.contains(endpoint))
     }
 
     pub(crate) fn pool(&self, backend: &Backend) -> Option<&Arc<Pool>> {

@@ -13,14 +13,36 @@ use serde::{Deserialize, Serialize};
 /// with it.
 const EXPRESSION_BYTES_MAX: usize = 64 * 1024;
 
+/// The port of ACME HTTP-01 challenges (RFC 8555, 8.3).
+pub const ACME_PORT: u16 = 80;
+/// The path of a challenge, without its token.
+pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
+
 /// The complete routing configuration of the gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
-    /// The listeners by port.
+    /// The HTTP and TLS listeners by port.
     pub ports: BTreeMap<u16, Port>,
+    /// The action for all connections to each TCP port. These ports are not in `ports`.
+    pub tcp_ports: BTreeMap<u16, usize>,
+    /// The action for all datagrams to each UDP port.
+    pub udp_ports: BTreeMap<u16, usize>,
+    /// The port that clients connect to, for each local port behind a Service that translates it.
+    pub public_ports: BTreeMap<u16, u16>,
     pub rules: Vec<Rule>,
     pub actions: Vec<Action>,
     pub certificates: Vec<Certificate>,
+    pub backend_tls: Vec<BackendTls>,
+    /// The hosts whose HTTP-01 challenges the gateway answers, each with the thumbprint of the ACME account key.
+    pub acme_hosts: BTreeMap<String, String>,
+}
+
+impl Table {
+    /// Returns whether the table opens no port.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.ports.is_empty() && self.tcp_ports.is_empty() && self.udp_ports.is_empty()
+    }
 }
 
 /// Endpoint addresses by backend name. They change far more often than the table.
@@ -115,6 +137,25 @@ pub struct Backend {
     pub name: String,
     /// Selects HTTP/2 with prior knowledge instead of HTTP/1.1.
     pub is_http2: bool,
+    /// The index of the TLS settings, or `None` for plaintext. Backends with the same name have the same settings.
+    pub tls: Option<usize>,
+}
+
+/// The settings for TLS connections to a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackendTls {
+    /// The SNI name. The backend's certificate must be valid for it, unless there are `subject_alt_names`.
+    pub server_name: String,
+    /// DNS names and URIs, of which the certificate must have one.
+    pub subject_alt_names: Vec<String>,
+    /// The trusted CAs in PEM, or `None` for those of the operating system.
+    pub ca_bundle: Option<String>,
+}
+
+/// Returns whether the text contains a PEM certificate.
+#[must_use]
+pub fn is_ca_bundle(text: &str) -> bool {
+    podium_tls::TrustStore::only(text).is_ok()
 }
 
 /// An HTTPRoute filter.

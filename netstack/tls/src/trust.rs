@@ -20,12 +20,16 @@ use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
     SignatureScheme,
 };
+use x509_parser::extensions::GeneralName;
 
 /// The server certificates that a client accepts. The default accepts none.
 #[derive(Clone, Debug, Default)]
 pub struct TrustStore {
-    certificates: Vec<CertificateDer<'static>>,
+    /// Clones share the certificates.
+    certificates: Arc<Vec<CertificateDer<'static>>>,
     skip_verify: bool,
+    /// If not empty, the certificate must have one of these names instead of the server name.
+    subject_alt_names: Vec<String>,
 }
 
 /// A CA bundle is empty or not in PEM format.
@@ -38,7 +42,10 @@ impl TrustStore {
     /// does not keep them in memory.
     #[must_use]
     pub fn system() -> Self {
-        Self { certificates: rustls_native_certs::load_native_certs().certs, skip_verify: false }
+        Self {
+            certificates: rustls_native_certs::load_native_certs().certs.into(),
+            ..Self::default()
+        }
     }
 
     /// Only the certificates of a PEM bundle.
@@ -53,14 +60,21 @@ impl TrustStore {
     /// Any certificate. The connection is encrypted, but the server is not authenticated.
     #[must_use]
     pub fn skip_verify() -> Self {
-        Self { certificates: Vec::new(), skip_verify: true }
+        Self { skip_verify: true, ..Self::default() }
     }
 
     /// Adds the certificates of a PEM bundle, which may be empty.
     #[must_use]
     pub fn and(mut self, pem: impl AsRef<[u8]>) -> Self {
-        self.certificates.extend(CertificateDer::pem_slice_iter(pem.as_ref()).flatten());
+        Arc::make_mut(&mut self.certificates)
+            .extend(CertificateDer::pem_slice_iter(pem.as_ref()).flatten());
         self
+    }
+
+    /// Identifies the server by any of these DNS names or URIs, if there are any. The server name is then used only for SNI.
+    #[must_use]
+    pub fn with_subject_alt_names(self, subject_alt_names: Vec<String>) -> Self {
+        Self { subject_alt_names, ..self }
     }
 
     /// A configuration without a client certificate.
@@ -112,7 +126,15 @@ impl ServerCertVerifier for Verifier {
             verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)
                 .map_err(|error| clarify(error, leaf))?;
         }
-        verify_server_name(&parsed, name)?;
+        let has_name = |name: &String| match ServerName::try_from(name.as_str()) {
+            Ok(name) => verify_server_name(&parsed, &name).is_ok(),
+            Err(_) => has_literal_name(leaf, name),
+        };
+        if self.trust.subject_alt_names.is_empty() {
+            verify_server_name(&parsed, name)?;
+        } else if !self.trust.subject_alt_names.iter().any(has_name) {
+            return Err(CertificateError::NotValidForName.into());
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -150,6 +172,15 @@ fn clarify(error: Error, leaf: &[u8]) -> Error {
     let is_self_signed_ca = x509_parser::parse_x509_certificate(leaf)
         .is_ok_and(|(_, leaf)| leaf.is_ca() && leaf.subject() == leaf.issuer());
     if is_self_signed_ca { CertificateError::UnknownIssuer.into() } else { error }
+}
+
+/// Returns whether the certificate lists exactly this URI or wildcard.
+fn has_literal_name(certificate: &[u8], name: &str) -> bool {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+    let Ok(Some(extension)) = parsed.subject_alternative_name() else { return false };
+    let wanted =
+        if name.starts_with("*.") { GeneralName::DNSName(name) } else { GeneralName::URI(name) };
+    extension.value.general_names.contains(&wanted)
 }
 
 fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {

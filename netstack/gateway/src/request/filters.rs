@@ -90,7 +90,7 @@ fn location(
     let host = host.ok_or(StatusCode::BAD_REQUEST)?;
     let is_secure = redirect.is_secure.unwrap_or(client.server_name.is_some());
     let (scheme, usual) = if is_secure { ("https", 443) } else { ("http", 80) };
-    let port = redirect.port.unwrap_or(redirect.is_secure.map_or(client.port, |_| usual));
+    let port = redirect.port.unwrap_or(redirect.is_secure.map_or(client.public_port, |_| usual));
     let port = if port == usual { String::new() } else { format!(":{port}") };
     let uri = match &redirect.place.path {
         Some(new) => head::with_path(&head.uri, &replace(head.uri.path(), new, prefix_bytes))?,

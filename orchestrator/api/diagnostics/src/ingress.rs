@@ -3,7 +3,9 @@
 //! Gateways and routes report problems in their conditions. An Ingress has none, so its class, Secrets and backends are checked here.
 
 use podium_types::GroupResource;
-use podium_types::gateway::{self, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::gateway::{
+    self, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
+};
 use podium_types::kind::resources::{INGRESS_CLASSES, INGRESSES, SECRETS, SERVICES};
 use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::object::{self, list_at};
@@ -20,12 +22,14 @@ const GRACE_SECONDS: i64 = 5;
 type Check = fn(&NamespaceView<'_>, &Value) -> Option<Finding>;
 type Kind = (&'static str, GroupResource, Check);
 
-static KINDS: [Kind; 5] = [
+static KINDS: [Kind; 7] = [
     ("Ingress", INGRESSES, check_ingress),
     ("Gateway", GATEWAYS, check_gateway),
     ("HTTPRoute", HTTP_ROUTES, check_route),
     ("GRPCRoute", GRPC_ROUTES, check_route),
     ("TLSRoute", TLS_ROUTES, check_route),
+    ("TCPRoute", TCP_ROUTES, check_route),
+    ("UDPRoute", UDP_ROUTES, check_route),
 ];
 
 /// Returns the problems of all Ingresses, Gateways and routes in a namespace.

@@ -178,9 +178,8 @@ impl DiagnosisContext<'_> {
             "persistentvolumeclaim" => pvc::one(&place, name).into_iter().collect(),
             "pod" => pod::one(&place, name).into_iter().collect(),
             "service" => service::troubles(&place, name),
-            "ingress" | "gateway" | "httproute" | "grpcroute" | "tlsroute" => {
-                ingress::one(&place, kind, name).into_iter().collect()
-            }
+            "ingress" | "gateway" | "httproute" | "grpcroute" | "tlsroute" | "tcproute"
+            | "udproute" => ingress::one(&place, kind, name).into_iter().collect(),
             _ => workload::one(&place, kind, name),
         })
     }

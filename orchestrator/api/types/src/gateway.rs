@@ -21,6 +21,9 @@ pub const HTTP_ROUTES: GroupResource = GroupResource::new(GROUP, "httproutes");
 pub const GRPC_ROUTES: GroupResource = GroupResource::new(GROUP, "grpcroutes");
 /// Routes for TLS passthrough.
 pub const TLS_ROUTES: GroupResource = GroupResource::new(GROUP, "tlsroutes");
+pub const TCP_ROUTES: GroupResource = GroupResource::new(GROUP, "tcproutes");
+pub const UDP_ROUTES: GroupResource = GroupResource::new(GROUP, "udproutes");
+pub const BACKEND_TLS_POLICIES: GroupResource = GroupResource::new(GROUP, "backendtlspolicies");
 pub const REFERENCE_GRANTS: GroupResource = GroupResource::new(GROUP, "referencegrants");
 
 /// The controller name in the classes that Podium serves.
@@ -29,14 +32,17 @@ pub const CONTROLLER: &str = "podium.dev/gateway";
 pub const CLASS: &str = "podium";
 /// The only Secret type from which certificates are read.
 pub const SECRET_TYPE: &str = "kubernetes.io/tls";
+/// The ConfigMap key from which CA certificates are read.
+pub const CA_KEY: &str = "ca.crt";
 /// Annotation with a JSON map of the hostnames added after an object's creation and their times. Only the API server writes it.
 pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 
 /// The resources that specify hostnames.
 pub const WITH_HOSTS: [GroupResource; 5] =
     [resources::INGRESSES, GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
-/// The resources that reference Secrets.
-pub const WITH_SECRETS: [GroupResource; 2] = [resources::INGRESSES, GATEWAYS];
+/// The resources that reference certificates in Secrets or ConfigMaps.
+pub const WITH_CERTIFICATES: [GroupResource; 3] =
+    [resources::INGRESSES, GATEWAYS, BACKEND_TLS_POLICIES];
 /// The resources from which a [`GatewayScope`] is built.
 pub const CHARTERING: [GroupResource; 3] =
     [resources::INGRESS_CLASSES, GATEWAY_CLASSES, REFERENCE_GRANTS];
@@ -102,10 +108,15 @@ impl GatewayScope {
             || self.grants.get(&to.namespace).is_some_and(|all| all.iter().any(grants))
     }
 
-    /// The Secrets that every node needs for an Ingress or a Gateway, provided that they are of the [`SECRET_TYPE`].
+    /// The Secrets and ConfigMaps that every node needs for an object in [`WITH_CERTIFICATES`], provided that they have the
+    /// [`SECRET_TYPE`] or the [`CA_KEY`].
     #[must_use]
-    pub fn secrets(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
+    pub fn certificates(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
         let namespace = object::namespace(object);
+        if *resource == BACKEND_TLS_POLICIES {
+            let references = list_at(object, &["spec", "validation", "caCertificateRefs"]).iter();
+            return references.filter_map(|it| ca_config_map(it, namespace)).collect();
+        }
         if !self.serves(resource, object) {
             return Vec::new();
         }
@@ -129,6 +140,14 @@ pub fn target(reference: &Value, kind: &str, namespace: &str) -> Option<ObjectKe
     let fits = field("group").is_none_or(str::is_empty) && field("kind").unwrap_or(kind) == kind;
     let namespace = field("namespace").filter(|it| !it.is_empty()).unwrap_or(namespace);
     fits.then(|| ObjectKey::new(resource, namespace, field("name").unwrap_or_default()))
+}
+
+/// Resolves one of a BackendTLSPolicy's `caCertificateRefs`, if it refers to a ConfigMap.
+#[must_use]
+pub fn ca_config_map(reference: &Value, namespace: &str) -> Option<ObjectKey> {
+    let is_config_map = reference["group"] == "" && reference["kind"] == "ConfigMap";
+    let name = reference["name"].as_str().filter(|_| is_config_map)?;
+    Some(ObjectKey::new(resources::CONFIG_MAPS, namespace, name))
 }
 
 /// The hostnames of an object whose resource is in [`WITH_HOSTS`].

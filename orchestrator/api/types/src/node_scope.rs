@@ -15,7 +15,7 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Resources that every node reads in full.
-pub const CLUSTER_WIDE: [GroupResource; 24] = [
+pub const CLUSTER_WIDE: [GroupResource; 27] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
@@ -39,6 +39,9 @@ pub const CLUSTER_WIDE: [GroupResource; 24] = [
     crate::gateway::HTTP_ROUTES,
     crate::gateway::GRPC_ROUTES,
     crate::gateway::TLS_ROUTES,
+    crate::gateway::TCP_ROUTES,
+    crate::gateway::UDP_ROUTES,
+    crate::gateway::BACKEND_TLS_POLICIES,
     crate::gateway::REFERENCE_GRANTS,
 ];
 

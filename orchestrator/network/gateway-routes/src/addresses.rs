@@ -21,9 +21,7 @@ const ENDPOINTS_MAX: usize = 1000;
 
 /// Returns the IP addresses or hostnames to publish, and adds the steps that point the gateway's Services at the nodes.
 pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
-    let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
-    let mut nodes = cluster.list(&NODES, None);
-    nodes.retain(|node| list_at(node, &["status", "conditions"]).iter().any(is_ready));
+    let nodes = ready_nodes(cluster);
     let mut services = cluster.list(&SERVICES, Some(namespace::SYSTEM));
     services.retain(|service| {
         let selector = service["spec"]["selector"].as_object();
@@ -32,10 +30,8 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
     });
     let mut published = Vec::new();
     for service in &services {
-        let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
-        steps.extend(families.filter_map(|family| put(cluster, slice(service, family, &nodes))));
-        let points = list_at(service, &["status", "loadBalancer", "ingress"]).iter();
-        published.extend(points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())));
+        plan_slices(cluster, service, &nodes, steps);
+        published.extend(load_balancer_addresses(service));
     }
     for kind in ["ExternalIP", "InternalIP"] {
         if published.is_empty() {
@@ -43,6 +39,29 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
         }
     }
     published.into_iter().take(ADDRESSES_MAX).map(str::to_owned).collect()
+}
+
+pub(crate) fn ready_nodes(cluster: &dyn Cluster) -> Vec<Value> {
+    let is_ready = |it: &Value| it["type"] == "Ready" && it["status"] == "True";
+    let mut nodes = cluster.list(&NODES, None);
+    nodes.retain(|node| list_at(node, &["status", "conditions"]).iter().any(is_ready));
+    nodes
+}
+
+/// Adds the steps that make the nodes the endpoints of a Service.
+pub(crate) fn plan_slices(
+    cluster: &dyn Cluster,
+    service: &Value,
+    nodes: &[Value],
+    steps: &mut Vec<Step>,
+) {
+    let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
+    steps.extend(families.filter_map(|family| put(cluster, slice(service, family, nodes))));
+}
+
+pub(crate) fn load_balancer_addresses(service: &Value) -> impl Iterator<Item = &str> {
+    let points = list_at(service, &["status", "loadBalancer", "ingress"]).iter();
+    points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str())).take(ADDRESSES_MAX)
 }
 
 fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str> {

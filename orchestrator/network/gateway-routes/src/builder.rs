@@ -10,6 +10,7 @@ use podium_types::object::{self, list_at};
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::{Value, json};
 
+use crate::backend_tls::Policies;
 use crate::host_ownership::HostClaim;
 use crate::quota::{self, TableQuota};
 use crate::virtual_hosts::{Entry, Listener};
@@ -30,6 +31,7 @@ pub(crate) struct TableBuilder<'a> {
     pub(crate) listeners: Vec<Listener>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) host_claims: Vec<HostClaim>,
+    pub(crate) policies: Policies,
     pub(crate) checked: CertificateCache,
     /// How many regular expressions each namespace has used.
     pub(crate) expressions: BTreeMap<String, usize>,
@@ -60,6 +62,7 @@ impl<'a> TableBuilder<'a> {
             listeners: Vec::new(),
             entries: Vec::new(),
             host_claims: Vec::new(),
+            policies: Policies::read(cluster),
             checked: CertificateCache::default(),
             expressions: BTreeMap::new(),
             checked_before: checked,
@@ -87,11 +90,12 @@ impl<'a> TableBuilder<'a> {
         self.table.rules.len() - 1
     }
 
-    /// Resolves a Service port, given by number or name, to a backend.
+    /// Resolves a Service port, given by number or name, to a backend. `transport` is `TCP` or `UDP`.
     pub(crate) fn backend(
         &mut self,
         key: &ObjectKey,
         port: &Value,
+        transport: &str,
     ) -> Result<Backend, RouteProblem> {
         let name = format!("{}/{}", key.namespace, key.name);
         let missing = |what: String| ("BackendNotFound", format!("backend Service {name} {what}"));
@@ -103,16 +107,16 @@ impl<'a> TableBuilder<'a> {
             return Err(missing("has type ExternalName, which has no endpoints".into()));
         }
         let field = if port.is_string() { "name" } else { "port" };
-        let is_tcp = |it: &&Value| it["protocol"].as_str().is_none_or(|it| it == "TCP");
-        let mut ports = items(service, "ports").iter().filter(is_tcp);
+        let has_transport = |it: &&Value| it["protocol"].as_str().unwrap_or("TCP") == transport;
+        let mut ports = items(service, "ports").iter().filter(has_transport);
         let found = ports.find(|it| it[field] == *port);
-        let found = found.ok_or_else(|| missing(format!("has no TCP port {port}")))?;
+        let found = found.ok_or_else(|| missing(format!("has no {transport} port {port}")))?;
         let protocol = found["appProtocol"].as_str().unwrap_or_default();
         let is_http2 = matches!(protocol, "kubernetes.io/h2c" | "h2c" | "grpc");
-        let name = format!("{name}:{}", found["port"]);
+        let name = format!("{name}:{}/{transport}", found["port"]);
         let port = found["name"].as_str().unwrap_or_default().to_owned();
         self.backends.insert(name.clone(), ServicePort { service: key.clone(), port });
-        Ok(Backend { name, is_http2 })
+        Ok(Backend { name, is_http2, tls: None })
     }
 
     /// Returns the table index of a Secret's certificate. A Secret of another type is reported as missing, because workers do not receive

@@ -10,13 +10,46 @@ use serde_json::Value;
 
 use crate::Cluster;
 use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::dedicated::{self, Dedicated};
 use crate::host_ownership::HostClaim;
 use crate::virtual_hosts::{self, Owner};
 
-/// The Ingress ports, and whether each uses TLS. A Gateway cannot override this.
-pub(crate) const INGRESS_PORTS: [(u16, bool); 2] = [(80, false), (443, true)];
-/// Ports reserved on nodes: DNS; the API server, peer traffic and network boot; and the NodePort range.
-const RESERVED_PORTS: [RangeInclusive<u16>; 4] = [0..=0, 53..=53, 6443..=6447, 30_000..=32_767];
+/// The Ingress ports and their protocols. A Gateway cannot override this.
+pub(crate) const INGRESS_PORTS: [(u16, PortProtocol); 2] =
+    [(80, PortProtocol::Http), (443, PortProtocol::Tls)];
+/// Ports reserved on nodes: DNS; the API server, peer traffic and network boot; the kubelet API; and the NodePort range.
+const RESERVED_PORTS: [RangeInclusive<u16>; 5] =
+    [0..=0, 53..=53, 6443..=6447, 10_250..=10_250, 30_000..=32_767];
+/// Additional UDP ports reserved on nodes: DHCP, TFTP, PXE, VXLAN and WireGuard.
+const RESERVED_UDP_PORTS: [u16; 6] = [67, 68, 69, 4011, 4789, 51_820];
+
+/// The protocol that the proxy expects on a port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PortProtocol {
+    Http,
+    Tls,
+    Tcp,
+    Udp,
+}
+
+/// The protocol of each port in use. The key is the port number and whether it is a UDP port.
+type UsedPorts = BTreeMap<(u16, bool), PortProtocol>;
+
+impl PortProtocol {
+    fn of(listener: &Value) -> Self {
+        match text(listener, "protocol") {
+            "HTTP" => Self::Http,
+            "TCP" => Self::Tcp,
+            "UDP" => Self::Udp,
+            _ => Self::Tls,
+        }
+    }
+
+    /// Returns whether clients send a hostname, which lets listeners share a port.
+    fn has_hostnames(self) -> bool {
+        matches!(self, Self::Http | Self::Tls)
+    }
+}
 
 /// A Gateway whose GatewayClass is handled by Podium.
 #[derive(Debug)]
@@ -25,6 +58,8 @@ pub(crate) struct Gateway {
     /// The reason the entire Gateway is rejected, if any.
     pub(crate) rejection: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
+    /// Set if the Gateway has its own address.
+    pub(crate) dedicated: Option<Dedicated>,
 }
 
 /// One of `spec.listeners`.
@@ -41,7 +76,9 @@ pub(crate) struct Listener {
     pub(crate) rejection: Option<RouteProblem>,
     /// The problem to report in the listener's ResolvedRefs condition.
     pub(crate) unresolved: Option<RouteProblem>,
-    pub(crate) is_served: bool,
+    pub(crate) is_udp: bool,
+    /// The port on the nodes, if the listener is served.
+    pub(crate) node_port: Option<u16>,
     pub(crate) attached: usize,
 }
 
@@ -76,40 +113,58 @@ impl Listener {
 /// Returns the reason to reject a GatewayClass handled by Podium, if any.
 pub(crate) fn class_rejection(class: &Value) -> Option<RouteProblem> {
     let why = "spec.parametersRef of a GatewayClass is not supported";
-    class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()))
+    let parameters =
+        class["spec"]["parametersRef"].is_object().then(|| ("InvalidParameters", why.to_owned()));
+    parameters.or_else(|| dedicated::service_type(class).err())
 }
 
 /// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port.
 pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Gateway> {
-    let mut ports = BTreeMap::from(INGRESS_PORTS);
+    let mut ports = UsedPorts::from(INGRESS_PORTS.map(|(port, it)| ((port, false), it)));
     let mut all = builder.by_age(&GATEWAYS);
     all.retain(|gateway| builder.scope.serves(&GATEWAYS, gateway));
-    all.into_iter().map(|object| read(builder, object, &mut ports)).collect()
+    let dedicated = dedicated::read_all(builder.cluster, &all);
+    for ((port, is_udp), node_port) in dedicated.iter().flatten().flat_map(|it| &it.node_ports) {
+        ports.insert(
+            (*node_port, *is_udp),
+            if *is_udp { PortProtocol::Udp } else { PortProtocol::Tcp },
+        );
+        builder.table.public_ports.extend((!is_udp).then_some((*node_port, *port)));
+    }
+    all.into_iter()
+        .zip(dedicated)
+        .map(|(object, it)| read(builder, object, it, &mut ports))
+        .collect()
 }
 
-fn read(builder: &mut TableBuilder<'_>, object: Value, ports: &mut BTreeMap<u16, bool>) -> Gateway {
+fn read(
+    builder: &mut TableBuilder<'_>,
+    object: Value,
+    dedicated: Option<Dedicated>,
+    ports: &mut UsedPorts,
+) -> Gateway {
     let refusal = rejection(&object["spec"], builder.cluster);
-    let mut gateway = Gateway { object, rejection: refusal, listeners: Vec::new() };
+    let mut gateway = Gateway { object, rejection: refusal, listeners: Vec::new(), dedicated };
     let (object, owner) = (&gateway.object, gateway.owner());
     let specs = items(&object["spec"], "listeners");
     for spec in specs {
-        let mut listener = listener(spec);
+        let (mut listener, protocol) = (listener(spec), PortProtocol::of(spec));
         let door = tls_mode(builder, spec, &owner.0)
             .map_err(|problem| listener.unresolved = Some(problem));
         listener.rejection = listener.rejection.or_else(|| conflict(spec, specs));
         if listener.rejection.is_none() && gateway.rejection.is_none() {
-            let port = listener.port;
-            if *ports.entry(port).or_insert(is_secure(spec)) == is_secure(spec) {
+            let node_port = match &gateway.dedicated {
+                Some(it) => Ok(it.node_ports.get(&(listener.port, listener.is_udp)).copied()),
+                None => claim_port(ports, listener.port, protocol).map(|()| Some(listener.port)),
+            };
+            listener.rejection = node_port.clone().err();
+            if let Ok(node_port) = node_port {
                 builder.host_claims.push(HostClaim::new(object, object, &listener.host));
-                listener.is_served = door.is_ok();
-            } else {
-                let other = if is_secure(spec) { "HTTP without TLS" } else { "TLS" };
-                let why = format!("port {port} is already in use on the nodes for {other}");
-                listener.rejection = Some(("PortUnavailable", why));
+                listener.node_port = node_port.filter(|_| door.is_ok());
             }
         }
-        if let (true, Ok(door)) = (listener.is_served, door) {
-            let (owner, port, host) = (owner.clone(), listener.port, listener.host.clone());
+        if let (Some(port), Ok(door), true) = (listener.node_port, door, protocol.has_hostnames()) {
+            let (owner, host) = (owner.clone(), listener.host.clone());
             let made = object::creation_timestamp(object);
             builder.listeners.push(virtual_hosts::Listener {
                 owner,
@@ -141,8 +196,29 @@ fn rejection(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
     first.or_else(|| class_rejection(&class?))
 }
 
-fn is_secure(spec: &Value) -> bool {
-    spec["protocol"] != "HTTP"
+fn claim_port(
+    ports: &mut UsedPorts,
+    port: u16,
+    protocol: PortProtocol,
+) -> Result<(), RouteProblem> {
+    let key @ (_, is_udp) = (port, protocol == PortProtocol::Udp);
+    if RESERVED_PORTS.iter().any(|it| it.contains(&port))
+        || is_udp && RESERVED_UDP_PORTS.contains(&port)
+    {
+        let why = format!("port {port} is reserved on the nodes; use another port");
+        return Err(("PortUnavailable", why));
+    }
+    let other = match ports.get(&key).filter(|it| **it != protocol || !it.has_hostnames()) {
+        None => {
+            ports.insert(key, protocol);
+            return Ok(());
+        }
+        Some(PortProtocol::Http) => "HTTP without TLS",
+        Some(PortProtocol::Tls) => "TLS",
+        Some(PortProtocol::Tcp) => "a TCP listener",
+        Some(PortProtocol::Udp) => "a UDP listener",
+    };
+    Err(("PortUnavailable", format!("port {port} is already in use on the nodes for {other}")))
 }
 
 fn listener(spec: &Value) -> Listener {
@@ -151,6 +227,12 @@ fn listener(spec: &Value) -> Listener {
         match (text(spec, "protocol"), spec["tls"]["mode"] == "Passthrough") {
             ("HTTP", _) | ("HTTPS", false) => Ok(&["HTTPRoute", "GRPCRoute"]),
             ("TLS", true) => Ok(&["TLSRoute"]),
+            ("TCP" | "UDP", _) if !text(spec, "hostname").is_empty() || spec["tls"].is_object() => {
+                let why = "hostname and tls must not be set for the protocols TCP and UDP";
+                Err(("UnsupportedValue", why.to_owned()))
+            }
+            ("TCP", _) => Ok(&["TCPRoute"]),
+            ("UDP", _) => Ok(&["UDPRoute"]),
             ("HTTPS" | "TLS", _) => {
                 let why = "tls.mode must be Terminate for HTTPS, and Passthrough for TLS";
                 Err(("UnsupportedValue", why.to_owned()))
@@ -166,14 +248,9 @@ fn listener(spec: &Value) -> Listener {
         kinds: possible.clone().unwrap_or_default().to_vec(),
         from: spec["allowedRoutes"]["namespaces"].clone(),
         rejection: possible.err(),
+        is_udp: spec["protocol"] == "UDP",
         ..Listener::default()
     };
-    if RESERVED_PORTS.iter().any(|own| own.contains(&port)) {
-        listener.rejection = Some((
-            "PortUnavailable",
-            format!("port {port} is reserved on the nodes; use another port"),
-        ));
-    }
     let requested = items(&spec["allowedRoutes"], "kinds");
     let is = |it: &Value, kind: &str| {
         it["kind"] == kind && it["group"].as_str().unwrap_or(GROUP) == GROUP
@@ -189,10 +266,10 @@ fn listener(spec: &Value) -> Listener {
 
 /// Finds a conflict with another listener of the same Gateway. Neither conflicting listener is served.
 fn conflict(spec: &Value, all: &[Value]) -> Option<RouteProblem> {
-    let is_of_tcp = |it: &&Value| it["protocol"] != "UDP";
+    let has_same_transport = |it: &&Value| (it["protocol"] == "UDP") == (spec["protocol"] == "UDP");
     let others = all.iter().filter(|it| it["port"] == spec["port"] && it["name"] != spec["name"]);
-    others.filter(is_of_tcp).find_map(|other| {
-        let reason = if is_secure(other) != is_secure(spec) {
+    others.filter(has_same_transport).find_map(|other| {
+        let reason = if PortProtocol::of(other) != PortProtocol::of(spec) {
             "ProtocolConflict"
         } else if text(other, "hostname") == text(spec, "hostname") {
             "HostnameConflict"

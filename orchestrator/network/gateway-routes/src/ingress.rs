@@ -221,7 +221,7 @@ impl Reader<'_, '_> {
         } else if service.is_object() {
             let key = ObjectKey::new(SERVICES, &self.owner.0, text(service, "name"));
             let field = if text(port, "name").is_empty() { "number" } else { "name" };
-            self.builder.backend(&key, &port[field])
+            self.builder.backend(&key, &port[field], "TCP")
         } else {
             Err(("InvalidKind", "backend.resource is not supported".to_owned()))
         };

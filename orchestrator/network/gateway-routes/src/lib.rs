@@ -6,15 +6,18 @@
 //! Ingresses ─► listeners and their rules ──┴─► host ownership ─► virtual hosts ─┴─► statuses and Events, for the leader
 //! ```
 //!
-//! All Gateways share the node addresses, so their listeners are merged by port and host. A host belongs to the namespace that has claimed
-//! it longest. Within a Gateway, Gateway API v1.5 semantics apply.
+//! By default, Gateways share the node addresses, so their listeners are merged by port and host. A host belongs to the namespace that has
+//! claimed it longest. Within a Gateway, Gateway API v1.6 semantics apply.
 //!
 //! The crate does no I/O: cluster state and time are inputs, and the same state yields the same table on every node.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+pub mod acme;
 mod addresses;
+mod backend_tls;
 mod builder;
+mod dedicated;
 mod endpoints;
 mod gateway;
 mod host_ownership;
@@ -64,6 +67,8 @@ pub struct RouteStatuses {
     gateways: Vec<gateway::Gateway>,
     routes: Vec<route::Route>,
     ingresses: Vec<ingress::Ingress>,
+    policies: backend_tls::Policies,
+    acme: acme::Requests,
     hosts: host_ownership::HostOwners,
 }
 
@@ -72,8 +77,12 @@ pub struct RouteStatuses {
 pub struct Plan {
     /// Status updates, and EndpointSlices for the Services that target the gateway.
     pub steps: Vec<Step>,
-    /// Warning Events for Ingresses, which have no status conditions.
+    /// Warning Events for Ingresses, which have no status conditions, and for ACME requests.
     pub events: Vec<EventRecord>,
+    /// The ACME server, if one is configured and any certificate is requested.
+    pub issuer: Option<acme::Issuer>,
+    /// The certificates to obtain and renew, by Secret.
+    pub certificates: BTreeMap<ObjectKey, acme::CertificateRequest>,
 }
 
 /// Translates cluster state into a route table and statuses. `checked` is a cache and does not affect the result.
@@ -86,15 +95,19 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     let hosts = host_ownership::HostOwners::resolve(table_builder.host_claims);
     table_builder.table.ports =
         virtual_hosts::of(table_builder.listeners, table_builder.entries, &hosts);
+    let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);
     *checked = table_builder.checked;
     Translation {
-        table: if table_builder.table.ports.is_empty() {
-            Table::default()
-        } else {
-            table_builder.table
-        },
+        table: if table_builder.table.is_empty() { Table::default() } else { table_builder.table },
         backends: table_builder.backends,
         is_in_use: !gateways.is_empty() || !ingresses.is_empty(),
-        statuses: RouteStatuses { gateways, routes, ingresses, hosts },
+        statuses: RouteStatuses {
+            gateways,
+            routes,
+            ingresses,
+            policies: table_builder.policies,
+            acme,
+            hosts,
+        },
     }
 }

@@ -1,4 +1,4 @@
-//! Route attachment (Gateway API): matches HTTPRoutes, GRPCRoutes and TLSRoutes to listeners and hostnames.
+//! Route attachment (Gateway API): matches routes of all kinds to listeners and hostnames.
 
 mod actions;
 mod matches;
@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use podium_gateway::table::{Action, Condition};
-use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TCP_ROUTES, TLS_ROUTES, UDP_ROUTES};
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
@@ -46,9 +46,13 @@ type Rule = (Action, Vec<(Vec<Condition>, Specificity)>);
 
 pub(crate) fn read_all(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) -> Vec<Route> {
     let mut all = Vec::new();
-    for (kind, resource) in
-        [("HTTPRoute", HTTP_ROUTES), ("GRPCRoute", GRPC_ROUTES), ("TLSRoute", TLS_ROUTES)]
-    {
+    for (kind, resource) in [
+        ("HTTPRoute", HTTP_ROUTES),
+        ("GRPCRoute", GRPC_ROUTES),
+        ("TLSRoute", TLS_ROUTES),
+        ("TCPRoute", TCP_ROUTES),
+        ("UDPRoute", UDP_ROUTES),
+    ] {
         for object in builder.by_age(&resource) {
             let references = items(&object["spec"], "parentRefs").iter();
             let parents = references.filter_map(|it| parent(builder, gateways, kind, &object, it));
@@ -135,14 +139,25 @@ impl Route {
         let ranks = if attachments.is_empty() { Vec::new() } else { self.add(builder, rules) };
         for (gateway, listener, host) in attachments {
             let (gateway, listener) = (&gateways[gateway], &gateways[gateway].listeners[listener]);
+            if matches!(kind, "TCPRoute" | "UDPRoute") {
+                let table = &mut builder.table;
+                let ports =
+                    if kind == "TCPRoute" { &mut table.tcp_ports } else { &mut table.udp_ports };
+                // Routes are read oldest first, and only the oldest receives traffic.
+                if let Some((rank, port)) = ranks.first().zip(listener.node_port) {
+                    ports.entry(port).or_insert(table.rules[rank.rule].action);
+                }
+                continue;
+            }
             // Claim the host even while a certificate is missing, or another namespace could take it.
             if *host != listener.host && gateway.rejection.is_none() && listener.rejection.is_none()
             {
                 builder.host_claims.push(HostClaim::new(&gateway.object, &self.object, host));
             }
-            builder.entries.extend(ranks.iter().filter(|_| listener.is_served).map(|rank| Entry {
+            let Some(port) = listener.node_port else { continue };
+            builder.entries.extend(ranks.iter().map(|rank| Entry {
                 owner: gateway.owner(),
-                port: listener.port,
+                port,
                 listener: Some(listener.host.clone()),
                 host: host.clone(),
                 rank: *rank,
@@ -167,6 +182,8 @@ impl Route {
         let namespace = object::namespace(&self.object);
         let used = builder.expressions.get(namespace).copied().unwrap_or_default();
         let (mut rules, mut left) = (Vec::new(), EXPRESSIONS_MAX - used);
+        let attached = self.parents.iter().filter(|parent| parent.attached.is_ok());
+        let gateways: &[usize] = &attached.map(|parent| parent.gateway).collect::<Vec<_>>();
         for (index, rule) in items(&self.object["spec"], "rules").iter().enumerate() {
             let at = |(reason, why): RouteProblem| {
                 (reason, truncate_message(&format!("spec.rules[{index}].{why}")))
@@ -176,7 +193,8 @@ impl Route {
             builder.expressions.insert(namespace.to_owned(), EXPRESSIONS_MAX - left);
             let matches = matches.map_err(at)?;
             let unresolved = &mut self.unresolved;
-            let mut reader = actions::Reader { builder, kind, route: &self.object, unresolved };
+            let mut reader =
+                actions::Reader { builder, kind, route: &self.object, gateways, unresolved };
             rules.push((reader.action(rule).map_err(at)?, matches));
         }
         Ok(rules)

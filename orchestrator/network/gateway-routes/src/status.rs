@@ -3,28 +3,33 @@
 use std::net::IpAddr;
 
 use jiff::Timestamp;
-use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS, GROUP};
+use podium_types::gateway::{BACKEND_TLS_POLICIES, CONTROLLER, GATEWAY_CLASSES, GATEWAYS, GROUP};
 use podium_types::kind::resources::INGRESSES;
 use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
 use serde_json::{Value, json};
 
+use crate::backend_tls::Policy;
 use crate::builder::{RouteProblem, items, truncate_message};
 use crate::gateway::{Gateway, Listener, class_rejection};
 use crate::host_ownership::conflict_message;
 use crate::ingress::Ingress;
 use crate::route::{Parent, Route};
-use crate::{Cluster, Plan, RouteStatuses, addresses};
+use crate::{Cluster, Plan, RouteStatuses, addresses, dedicated};
 
 /// The supported Gateway API feature names, sorted.
-const FEATURES: &str = "GRPCRoute Gateway GatewayHTTPListenerIsolation GatewayPort8080 HTTPRoute HTTPRoute303RedirectStatusCode \
-    HTTPRoute307RedirectStatusCode HTTPRoute308RedirectStatusCode HTTPRouteBackendProtocolH2C HTTPRouteBackendProtocolWebSocket \
-    HTTPRouteBackendRequestHeaderModification HTTPRouteBackendTimeout HTTPRouteHostRewrite HTTPRouteMethodMatching HTTPRouteParentRefPort \
-    HTTPRoutePathRedirect HTTPRoutePathRewrite HTTPRoutePortRedirect HTTPRouteQueryParamMatching HTTPRouteRequestMirror \
-    HTTPRouteRequestMultipleMirrors HTTPRouteRequestPercentageMirror HTTPRouteRequestTimeout HTTPRouteResponseHeaderModification \
-    HTTPRouteSchemeRedirect ReferenceGrant TLSRoute";
+const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute GRPCRouteNamedRouteRule Gateway \
+    GatewayHTTPListenerIsolation GatewayPort8080 HTTPRoute HTTPRoute303RedirectStatusCode HTTPRoute307RedirectStatusCode \
+    HTTPRoute308RedirectStatusCode HTTPRouteBackendProtocolH2C HTTPRouteBackendProtocolWebSocket \
+    HTTPRouteBackendRequestHeaderModification HTTPRouteBackendTimeout HTTPRouteDestinationPortMatching HTTPRouteHostRewrite \
+    HTTPRouteMethodMatching HTTPRouteNamedRouteRule HTTPRouteParentRefPort HTTPRoutePathRedirect HTTPRoutePathRewrite \
+    HTTPRoutePortRedirect HTTPRouteQueryParamMatching HTTPRouteRequestMirror HTTPRouteRequestMultipleMirrors \
+    HTTPRouteRequestPercentageMirror HTTPRouteRequestTimeout HTTPRouteResponseHeaderModification HTTPRouteSchemeRedirect ReferenceGrant \
+    TCPRoute TLSRoute UDPRoute";
 
 /// Maximum number of Events per category for one Ingress. Writing Events delays all status updates.
 const EVENTS_MAX: usize = 16;
+/// Maximum number of entries in a policy's status.
+const ANCESTORS_MAX: usize = 16;
 
 /// A condition's type, status, and reason with message.
 type Condition = (&'static str, bool, RouteProblem);
@@ -71,7 +76,7 @@ impl RouteStatuses {
     /// Plans the status updates and Events. `cluster` must be the state that was translated.
     #[must_use]
     pub fn plan(&self, cluster: &dyn Cluster, now: Timestamp) -> Plan {
-        let Plan { mut steps, events: mut notices } = Plan::default();
+        let (mut steps, mut events) = (Vec::new(), Vec::new());
         let classes = cluster.list(&GATEWAY_CLASSES, None);
         for class in classes.iter().filter(|it| it["spec"]["controllerName"] == CONTROLLER) {
             let conditions = vec![unless("Accepted", class_rejection(class))];
@@ -82,6 +87,7 @@ impl RouteStatuses {
         }
         let is_unused = self.gateways.is_empty() && self.ingresses.is_empty();
         let addresses = if is_unused { Vec::new() } else { addresses::plan(cluster, &mut steps) };
+        dedicated::plan(cluster, &self.gateways, &mut steps);
         for gateway in &self.gateways {
             steps.extend(write(
                 GATEWAYS,
@@ -96,14 +102,23 @@ impl RouteStatuses {
                 self.route_status(route, now),
             ));
         }
+        for policy in &self.policies.all {
+            steps.extend(write(
+                BACKEND_TLS_POLICIES,
+                &policy.object,
+                self.policy_status(policy, now),
+            ));
+        }
         let point = |it: &String| json!({if is_address(it) { "ip" } else { "hostname" }: it});
         let status =
             json!({"loadBalancer": {"ingress": addresses.iter().map(point).collect::<Value>()}});
         for ingress in &self.ingresses {
             steps.extend(write(INGRESSES, &ingress.object, status.clone()));
-            notices.extend(self.ingress_events(ingress));
+            events.extend(self.ingress_events(ingress));
         }
-        Plan { steps, events: notices }
+        let mut plan = Plan { steps, events, ..Plan::default() };
+        self.acme.plan(cluster, &mut plan);
+        plan
     }
 
     fn refusal(&self, gateway: &Gateway, listener: &Listener) -> Option<RouteProblem> {
@@ -113,7 +128,7 @@ impl RouteStatuses {
     }
 
     fn is_served(&self, gateway: &Gateway, listener: &Listener) -> bool {
-        listener.is_served && self.refusal(gateway, listener).is_none()
+        listener.node_port.is_some() && self.refusal(gateway, listener).is_none()
     }
 
     fn gateway_status(&self, gateway: &Gateway, addresses: &[String], now: Timestamp) -> Value {
@@ -128,7 +143,11 @@ impl RouteStatuses {
             }
             refusal => unless("Accepted", refusal.clone()),
         };
-        let unreached = || ("AddressNotAssigned", "no node is Ready".to_owned());
+        let (addresses, why) = match &gateway.dedicated {
+            Some(it) => (it.addresses(), "the Gateway's Service in kube-system has no address"),
+            None => (addresses.to_vec(), "no node is Ready"),
+        };
+        let unreached = || ("AddressNotAssigned", why.to_owned());
         let idle = (unserved.len() == all.len()).then_some(("Invalid", which));
         let programmed =
             unless("Programmed", idle.or_else(|| addresses.is_empty().then(unreached)));
@@ -144,11 +163,14 @@ impl RouteStatuses {
         let refusal = self.refusal(gateway, listener);
         let conflict = refusal.clone().filter(|(reason, _)| reason.ends_with("Conflict"));
         let why = [&gateway.rejection, &refusal, &listener.unresolved].into_iter().flatten().next();
-        let unserved = why.filter(|_| !self.is_served(gateway, listener));
+        let unserved = (!self.is_served(gateway, listener)).then(|| match why {
+            Some((_, why)) => ("Invalid", why.clone()),
+            None => ("Pending", "the Gateway's Service in kube-system lacks this port".to_owned()),
+        });
         let conditions = vec![
             unless("Accepted", refusal.clone()),
             ("Conflicted", conflict.is_some(), conflict.unwrap_or(("NoConflicts", String::new()))),
-            unless("Programmed", unserved.map(|(_, why)| ("Invalid", why.clone()))),
+            unless("Programmed", unserved),
             unless("ResolvedRefs", listener.unresolved.clone()),
         ];
         let mut before = items(&gateway.object["status"], "listeners").iter();
@@ -172,15 +194,31 @@ impl RouteStatuses {
             let conditions = stamp(conditions, before, &route.object, now);
             json!({"controllerName": CONTROLLER, "parentRef": parent.reference, "conditions": conditions})
         };
-        // Keep the existing order, or two controllers could reorder the entries forever.
-        let mut ours = route.parents.iter().map(of_parent);
-        let kept = before.iter().filter_map(|it| match it["controllerName"] == CONTROLLER {
-            true => ours.next(),
-            false => Some(it.clone()),
-        });
-        let mut parents: Vec<Value> = kept.collect();
-        parents.extend(ours);
-        json!({"parents": parents})
+        json!({"parents": replace_own_entries(before, route.parents.iter().map(of_parent))})
+    }
+
+    fn policy_status(&self, policy: &Policy, now: Timestamp) -> Value {
+        let before = items(&policy.object["status"], "ancestors");
+        let of_ancestor = |(gateway, is_oldest): (&usize, &bool)| {
+            let (namespace, name) = self.gateways[*gateway].owner();
+            let reference =
+                json!({"group": GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
+            let is_this =
+                |it: &&Value| it["controllerName"] == CONTROLLER && it["ancestorRef"] == reference;
+            let before = before.iter().find(is_this).unwrap_or(&Value::Null);
+            let conflict = (!is_oldest)
+                .then(|| ("Conflicted", "an older policy has the same target".to_owned()));
+            let rejection = conflict.or_else(|| policy.settings.clone()?.err());
+            let conditions = vec![
+                unless("Accepted", rejection),
+                unless("ResolvedRefs", policy.unresolved.clone()),
+            ];
+            let conditions = stamp(conditions, before, &policy.object, now);
+            json!({"controllerName": CONTROLLER, "ancestorRef": reference, "conditions": conditions})
+        };
+        let mut ancestors = replace_own_entries(before, policy.ancestors.iter().map(of_ancestor));
+        ancestors.truncate(ANCESTORS_MAX);
+        json!({"ancestors": ancestors})
     }
 
     fn acceptance(&self, parent: &Parent) -> Condition {
@@ -198,32 +236,51 @@ impl RouteStatuses {
     }
 
     fn ingress_events(&self, ingress: &Ingress) -> Vec<EventRecord> {
-        let regarding = Regarding {
-            key: object::key_of(INGRESSES, &ingress.object),
-            api_version: "networking.k8s.io/v1".to_owned(),
-            kind: "Ingress".to_owned(),
-            uid: object::uid(&ingress.object).to_owned(),
-            resource_version: String::new(),
-            field_path: String::new(),
-        };
+        let regarding = regarding(INGRESSES, "Ingress", &ingress.object);
         let lost = ingress.hosts.iter().filter(|it| !self.hosts.has(&regarding.key.namespace, it));
         let lost = lost.map(|host| ("HostnameConflict", conflict_message(host)));
-        let notice = |(reason, message): RouteProblem| EventRecord {
-            regarding: regarding.clone(),
-            severity: Severity::Warning,
-            reason: reason.to_owned(),
-            message,
-            action: "Routing",
-            component: "gateway",
-        };
         ingress
             .problems
             .iter()
             .take(EVENTS_MAX)
             .cloned()
             .chain(lost.take(EVENTS_MAX))
-            .map(notice)
+            .map(|problem| warning(&regarding, problem))
             .collect()
+    }
+}
+
+/// Replaces Podium's entries in a status list. The order is kept, or two controllers could reorder the entries forever.
+fn replace_own_entries(before: &[Value], mut own: impl Iterator<Item = Value>) -> Vec<Value> {
+    let kept = before.iter().filter_map(|it| match it["controllerName"] == CONTROLLER {
+        true => own.next(),
+        false => Some(it.clone()),
+    });
+    let mut entries: Vec<Value> = kept.collect();
+    entries.extend(own);
+    entries
+}
+
+/// Builds the reference to an Ingress or Gateway for an Event.
+pub(crate) fn regarding(resource: GroupResource, kind: &str, object: &Value) -> Regarding {
+    Regarding {
+        api_version: format!("{}/v1", resource.group),
+        key: object::key_of(resource, object),
+        kind: kind.to_owned(),
+        uid: object::uid(object).to_owned(),
+        resource_version: String::new(),
+        field_path: String::new(),
+    }
+}
+
+pub(crate) fn warning(regarding: &Regarding, (reason, message): RouteProblem) -> EventRecord {
+    EventRecord {
+        regarding: regarding.clone(),
+        severity: Severity::Warning,
+        reason: reason.to_owned(),
+        message,
+        action: "Routing",
+        component: "gateway",
     }
 }
 

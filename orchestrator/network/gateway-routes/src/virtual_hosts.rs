@@ -127,6 +127,17 @@ fn virtual_host(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<Vir
         let is_covered = wider.iter().any(|named| !named.listeners.is_empty());
         return is_covered.then(|| VirtualHost { door: TlsMode::Plain, rules: Vec::new() });
     };
+    // If only TLSRoutes name the host, their listener precedes an equally specific HTTPS listener of an older Gateway.
+    let has_all_rules = |listener: &&Listener| {
+        let is_attached =
+            |it: &Entry| it.owner == listener.owner && it.listener.as_ref() == Some(&listener.host);
+        !host.is_empty() && !own.entries.is_empty() && own.entries.iter().all(is_attached)
+    };
+    let mut passthrough = listeners
+        .iter()
+        .copied()
+        .filter(|it| it.tls_mode == TlsMode::Pass && it.host == first.host);
+    let first = passthrough.find(has_all_rules).unwrap_or(first);
     // The catch-all host has no owner, but its certificate belongs to one namespace.
     if host.is_empty() && first.tls_mode != TlsMode::Plain {
         listeners.retain(|listener| listener.owner.0 == first.owner.0);

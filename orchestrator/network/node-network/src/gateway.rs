@@ -4,11 +4,13 @@
 //! ```text
 //! store ─► translation ─► table, endpoints ─► gateway process ─► endpoint draining progress
 //! store ─► translation ─► statuses, Events ─► status writer (leader only)
+//! store ─► translation ─► certificate requests ─► ACME controller (leader only)
 //! ```
 //!
-//! While there is nothing to serve, only watches on five kinds run. Otherwise the entire store is watched, and translation reruns when an
+//! While there is nothing to serve, only watches on six kinds run. Otherwise the entire store is watched, and translation reruns when an
 //! object that it read changes. An EndpointSlice change updates only the affected backends.
 
+mod acme;
 mod panic_containment;
 pub mod process;
 pub mod status_writer;
@@ -26,7 +28,7 @@ use podium_gateway_routes::{CertificateCache, ServicePort, Translation, translat
 use podium_node_common::quarantine;
 use podium_store::{LeaderState, StoreHandle};
 use podium_types::ObjectKey;
-use podium_types::gateway::{CHARTERING, WITH_SECRETS};
+use podium_types::gateway::{CHARTERING, WITH_CERTIFICATES};
 use podium_uplink::endpoint_draining::DrainProgress;
 use podium_uplink::informer::{Informer, InformerEvent};
 
@@ -74,7 +76,7 @@ impl Gateway {
     /// Waits until there is an Ingress or Gateway to serve.
     async fn wait_until_needed(&mut self) {
         let follow = |of| Informer::new(Arc::clone(&self.store), ObjectKey::prefix(of, None));
-        let kinds = (WITH_SECRETS, CHARTERING);
+        let kinds = (WITH_CERTIFICATES, CHARTERING);
         let mut kinds: Vec<Informer> = kinds.0.iter().chain(&kinds.1).map(follow).collect();
         loop {
             let leader_state = self.store.standing();

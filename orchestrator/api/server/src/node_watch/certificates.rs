@@ -1,17 +1,20 @@
 //! Tracking of the TLS Secrets that every node needs: those that Ingresses and Gateways of Podium's classes reference and are allowed to
 //! use.
 //!
-//! Only Secrets of type [`SECRET_TYPE`] are ever included.
+//! Only Secrets of type [`SECRET_TYPE`] are ever included. The ConfigMaps that BackendTLSPolicies reference are tracked in the same way,
+//! if they have a [`CA_KEY`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use podium_store::{Record, View};
-use podium_types::gateway::{CHARTERING, GatewayScope, SECRET_TYPE, WITH_SECRETS};
+use podium_types::gateway::{CA_KEY, CHARTERING, GatewayScope, SECRET_TYPE, WITH_CERTIFICATES};
+use podium_types::kind::resources::CONFIG_MAPS;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
-static OF_NAMERS: LazyLock<[String; 2]> = LazyLock::new(|| WITH_SECRETS.each_ref().map(prefix));
+static OF_NAMERS: LazyLock<[String; 3]> =
+    LazyLock::new(|| WITH_CERTIFICATES.each_ref().map(prefix));
 static OF_CHARTER: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
 
 /// Index of referenced TLS Secrets, by store key.
@@ -71,7 +74,7 @@ impl Certificates {
             let charter = charter.get_or_insert_with(|| {
                 GatewayScope::read(|of| view.range(&prefix(of)).map(|it| parse(it)).collect())
             });
-            let secrets = charter.secrets(&key.resource, &parse(record));
+            let secrets = charter.certificates(&key.resource, &parse(record));
             let secrets = secrets.iter().map(|secret| secret.storage_key().into());
             self.named_by.insert(Arc::clone(&record.key), secrets.collect());
         }
@@ -95,5 +98,10 @@ fn parse(record: &Record) -> Value {
 }
 
 fn is_certificate(view: &View, key: &str) -> bool {
-    view.get(key).is_some_and(|secret| parse(secret)["type"] == SECRET_TYPE)
+    let Some(object) = view.get(key).map(|it| parse(it)) else { return false };
+    if key.starts_with(&prefix(&CONFIG_MAPS)) {
+        object["data"][CA_KEY].is_string()
+    } else {
+        object["type"] == SECRET_TYPE
+    }
 }

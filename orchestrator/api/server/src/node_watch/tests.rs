@@ -320,6 +320,24 @@ fn tls_secret_stays_while_a_pod_or_route_references_it() {
     assert_eq!(held(&mut cluster), 0);
 }
 
+#[test]
+fn node_receives_only_the_ca_config_maps_of_backend_tls_policies() {
+    let mut cluster = Cluster::new();
+    let references =
+        ["ca", "other"].map(|it| json!({"group": "", "kind": "ConfigMap", "name": it}));
+    let spec = json!({"validation": {"caCertificateRefs": references}});
+    let policy = json!({"metadata": {"namespace": "default"}, "spec": spec});
+    cluster.put(podium_types::gateway::BACKEND_TLS_POLICIES, "tls", &policy);
+    for (name, key) in [("ca", "ca.crt"), ("unused", "ca.crt"), ("other", "settings")] {
+        cluster.put(resources::CONFIG_MAPS, name, &json!({"data": {key: "text"}}));
+    }
+    cluster.send();
+    assert_eq!(cluster.held(&resources::CONFIG_MAPS), ["ca"]);
+    cluster.delete(podium_types::gateway::BACKEND_TLS_POLICIES, "tls");
+    cluster.send();
+    assert!(cluster.held(&resources::CONFIG_MAPS).is_empty());
+}
+
 fn serve_certificate(cluster: &mut Cluster, secret: Option<&str>) {
     let class =
         json!({"metadata": {"name": "podium"}, "spec": {"controller": "podium.dev/gateway"}});

@@ -22,6 +22,8 @@ pub(super) struct Reader<'a, 'b> {
     pub(super) builder: &'a mut TableBuilder<'b>,
     pub(super) kind: &'static str,
     pub(super) route: &'a Value,
+    /// The indexes of the Gateways to which the route is attached.
+    pub(super) gateways: &'a [usize],
     pub(super) unresolved: &'a mut Option<RouteProblem>,
 }
 
@@ -57,12 +59,19 @@ impl Reader<'_, '_> {
                 format!("backend kind {} is not supported", text(reference, "kind")),
             )),
             Some(key) if self.builder.scope.allows(self.kind, namespace, &key) => {
-                self.builder.backend(&key, &reference["port"])
+                let transport = if self.kind == "UDPRoute" { "UDP" } else { "TCP" };
+                self.builder.backend(&key, &reference["port"], transport)
             }
             Some(key) => Err(not_granted(&key)),
         };
         let backend = found.map_err(|problem| self.unresolved.get_or_insert(problem)).ok()?;
-        Some(Backend { is_http2: backend.is_http2 || self.kind == "GRPCRoute", ..backend })
+        match self.kind {
+            "HTTPRoute" => self.builder.apply_tls_policy(backend, self.gateways),
+            "GRPCRoute" => {
+                self.builder.apply_tls_policy(Backend { is_http2: true, ..backend }, self.gateways)
+            }
+            _ => Some(backend),
+        }
     }
 
     /// Translates the filters of a rule or a backend. Returns `None` if one is an ExtensionRef, since no extensions exist.

@@ -15,12 +15,13 @@ pub(crate) struct Objects {
 /// Builds a key from `name` or `namespace/name`. The default namespace is `infra`.
 pub(crate) fn key(kind: &str, name: &str) -> ObjectKey {
     let group = match kind {
-        "Service" | "Secret" | "Namespace" | "Node" => "",
+        "Service" | "ConfigMap" | "Secret" | "Namespace" | "Node" => "",
         "EndpointSlice" => "discovery.k8s.io",
         "Ingress" | "IngressClass" => "networking.k8s.io",
         _ => podium_types::gateway::GROUP,
     };
     let plural = format!("{}{}", kind.to_lowercase(), if kind.ends_with('s') { "es" } else { "s" });
+    let plural = plural.replace("policys", "policies");
     let is_global = kind.ends_with("Class") || ["Namespace", "Node"].contains(&kind);
     let (namespace, name) =
         name.split_once('/').unwrap_or((if is_global { "" } else { "infra" }, name));
@@ -56,6 +57,7 @@ impl Objects {
                 let fields = patch.as_object().cloned().into_iter().flatten();
                 object::map_of(present).extend(fields.filter(|(name, _)| name != "metadata"));
             }
+            Step::Delete { key, .. } => drop(self.all.remove(&key)),
             other => panic!("{other:?}"),
         }
     }

@@ -15,8 +15,9 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use podium_gateway::{Options, Proxy};
-use podium_gateway_routes::{CertificateCache, translate};
+use podium_gateway_routes::{CertificateCache, Cluster as _, translate};
 use podium_types::EventRecord;
+use podium_types::kind::resources::SERVICES;
 use podium_types::object::list_at;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -188,7 +189,11 @@ impl Fixture {
         self.proxy.serve(translation.table.clone(), &endpoints.collect());
         let plan = translation.statuses.plan(&self.objects, jiff::Timestamp::UNIX_EPOCH);
         self.notices = plan.events;
+        let services = self.objects.list(&SERVICES, None);
         plan.steps.into_iter().for_each(|step| self.objects.take(step));
+        if self.objects.list(&SERVICES, None) != services {
+            return self.settle();
+        }
         let again = translate(&self.objects, &mut self.checked);
         assert_eq!(again.statuses.plan(&self.objects, jiff::Timestamp::MAX).steps, []);
         assert_eq!(again.table, translation.table);

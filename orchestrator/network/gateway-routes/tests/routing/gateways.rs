@@ -183,7 +183,10 @@ async fn invalid_listeners_report_a_reason() {
     for (listeners, expected) in [
         ("{name: a, port: 6443, protocol: HTTP}", "Accepted:PortUnavailable"),
         ("{name: a, port: 443, protocol: HTTP}", "Accepted:PortUnavailable"),
-        ("{name: a, port: 90, protocol: UDP}", "Accepted:UnsupportedProtocol"),
+        ("{name: a, port: 90, protocol: SCTP}", "Accepted:UnsupportedProtocol"),
+        ("{name: a, port: 51820, protocol: UDP}", "Accepted:PortUnavailable"),
+        ("{name: a, port: 80, protocol: TCP}", "Accepted:PortUnavailable"),
+        ("{name: a, port: 90, protocol: TCP, hostname: a.org}", "Accepted:UnsupportedValue"),
         (
             "{name: a, port: 90, protocol: HTTP}, {name: b, port: 90, protocol: HTTP}",
             "Accepted:HostnameConflict Conflicted:HostnameConflict",

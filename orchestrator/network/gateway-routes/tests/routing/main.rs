@@ -1,11 +1,15 @@
 //! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and request routing.
 
+mod acme;
 mod backend;
+mod backend_tls;
 mod cluster;
+mod dedicated;
 mod fixture;
 mod gateways;
 mod grpc_routes;
 mod http_routes;
 mod ingresses;
 mod proxy;
+mod tcp_udp_routes;
 mod tls_routes;

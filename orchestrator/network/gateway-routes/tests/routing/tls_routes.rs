@@ -99,3 +99,24 @@ async fn tls_termination_and_passthrough_share_a_port() {
     let mut connection = rig.connect("https://b.org/", false).await.expect("connected");
     assert_eq!(crate::fixture::responder(connection.ask("https://x.a.org/", "").await), "421");
 }
+
+#[tokio::test]
+async fn passthrough_port_closes_unknown_names_without_an_alert() {
+    let rig = with("", "x.a.org", "name: v1").await;
+    let error = rig.ask("https://b.org/").await.expect_err("rejected");
+    assert_eq!(error.kind(), std::io::ErrorKind::UnexpectedEof);
+}
+
+#[tokio::test]
+async fn older_catch_all_https_listener_does_not_hide_a_tls_route() {
+    let mut rig = Fixture::new().await;
+    rig.service("v1", Some("x.a.org")).await;
+    rig.secret("tls", "b.org");
+    rig.gateway(
+        "older",
+        "{name: a, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}",
+    );
+    rig.gateway("gate", "{name: a, port: 443, protocol: TLS, tls: {mode: Passthrough}}");
+    rig.route(KIND, "route", "", "hostnames: [x.a.org], rules: [{=> v1}]");
+    rig.expect("https://x.a.org/ -> v1\n https://b.org/ -> 404").await;
+}

@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_node_common::quarantine;
 use podium_store::{Revision, View};
 use podium_types::ObjectKey;
-use podium_types::gateway::{GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TLS_ROUTES};
+use podium_types::gateway::{
+    GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
+};
 use podium_types::kind::resources::INGRESSES;
 use podium_types::panic_containment::{Panic, contain};
 
@@ -20,7 +22,7 @@ static OMITTED: Mutex<Keys> = Mutex::new(Keys::new());
 /// Calls `translate` with the keys to leave out until it does not panic, and quarantines those objects.
 pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
     // Gateways first: a route has no effect without its Gateway, which would otherwise get the blame.
-    let kinds = [GATEWAYS, INGRESSES, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
+    let kinds = [GATEWAYS, INGRESSES, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES, TCP_ROUTES, UDP_ROUTES];
     let of_kind = |kind| {
         let prefix = ObjectKey::prefix(&kind, None);
         let by_age: BTreeSet<(Revision, Arc<str>)> =

@@ -91,7 +91,7 @@ impl Process {
     }
 
     fn is_wanted(&self) -> bool {
-        self.table.as_ref().is_some_and(|table| !table.ports.is_empty())
+        self.table.as_ref().is_some_and(|table| !table.is_empty())
     }
 
     /// Waits until the process needs to be started. Cancel-safe.

@@ -9,6 +9,8 @@ use podium_gateway_routes::Plan;
 use podium_node_common::events;
 use tokio::sync::{Notify, watch};
 
+use super::acme::AcmeController;
+
 /// Retry delay after a rejected write. The cause is a webhook or a full store, and neither recovers faster.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -20,10 +22,13 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Starts the writer task.
-    pub fn start(pipeline: Pipeline, client: SharedClient) -> Self {
+    /// Starts the writer task and the ACME controller, which trusts `extra_cas` in addition to the public CAs.
+    pub fn start(pipeline: Pipeline, client: SharedClient, extra_cas: String) -> Self {
         let (plans, planned) = watch::channel(Arc::default());
         let failed = Arc::<Notify>::default();
+        let acme =
+            AcmeController { pipeline: pipeline.clone(), client: Arc::clone(&client), extra_cas };
+        tokio::spawn(acme.run(planned.clone()));
         tokio::spawn(write(pipeline, client, planned, Arc::clone(&failed)));
         Self { plans, failed }
     }

@@ -19,10 +19,12 @@ impl NodeContext {
             tokio::spawn(builtin_objects::run(pipeline.clone()));
         }
         let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
+        let extra_cas = self.config.machine.certificates.clone().unwrap_or_default();
         let gateway = Gateway {
             store: Arc::clone(&self.state),
             progress: Arc::clone(progress),
-            leader: pipeline.map(|pipeline| Leader::start(pipeline, Arc::clone(&client))),
+            leader: pipeline
+                .map(|pipeline| Leader::start(pipeline, Arc::clone(&client), extra_cas)),
             process: Process::new(self.name.clone(), client, Arc::clone(&clock)),
             clock,
         };

@@ -1,0 +1,50 @@
+//! TLS connections from the gateway to backends (BackendTLSPolicy).
+
+use std::io;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use podium_tls::TrustStore;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::table::BackendTls;
+
+/// A backend gets as long for its handshake as a client does.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The operating system's CAs. The gateway process reads them before it loses access to the file system.
+pub(crate) static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(TrustStore::system);
+
+/// A TLS client for the backends of one policy.
+#[derive(Debug)]
+pub(crate) struct Connector {
+    pub(crate) spec: BackendTls,
+    config: Arc<ClientConfig>,
+}
+
+impl Connector {
+    pub(crate) fn new(spec: BackendTls) -> Self {
+        let trust = match &spec.ca_bundle {
+            Some(bundle) => TrustStore::default().and(bundle),
+            None => SYSTEM_CAS.clone(),
+        };
+        let config = trust.with_subject_alt_names(spec.subject_alt_names.clone()).client_config();
+        Self { spec, config: Arc::new(config) }
+    }
+
+    /// Performs the handshake, and offers `protocol` by ALPN.
+    pub(crate) async fn connect(
+        &self,
+        stream: TcpStream,
+        protocol: &[u8],
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let name = ServerName::try_from(self.spec.server_name.clone()).map_err(io::Error::other)?;
+        let connector = TlsConnector::from(Arc::clone(&self.config));
+        let handshake = connector.with_alpn(vec![protocol.to_vec()]).connect(name, stream);
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
+    }
+}

@@ -1,0 +1,168 @@
+//! ACME certificate requests of Ingresses and Gateways, the counterpart of cert-manager's ingress-shim.
+//!
+//! A namespace gets certificates and challenge responses only for hosts that it may serve. The leader places the orders, and publishes the
+//! account's [`THUMBPRINT`] on each requesting object so that every node can answer challenges.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_gateway::table::{ACME_PORT, Table, is_ca_bundle};
+use podium_types::gateway::{CA_KEY, GATEWAYS, target};
+use podium_types::kind::resources::{CONFIG_MAPS, INGRESSES, SECRETS};
+use podium_types::{EventRecord, ObjectKey, Regarding, namespace, object};
+use serde_json::Value;
+
+use crate::builder::{items, text};
+use crate::gateway::Gateway;
+use crate::host_ownership::HostOwners;
+use crate::ingress::Ingress;
+use crate::status::{regarding, warning};
+use crate::{Cluster, Plan};
+
+/// Annotation: `"true"` requests certificates for the object's TLS hosts.
+const REQUEST: &str = "gateway.podium.dev/acme";
+/// Annotation with the thumbprint of the ACME account key (RFC 7638), which is public.
+pub const THUMBPRINT: &str = "gateway.podium.dev/acme-thumbprint";
+/// The length of a SHA-256 digest in base64url.
+const THUMBPRINT_BYTES: usize = 43;
+/// The name of the ConfigMap in `kube-system` that selects the ACME server.
+const CONFIG_MAP: &str = "gateway-acme";
+
+/// The cluster's ACME server. There is no default.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Issuer {
+    /// The URL of the ACME directory.
+    pub directory: String,
+    /// The account's contact address, which may be empty.
+    pub email: String,
+    /// Additional CAs in PEM for the connection to the server.
+    pub ca_bundle: String,
+}
+
+/// The certificate wanted in one Secret.
+#[derive(Debug, Clone, Default)]
+pub struct CertificateRequest {
+    pub hosts: BTreeSet<String>,
+    /// The Ingresses and Gateways that refer to the Secret.
+    pub requesters: Vec<Regarding>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    by_secret: BTreeMap<ObjectKey, CertificateRequest>,
+    warnings: Vec<EventRecord>,
+}
+
+/// A TLS host and its Secret, if it refers to one.
+type TlsHost<'a> = (&'a str, Option<ObjectKey>);
+
+impl Requests {
+    /// Collects the requests, and adds their challenge responses to the table.
+    pub(crate) fn read(
+        gateways: &[Gateway],
+        ingresses: &[Ingress],
+        owners: &HostOwners,
+        table: &mut Table,
+    ) -> Self {
+        let asks = |object: &Value| object::annotation(object, REQUEST) == Some("true");
+        let gateways = gateways.iter().filter(|it| asks(&it.object) && it.rejection.is_none());
+        let gateways = gateways.map(|it| (&it.object, GATEWAYS, "Gateway", gateway_hosts(it)));
+        // An Ingress that exceeds the quota has claimed no hosts.
+        let ingresses = ingresses.iter().filter(|it| asks(&it.object) && !it.hosts.is_empty());
+        let ingresses =
+            ingresses.map(|it| (&it.object, INGRESSES, "Ingress", ingress_hosts(&it.object)));
+        let mut requests = Self::default();
+        for (object, resource, kind, hosts) in gateways.chain(ingresses) {
+            let (requester, namespace) =
+                (regarding(resource, kind, object), object::namespace(object));
+            let thumbprint =
+                object::annotation(object, THUMBPRINT).filter(|it| it.len() == THUMBPRINT_BYTES);
+            let mut problem =
+                hosts.is_empty().then(|| "ACME needs a host with TLS termination".to_owned());
+            for (host, secret) in hosts.into_iter().filter(|it| owners.has(namespace, it.0)) {
+                let Some(secret) =
+                    secret.filter(|it| it.namespace == namespace && !it.name.is_empty())
+                else {
+                    problem =
+                        Some(format!("ACME needs a Secret name in this namespace for {host:?}"));
+                    continue;
+                };
+                if host.is_empty() || host.starts_with('*') {
+                    problem = Some(format!("ACME HTTP-01 needs an exact hostname, not {host:?}"));
+                    continue;
+                }
+                let request = requests.by_secret.entry(secret).or_default();
+                request.hosts.insert(host.to_owned());
+                if request.requesters.last() != Some(&requester) {
+                    request.requesters.push(requester.clone());
+                }
+                if let Some(thumbprint) = thumbprint {
+                    table
+                        .acme_hosts
+                        .entry(host.to_owned())
+                        .or_insert_with(|| thumbprint.to_owned());
+                    table.ports.entry(ACME_PORT).or_default();
+                }
+            }
+            requests
+                .warnings
+                .extend(problem.map(|why| warning(&requester, ("UnsupportedValue", why))));
+        }
+        requests
+    }
+
+    pub(crate) fn plan(&self, cluster: &dyn Cluster, plan: &mut Plan) {
+        plan.events.extend_from_slice(&self.warnings);
+        if self.by_secret.is_empty() {
+            return;
+        }
+        match issuer(cluster) {
+            Ok(issuer) => (plan.issuer, plan.certificates) = (Some(issuer), self.by_secret.clone()),
+            Err(why) => {
+                let why = format!(
+                    "cannot request a certificate: ConfigMap kube-system/{CONFIG_MAP} {why}"
+                );
+                let requesters = self.by_secret.values().flat_map(|it| &it.requesters);
+                let requesters: BTreeMap<_, _> = requesters.map(|it| (&it.key, it)).collect();
+                plan.events.extend(
+                    requesters.values().map(|it| warning(it, ("ACMENotConfigured", why.clone()))),
+                );
+            }
+        }
+    }
+}
+
+fn issuer(cluster: &dyn Cluster) -> Result<Issuer, &'static str> {
+    let config = cluster.get(&ObjectKey::new(CONFIG_MAPS, namespace::SYSTEM, CONFIG_MAP));
+    let data = &config.ok_or("does not exist")?["data"];
+    let [directory, email, ca_bundle] =
+        ["directory", "email", CA_KEY].map(|key| text(data, key).trim().to_owned());
+    if !directory.parse::<http::Uri>().is_ok_and(|url| url.scheme_str() == Some("https")) {
+        return Err("needs an https:// URL in data.directory");
+    }
+    if data["acceptTermsOfService"] != "true" {
+        return Err("needs data.acceptTermsOfService: \"true\"");
+    }
+    if !ca_bundle.is_empty() && !is_ca_bundle(&ca_bundle) {
+        return Err("has no PEM certificate in ca.crt");
+    }
+    Ok(Issuer { directory, email, ca_bundle })
+}
+
+fn gateway_hosts(gateway: &Gateway) -> Vec<TlsHost<'_>> {
+    let namespace = object::namespace(&gateway.object);
+    let secret = |spec: &Value| target(&spec["tls"]["certificateRefs"][0], "Secret", namespace);
+    let listeners = items(&gateway.object["spec"], "listeners").iter().zip(&gateway.listeners);
+    let listeners =
+        listeners.filter(|(spec, it)| spec["protocol"] == "HTTPS" && it.rejection.is_none());
+    listeners.map(|(spec, it)| (it.host.as_str(), secret(spec))).collect()
+}
+
+fn ingress_hosts(ingress: &Value) -> Vec<TlsHost<'_>> {
+    let mut all = Vec::new();
+    for tls in items(&ingress["spec"], "tls") {
+        let secret = ObjectKey::new(SECRETS, object::namespace(ingress), text(tls, "secretName"));
+        let hosts = items(tls, "hosts").iter().filter_map(Value::as_str);
+        all.extend(hosts.map(|host| (host, Some(secret.clone()))));
+    }
+    all
+}

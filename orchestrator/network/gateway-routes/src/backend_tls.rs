@@ -1,0 +1,148 @@
+//! BackendTLSPolicy (GEP-1897): selects the policy of a Service port and resolves its CA certificates.
+//!
+//! A policy for the port takes precedence over one for the entire Service, and the oldest wins a tie. An invalid policy fails closed:
+//! requests get status 500 and are never sent in plaintext.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_gateway::table::{Backend, BackendTls, is_ca_bundle};
+use podium_types::gateway::{BACKEND_TLS_POLICIES, CA_KEY, ca_config_map, target};
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::{Cluster, quota};
+
+/// All BackendTLSPolicies, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    pub(crate) all: Vec<Policy>,
+    /// The indexes of the policies for each Service and port name. `None` stands for all ports.
+    by_target: BTreeMap<(ObjectKey, Option<String>), BTreeSet<usize>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Policy {
+    pub(crate) object: Value,
+    /// The indexes of the Gateways that route to a target, each with whether the policy is the oldest for any such target.
+    pub(crate) ancestors: BTreeMap<usize, bool>,
+    /// The index of the settings in the route table. It is `None` until a route uses a target.
+    pub(crate) settings: Option<Result<usize, RouteProblem>>,
+    /// The first CA reference that could not be resolved.
+    pub(crate) unresolved: Option<RouteProblem>,
+}
+
+impl Policies {
+    pub(crate) fn read(cluster: &dyn Cluster) -> Self {
+        let (mut policies, mut objects) =
+            (Self::default(), cluster.list(&BACKEND_TLS_POLICIES, None));
+        objects.sort_by_cached_key(object::creation_timestamp);
+        for (index, object) in objects.into_iter().enumerate() {
+            let namespace = object::namespace(&object);
+            for reference in items(&object["spec"], "targetRefs") {
+                let service = target(reference, "Service", namespace);
+                let Some(service) = service.filter(|it| it.namespace == namespace) else {
+                    continue;
+                };
+                let port = reference["sectionName"].as_str().map(str::to_owned);
+                policies.by_target.entry((service, port)).or_default().insert(index);
+            }
+            policies.all.push(Policy { object, ..Policy::default() });
+        }
+        policies
+    }
+}
+
+impl TableBuilder<'_> {
+    /// Adds TLS to a backend that has a policy, and records the Gateways that use it. Returns `None` if the policy is invalid.
+    pub(crate) fn apply_tls_policy(
+        &mut self,
+        backend: Backend,
+        gateways: &[usize],
+    ) -> Option<Backend> {
+        let (port, mut selected) = (self.backends.get(&backend.name)?.clone(), None);
+        for section in [Some(port.port.clone()), None] {
+            let indexes = self.policies.by_target.get(&(port.service.clone(), section));
+            for (rank, index) in indexes.into_iter().flatten().enumerate() {
+                let policy = &mut self.policies.all[*index];
+                for gateway in gateways {
+                    *policy.ancestors.entry(*gateway).or_default() |= rank == 0;
+                }
+                if policy.settings.is_none() {
+                    let settings = policy.resolve(self.cluster).and_then(|settings| {
+                        let bytes = settings.ca_bundle.as_ref().map_or(0, String::len);
+                        let points = quota::HOST + bytes / quota::CERTIFICATE_BYTES;
+                        self.table_quota
+                            .take(&port.service.namespace, points)
+                            .map_err(|(_, why)| ("Invalid", why))?;
+                        self.table.backend_tls.push(settings);
+                        Ok(self.table.backend_tls.len() - 1)
+                    });
+                    policy.settings = Some(settings);
+                }
+                selected = selected.or_else(|| policy.settings.clone());
+            }
+        }
+        let Some(selected) = selected else { return Some(backend) };
+        // Ingresses, TLSRoutes and TCPRoutes may use the same port without the policy.
+        let (name, tls) = (format!("{}+TLS", backend.name), Some(selected.ok()?));
+        self.backends.insert(name.clone(), port);
+        Some(Backend { name, tls, ..backend })
+    }
+}
+
+impl Policy {
+    fn resolve(&mut self, cluster: &dyn Cluster) -> Result<BackendTls, RouteProblem> {
+        let validation = &self.object["spec"]["validation"];
+        let invalid = |why: &str| ("Invalid", format!("spec.validation{why}"));
+        let references = items(validation, "caCertificateRefs");
+        let mut bundles = Vec::new();
+        for reference in references {
+            match ca_bundle(cluster, reference, object::namespace(&self.object)) {
+                Ok(bundle) => bundles.push(bundle),
+                Err(problem) => self.unresolved = self.unresolved.take().or(Some(problem)),
+            }
+        }
+        if let Some((_, why)) = self.unresolved.as_ref().filter(|_| bundles.is_empty()) {
+            return Err(("NoValidCACertificate", why.clone()));
+        }
+        let ca_bundle = match (text(validation, "wellKnownCACertificates"), references) {
+            ("System", []) => None,
+            ("", [_, ..]) => Some(bundles.join("\n")),
+            _ => {
+                return Err(invalid(
+                    " needs either caCertificateRefs or wellKnownCACertificates: System",
+                ));
+            }
+        };
+        let name = |it: &Value| {
+            let field = if it["type"] == "URI" { "uri" } else { "hostname" };
+            let name = it[field].as_str().map(str::to_owned);
+            name.ok_or_else(|| invalid(&format!(".subjectAltNames: {field} is required")))
+        };
+        let subject_alt_names =
+            items(validation, "subjectAltNames").iter().map(name).collect::<Result<_, _>>()?;
+        Ok(BackendTls {
+            server_name: text(validation, "hostname").to_owned(),
+            subject_alt_names,
+            ca_bundle,
+        })
+    }
+}
+
+/// A ConfigMap without the key gets the same error as a missing one, because workers do not receive it.
+fn ca_bundle(
+    cluster: &dyn Cluster,
+    reference: &Value,
+    namespace: &str,
+) -> Result<String, RouteProblem> {
+    let Some(key) = ca_config_map(reference, namespace) else {
+        return Err(("InvalidKind", "caCertificateRefs may only refer to ConfigMaps".to_owned()));
+    };
+    let bundle = cluster.get(&key).map(|it| text(&it["data"], CA_KEY).to_owned());
+    bundle.filter(|it| is_ca_bundle(it)).ok_or_else(|| {
+        let why =
+            format!("ConfigMap {} is missing or has no PEM certificate in {CA_KEY}", key.name);
+        ("InvalidCACertificateRef", why)
+    })
+}

@@ -1,0 +1,254 @@
+//! ACME controller (RFC 8555), the counterpart of cert-manager. The leader obtains the requested certificates one at a time, and stores
+//! them in Secrets.
+//!
+//! Only the account and the certificates are stored. After a leader change, an unfinished order is placed again.
+
+mod order;
+mod schedule;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::StreamExt as _;
+use instant_acme::{Account, NewAccount};
+use podium_api::client::{ApiError, SharedClient};
+use podium_api::{Pipeline, User, step_executor};
+use podium_gateway::table::{ACME_PATH, ACME_PORT};
+use podium_gateway_routes::acme::{CertificateRequest, Issuer, THUMBPRINT};
+use podium_gateway_routes::{Cluster as _, Plan};
+use podium_node_common::{events, http_client};
+use podium_tls::{Proxy, TrustStore};
+use podium_types::gateway::SECRET_TYPE;
+use podium_types::kind::resources::{NODES, SECRETS};
+use podium_types::object::{self, list_at};
+use podium_types::{EventRecord, ObjectKey, Severity, Step, namespace};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::store_reader::TrackingReader;
+use schedule::Schedule;
+
+/// Annotation with the URL of the ACME directory that a Secret came from. A Secret without it is never overwritten.
+const DIRECTORY: &str = "gateway.podium.dev/acme-directory";
+/// The Secret in `kube-system` with the account's credentials.
+const ACCOUNT_SECRET: &str = "gateway-acme-account";
+const ACCOUNT_KEY: &str = "account.json";
+/// The interval between checks for due renewals and retries, which is well below the shortest backoff.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The time limit of one attempt, during which other certificates wait.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The time for all nodes to start their gateway process. The order then proceeds, because the server may not use the remaining nodes.
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+const SELF_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const SELF_CHECK_CONCURRENCY: usize = 32;
+
+pub(super) struct AcmeController {
+    pub(super) pipeline: Pipeline,
+    /// Used to record Events.
+    pub(super) client: SharedClient,
+    /// The PEM bundle from `machine.certificates`.
+    pub(super) extra_cas: String,
+}
+
+impl AcmeController {
+    /// Follows the plans until their sender is dropped.
+    pub(super) async fn run(self, mut plans: watch::Receiver<Arc<Plan>>) {
+        let mut schedule = Schedule::default();
+        loop {
+            let plan = Arc::clone(&plans.borrow_and_update());
+            let issuer = plan.issuer.as_ref().filter(|_| self.pipeline.store().standing().leads);
+            let now = self.pipeline.clock().now().wall.as_second();
+            if let Some(issuer) = issuer
+                && let Some((key, request)) =
+                    schedule.next(issuer, &plan.certificates, |key| self.get(key), now)
+            {
+                let result =
+                    timeout(ATTEMPT_TIMEOUT, Box::pin(self.obtain(issuer, key, request))).await;
+                let result = result.unwrap_or_else(|_| Err(anyhow!("the order timed out")));
+                self.report(key, request, result).await;
+                continue;
+            }
+            tokio::select! {
+                changed = plans.changed() => if changed.is_err() { return },
+                () = sleep(CHECK_INTERVAL), if issuer.is_some() => {}
+            }
+        }
+    }
+
+    async fn obtain(
+        &self,
+        issuer: &Issuer,
+        key: &ObjectKey,
+        request: &CertificateRequest,
+    ) -> anyhow::Result<()> {
+        self.managed_secret(key, SECRET_TYPE)?;
+        let account = self
+            .account(issuer)
+            .await
+            .with_context(|| format!("cannot use the account at {}", issuer.directory))?;
+        let thumbprint = account.key_thumbprint();
+        for requester in &request.requesters {
+            let patch = json!({"metadata": {"uid": requester.uid, "annotations": {THUMBPRINT: thumbprint}}});
+            self.write(Step::Patch { key: requester.key.clone(), subresource: None, patch })
+                .await?;
+        }
+        timeout(SELF_CHECK_TIMEOUT, self.self_check(request, thumbprint))
+            .await
+            .unwrap_or(Ok(()))?;
+        let (chain, private_key) = order::place(&account, &request.hosts).await?;
+        self.store(issuer, key, SECRET_TYPE, &[("tls.crt", &chain), ("tls.key", &private_key)])
+            .await
+    }
+
+    /// Loads the account, or registers one if there is none for this directory.
+    async fn account(&self, issuer: &Issuer) -> anyhow::Result<Account> {
+        let builder = order::account_builder(
+            http_client::trust(Some(&self.extra_cas)).and(&issuer.ca_bundle),
+        )?;
+        let key = ObjectKey::new(SECRETS, namespace::SYSTEM, ACCOUNT_SECRET);
+        let stored = self.managed_secret(&key, "Opaque")?;
+        if let Some(stored) = stored.filter(|it| is_from(it, issuer)) {
+            let credentials = serde_json::from_slice(&secret_data(&stored, ACCOUNT_KEY)).ok();
+            let credentials =
+                credentials.with_context(|| format!("{key} is invalid; delete it"))?;
+            return Ok(builder.from_credentials(credentials).await?);
+        }
+        let email = format!("mailto:{}", issuer.email);
+        let contact: &[&str] = if issuer.email.is_empty() { &[] } else { &[&email] };
+        let new =
+            NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
+        let (account, credentials) = builder.create(&new, issuer.directory.clone(), None).await?;
+        let credentials = serde_json::to_string(&credentials)?;
+        self.store(issuer, &key, "Opaque", &[(ACCOUNT_KEY, &credentials)]).await?;
+        Ok(account)
+    }
+
+    /// Waits until every Ready node answers challenges for the hosts. ACME servers validate only once, and limit the rate of failures.
+    async fn self_check(
+        &self,
+        request: &CertificateRequest,
+        thumbprint: &str,
+    ) -> anyhow::Result<()> {
+        let client = podium_tls::http_client(TrustStore::default(), &Proxy::default());
+        let client = &client.redirect(reqwest::redirect::Policy::none()).build()?;
+        let expected = &format!("self-check.{thumbprint}").into_bytes();
+        let check = |address: IpAddr| async move {
+            let url =
+                format!("http://{}{ACME_PATH}self-check", SocketAddr::new(address, ACME_PORT));
+            for host in &request.hosts {
+                let fetch =
+                    || http_client::body(client.get(&url).header("host", host), expected.len());
+                while !fetch().await.is_ok_and(|body| body.as_ref() == Some(expected)) {
+                    sleep(SELF_CHECK_INTERVAL).await;
+                }
+            }
+        };
+        futures::stream::iter(self.node_addresses())
+            .for_each_concurrent(SELF_CHECK_CONCURRENCY, check)
+            .await;
+        Ok(())
+    }
+
+    fn node_addresses(&self) -> Vec<IpAddr> {
+        let nodes = TrackingReader::new(&self.pipeline.store().local(), None).list(&NODES, None);
+        let address = |node: &Value| {
+            let find = |list, kind: &str| {
+                list_at(node, &["status", list]).iter().find(|it| it["type"] == kind)
+            };
+            find("conditions", "Ready").filter(|it| it["status"] == "True")?;
+            find("addresses", "InternalIP")?["address"].as_str()?.parse().ok()
+        };
+        nodes.iter().filter_map(address).collect()
+    }
+
+    fn get(&self, key: &ObjectKey) -> Option<Value> {
+        TrackingReader::new(&self.pipeline.store().local(), None).get(key)
+    }
+
+    /// Returns the Secret if it exists, or an error if this controller must not overwrite it.
+    fn managed_secret(&self, key: &ObjectKey, kind: &str) -> anyhow::Result<Option<Value>> {
+        let secret = self.get(key);
+        let is_managed =
+            |it: &Value| it["type"] == kind && object::annotation(it, DIRECTORY).is_some();
+        ensure!(
+            secret.as_ref().is_none_or(is_managed),
+            "Secret {} was not created by the gateway; delete it or use another name",
+            key.name
+        );
+        Ok(secret)
+    }
+
+    async fn store(
+        &self,
+        issuer: &Issuer,
+        key: &ObjectKey,
+        kind: &str,
+        data: &[(&str, &str)],
+    ) -> anyhow::Result<()> {
+        let data: BTreeMap<_, _> =
+            data.iter().map(|(key, it)| (key, STANDARD.encode(it))).collect();
+        let mut secret = json!({
+            "apiVersion": "v1", "kind": "Secret", "type": kind, "data": data,
+            "metadata": {"name": key.name, "namespace": key.namespace, "annotations": {DIRECTORY: issuer.directory}},
+        });
+        let step = match self.managed_secret(key, kind)? {
+            Some(present) => {
+                secret["metadata"]["uid"] = object::uid(&present).into();
+                Step::Patch { key: key.clone(), subresource: None, patch: secret }
+            }
+            None => Step::Create { resource: SECRETS, object: secret },
+        };
+        Ok(self.write(step).await?)
+    }
+
+    async fn write(&self, step: Step) -> Result<(), ApiError> {
+        step_executor::make(&self.pipeline, &User::system("controller:gateway"), step).await?;
+        Ok(())
+    }
+
+    async fn report(
+        &self,
+        key: &ObjectKey,
+        request: &CertificateRequest,
+        result: anyhow::Result<()>,
+    ) {
+        let name = &key.name;
+        let (severity, reason, message) = match result {
+            Ok(()) => (
+                Severity::Normal,
+                "CertificateIssued",
+                format!("stored a new certificate in Secret {name}"),
+            ),
+            Err(error) => (
+                Severity::Warning,
+                "CertificateFailed",
+                format!("cannot obtain a certificate for Secret {name}: {error:#}"),
+            ),
+        };
+        for requester in &request.requesters {
+            let event = EventRecord {
+                regarding: requester.clone(),
+                severity,
+                reason: reason.to_owned(),
+                message: message[..message.floor_char_boundary(1024)].to_owned(),
+                action: "Issuing",
+                component: "gateway",
+            };
+            events::record(&self.client, &**self.pipeline.clock(), &event).await;
+        }
+    }
+}
+
+fn is_from(secret: &Value, issuer: &Issuer) -> bool {
+    object::annotation(secret, DIRECTORY) == Some(&issuer.directory)
+}
+
+fn secret_data(secret: &Value, key: &str) -> Vec<u8> {
+    STANDARD.decode(secret["data"][key].as_str().unwrap_or_default()).unwrap_or_default()
+}

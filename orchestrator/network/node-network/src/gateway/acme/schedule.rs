@@ -1,0 +1,135 @@
+//! Renewal times and retry backoff for ACME certificates. Times are Unix seconds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_gateway_routes::acme::{CertificateRequest, Issuer};
+use podium_types::ObjectKey;
+use serde_json::Value;
+use x509_parser::extensions::GeneralName;
+
+use super::{is_from, secret_data};
+
+/// The first backoff. Doubling it stays within Let's Encrypt's limit of five failed validations per hour.
+const BACKOFF_SECONDS_MIN: i64 = 150;
+const BACKOFF_SECONDS_MAX: i64 = 6 * 3600;
+
+/// The most recent attempt for each Secret. Successful attempts back off too, in case another controller keeps deleting the Secret.
+#[derive(Default)]
+pub(super) struct Schedule {
+    issuer: Option<Issuer>,
+    attempts: BTreeMap<ObjectKey, Attempt>,
+}
+
+struct Attempt {
+    hosts: BTreeSet<String>,
+    backoff_seconds: i64,
+    retry_at: i64,
+}
+
+impl Schedule {
+    /// Selects a certificate to order now, and records the attempt. A change of the issuer or the hosts resets the backoff.
+    pub(super) fn next<'a>(
+        &mut self,
+        issuer: &Issuer,
+        requests: &'a BTreeMap<ObjectKey, CertificateRequest>,
+        secret: impl Fn(&ObjectKey) -> Option<Value>,
+        now: i64,
+    ) -> Option<(&'a ObjectKey, &'a CertificateRequest)> {
+        if self.issuer.replace(issuer.clone()).as_ref() != Some(issuer) {
+            self.attempts.clear();
+        }
+        self.attempts
+            .retain(|key, last| requests.get(key).is_some_and(|it| it.hosts == last.hosts));
+        let mut due = Vec::new();
+        for (key, request) in requests {
+            let retry_at = self.attempts.get(key).map(|it| it.retry_at);
+            if retry_at > Some(now) {
+                continue;
+            }
+            let current = secret(key).filter(|it| is_from(it, issuer));
+            let renew_at = current.and_then(|it| renewal_time(&it, &request.hosts));
+            if renew_at > Some(now) {
+                self.attempts.remove(key);
+            } else {
+                // Renewals go first and retries last, so that failing requests cannot make a certificate expire.
+                due.push(((renew_at.is_none(), retry_at), key, request));
+            }
+        }
+        let (_, key, request) = due.into_iter().min_by_key(|(priority, ..)| *priority)?;
+        let last = self.attempts.get(key).map_or(0, |it| it.backoff_seconds);
+        let backoff_seconds =
+            last.saturating_mul(2).clamp(BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX);
+        let (hosts, retry_at) = (request.hosts.clone(), now.saturating_add(backoff_seconds));
+        self.attempts.insert(key.clone(), Attempt { hosts, backoff_seconds, retry_at });
+        Some((key, request))
+    }
+}
+
+/// Returns the time at which a third of the certificate's lifetime remains, or `None` if it does not cover all hosts.
+fn renewal_time(secret: &Value, hosts: &BTreeSet<String>) -> Option<i64> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(&secret_data(secret, "tls.crt")).ok()?;
+    let leaf = pem.parse_x509().ok()?;
+    let names = &leaf.subject_alternative_name().ok()??.value.general_names;
+    let (start, end) =
+        (leaf.validity().not_before.timestamp(), leaf.validity().not_after.timestamp());
+    let covers_hosts = hosts.iter().all(|host| names.contains(&GeneralName::DNSName(host)));
+    covers_hosts.then(|| end.saturating_sub(end.saturating_sub(start) / 3))
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use podium_types::kind::resources::SECRETS;
+    use serde_json::json;
+
+    use super::super::DIRECTORY;
+    use super::*;
+
+    const DAY: i64 = 86_400;
+
+    fn orders(
+        schedule: &mut Schedule,
+        directory: &str,
+        host: &str,
+        secret: Option<&Value>,
+        now: i64,
+    ) -> bool {
+        let issuer = Issuer {
+            directory: directory.to_owned(),
+            email: String::new(),
+            ca_bundle: String::new(),
+        };
+        let request =
+            CertificateRequest { hosts: [host.to_owned()].into(), requesters: Vec::new() };
+        let requests = [(ObjectKey::new(SECRETS, "shop", "tls"), request)].into();
+        schedule.next(&issuer, &requests, |_| secret.cloned(), now).is_some()
+    }
+
+    #[test]
+    fn certificate_is_replaced_when_old_or_for_another_host_or_issuer() {
+        let mut parameters = rcgen::CertificateParams::new(["a.test".to_owned()]).expect("names");
+        parameters.not_before = rcgen::date_time_ymd(1970, 1, 1);
+        parameters.not_after = rcgen::date_time_ymd(1970, 1, 31);
+        let leaf = parameters.self_signed(&rcgen::KeyPair::generate().expect("a key"));
+        let chain = STANDARD.encode(leaf.expect("a certificate").pem());
+        let secret =
+            json!({"metadata": {"annotations": {DIRECTORY: "one"}}, "data": {"tls.crt": chain}});
+        let is_due = |directory, host, now| {
+            orders(&mut Schedule::default(), directory, host, Some(&secret), now)
+        };
+        assert!(!is_due("one", "a.test", 20 * DAY - 1));
+        assert!(is_due("one", "a.test", 20 * DAY));
+        assert!(is_due("one", "b.test", 0));
+        assert!(is_due("two", "a.test", 0));
+    }
+
+    #[test]
+    fn attempts_back_off_until_the_request_changes() {
+        let mut schedule = Schedule::default();
+        let attempts = (0..3600).filter(|now| orders(&mut schedule, "one", "a.test", None, *now));
+        assert_eq!(attempts.collect::<Vec<_>>(), [0, 150, 450, 1050, 2250]);
+        assert!(orders(&mut schedule, "one", "b.test", None, 3600));
+        assert!(orders(&mut schedule, "two", "b.test", None, 3600));
+    }
+}
