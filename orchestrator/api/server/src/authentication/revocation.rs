@@ -68,14 +68,22 @@ impl RevocationWatcher {
                 .and_then(|keys| keys.ids().into_iter().next());
             return Some((User::anonymous(), ConnectionCredential::Tokens(signer)));
         };
+        let with_id = |mut user: User| {
+            if !user.is_anonymous() {
+                let id = format!("X509SHA256={}", super::identity(leaf));
+                user.extra
+                    .insert("authentication.kubernetes.io/credential-id".to_owned(), vec![id]);
+            }
+            user
+        };
         let key = AdminKey::of(leaf)?;
         let administrators = Administrators::of(&self.store.local());
         if administrators.include(&key, &self.configured) {
-            return Some((User::admin(), ConnectionCredential::Key(key)));
+            return Some((with_id(User::admin()), ConnectionCredential::Key(key)));
         }
         let warrant = ConnectionCredential::Certificate(leaf.clone().into_owned());
         (!administrators.is_revoked(&key) && self.is_valid(&warrant))
-            .then(|| (user_of(chain, &self.configured), warrant))
+            .then(|| (with_id(user_of(chain, &self.configured)), warrant))
     }
 
     /// Subscribes to key changes. Call this before authenticating the connection.

@@ -260,8 +260,11 @@ impl Pipeline {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
         metadata::check(target, &decoded.object, None)?;
-        managed_fields::take(&mut decoded.object);
+        let sent = managed_fields::take(&mut decoded.object);
         complete(user, target, &mut decoded.object)?;
+        if let Some(sent) = sent.filter(|_| !user.is_cluster()) {
+            self.adopt_managers(user, options, &resource.definition, &sent, &mut decoded.object);
+        }
         Ok(decoded)
     }
 

@@ -98,6 +98,30 @@ pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
 }
 
 impl Pipeline {
+    /// Keeps the valid entries that a client sent with a new object, apart from the fields that the creation writes.
+    pub(super) fn adopt_managers(
+        &self,
+        user: &User,
+        options: &WriteOptions,
+        definition: &ResourceDefinition,
+        sent: &Value,
+        object: &mut Value,
+    ) {
+        let kind = &definition.forms[0].kind;
+        let Some(mut managers) =
+            Managers::read(kind.api_version(), sent).filter(|it| !it.is_empty())
+        else {
+            return;
+        };
+        let (time, mut before) = (self.now().time(), Map::new());
+        if let Some(status) = object.get("status").filter(|_| definition.has_status()) {
+            before.insert("status".to_owned(), status.clone());
+        }
+        let author = FieldManager { name: name(user, options), part: "", time: &time };
+        managers.record_update(kind, &author, &before.into(), object);
+        note(object, managers.to_json(kind.api_version()));
+    }
+
     /// Returns the managers of a new object. `requested` is the defaulted request and `object` the result.
     pub(super) fn owners_of_new(
         &self,

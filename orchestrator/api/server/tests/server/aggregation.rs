@@ -235,7 +235,11 @@ async fn aggregated_server_gets_the_real_identity_not_forged_headers() {
         let (_, headers) = both.other.last("flunders").expect("a request");
         let lines =
             headers.iter().map(|(name, it)| format!("{name}: {}", it.to_str().expect("text")));
-        let is_usual = |line: &String| line.starts_with("host") || line.starts_with("x-forwarded");
+        let is_usual = |line: &String| {
+            line.starts_with("host")
+                || line.starts_with("x-forwarded")
+                || line.contains("credential-id: X509SHA256=")
+        };
         let mut lines: Vec<String> = lines.filter(|line| !is_usual(line)).collect();
         lines.sort();
         lines.join(", ").replace("x-remote-", "")

@@ -94,3 +94,26 @@ async fn generated_namespace_gets_its_name_label_and_unique_owners() {
     assert_eq!(metadata["ownerReferences"], json!([owner]));
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn create_keeps_sent_managers_except_for_the_fields_that_it_writes() {
+    let server = server().await;
+    let entry = json!({"manager": "m", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1",
+        "fieldsV1": {"f:data": {"f:a": {}, "f:b": {}}}});
+    let object = json!({"metadata": {"name": "a", "managedFields": [entry]}, "data": {"a": ""}});
+    let entries = server.create(CONFIG_MAPS, &object).await["metadata"]["managedFields"].take();
+    assert_eq!(entries[0]["fieldsV1"], json!({"f:data": {"f:b": {}}}));
+    assert_eq!(entries[1]["fieldsV1"], json!({"f:data": {".": {}, "f:a": {}}}));
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificate_user_has_a_credential_id() {
+    let server = server().await;
+    let review =
+        server.create("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await;
+    let id =
+        &review["status"]["userInfo"]["extra"]["authentication.kubernetes.io/credential-id"][0];
+    assert_eq!(id.as_str().and_then(|it| it.strip_prefix("X509SHA256=")).map(str::len), Some(64));
+    server.stop().await;
+}
