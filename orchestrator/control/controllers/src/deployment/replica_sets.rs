@@ -114,7 +114,13 @@ impl ReplicaSets {
         let mut sets = Self { new: None, old: Vec::new() };
         for (key, before) in owned {
             let uid = before.metadata.uid.as_deref().unwrap_or_default();
-            let min_ready = deployment.spec.min_ready_seconds;
+            let is_new = sets.new.is_none() && revision::matches(before, deployment);
+            // An old ReplicaSet keeps its own value, so that a higher one does not make its pods unavailable.
+            let min_ready = if is_new {
+                deployment.spec.min_ready_seconds
+            } else {
+                before.spec.min_ready_seconds
+            };
             let set = PlannedReplicaSet {
                 key: (**key).clone(),
                 before: Some(Arc::clone(before)),
@@ -122,7 +128,7 @@ impl ReplicaSets {
                 annotations: before.metadata.annotations.clone().unwrap_or_default(),
                 pods: Counts::of_controller(world, (&key.namespace, uid), min_ready, now),
             };
-            if sets.new.is_none() && revision::matches(before, deployment) {
+            if is_new {
                 sets.new = Some(set);
             } else {
                 sets.old.push(set);

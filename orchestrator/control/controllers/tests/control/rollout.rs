@@ -77,6 +77,16 @@ fn rolled_out(replicas: i32, surge: i32, unavailable: i32) -> Cluster {
 }
 
 #[test]
+fn higher_min_ready_seconds_leaves_old_pods_available() {
+    let mut cluster = rolled_out(2, 1, 0);
+    let template = json!({"spec": objects::pod_spec("image:2", 100)});
+    cluster.patch(&web(), None, json!({"spec": {"minReadySeconds": 60, "template": template}}));
+    cluster.settle();
+    assert_eq!(deployment(&cluster).status.expect("a status").available_replicas, Some(2));
+    assert_eq!(images(&cluster), ["image:1", "image:1", "image:2"]);
+}
+
+#[test]
 fn first_rollout_reports_what_kubectl_waits_for() {
     let cluster = rolled_out(3, 1, 0);
     let found = deployment(&cluster);
