@@ -162,7 +162,7 @@ fn open_sub_path(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
         Err(Errno::NOENT) => {}
         found => return found,
     }
-    let mode = Mode::from_raw_mode(fstat(volume)?.st_mode & 0o2777);
+    let mode = Mode::from_raw_mode(fstat(volume)?.st_mode & 0o3777);
     let mut above = PathBuf::from(".");
     for part in path.components() {
         let here = above.join(part);

@@ -133,11 +133,11 @@ fn symlinks_inside_the_volume_are_followed() {
 fn missing_directories_get_the_volumes_mode() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
-        fs::set_permissions(&folders.volume, fs::Permissions::from_mode(0o2777)).unwrap();
+        fs::set_permissions(&folders.volume, fs::Permissions::from_mode(0o3777)).unwrap();
         folders.stage("a/b").unwrap();
         for made in ["a", "a/b"] {
             let mode = fs::metadata(folders.volume.join(made)).unwrap().permissions().mode();
-            assert_eq!(mode & 0o7777, 0o2777, "{made}");
+            assert_eq!(mode & 0o7777, 0o3777, "{made}");
         }
     });
 }

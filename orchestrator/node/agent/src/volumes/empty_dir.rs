@@ -17,6 +17,8 @@ use crate::{container, huge_pages};
 const MODE: u32 = 0o777;
 /// The setgid bit: new files inherit the directory's group.
 const SET_GROUP: u32 = 0o2000;
+/// The sticky bit, which the kubelet leaves set on a new tmpfs.
+const STICKY: u32 = 0o1000;
 
 pub(super) struct EmptyDirDriver;
 
@@ -91,7 +93,8 @@ fn mount_in_memory(
     local: &mut LocalVolume<'_>,
 ) -> Result<(), VolumeError> {
     let group = request.fs_group();
-    let mut options = format!("mode={:o}", mode(group));
+    let sticky = if kind == "tmpfs" { STICKY } else { 0 };
+    let mut options = format!("mode={:o}", mode(group) | sticky);
     if let Some(group) = group {
         options.push_str(&format!(",gid={group}"));
     }

@@ -285,7 +285,7 @@ fn tmpfs_is_recorded_before_mount_and_torn_down_from_record() {
         fs::remove_dir(obstacle).expect("room");
 
         let volume = &node.path(&pod);
-        assert_eq!((mode(volume), mounted()), (0o2777, 1));
+        assert_eq!((mode(volume), mounted()), (0o3777, 1));
         assert_eq!(fs::metadata(volume).expect("a folder").gid(), 7);
         fs::write(volume.join("kept"), "x").expect("a file");
         fs::write(volume.join("large"), vec![0; 2 << 20]).expect_err("more than the limit");
