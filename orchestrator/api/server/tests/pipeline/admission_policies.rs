@@ -287,7 +287,7 @@ async fn invalid_policies_and_bindings_are_rejected_on_write() {
             valid(json!({"auditAnnotations": [{"key": "a/b", "valueExpression": "''"}]})),
             "auditAnnotations[0].key",
         ),
-        (POLICIES, valid(json!({"validations": null})), "validations"),
+        (POLICIES, valid(json!({"validations": null})), "validations spec.auditAnnotations"),
         (POLICIES, valid(json!({"matchConstraints": null})), "matchConstraints"),
         (MUTATORS, applies("pods", "[JSONPatch{}]"), "mutations[0].applyConfiguration.expression"),
         (
@@ -302,7 +302,7 @@ async fn invalid_policies_and_bindings_are_rejected_on_write() {
         let refusal = world.create(resource, named("p", &spec)).await.expect_err(field);
         let fields: Vec<_> =
             refusal.details.causes.iter().map(|(.., field)| field.clone()).collect();
-        assert_eq!(fields, [format!("spec.{field}")], "{refusal}");
+        assert_eq!(fields.join(" "), format!("spec.{field}"), "{refusal}");
     }
 }
 

@@ -98,7 +98,7 @@ async fn storage_statuses_support_patch_and_update() {
             [true, false].map(attached),
         ),
     ] {
-        let (collection, [patched, updated]) = (format!("{group}/{resource}"), changes);
+        let (collection, [patched, mut updated]) = (format!("{group}/{resource}"), changes);
         assert_eq!(
             post(&server, &collection, "x", lifecycle::example(resource)).await.1["status"],
             first
@@ -109,6 +109,10 @@ async fn storage_statuses_support_patch_and_update() {
         assert!(fields.all(|(field, value)| object["status"][field] == *value), "{object}");
         object["status"] = updated.clone();
         let (_, _, text) = server.call("PUT", &path, &[], &object.to_string()).await;
+        // An omitted phase gets its default.
+        if let Some(phase) = first.get("phase") {
+            object::map_of(&mut updated).entry("phase").or_insert_with(|| phase.clone());
+        }
         assert_eq!(parsed(&text)["status"], updated, "{text}");
     }
     server.stop().await;

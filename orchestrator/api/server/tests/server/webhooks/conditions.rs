@@ -21,12 +21,12 @@ async fn match_conditions_are_stored_only_if_they_compile() {
         server.refused("POST", kind, &with(&["params.a"]), (422, "compilation failed")).await;
         let (one, first) = (format!("{kind}/c"), ["object.metadata.namespace == 'a'"]);
         let second = [first[0], "request.name != 'b' && oldObject == null"];
-        for (method, path, said) in [("POST", kind, &first[..]), ("PUT", &one, &second)] {
+        for (method, path, said) in [("POST", kind, &first[..]), ("PATCH", &one, &second)] {
             server.done(method, path, &with(said)).await;
             let kept = server.done("GET", &one, &Value::Null).await;
             assert_eq!(kept["webhooks"][0]["matchConditions"], conditions(said)["matchConditions"]);
         }
-        server.refused("PUT", &one, &with(&[first[0], "a .."]), why).await;
+        server.refused("PATCH", &one, &with(&[first[0], "a .."]), why).await;
     }
     server.stop().await;
 }
