@@ -197,8 +197,7 @@ fn admin_access_needs_a_namespace_label_and_occupies_no_device() {
     let mut cluster = with_devices(json!([{"name": "x"}]));
     let admin = exactly(json!({"adminAccess": true}));
     let object = object("ResourceClaim", "a", json!({"devices": admin}));
-    let error =
-        cluster.call(Step::Create { resource: RESOURCE_CLAIMS, object }).expect_err("forbidden");
+    let error = cluster.api.rejection(Step::Create { resource: RESOURCE_CLAIMS, object });
     assert!(error.contains("spec.devices.requests[0].exactly.adminAccess: Forbidden"), "{error}");
     let label = json!({"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}});
     cluster.patch(&objects::namespace_key("default"), None, label);

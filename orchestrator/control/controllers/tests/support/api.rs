@@ -114,6 +114,13 @@ impl Api {
         result
     }
 
+    /// Makes a call that must be rejected, and returns the message.
+    pub fn rejection(&self, step: Step) -> String {
+        block_on(step_executor::make(&self.pipeline, &User::admin(), step))
+            .expect_err("a rejection")
+            .message
+    }
+
     /// Makes fire-and-forget calls.
     pub fn report(&mut self, user: &User, steps: Vec<Step>) {
         let made = block_on(step_executor::make_all(&self.pipeline, user, steps));

@@ -266,6 +266,7 @@ fn for_addons() -> [Value; 6] {
         on(&["patch", "update"], "", &["pods/status"]),
         on(READ, "apps", &["replicasets", "statefulsets"]),
         on(READ, "resource.k8s.io", &["deviceclasses", "resourceclaims", "resourceslices"]),
+        on(&["patch", "update"], "resource.k8s.io", &["resourceclaims", "resourceclaims/status"]),
         on(READ, "policy", &["poddisruptionbudgets"]),
         on(
             READ,
@@ -405,6 +406,7 @@ fn for_edit() -> Vec<Value> {
                 "udproutes",
             ],
         ),
+        on(WRITE, "resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"]),
         on(WRITE, "policy", &["poddisruptionbudgets"]),
         on(WRITE, "snapshot.storage.k8s.io", &["volumesnapshots"]),
         on(ALL, "coordination.k8s.io", &["leases"]),
@@ -480,6 +482,11 @@ fn for_view() -> Vec<Value> {
         on(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
         on(READ, "podium.dev", &["troubles"]),
         on(READ, "snapshot.storage.k8s.io", &["volumesnapshots"]),
+        on(
+            READ,
+            "resource.k8s.io",
+            &["resourceclaims", "resourceclaims/status", "resourceclaimtemplates"],
+        ),
         on(READ, "policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
     ]
 }
