@@ -98,9 +98,13 @@ async fn storage_statuses_support_patch_and_update() {
             [true, false].map(attached),
         ),
     ] {
+        let untimed = |mut object: Value| {
+            object::map_of(&mut object["status"]).remove("lastPhaseTransitionTime");
+            object["status"].take()
+        };
         let (collection, [patched, mut updated]) = (format!("{group}/{resource}"), changes);
         assert_eq!(
-            post(&server, &collection, "x", lifecycle::example(resource)).await.1["status"],
+            untimed(post(&server, &collection, "x", lifecycle::example(resource)).await.1),
             first
         );
         let path = format!("{collection}/x/status");
@@ -113,7 +117,7 @@ async fn storage_statuses_support_patch_and_update() {
         if let Some(phase) = first.get("phase") {
             object::map_of(&mut updated).entry("phase").or_insert_with(|| phase.clone());
         }
-        assert_eq!(parsed(&text)["status"], updated, "{text}");
+        assert_eq!(untimed(parsed(&text)), updated, "{text}");
     }
     server.stop().await;
 }
