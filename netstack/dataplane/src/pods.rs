@@ -128,12 +128,19 @@ pub(crate) fn attach(
     own: &[IpAddr],
     mtu_bytes: u32,
 ) -> Result<(), DataplaneError> {
+    let routes = if netlink.link(pod.name)?.is_some() { netlink.routes()? } else { Vec::new() };
     netlink.add_veth(pod.name, POD_LINK, pod.namespace, mtu_bytes)?;
     let outside = find(netlink, pod.name)?;
     netlink.set_up(outside.index, true)?;
     set_mtu(netlink, pod.name, pod.namespace, mtu_bytes)?;
-    let inside =
-        in_namespace(pod.name, pod.namespace, || configure_inside(pod.addresses, own, &outside))?;
+    // The host route is added last, so the pod has received every routed address. gVisor moves its address to its own network stack, and
+    // the kernel would reset the sandbox's connections if it got the address back.
+    let is_routed = |address| {
+        routes.iter().any(|it| it.link == outside.index && it.destination == host_prefix(address))
+    };
+    let pairs = pod.addresses.iter().copied().zip(own.iter().copied());
+    let missing: Vec<_> = pairs.filter(|(address, _)| !is_routed(*address)).collect();
+    let inside = in_namespace(pod.name, pod.namespace, || configure_inside(&missing, &outside))?;
     netlink.sync_carrier(outside.index)?;
     for (&address, &own) in pod.addresses.iter().zip(own) {
         match Family::of(address) {
@@ -198,16 +205,12 @@ fn route(destination: Cidr, gateway: Option<IpAddr>, link: u32, source: Option<I
     Route { destination, gateway, link, preferred_source: source, metric: 0, onlink: false }
 }
 
-/// Returns the pod's end of the link.
-fn configure_inside(
-    addresses: &[IpAddr],
-    own: &[IpAddr],
-    outside: &Link,
-) -> Result<Link, NetlinkError> {
+/// Adds pod addresses, each paired with the node's, and returns the pod's end of the link.
+fn configure_inside(addresses: &[(IpAddr, IpAddr)], outside: &Link) -> Result<Link, NetlinkError> {
     let mut netlink = Netlink::open()?;
     let link = find(&mut netlink, POD_LINK)?;
     netlink.set_up(link.index, true)?;
-    for (&address, &node) in addresses.iter().zip(own) {
+    for &(address, node) in addresses {
         netlink.add_address(link.index, host_prefix(address))?;
         let family = Family::of(address);
         let gateway = match family {

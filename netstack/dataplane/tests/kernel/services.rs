@@ -323,3 +323,15 @@ fn detach_removes_the_pod_and_is_idempotent() {
         assert!(dataplane.attached().expect("links").is_empty());
     });
 }
+
+#[test]
+fn repeated_attach_does_not_restore_an_address_that_a_sandbox_took() {
+    let node = Node::new(1);
+    let mut inside = node.pods[0].run(|| Netlink::open().expect("rtnetlink"));
+    let link = inside.link("eth0").expect("links").expect("the pod's link").index;
+    let address = cidr("10.244.0.2/32");
+    assert!(inside.addresses(link).expect("addresses").contains(&address));
+    inside.delete_address(link, address).expect("deleted");
+    node.attach(&mut node.open(), 2, &node.pods[0]);
+    assert!(!inside.addresses(link).expect("addresses").contains(&address));
+}
