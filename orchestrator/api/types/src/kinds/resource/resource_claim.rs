@@ -100,7 +100,7 @@ pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
     report.each(&path, devices, "config", configuration);
     for list in ["constraints", "config"] {
         report.each(&path, devices, list, |report, path, it| {
-            request_references(report, path, it, spec)
+            request_references(report, path, it, spec);
         });
     }
 }
@@ -122,7 +122,7 @@ fn request_references(report: &mut Report, path: &Path<'_>, owner: &Value, spec:
     report.max_items(path, owner, "requests", LIST_MAX);
     report.unique(path, owner, "requests", None);
     report.each(path, owner, "requests", |report, path, name| {
-        request_reference(report, path, name, spec)
+        request_reference(report, path, name, spec);
     });
 }
 
