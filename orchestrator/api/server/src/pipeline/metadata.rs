@@ -38,8 +38,11 @@ pub(super) fn check(
     let is_changed =
         stored.is_none_or(|it| it["metadata"]["managedFields"] != metadata["managedFields"]);
     for (index, entry) in object::list_at(metadata, &["managedFields"]).iter().enumerate() {
+        // Entries of other API versions are dropped.
+        let is_kept =
+            entry["apiVersion"] == *target.resource.definition.forms[0].kind.api_version();
         for (field, limit) in [("manager", 128), ("subresource", 256)] {
-            if is_changed && entry[field].as_str().is_some_and(|it| it.len() > limit) {
+            if is_changed && is_kept && entry[field].as_str().is_some_and(|it| it.len() > limit) {
                 causes.push(Cause {
                     reason: CauseReason::TooLong,
                     field: format!("metadata.managedFields[{index}].{field}"),
