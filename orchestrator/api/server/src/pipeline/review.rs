@@ -47,7 +47,7 @@ impl Pipeline {
                 }
             }
             ReviewKind::Identity => {
-                object["metadata"] = json!({"creationTimestamp": self.now().time()})
+                object["metadata"] = json!({"creationTimestamp": self.now().time()});
             }
             _ => {}
         }
