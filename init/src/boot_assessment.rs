@@ -91,7 +91,7 @@ impl BootAssessment {
             // The node's exit is a more useful reason than the missed reports that follow it.
             Event::Tick if self.lacking.as_deref() == Some(ENDED) => {}
             Event::Tick if now >= self.report_deadline() => {
-                self.mark_unhealthy("the node is silent")
+                self.mark_unhealthy("the node is silent");
             }
             Event::Tick => {}
         }

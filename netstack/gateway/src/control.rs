@@ -32,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub enum ControlRequest {
     /// Calls [`Proxy::serve`] and returns [`Proxy::listener_errors`]. After a table without ports, the process exits when its last connection
     /// closes.
-    Serve(Table, Endpoints),
+    Serve(Box<Table>, Endpoints),
     /// Calls [`Proxy::update_endpoints`] and returns [`Proxy::listener_errors`].
     Place(Endpoints),
     /// [`Proxy::metrics`].
@@ -99,7 +99,7 @@ pub(crate) async fn serve_control(proxy: Arc<Proxy>, mut node: UnixStream) -> io
         let (request, proxy) = (read(&mut node, REQUEST_BYTES_MAX).await?, Arc::clone(&proxy));
         let execute = move || {
             match postcard::from_bytes(&request).map_err(io::Error::other)? {
-                ControlRequest::Serve(table, endpoints) => proxy.serve(table, &endpoints),
+                ControlRequest::Serve(table, endpoints) => proxy.serve(*table, &endpoints),
                 ControlRequest::Place(endpoints) => proxy.update_endpoints(&endpoints),
                 ControlRequest::Metrics => return Ok(proxy.metrics()),
                 ControlRequest::Log => return Ok(proxy.log()),

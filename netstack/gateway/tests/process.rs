@@ -40,7 +40,7 @@ fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
             .expect("an answer")
     };
     let table = Table { ports: [(PORT, Port::default())].into(), ..Table::default() };
-    assert_eq!(ask(ControlRequest::Serve(table, Endpoints::new())), "");
+    assert_eq!(ask(ControlRequest::Serve(Box::new(table), Endpoints::new())), "");
     drop(
         TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))
             .expect("a low port, though nobody is connected"),
@@ -63,6 +63,6 @@ fn the_process_outlives_who_has_told_it_and_ends_without_a_table() {
     };
     assert!(!serving.is_empty() && serving.iter().all(is_confined), "{threads:?}");
 
-    ask(ControlRequest::Serve(Table::default(), Endpoints::new()));
+    ask(ControlRequest::Serve(Box::default(), Endpoints::new()));
     assert!(child.wait().expect("its end").success());
 }

@@ -178,15 +178,15 @@ fn generate(rng: &mut Rng, action: &str, node: &str, blocker: Option<u64>) -> (S
     match (action, blocker) {
         (_, None) => {}
         ("drain", Some(it)) if it % 2 == 0 => {
-            initial.extend([pinned("Deployment"), budget("planted", 0)])
+            initial.extend([pinned("Deployment"), budget("planted", 0)]);
         }
         ("lose", Some(it)) if it % 2 == 0 => initial.push(pinned("StatefulSet")),
         ("drain" | "lose", _) => {
-            initial.extend([pinned("Deployment"), service("planted", "planted")])
+            initial.extend([pinned("Deployment"), service("planted", "planted")]);
         }
         (_, Some(it)) if it % 3 == 0 => change.push(service("app0", "misspelled")),
         (_, Some(it)) if it % 3 == 1 => {
-            change = vec![workload("Deployment", "planted", 6, 6, json!({}))]
+            change = vec![workload("Deployment", "planted", 6, 6, json!({}))];
         }
         _ => {
             initial.push(object("v1", "ResourceQuota", "pods", json!({"hard": {"pods": "13"}})));

@@ -145,7 +145,7 @@ impl Container {
         match &mut self.runtime {
             Runtime::BuiltIn(it) => it.start().map_err(|error| failure::of_runtime(&error))?,
             Runtime::External(it) => {
-                it.start(&self.group).map_err(|error| failure::of_runtime(&error))?
+                it.start(&self.group).map_err(|error| failure::of_runtime(&error))?;
             }
         }
         self.state = State::Running { pid, started_at: now };

@@ -146,7 +146,7 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
                 let arrival = limits.enter(remote.ip(), expected);
                 let (shared, known) = (Arc::clone(&shared), limits.known.clone());
                 tasks.spawn(async move {
-                    connection(&shared, stream, (arrival, handshake_permit), &known).await
+                    connection(&shared, stream, (arrival, handshake_permit), &known).await;
                 });
             }
             Err(error) => {

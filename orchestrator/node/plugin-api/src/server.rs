@@ -35,7 +35,7 @@ pub fn serve(socket: &Path, handler: Handler) -> io::Result<()> {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    drop(tokio::spawn(serve_connection(stream, Arc::clone(&handler))))
+                    drop(tokio::spawn(serve_connection(stream, Arc::clone(&handler))));
                 }
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY).await,
             }

@@ -289,7 +289,7 @@ impl PodLifecycle {
                 self.persist(now, out);
             }
             PodEvent::NodeAddressesChanged { addresses } => {
-                self.on_node_addresses_changed(addresses, now, out)
+                self.on_node_addresses_changed(addresses, now, out);
             }
             PodEvent::VolumesFailed { message } => {
                 self.on_setup_failed(setup::SetupFailure::Volumes, &message, now, out);

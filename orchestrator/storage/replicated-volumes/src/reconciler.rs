@@ -200,7 +200,7 @@ impl VolumeReconciler {
                 self.session.freeze_state = primary::FreezeState::None;
             }
             (DiskOperation::Close, _) if !is_done => {
-                self.self_fence("the volume could not be closed")
+                self.self_fence("the volume could not be closed");
             }
             _ => {}
         }

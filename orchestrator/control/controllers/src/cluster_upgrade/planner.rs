@@ -380,7 +380,7 @@ impl Rollout<'_> {
                 let DrainState { blocked, .. } = (self.leaving)(name);
                 if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
                     blocked.iter().for_each(|why| {
-                        waits.add(format!("{name}: {why}"), Some(DRAIN_RECHECK_INTERVAL))
+                        waits.add(format!("{name}: {why}"), Some(DRAIN_RECHECK_INTERVAL));
                     });
                     continue;
                 }

@@ -75,7 +75,7 @@ impl Process {
             return self.update_endpoints(endpoints).await;
         }
         (self.table, self.endpoints) = (Some(table.clone()), endpoints.clone());
-        self.send(ControlRequest::Serve(table, endpoints)).await;
+        self.send(ControlRequest::Serve(Box::new(table), endpoints)).await;
         if !self.is_wanted() {
             self.remote = None;
         }
@@ -116,7 +116,7 @@ impl Process {
             Err(error) => return self.report_error(format!("cannot start process: {error}")),
         }
         self.send(ControlRequest::Serve(
-            self.table.clone().unwrap_or_default(),
+            Box::new(self.table.clone().unwrap_or_default()),
             self.endpoints.clone(),
         ))
         .await;
