@@ -386,7 +386,7 @@ async fn run_session(
             match frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, time_limit).await {
                 Ok(HeartbeatAck::V1) => board.hear(voter),
                 Ok(HeartbeatAck::Services { everywhere }) => {
-                    board.progress.record_cluster_revision(everywhere)
+                    board.progress.record_cluster_revision(everywhere);
                 }
                 Err(error) => return error,
             }

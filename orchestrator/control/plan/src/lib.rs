@@ -68,10 +68,10 @@ impl<'a> Snapshot<'a> {
             PlanRequest::Drain { machine } => actions::drain(&mut simulation, machine)?,
             PlanRequest::Lose { .. } => actions::lose(&mut simulation, &lost)?,
             PlanRequest::Upgrade { max_unavailable } => {
-                actions::upgrade(&mut simulation, *max_unavailable)?
+                actions::upgrade(&mut simulation, *max_unavailable)?;
             }
             PlanRequest::Apply { namespace, objects } => {
-                apply::run(&mut simulation, user, namespace, objects)?
+                apply::run(&mut simulation, user, namespace, objects)?;
             }
         }
         Ok(report::build(simulation, request))

@@ -65,14 +65,14 @@ impl SimulatedNodes {
             match &object.view {
                 TypedView::Pod(pod) if self.is_up(&pod.node) => self.run_pod(fork, cache, pod)?,
                 TypedView::Machine(machine) if self.is_up(&key.name) => {
-                    self.upgrade(fork, &key, machine)?
+                    self.upgrade(fork, &key, machine)?;
                 }
                 TypedView::ReplicatedVolume(volume) => self.sync_replicas(fork, &key, volume)?,
                 TypedView::Allotment(it)
                     if self.is_up(&it.spec.node_name) && it.status.phase.is_none() =>
                 {
                     fork.edit(&key, &|stored| {
-                        stored["status"] = json!({"phase": "Ready", "bytes": it.spec.bytes})
+                        stored["status"] = json!({"phase": "Ready", "bytes": it.spec.bytes});
                     })?;
                 }
                 TypedView::Attachment(_) if object.terminating() => {
@@ -80,7 +80,7 @@ impl SimulatedNodes {
                     fork.call(Step::Patch { key, subresource: None, patch })?;
                 }
                 TypedView::Attachment(_) => {
-                    fork.edit(&key, &|stored| stored["status"]["attached"] = json!(true))?
+                    fork.edit(&key, &|stored| stored["status"]["attached"] = json!(true))?;
                 }
                 _ => {}
             }

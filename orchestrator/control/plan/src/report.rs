@@ -69,7 +69,7 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
         let object = describe("Service", &key);
         match (has_endpoints(before, &key, &was_up), has_endpoints(after, &key, &is_up)) {
             (Some(true), Some(false)) => {
-                findings.block("NoEndpoints", object, "loses all endpoints".to_owned())
+                findings.block("NoEndpoints", object, "loses all endpoints".to_owned());
             }
             (Some(true), Some(true)) => {
                 findings.warn(

@@ -134,7 +134,7 @@ impl Reader<'_, '_> {
             match self.builder.certificate(&ObjectKey::new(SECRETS, &self.owner.0, name)) {
                 Ok(certificate_index) => {
                     hosts.iter().for_each(|it| {
-                        self.listen(SECURE, it, TlsMode::Terminate(vec![certificate_index]))
+                        self.listen(SECURE, it, TlsMode::Terminate(vec![certificate_index]));
                     });
                 }
                 Err(why) => drop(self.problems.insert(("InvalidCertificateRef", why))),

@@ -49,7 +49,7 @@ impl Client {
         loop {
             match self.call(step.clone()).await {
                 Err(refusal) if refusal.is_transient() || refusal.is("Conflict") => {
-                    is_repeated = true
+                    is_repeated = true;
                 }
                 Err(refusal) if is_repeated && refusal.is("AlreadyExists") => return Ok(()),
                 made => return made,

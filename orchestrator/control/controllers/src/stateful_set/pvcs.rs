@@ -120,10 +120,10 @@ impl<'a> Claims<'a> {
         let deletes = |when: &Option<String>| when.as_deref() == Some("Delete");
         let set = deletes(&policy.when_deleted).then_some(self.workload.object);
         let owner = leaving.filter(|_| deletes(&policy.when_scaled)).or(set)?;
-        Some(OwnerReference { controller: None, ..reference_to(owner) })
+        Some(reference_to(owner))
     }
 
-    /// The step that replaces the set's and the pod's owner references with `owner`. Skips PVCs that have another controller.
+    /// The step that replaces the set's and the pod's owner references with `owner`. A PVC that has another controller only loses them.
     fn set_owner(
         &self,
         claim: &Object,
@@ -134,7 +134,8 @@ impl<'a> Claims<'a> {
             |it: &OwnerReference| [self.workload.object.uid(), pod_uid].contains(&&*it.uid);
         let before = &claim.metadata.owners;
         let is_foreign = claim.metadata.controller().is_some_and(|it| !is_ours(it));
-        if is_foreign || claim.terminating() || before.iter().filter(|it| is_ours(it)).eq(&owner) {
+        let owner = owner.filter(|_| !is_foreign);
+        if claim.terminating() || before.iter().filter(|it| is_ours(it)).eq(&owner) {
             return None;
         }
         let after = before.iter().filter(|it| !is_ours(it)).cloned().chain(owner).collect();

@@ -231,6 +231,27 @@ fn stateful_set_pvcs_follow_retention_policy() {
 }
 
 #[test]
+fn stateful_set_controls_its_pvcs_unless_they_have_another_controller() {
+    let (mut cluster, set) = database(json!({"whenDeleted": "Delete"}));
+    let key = claim_key("data-db-0");
+    let owners =
+        |cluster: &Cluster| cluster.api.get(&key).unwrap()["metadata"]["ownerReferences"].clone();
+    let mut ours = owners(&cluster)[0].clone();
+    assert_eq!((&ours["kind"], &ours["controller"]), (&json!("StatefulSet"), &json!(true)));
+
+    cluster.put(volume("other", "", "1Mi"));
+    let uid = cluster.api.get(&volume_key("other")).unwrap()["metadata"]["uid"].clone();
+    let other = json!({"apiVersion": "v1", "kind": "PersistentVolume", "name": "other", "uid": uid, "controller": true});
+    ours["controller"] = json!(false);
+    cluster.patch(&key, None, json!({"metadata": {"ownerReferences": [ours, other]}}));
+    cluster.settle();
+    assert_eq!(owners(&cluster), json!([other]));
+    cluster.delete(&set, Propagation::Background);
+    cluster.settle();
+    assert_eq!(cluster.names(&CLAIMS), ["data-db-0"]);
+}
+
+#[test]
 fn reverted_retention_policy_keeps_pvcs_of_removed_pods() {
     let (mut cluster, set) = database(json!({"whenDeleted": "Delete"}));
     for change in [

@@ -289,7 +289,7 @@ impl Cluster {
                     self.step(Input::Measured(self.nodes.measure(self.api.world(), nodes)));
                 }
                 Action::SelectDevices(request) => {
-                    self.step(Input::DevicesSelected(select_by_prefix(request)))
+                    self.step(Input::DevicesSelected(select_by_prefix(request)));
                 }
                 Action::Consult(question) => self.questions.push(question),
                 Action::Inquire(inquiry) => self.inquire(*inquiry),

@@ -23,7 +23,7 @@ impl NodeContext {
                 match podium_peer::bind(address) {
                     Ok(listener) => break listener,
                     Err(error) => {
-                        tracing::warn!(%error, "cannot bind the kubelet API to {address}")
+                        tracing::warn!(%error, "cannot bind the kubelet API to {address}");
                     }
                 }
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -172,7 +172,7 @@ impl Task {
             Completion::Call(None) => self.reconciler.store_call_failed(now),
             // A rebuild has too many steps to log; its progress is in the volume's status.
             Completion::Work(DiskOperation::Seed(_), Ok(_)) => {
-                self.reconciler.disk_operation_completed(Ok(()), now)
+                self.reconciler.disk_operation_completed(Ok(()), now);
             }
             Completion::Work(work, outcome) => {
                 self.log(&work.to_string(), outcome.as_ref().err());
