@@ -1,10 +1,11 @@
 //! Interpreter for Kubernetes' dialect of CEL (Common Expression Language).
 //!
-//! The parser, the value types and the Kubernetes functions come from the CEL library. The AST evaluator ([`scope`]) is Podium's own,
-//! because the library's deep-copies a field on every selection, returns `false` for a field of a value that has no fields, and lacks type
-//! values, object literals (`JSONPatch{…}`), two-variable macros and lazy evaluation.
+//! The parser, the value types and the Kubernetes functions come from the CEL library. Podium has its own AST evaluator ([`scope`]),
+//! because the library's evaluator deep-copies a field on every selection and returns `false` for a field of a value that has no fields. It
+//! also lacks type values, object literals (`JSONPatch{…}`), two-variable macros and lazy evaluation.
 //!
-//! The type checker ([`type_check`]) knows field types only in the rules of CRDs. Elsewhere a wrong field fails at run time.
+//! The type checker ([`type_check`]) knows field types only in CRD validation rules. In other expressions, an unknown field fails at run
+//! time.
 
 mod authorizer;
 mod check;

@@ -1,6 +1,7 @@
 //! Type checks and cost budgets for the rules of a CRD schema, applied when the CRD is written.
 //!
-//! The parent [collects](collect) the rules, workers [analyze] them in batches, and the parent turns the results into [causes].
+//! The API server [collects](collect) the rules, CEL worker processes [analyze] them in batches, and the API server turns the results into
+//! field errors ([causes]).
 
 use std::cmp::Reverse;
 

@@ -1,8 +1,8 @@
 //! Evaluation of CRD validation rules, `x-kubernetes-validations` (KEP-2876, and KEP-4008 for ratcheting).
 //!
-//! A value is correlated with an old value only if its path consists of objects, maps and lists of type `map`. A transition rule, which
-//! refers to `oldSelf`, runs only for such values unless it sets `optionalOldSelf`. Failures of other rules are ignored for unchanged
-//! values.
+//! A transition rule (one that refers to `oldSelf`) runs only if the value can be matched with its old value, unless it sets
+//! `optionalOldSelf`. Matching is possible if the value's path consists only of objects, maps and lists of type `map`. For all other rules,
+//! a failure is ignored if the update leaves the value unchanged (ratcheting).
 
 mod schema;
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Protocol between the parent and a CEL worker: length-prefixed JSON frames. The parent first sends the [`Limits`](crate::Limits), then
-//! each request gets one response. Both sides run the same binary, so the protocol is unversioned.
+//! Protocol between the API server (the parent process) and a CEL worker process: length-prefixed JSON frames. The parent first sends the
+//! [`Limits`](crate::Limits), then each request gets one response. Both sides run the same binary, so the protocol is unversioned.
 
 use std::borrow::Cow;
 

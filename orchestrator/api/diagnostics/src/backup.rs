@@ -1,4 +1,5 @@
-//! Diagnosis of backups, from the BackupPlan status that the leader writes, and of unfinished restores.
+//! `podium why` checks for cluster backups and restores. Reports backup problems from the status of the BackupPlan object, and restores
+//! that have not finished.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY};

@@ -1,4 +1,5 @@
-//! Diagnosis of cluster capacity limits: an overloaded leader and pod CIDR exhaustion.
+//! `podium why` checks for two cluster-wide limits: controllers that cannot keep up with their work, and a pod network that is running out
+//! of per-node pod CIDRs.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;

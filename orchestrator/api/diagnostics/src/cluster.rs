@@ -1,4 +1,5 @@
-//! Cluster-wide diagnoses: Raft voters and quorum, store capacity, and upgrades.
+//! `podium why` checks for the cluster as a whole: the Raft quorum of the control-plane machines (voters), free space in the store
+//! (Podium's etcd), and OS upgrades.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;

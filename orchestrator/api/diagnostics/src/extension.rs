@@ -1,7 +1,7 @@
 //! Diagnosis of the extension servers that the API server depends on: admission webhooks and APIServices.
 //!
-//! No server is contacted. A webhook's availability is derived from its Service. A failing webhook with a URL is detected only through the
-//! pod creations that it has blocked ([`crate::rejected_pods`]).
+//! The diagnosis contacts no server. It derives a webhook's availability from the webhook's Service. A webhook that is configured by URL
+//! has no Service, so its failure is detected only when it blocks the creation of a pod ([`crate::rejected_pods`]).
 
 use podium_types::GroupResource;
 use podium_types::kind::resources;

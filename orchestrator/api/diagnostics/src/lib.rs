@@ -1,5 +1,5 @@
-//! Root-cause diagnostics for `podium why`: one sentence per object with the problem and its cause, plus a remedy, derived from existing
-//! cluster state.
+//! Root-cause analysis for the `podium why` command. For each unhealthy object, it derives from the cluster state one sentence with the
+//! problem and its cause, and a remedy.
 //!
 //! ```text
 //!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, PVC, node, scheduler, container
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A diagnosis follows the arrows and reports the root cause. The crate is pure: the caller supplies the objects and the time, and no state
-//! is kept between runs. Healthy objects are only partially parsed (`glance`); unhealthy ones are parsed in full, with their Events.
+//! is kept between runs. Healthy objects are only partially parsed (`summary`); unhealthy ones are parsed in full, with their Events.
 //!
 //! [`service_path`] uses the same approach to find where a pod's connections to a Service are dropped.
 //!

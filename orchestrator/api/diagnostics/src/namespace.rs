@@ -1,4 +1,5 @@
-//! Cached, budgeted access to cluster state during one diagnostic run, and the diagnosis of a namespace as a whole.
+//! The context of one `podium why` request, which caches the objects that it reads and limits how much it may read. Also diagnoses a
+//! namespace as a whole.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;

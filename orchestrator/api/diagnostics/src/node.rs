@@ -1,4 +1,5 @@
-//! Diagnosis of Nodes and Machines: self-reported conditions, reachability, and drains blocked by a PodDisruptionBudget.
+//! `podium why` checks for Nodes and their Machine objects: conditions that the node reports, missing heartbeats, and drains that a
+//! PodDisruptionBudget blocks.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Diagnosis of PersistentVolumeClaims (PVCs) in lifecycle order: StorageClass, first consumer, binding, expansion and deletion. Also finds
 //! the PVC that blocks a pod.
 //!
-//! Reveals no more about StorageClasses and PersistentVolumes than the namespace's Events do.
+//! A diagnosis reveals nothing about StorageClasses and PersistentVolumes that the user could not already read in the namespace's Events.
 
 use podium_types::kind::resources;
 use podium_types::object::{self, at, list_at};

@@ -1,4 +1,6 @@
-//! Diagnosis of quarantined objects of any kind, from the Events that the leader and the nodes repeat during a quarantine.
+//! `podium why` check for quarantined objects: objects that a controller or node has stopped reconciling because they caused a panic.
+//!
+//! They are found through the Events that the controller or node emits repeatedly while the quarantine lasts.
 
 use std::collections::BTreeMap;
 

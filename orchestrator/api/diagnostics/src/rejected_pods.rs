@@ -1,4 +1,5 @@
-//! Diagnosis of pod creations that the API server rejects. Only the controller sees the error, and records it as an Event.
+//! Diagnosis of workloads whose pods the API server refuses to create, for example because of a quota or a webhook. No pod exists to show
+//! the error, so it is read from the Event that the workload's controller records.
 
 use serde_json::Value;
 

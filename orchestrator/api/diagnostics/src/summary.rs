@@ -1,4 +1,5 @@
-//! Cheap partial deserialization of stored objects: enough to find an object's owner and decide whether it needs a full parse.
+//! Partial deserialization of stored objects, which keeps diagnostics cheap. Reads just enough to find an object's owner and to decide
+//! whether the object may be unhealthy and must be parsed in full.
 //!
 //! Names and labels are borrowed from the stored bytes, since they never contain JSON escapes.
 

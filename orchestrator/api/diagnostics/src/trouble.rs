@@ -1,4 +1,4 @@
-//! Diagnosis results (Trouble objects) and the formatting of their messages.
+//! The result of a `podium why` diagnosis, which the API serves as a Trouble object, and the formatting of its messages.
 
 use jiff::Timestamp;
 use podium_types::namespace::SYSTEM;

@@ -1,5 +1,5 @@
-//! Built-in admission plugins (Kubernetes' admission controllers): a mutating chain, then a validating chain. Each is followed by the
-//! [`DynamicPlugin`] admission policies and webhooks. All plugins are asynchronous.
+//! Built-in admission plugins (Kubernetes' admission controllers). The mutating plugins run first, then the validating plugins. Each of the
+//! two chains ends with the user-configured admission policies and webhooks ([`DynamicPlugin`]). All plugins are asynchronous.
 //!
 //! Per-kind validation runs between the two chains and lives in `podium-types`.
 

@@ -1,20 +1,20 @@
 //! API audit logging, with the policy and events of `audit.k8s.io/v1`.
 //!
 //! ```text
-//!  a request ──► policy ──► Witness ── an event at each stage ──► a queue for each sink ──┬─► files on STATE
+//!  a request ──► policy ──► context ── an event at each stage ──► a queue for each sink ──┬─► files on disk
 //!                              ▲                                                          ├─► a webhook
 //!    authorizer, admission ── notes                                                       └─► the machine's log
 //! ```
 //!
-//! The AuditLog named `cluster` holds the configuration, and each server reads it from its local state. Without it, auditing costs one
-//! lookup per request.
+//! The AuditLog object named `cluster` holds the configuration, which each API server reads from its own copy of the store. If there is no
+//! such object, auditing costs one lookup per request.
 //!
 //! Invariants:
 //! - Requests never wait for a sink. Events that a sink cannot accept in time are dropped, counted and reported.
 //! - Events never contain a machine config or a token that the API issues or receives.
 //! - Events of unauthenticated clients are rate-limited, so they cannot displace others.
 //!
-//! See `request_info` for request attributes and `http::audited` for response tracking.
+//! See `request_info` for request attributes and `http::audit_filter` for response tracking.
 
 pub(crate) mod annotations;
 mod context;

@@ -1,9 +1,11 @@
-//! Objects bundled with the image and stored like user objects: CRDs, the IngressClass and the GatewayClass.
+//! Default objects that ship in the OS image and are stored like any other object: the bundled CRDs (such as the Gateway API), the
+//! IngressClass and the GatewayClass.
 //!
-//! The image manages a CRD until a user writes its spec. Until then, an image with a higher [`NUMBER`] upgrades it, and none downgrades it.
-//! Its field manager ([`IMAGE_MANAGER`]) never conflicts, so a project's upstream CRDs can be applied over it as documented.
+//! Podium manages a bundled CRD until a user changes its spec. Until then, an OS image with a newer edition of the CRD ([`NUMBER`])
+//! upgrades it; it is never downgraded. Podium's field manager ([`IMAGE_MANAGER`]) never causes server-side apply conflicts, so users can
+//! apply the upstream CRDs over the bundled ones.
 //!
-//! The schemas omit descriptions and CEL rules, so unused kinds cost only their text and start no evaluator process.
+//! The bundled schemas omit descriptions and CEL rules, so an unused CRD takes little memory and starts no CEL worker process.
 
 use podium_store::View;
 use podium_types::gateway::{CLASS, CONTROLLER, GATEWAY_CLASSES, GROUP};

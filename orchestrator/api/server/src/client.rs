@@ -1,6 +1,8 @@
-//! API client interface for node components (join, status, events, registration), which act as the node's user.
+//! The API client interface that a node's components use to register the node and to write statuses and Events. Requests are authorized as
+//! that node.
 //!
-//! The interface hides where the API server runs. On a voter it calls the in-process pipeline ([`LocalClient`]).
+//! The interface hides where the API server runs. On a control-plane machine, it calls the API server in the same process
+//! ([`LocalClient`]).
 
 mod join;
 

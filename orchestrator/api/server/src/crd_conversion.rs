@@ -1,8 +1,8 @@
 //! Version conversion of custom resources, including conversion webhooks.
 //!
-//! A request is processed in the version that it names. Stored objects may be in any past storage version and predate the schema. They are
-//! updated on read and converted to the storage version on write. Conversion either changes only `apiVersion` or calls a webhook
-//! (`ConversionReview` of `apiextensions.k8s.io`).
+//! A request is processed in the API version in its URL. A stored object may be in any earlier storage version, and may predate the current
+//! schema. It is brought up to date when read, and converted to the storage version when written. Conversion either changes only
+//! `apiVersion` or calls a webhook (`ConversionReview` of `apiextensions.k8s.io`).
 
 use std::sync::Arc;
 use std::time::Duration;

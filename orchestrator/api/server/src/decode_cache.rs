@@ -1,6 +1,6 @@
-//! Memoization cache for parsed store records.
+//! Cache of parsed store records, which avoids parsing the same JSON again for every request.
 //!
-//! Observably pure: a cached value always equals the result of parsing again.
+//! The cache never changes behavior: a cached value always equals the result of parsing the record again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

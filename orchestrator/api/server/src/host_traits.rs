@@ -1,4 +1,5 @@
-//! Injected dependencies of the pipeline: clock, randomness, node heartbeats and leader status. The simulator replaces the first two.
+//! Traits through which the API server gets the time, random numbers, node heartbeats and Raft leader status from the program that runs it.
+//! The cluster simulator substitutes a deterministic clock and random numbers.
 
 use std::time::{Instant, SystemTime};
 

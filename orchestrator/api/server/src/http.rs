@@ -5,15 +5,15 @@
 //!                                                    ├─► discovery, openapi, health, /metrics
 //!                                                    ├─► logs, exec, port-forward, proxy ──► PodStreams
 //!                                                    ├─► APIService group ──► aggregation ──► its server
-//!                                                    ├─► user certificate ──► Certifier
+//!                                                    ├─► user certificate ──► ClientCertSigner
 //!                                                    └─► machine log, report, image; metrics ──► MachineStreams
 //! ```
 //!
 //! Lists and watches are streamed, so a response is never fully buffered and a slow client blocks no others. Resource use is bounded per
 //! client class ([`Limits`]), and the body of an unauthorized request is not read.
 //!
-//! Flow control (`turns`) runs after routing. Request attributes are parsed once, and `audited` and `metered` wrap the handler. `browser`,
-//! which serves the dashboard, runs first.
+//! Flow control (`priority_and_fairness`) runs after routing. Request attributes are parsed once, and `audit_filter` and `request_metrics`
+//! wrap the handler. `browser`, which serves the dashboard, runs first.
 
 mod aggregation;
 mod audit_filter;

@@ -5,8 +5,9 @@
 //!   trusted                      trusted                     trusted
 //! ```
 //!
-//! Each key's stage is stored with it, so a new leader resumes the rotation. A key signs only after all verifiers know it, and nothing
-//! expires early. The exception is a compromise, where one key replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
+//! Each key's phase is stored with the key, so a new Raft leader resumes the rotation. A key starts signing only after all verifiers trust
+//! it, and the old key stays trusted for the whole overlap period. The exception is a compromised key: then one new key immediately
+//! replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Helper that waits for changes under store key prefixes.
+//! Helper for background tasks that waits until any store key under the given prefixes changes.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Interface from the API server to machines: logs, status, and image and config changes. The local node handles requests for its own
-//! machine and forwards the rest.
+//! Interface through which the API server reaches machines, to read their logs and status and to change their images and config. The `node`
+//! daemon handles requests for its own machine, and forwards the others to the target machine.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! Node-scoped watch, which replaces the kubelet's and kube-proxy's watches: streams to each worker only the state that it needs.
+//! Node-scoped watch: a single stream in which a control-plane machine (voter) sends a worker node all the objects that the node needs. It
+//! replaces the separate watches of the kubelet and kube-proxy. The set of objects that a node receives is its *scope*.
 //!
 //! | scope | contents | held |
 //! |---|---|---|
@@ -7,7 +8,7 @@
 //!
 //! ```text
 //!  store ── one reader ──► Router ── common ──► pages (initial sync), log (updates) ───┐
-//!                            └────── by assignment or key ──► one node's dirty keys ───┴─► Feed ──► Telling
+//!                            └────── by assignment or key ──► one node's dirty keys ───┴─► NodeWatch ──► WatchBatch
 //! ```
 //!
 //! A voter has one [`NodeWatches`], and a [`NodeWatch`] per subscribed node; the node keeps a [`podium_store::WatchCache`]. `podium_uplink`

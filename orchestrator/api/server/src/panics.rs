@@ -1,4 +1,5 @@
-//! Panic containment in the API server: the 500 response, the tasks of upgraded connections, and the process's metrics.
+//! Panic handling in the API server. A panic in a request handler becomes a 500 response, and a panic in the task of an upgraded connection
+//! (such as exec) ends only that task. Also exports the process's panic metrics.
 
 use podium_telemetry::Exposition;
 use podium_types::panic_containment::{self, Panic, contain_future};

@@ -6,9 +6,9 @@
 //!            └──────────────────────◄── retry on conflict ◄─────────────────────────┘
 //! ```
 //!
-//! Writes use optimistic concurrency. Each is computed on a view and committed with guards on everything that it depends on (the object's
-//! revision, its namespace, allocated addresses), so conflicting writes from two servers cannot both commit. If a guard fails, the write is
-//! retried on a newer view.
+//! Writes use optimistic concurrency. Each write is computed from a snapshot of the store (a *view*). It is committed with preconditions
+//! (*guards*) on everything that it depends on: the object's revision, its namespace and its allocated addresses. Conflicting writes from
+//! two servers therefore cannot both commit. If a guard fails, the write is retried on a newer view.
 //!
 //! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are injected.
 

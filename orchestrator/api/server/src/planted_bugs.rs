@@ -1,4 +1,5 @@
-//! Injected pipeline bugs, for mutation-testing the simulator. See `podium_store::planted_bugs`.
+//! Deliberate API server bugs that a test build can switch on, to check that the cluster simulator detects them (mutation testing). See
+//! `podium_store::planted_bugs`.
 
 podium_store::planted_bugs! {
     /// A cluster IP is allocated without checking that it is free.

@@ -1,4 +1,5 @@
-//! Executes controller steps as pipeline calls. Also issues tokens, which are not steps because they write nothing.
+//! Executes the API writes that controllers request (`Step` values, such as create, patch or delete) through the API server's request
+//! pipeline. Also issues service account tokens, which are not steps because they write nothing.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Lookup of decoded objects in a view of the store.
+//! Helpers that read an API object from a snapshot of the store and decode its JSON.
 
 use podium_store::View;
 use podium_types::ObjectKey;

@@ -1,7 +1,7 @@
 //! Custom resources: builds an API resource from each version of a CustomResourceDefinition (CRD).
 //!
-//! Each version becomes a [`ResourceDefinition`] with a single form, like that of a built-in kind. The API server decides which CRDs are
-//! served, converts between versions and runs CEL rules. CRDs themselves are validated in the module of that kind.
+//! Each CRD version becomes its own [`ResourceDefinition`], the same type that describes a built-in kind. The API server decides which CRDs
+//! are served, converts between versions and runs CEL rules. CRD objects themselves are validated in `kinds::apiextensions`.
 
 pub(crate) mod columns;
 mod json_path;

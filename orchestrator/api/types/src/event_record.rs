@@ -1,7 +1,8 @@
 //! Event recording (the counterpart of client-go's EventRecorder).
 //!
 //! Identical reports about the same object share one Event with an increasing count. The Event's name is derived from its content, so
-//! racing reporters create a single object and keep no history. As in Kubernetes, Events about cluster-scoped objects are in `default`.
+//! concurrent reporters create a single object and need not remember what they have reported. As in Kubernetes, Events about cluster-scoped
+//! objects are in `default`.
 
 use serde_json::json;
 

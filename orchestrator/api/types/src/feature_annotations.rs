@@ -1,4 +1,5 @@
-//! Feature annotations that enable Podium-specific workload behavior. Each is `true` or `false`.
+//! Annotations that switch Podium-specific workload features on or off: restart when a ConfigMap or Secret changes, automatic rollback, and
+//! pod rebalancing. Each value is `true` or `false`.
 
 use serde_json::Value;
 

@@ -1,5 +1,5 @@
-//! Shared rules for Ingress and Gateway API: which objects Podium serves, which cross-namespace references are allowed, and when an object
-//! claimed a hostname.
+//! Shared rules for Ingress and Gateway API: which objects Podium serves, which cross-namespace references are allowed, and the time at
+//! which an object first listed each hostname.
 //!
 //! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 

@@ -1,8 +1,8 @@
-//! The objects that a node needs: all objects of some resources, the pods bound to it, and the objects that they reference (the counterpart
-//! of the Node authorizer's graph).
+//! Defines which objects a node needs and may read (the counterpart of the graph in Kubernetes' Node authorizer): every object of certain
+//! resources, the pods bound to the node, and the objects that those pods reference.
 //!
-//! Shared by the authorizer (for Secret access), the watch stream to nodes without a store replica, and the node agent. To support another
-//! kind that pods reference, add a field to [`References`]. Objects reached through a PVC are in [`pvcs`].
+//! Shared by the authorizer (for Secret access), the API server's watch stream to worker nodes, and the node agent. To support another kind
+//! that pods reference, add a field to [`References`]. Objects reached through a PVC are in [`pvcs`].
 
 pub mod pvcs;
 

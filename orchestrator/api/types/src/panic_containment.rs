@@ -1,4 +1,5 @@
-//! Panic containment: boundaries that limit a bug to one request or one object, like `HandleCrash` in Kubernetes.
+//! Panic containment: catches a panic so that it fails only one request or the reconciliation of one object, like `HandleCrash` in
+//! Kubernetes. A place where panics are caught is called a *boundary*.
 //!
 //! Boundaries do nothing until a program calls [`install`] or [`enable`], so tests and the simulator fail on every panic. After
 //! [`install`], a panic outside a boundary aborts the process. A boundary does not extend to the tasks and threads spawned in it.

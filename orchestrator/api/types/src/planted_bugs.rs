@@ -1,4 +1,5 @@
-//! Bug injection for mutation testing, which verifies that tests and the simulator detect the injected bugs.
+//! Macro for defining deliberate bugs that a test build can switch on, to check that the tests and the cluster simulator detect them
+//! (mutation testing).
 
 /// Defines a crate's injectable bugs: an enum `Bug` and functions to enable them.
 ///

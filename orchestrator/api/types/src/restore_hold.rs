@@ -1,7 +1,9 @@
-//! The restore hold: keeps a restored cluster away from the external storage and addresses of the original cluster, which may still run.
+//! The restore hold: a safety lock on a cluster that was restored from a backup. It keeps the cluster from using external storage and load
+//! balancer addresses, because the original cluster may still be running and using them.
 //!
-//! [`LABEL`] on the namespace `kube-system` puts the cluster on hold. The restore applies [`hold`] to the objects of the backup, and
-//! admission applies it to new ones. Controllers and nodes read the label of each object. `docs/concepts/backups.md` lists the effects.
+//! The cluster is on hold while the namespace `kube-system` has the label [`LABEL`]. The restore marks the affected objects from the backup
+//! with [`hold`], and admission marks new ones. Controllers and nodes check the label on each object. `podium backup take-over` releases
+//! the hold. `docs/concepts/backups.md` lists the effects.
 
 use serde_json::{Value, json};
 

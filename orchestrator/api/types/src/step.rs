@@ -1,4 +1,4 @@
-//! API write requests represented as data.
+//! The `Step` type: one API write (such as a create, patch or delete) described as a value, so that code without I/O can request it.
 //!
 //! Controllers and node components produce steps. `podium_api::step_executor` executes them through the same pipeline as any other client's
 //! requests, so validation, admission and authorization apply.

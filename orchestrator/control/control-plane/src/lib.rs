@@ -1,8 +1,8 @@
-//! A control-plane member on Tokio: the Raft store, the API server and the controllers.
+//! Assembles and starts the control plane of one machine on Tokio: the Raft store (etcd), the API server and the controllers.
 //!
-//! The node daemon and the scale and soak tools all assemble their members from these functions. None is generic or `async`, because
-//! such a function is compiled in every crate that uses it, and openraft with it. Crates built with `opt-level = "s"` also reuse the
-//! methods of [`RaftStore`] that are instantiated here.
+//! The `node` daemon and the scale and soak tests all use these functions. To save build time, none of them is generic or `async`: such a
+//! function would be compiled again in every crate that calls it, together with openraft. Crates built with `opt-level = "s"` also reuse
+//! the methods of [`RaftStore`] that are instantiated here.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

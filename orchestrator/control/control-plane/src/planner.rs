@@ -1,4 +1,5 @@
-//! Runs the simulations of `podium plan` one at a time on a low-priority thread, and caches the fault tolerance result.
+//! Runs the what-if simulations of `podium plan`, one at a time on a low-priority thread. Also caches the result of the check whether the
+//! cluster would survive the failure of any one machine.
 //!
 //! A simulation works on an immutable view of the store, so it holds no lock that the API server or the controllers need.
 

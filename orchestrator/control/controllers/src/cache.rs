@@ -1,4 +1,5 @@
-//! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with derived aggregates.
+//! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with precomputed totals
+//! (aggregates).
 //!
 //! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health ([`Cache::judgement`]),
 //! autoscaler recommendations, extender state and device selector results. Indexes are updated together with the objects, so they are
@@ -13,7 +14,7 @@
 //! # Revision
 //!
 //! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision whose events have *all* been applied,
-//! as signalled by [`Cache::complete`]. Plans are computed only at such boundaries.
+//! as signalled by [`Cache::complete`]. Controllers reconcile only at such revisions, so they never see part of a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

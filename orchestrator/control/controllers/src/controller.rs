@@ -1,7 +1,7 @@
 //! The controller (reconciler) trait and the list of all controllers, as in kube-controller-manager.
 //!
-//! Controllers are level-triggered: an event only enqueues keys, and each plan is computed from the current controller cache, never from
-//! the event. Controllers are stateless, so a new leader resumes where the previous one stopped.
+//! Controllers are level-triggered: an event only enqueues keys, and each reconcile computes its API writes (a *plan*) from the current
+//! controller cache, never from the event. Controllers are stateless, so a new leader resumes where the previous one stopped.
 
 use podium_types::{EventRecord, Now, ObjectKey, Step};
 

@@ -1,4 +1,5 @@
-//! CustomResourceDefinition (CRD) controller: reassigns freed names and finalizes deleted CRDs.
+//! CustomResourceDefinition (CRD) controller. Accepts a CRD's names once a conflicting CRD no longer uses them, and deletes a deleted CRD's
+//! custom resources before removing its finalizer.
 //!
 //! ```text
 //!   Established ── delete ──► Terminating: no new objects ── its objects are deleted, and have gone ──► finalizer removed ──► gone

@@ -3,7 +3,7 @@
 //! An eviction decrements that number in the transaction that deletes the pod, and adds the pod to `disruptedPods`. The pod counts as
 //! unhealthy until its deletion is observed, so a stale cache cannot grant the same disruption twice.
 //!
-//! Evictions are rejected in `podium-api`. A PDB only blocks evictions; it does not keep pods alive.
+//! The API server (`podium-api`) enforces the budget. A PDB only blocks evictions; it does not keep pods alive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

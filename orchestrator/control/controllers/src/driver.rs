@@ -1,4 +1,6 @@
-//! Controller driver: the reconcile loop for all controllers as a sans-I/O state machine (the core of kube-controller-manager).
+//! The controller driver: the loop that runs all controllers (the core of kube-controller-manager). It is a state machine without I/O: the
+//! caller feeds it watch events, timer expiries and API results, and executes the actions that it returns. Each reconcile of an object's
+//! key produces a *plan* of API calls, which the caller executes as one *run*.
 //!
 //! ```text
 //!            Observed{events, through}                Run{calls}
@@ -29,9 +31,9 @@
 //!
 //! # Guarantees
 //!
-//! - **Write barrier.** The keys of a family (serialization group) are reconciled one at a time, and only once the cache has reached the
-//!   family's last write. A stale cache therefore never repeats a plan, and two controllers never both spend a shared limit such as a
-//!   Deployment's surge.
+//! - **Write barrier.** A *family* is a group of related keys, such as a Deployment and its ReplicaSets. Its keys are reconciled one at a
+//!   time, and only once the cache has reached the family's last write. A stale cache therefore never repeats a plan, and two controllers
+//!   never both spend a shared limit such as a Deployment's surge.
 //! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful create resets the
 //!   backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
 //! - Events are recorded after their step has succeeded, and block nothing.

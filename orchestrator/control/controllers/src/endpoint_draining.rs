@@ -1,14 +1,16 @@
 //! Endpoint draining: determines when a terminating pod no longer receives new connections and can be sent SIGTERM.
 //!
 //! ```text
-//!  pod terminates ──► EndpointSlices withdraw it ──► service tables of all live nodes ──► SIGTERM
+//!  pod terminates ──► EndpointSlices withdraw it ──► Service rules on all live nodes ───► SIGTERM
 //!                     at revision r                  reach revision r or later
 //! ```
 //!
-//! The pod's node tracks [`PodEndpoints`]. Every node reports its service table's revision to every voter, and each voter keeps
-//! [`ProxyRevisions`] and notifies waiting nodes. No node polls all others, and it does not matter which voter leads. Without a leader the
-//! slices are not updated; a timeout then ends the wait, as it does if a node never reports. The timeout and the transport are implemented
-//! elsewhere.
+//! The pod's node watches for the pod's removal from its EndpointSlices ([`PodEndpoints`]). Every node tells every control-plane machine up
+//! to which store revision it has programmed its Service rules. Each control-plane machine records this in [`ProxyRevisions`] and notifies
+//! the waiting nodes. Nodes therefore never poll each other, and the result does not depend on which machine is the Raft leader.
+//!
+//! A timeout ends the wait if a node never reports, or if there is no leader to update the slices. The timeout and the transport are
+//! implemented elsewhere.
 
 use std::collections::BTreeMap;
 

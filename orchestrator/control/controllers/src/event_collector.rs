@@ -1,7 +1,7 @@
 //! Event garbage collector (the counterpart of kube-apiserver's `--event-ttl`).
 //!
-//! There may be a million Events, so they share one key. The cache orders them by last occurrence; a plan visits the expired ones, plus the
-//! next to set its timer.
+//! There may be a million Events, so a single work queue key covers all of them. The cache sorts them by last occurrence. Each reconcile
+//! deletes the expired Events, and sets a timer for the next one to expire.
 //!
 //! An Event's timestamp is never ahead of the clock of the server that accepted it. An Event more than one TTL in the future therefore came
 //! from a wrong clock, and is deleted too.

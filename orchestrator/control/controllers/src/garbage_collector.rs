@@ -1,7 +1,7 @@
 //! Garbage collector: cascading deletion through `ownerReferences`, as in kube-controller-manager.
 //!
-//! Each object is reconciled independently. Each of its owners is *solid* (exists and is not waiting for it), *waiting* (in foreground
-//! deletion) or *gone* (no object with that UID in the reference's scope). One solid owner keeps the object alive:
+//! Each object is reconciled independently. Each of its owners is *solid* (exists and is not waiting for its dependents to be deleted),
+//! *waiting* (in foreground deletion) or *gone* (no object with that UID in the reference's scope). One solid owner keeps the object alive:
 //!
 //! ```text
 //!   some solid ───────────────────────► references to the others are taken away

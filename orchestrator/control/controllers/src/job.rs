@@ -8,12 +8,12 @@
 //!
 //! # Invariants
 //!
-//! - Every finished pod is counted exactly once, despite deletions and leader changes (`ledger`).
+//! - Every finished pod is counted exactly once, despite deletions and leader changes (`pod_tracking`).
 //! - Succeeded plus running pods never exceed `completions`, and no index has two running pods.
 //! - The Job's result is persisted before it is acted on, and is then final.
 //!
-//! `outcome` classifies a finished pod, `verdict` determines the Job's result, `staff` creates and deletes pods, and `release` removes
-//! finalizers from pods that no Job tracks.
+//! `failure_policy` classifies a finished pod, `completion` determines the Job's result, `manage_pods` creates and deletes pods, and
+//! `finalizer` removes finalizers from pods that no Job tracks.
 
 mod completion;
 mod failure_policy;

@@ -13,10 +13,11 @@
 //!
 //! # Invariants
 //!
-//! - A plan is a function of `(World, key, Now)`. Reconciling again after a plan has been applied gives an empty plan.
+//! - A plan is a function of the cache, the key and the time. Reconciling again after a plan has been applied gives an empty plan.
 //! - A step is safe to apply late. It either creates an object under a name derived from the decision, or has a UID precondition, plus a
 //!   resourceVersion precondition if the decision depended on the contents.
-//! - A family of keys (see [`Controller::family`]) is never reconciled against a cache that lacks one of the family's own writes.
+//! - A family of related keys, such as a Deployment and its ReplicaSets (see [`Controller::family`]) is never reconciled against a cache
+//!   that lacks one of the family's own writes.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

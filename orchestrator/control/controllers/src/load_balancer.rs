@@ -1,9 +1,9 @@
 //! Built-in load balancer controllers (comparable to MetalLB): allocate pool addresses to LoadBalancer Services and the API server, and
-//! choose the nodes that announce them.
+//! choose the nodes that advertise them. Each allocated address is recorded in an Announcement object.
 //!
 //! ```text
-//!  AddressPool ─┐  Giver                       Announcers
-//!  Service ─────┴─────────► Announcement ◄───────────────── Nodes and their offers, EndpointSlices
+//!  AddressPool ─┐  AddressAllocator            Announcers
+//!  Service ─────┴─────────► Announcement ◄───────────────── Nodes and their capabilities, EndpointSlices
 //!     ▲                          │ spec.nodes
 //!     └── status.loadBalancer ◄──┴──► those nodes answer ARP and NDP, or tell routers
 //! ```

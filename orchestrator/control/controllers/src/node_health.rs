@@ -1,8 +1,8 @@
 //! Node failure detector: the leader's heartbeat-based health monitor (the monitoring half of Kubernetes' node lifecycle controller).
 //!
-//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends one to every voter, listing the peers that it has heard from.
-//! The leader's driver holds this table, and [`crate::node_lifecycle`] acts on its [`NodeAssessment`]s. Only monotonic time is used, so a
-//! clock change cannot mark a node dead.
+//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends a heartbeat to every control-plane machine, listing the peers
+//! that it has heard from. The Raft leader keeps them in an in-memory table, and [`crate::node_lifecycle`] acts on the resulting
+//! [`NodeAssessment`]s. Only monotonic time is used, so a clock change cannot mark a node dead.
 //!
 //! ```text
 //!            silent, and others say so                  heard again

@@ -11,13 +11,13 @@
 //!   recovering              as reported       unreachable, also NoExecute, during probation   as reported
 //! ```
 //!
-//! A Machine's Ready condition is Unknown while its Node's is, and self-reported otherwise. Voters get the control-plane label. Cordoned
-//! nodes and nodes under pressure are tainted as in Kubernetes.
+//! While a Node's Ready condition is Unknown, so is that of its Machine object; otherwise the machine reports its own. Raft voters get the
+//! control-plane label. Cordoned nodes and nodes under pressure are tainted as in Kubernetes.
 //!
 //! # Invariants
 //!
 //! - Taints that this controller does not manage are never changed.
-//! - Pods on a merely suspected node stay in their Services, because the fault may be the leader's.
+//! - If a node is silent together with most other nodes, its pods stay in their Services, because the fault may be the leader's.
 
 use podium_types::k8s::api::core::v1::{Node, PodCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;

@@ -1,7 +1,7 @@
 //! Cached API objects: metadata, plus a typed view for the kinds that controllers inspect.
 //!
 //! Objects are reference-counted. For high-cardinality kinds ([`Pod`]s and [`Event`]s), only the fields that controllers use are decoded.
-//! Small kinds are kept in full. For uninspected kinds, such as custom resources, only the metadata is kept.
+//! Small kinds are kept in full. For kinds that no controller inspects, such as custom resources, only the metadata is kept.
 
 use std::sync::Arc;
 

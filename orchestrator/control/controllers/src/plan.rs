@@ -1,6 +1,6 @@
-//! Reconcile results: a plan is a list of steps, each one API call, and the Events to record.
+//! `Plan`, the result of one reconcile: the API calls (steps) that a controller wants to make, and the Events to record.
 //!
-//! A rejected step does not stop the others; the key is reconciled again against a newer cache.
+//! If the API server rejects one step, the other steps still run, and the object is reconciled again with a newer cache.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Injected controller bugs for mutation testing; see [`podium_types::switched_bugs`].
+//! Deliberate controller bugs that a test build can switch on, to check that the tests detect them (mutation testing). See
+//! [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
     /// The scheduler binds a pod that it has already bound.

@@ -1,7 +1,7 @@
-//! PodRoster controller: publishes each node's pod identities for NetworkPolicy enforcement. Rosters exist only while the cluster has a
-//! NetworkPolicy.
+//! Controller that writes a PodRoster for each node: a summary of the node's pods, which other nodes need to enforce NetworkPolicies.
+//! PodRosters exist only while the cluster has a NetworkPolicy.
 //!
-//! Workers do not read other nodes' pods, so their packet filters get the necessary data from rosters.
+//! Workers do not receive other nodes' Pod objects, so they build their firewall rules from the PodRosters.
 //!
 //! The contents are defined in `podium_network_policy::pod_roster`.
 

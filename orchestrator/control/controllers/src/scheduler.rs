@@ -14,9 +14,10 @@
 //! The only state between cycles is the cache's node accounting and each pod's progress with [`extenders`]. A relevant pod or node change
 //! ([`Controller::keys_for`]) triggers a new cycle, which sees all bindings of the previous one.
 //!
-//! `pass` runs the cycle, and `candidates` holds the nodes and their reservations. `group` picks the best node by a full scan, from a
-//! `shortlist` for many pods, or from a `sample` in a large cluster. `filter`, `selector`, `spread`, `company`, `volumes` and `score`
-//! filter and score nodes. `shares` orders tenants, `preemption` selects victims, and `verdict` reports failures.
+//! `cycle` runs the cycle, and `candidates` holds the nodes and their reservations. `pod_group` picks the best node: by a full scan, with
+//! `node_ranking` for many pods, or with `node_sampling` in a large cluster. `filter`, `node_affinity`, `topology_spread`,
+//! `inter_pod_affinity`, `volume_binding` and `score` filter and score nodes. `fair_share` orders tenants, `preemption` selects victims,
+//! and `unschedulable` reports failures.
 //!
 //! Each `schedulerName` served here has a `profile`. Other schedulers' pods are ignored.
 

@@ -2,20 +2,20 @@
 //!
 //! ```text
 //!   PVC   Pending ──► Bound ──► (Lost)                    `binding`: first the PV references the PVC, then the PVC the PV
-//!   PV    Available ──► Bound ──► Released ──► (Failed)   `reclaiming`; the provisioner deletes
-//!   node  wanted ──► attached ──► listed ──► in use       `attaching`; detach is the reverse
+//!   PV    Available ──► Bound ──► Released ──► (Failed)   `reclaim`; the provisioner deletes
+//!   node  wanted ──► attached ──► listed ──► in use       `attach_detach`; detach is the reverse
 //! ```
 //!
 //! `protection` blocks deletion of objects in use, and `ephemeral` creates the PVCs of generic ephemeral volumes. For a
-//! WaitForFirstConsumer PVC, the scheduler chooses the PV or node (`scheduler::volumes`). Built-in or third-party drivers provision, expand
-//! and delete storage, driven by the annotations in [`podium_types::storage`].
+//! WaitForFirstConsumer PVC, the scheduler chooses the PV or node (`scheduler::volume_binding`). Built-in or third-party drivers provision,
+//! expand and delete storage, driven by the annotations in [`podium_types::storage`].
 //!
 //! # Invariants
 //!
-//! - **A PV has one PVC.** `claimRef` is written only over a revision that had none. Once the PVC has been bound, only an administrator
-//!   removes it.
-//! - **A single-writer volume is attached to one node.** It leaves a Node's `status.volumesAttached` only over a revision in which it is
-//!   not in use, and is added to another's afterwards. A replicated volume also leaves a lost node.
+//! - **A PV has one PVC.** `claimRef` is set only by a conditional write to a PV that had none. Once the PVC has been bound, only an
+//!   administrator removes it.
+//! - **A single-writer volume is attached to one node.** It leaves a Node's `status.volumesAttached` only by a conditional write to a Node
+//!   that does not report it in use, and is added to another's afterwards. A replicated volume also leaves a lost node.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;

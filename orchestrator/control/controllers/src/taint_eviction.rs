@@ -4,12 +4,12 @@
 //! delay](crate::node_health::eviction_delay), which replaces Kubernetes' default toleration. The pod stays terminating until its node
 //! confirms termination or the Node is removed, since nothing else proves that it has stopped.
 //!
-//! On a machine rebooting for an upgrade, unmanaged pods stay and restart afterwards, because nothing would recreate them. Managed pods
-//! have already been drained.
+//! While a machine reboots for an upgrade, pods without a controller are not evicted, because nothing would recreate them; they restart
+//! after the reboot. The other pods have already been drained.
 //!
-//! `tolerationSeconds` must elapse twice over: on the leader's monotonic clock since it observed the taint, so that a clock change evicts
-//! nothing; and since the pod's creation, so that a pod placed on an already tainted node gets its full time. A new leader restarts the
-//! count.
+//! `tolerationSeconds` is measured in two ways, and both must have elapsed. One is the time since the leader observed the taint, on its
+//! monotonic clock, so that a clock change evicts nothing. The other is the time since the pod's creation, so that a pod placed on an
+//! already tainted node gets its full time. A new leader restarts the count.
 
 use std::time::Duration;
 

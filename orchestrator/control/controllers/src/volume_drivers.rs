@@ -5,7 +5,8 @@
 //!   PVC ──► Allotment ──(node allocates it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume deleted
 //! ```
 //!
-//! A replicated volume has a ReplicatedVolume instead of an Allotment; its additional controllers are in `replicated`.
+//! An Allotment is an object that asks one node to allocate the storage for a volume or snapshot. A replicated volume has a
+//! ReplicatedVolume object instead; its additional controllers are in `replicated`.
 //!
 //! - [`Provisioner`], keyed by unbound PVC: requests storage, then creates the PV.
 //! - [`Resizer`], keyed by bound PVC: expands the volume and reports data loss.

@@ -1,4 +1,5 @@
-//! Evaluation of CEL device selectors for the scheduler, with one request to the CEL workers for each ResourceSlice.
+//! Evaluates the CEL device selectors of Dynamic Resource Allocation for the scheduler. Sends one request per ResourceSlice to the CEL
+//! worker processes.
 
 use podium_api::Pipeline;
 use podium_api::expressions::{CelEngine, Evaluation, EvaluationAborted};

@@ -1,4 +1,5 @@
-//! Publication of the cluster's eviction delay as an annotation of `kube-system`, which every node reads.
+//! Publishes the cluster's eviction delay: the time from a node's last heartbeat until its pods are evicted. It is written as an annotation
+//! on the `kube-system` namespace, which every node reads.
 
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_controllers::Settings;

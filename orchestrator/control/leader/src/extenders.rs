@@ -1,7 +1,7 @@
 //! Scheduler extender client for the `k8s.io/kube-scheduler/extender/v1` protocol: one JSON POST per verb.
 //!
-//! The Go types have no JSON tags, so requests use the Go field names. Go decodes case-insensitively, so extenders respond in varying
-//! cases.
+//! The Go types have no JSON tags, so requests use the Go field names. Go ignores the case of field names when decoding, so extenders'
+//! responses vary in capitalization.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

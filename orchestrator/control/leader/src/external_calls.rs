@@ -1,4 +1,5 @@
-//! Wait tracking: notifies the driver while a run waits for a webhook or expression, so that hung calls cannot occupy all run slots.
+//! Tells the controllers' reconcile loop when a controller's API write is waiting for an admission webhook or a CEL expression. The loop
+//! limits the number of concurrent reconciles, and uses this to keep hanging webhooks from blocking all of them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,5 +1,5 @@
-//! Controller manager runtime (the counterpart of the kube-controller-manager process): while this member is the Raft leader, bootstraps
-//! the default objects and runs the controllers.
+//! Controller manager runtime (the counterpart of the kube-controller-manager process): while this machine is the Raft leader, creates the
+//! default objects and runs the controllers.
 //!
 //! ```text
 //!   store ── watch ──► term ── events ──► podium_controllers::driver
@@ -7,12 +7,12 @@
 //!     │                 │
 //!   TermStore ◄── pipeline ◄── calls: one future for each run, all in the task of the term
 //!
-//!   Electorate ◄── seats ◄── podium_controllers::voters: who belongs to the store
+//!   MembershipAdmin ◄── voters ◄── podium_controllers::voters: Raft membership changes
 //! ```
 //!
-//! This crate meets the caller requirements of [`podium_controllers::driver`]. The node and the simulator run the same code; their
-//! differences, time and API server addresses, are injected through [`LeaderEnv`]. The crate has no runtime, clock or randomness of its
-//! own.
+//! This crate performs the I/O for [`podium_controllers::driver`], the controllers' reconcile loop, and meets the requirements listed
+//! there. The node and the simulator run the same code; their differences, time and API server addresses, are injected through
+//! [`LeaderEnv`]. The crate has no runtime, clock or randomness of its own.
 //!
 //! # Invariants
 //!

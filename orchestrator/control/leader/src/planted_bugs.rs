@@ -1,4 +1,5 @@
-//! Injected leader bugs for mutation testing; see [`podium_types::switched_bugs`].
+//! Deliberate controller manager bugs that a test build can switch on, to check that the tests detect them (mutation testing). See
+//! [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
     /// Heartbeats are processed only when the leader has no other work.

@@ -1,4 +1,4 @@
-//! Scheduling attempt counts, in pods.
+//! Scheduler metrics: counts how many pods each scheduling cycle bound, found unschedulable or failed to bind, and how long the cycle took.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Event loop of one leadership term: feeds the controller driver and executes its actions.
+//! The controller manager's event loop, which runs for as long as this machine stays the Raft leader (one term). Passes watch events and
+//! timer expiries to the controllers' reconcile loop (the driver), and executes the API calls that it requests.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-//! Term-fenced store handle for the leader: writes are proposed locally in this term, or not at all.
+//! The store handle through which controllers write. A write commits only in the Raft term in which the handle was created and is never
+//! forwarded to another leader, so a former leader's controllers cannot write.
 
 use std::sync::Arc;
 

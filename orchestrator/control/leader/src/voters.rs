@@ -1,4 +1,5 @@
-//! Raft membership changes: applies the decisions of [`podium_controllers::voters`] to the store, one at a time.
+//! Adds and removes Raft members (control-plane machines). Applies the membership changes that [`podium_controllers::voters`] decides on,
+//! one at a time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

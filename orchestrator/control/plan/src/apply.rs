@@ -1,4 +1,5 @@
-//! Simulates `kubectl apply`: sends each object through the forked API pipeline with the permissions of the requesting user.
+//! Simulates `kubectl apply` for `podium plan`. Writes each object to a private copy of the store, through the normal API request pipeline
+//! and with the requesting user's permissions.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Collects the blockers, warnings and unknowns of a plan, and detects Service and volume outages while the simulation runs.
+//! Collects the findings of a `podium plan` simulation: blockers, warnings, and effects that cannot be predicted. Also detects Service and
+//! volume outages while the simulation runs.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! A private, writable copy of the store, with its own API pipeline and a simulated clock.
+//! A private, writable copy of the cluster's store, on which `podium plan` simulates changes. It has its own API request pipeline and a
+//! simulated clock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What-if analysis for `podium plan`: runs the shipped scheduler, controllers and admission chain on a copy of the cluster state.
+//! What-if analysis for `podium plan`: runs the real scheduler, controllers and admission chain on a copy of the cluster state.
 //!
 //! ```text
 //!   Snapshot ──► Simulation: forked store + API pipeline + controller driver + simulated nodes ──► PlanReport

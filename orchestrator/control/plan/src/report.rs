@@ -1,4 +1,4 @@
-//! Builds the report of a plan by comparing the converged simulation with the snapshot that it started from.
+//! Builds the report that `podium plan` prints, by comparing the cluster state at the end of the simulation with the state at its start.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The simulation loop: alternates between the controllers and the simulated nodes, and advances the clock when both are idle.
+//! The simulation loop of `podium plan`. Runs the controllers and the simulated nodes in turn, and advances the simulated clock when both
+//! are idle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Kubernetes' CEL authorizer library, as in `authorizer.group('apps').resource('deployments').check('create').allowed()`.
 //!
-//! A worker process has no RBAC data. It records each check as a SubjectAccessReview spec, and the parent resends the request with the
-//! review's status.
+//! Expressions run in a child process that has no RBAC data. The child returns each check as a SubjectAccessReview spec. The API server
+//! decides the review, and then sends the expression again together with the result.
 
 use std::sync::Arc;
 

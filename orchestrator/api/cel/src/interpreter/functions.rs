@@ -1,5 +1,5 @@
-//! CEL function calls. Implements the functions that the library lacks, that deviate there from the CEL specification, or that are hot
-//! enough for the library's argument copies to matter.
+//! Evaluation of CEL function calls. A function is implemented here if the CEL library lacks it, if the library's version deviates from the
+//! CEL specification, or if it is called so often that the library's copying of arguments is too slow.
 
 use chrono::{DateTime, FixedOffset};
 use kube_cel::cel::Value;

@@ -1,4 +1,5 @@
-//! CEL macros that bind variables: comprehensions expanded by the parser, and macros that the parser treats as ordinary calls.
+//! Evaluation of the CEL macros that bind variables, such as `all` and `map`. The parser expands some of them into comprehensions (loops),
+//! and leaves the others as ordinary function calls.
 
 use std::collections::HashMap;
 use std::sync::Arc;

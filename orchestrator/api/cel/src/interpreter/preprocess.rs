@@ -1,5 +1,7 @@
-//! CEL source normalization that works around bugs in the library's parser: raw and triple-quoted strings, an escaped quote of the other
-//! kind, and `!!x` and `--x`, which it parses as `!x` and `-x`.
+//! Rewrites CEL source text before parsing, to work around bugs in the CEL library's parser.
+//!
+//! The parser mishandles raw strings, triple-quoted strings, and an escaped `"` in a single-quoted string or vice versa. It also parses
+//! `!!x` as `!x` and `--x` as `-x`.
 
 /// Returns an equivalent expression that the library parses correctly.
 pub(super) fn plain(mut rest: &str) -> String {

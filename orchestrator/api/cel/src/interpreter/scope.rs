@@ -1,4 +1,5 @@
-//! CEL AST evaluator and variable scope. Errors are values: `false && error` is false in either operand order.
+//! Evaluator for the syntax tree (AST) of a CEL expression, and the variables in scope. Errors propagate as values, so `false && error` and
+//! `error && false` are both false.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Static type checker and worst-case cost estimator for CEL expressions.
 //!
-//! Both err towards accepting: a type that cannot be inferred is `dyn`, and a size that cannot be inferred is 0.
+//! When in doubt, both accept the expression: an unknown type is treated as `dyn`, and an unknown size as 0.
 
 use std::num::Saturating;
 

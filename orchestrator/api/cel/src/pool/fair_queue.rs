@@ -1,8 +1,8 @@
-//! Fair queuing for CEL workers, so that a non-terminating expression does not block other requests.
+//! Fair queuing of requests for the CEL worker processes, so that an expression that never terminates cannot block other requests.
 //!
-//! There are four worker slots. A given set of expressions may use at most two, and at most one per namespace. Expressions that have killed
-//! a worker are temporarily marked as suspects in that namespace, and all suspects share one slot. A tenant whose objects make a rule run
-//! forever therefore delays only its own requests, and each such rule takes a slot from other requests only once.
+//! There are four worker slots. One set of expressions may use at most two of them, and at most one per namespace. If the expressions cause
+//! a worker to be killed, they are temporarily marked as *suspects* in that namespace, and all suspects share a single slot. A tenant whose
+//! objects make a rule run forever therefore blocks a slot for other tenants only once, and after that delays only its own requests.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};

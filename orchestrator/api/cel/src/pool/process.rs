@@ -1,4 +1,4 @@
-//! The parent's handle to one CEL worker process. Dropping the handle kills the worker.
+//! The API server's handle to one child process that evaluates CEL. Dropping the handle kills the process.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

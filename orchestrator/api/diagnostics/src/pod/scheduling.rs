@@ -1,5 +1,5 @@
-//! Diagnosis of unschedulable pods. The scheduler reports the first failed filter of each node. The reported cause is the filter that
-//! rejected the nodes that came closest to fitting.
+//! Diagnosis of unschedulable pods. The scheduler's message lists, for each node, the first filter that rejected it. The diagnosis picks
+//! the nodes that came closest to fitting, and reports their filter as the cause.
 
 use std::collections::BTreeMap;
 

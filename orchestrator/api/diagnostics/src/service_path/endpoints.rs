@@ -1,4 +1,5 @@
-//! Connectivity trace from a Service port to its endpoints: endpoint selection, NetworkPolicies and node health.
+//! Later stages of `podium path`, which traces a pod's connection to a Service without sending packets: endpoint selection, NetworkPolicies
+//! and node health.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,5 @@
-//! First stages of a connectivity trace: the client pod, DNS and the Service port.
+//! First stages of `podium path`, which traces a pod's connection to a Service without sending packets: the client pod, DNS and the Service
+//! port.
 
 use std::net::{IpAddr, Ipv4Addr};
 

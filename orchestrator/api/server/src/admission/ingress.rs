@@ -1,5 +1,5 @@
-//! Admission plugin that assigns the default IngressClass (DefaultIngressClass) and records when a routing object first claimed each
-//! hostname.
+//! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes' DefaultIngressClass plugin,
+//! and records on each object the time at which it first listed each hostname.
 
 use futures::future::BoxFuture;
 use podium_types::gateway::{WITH_HOSTS, note_hosts};

@@ -2,10 +2,10 @@
 //! ([`VersionedRequest`]) and reinvocation ([`Reinvocation`]).
 //!
 //! ```text
-//!  Review ── Criteria::matches ──► matched version ── Seen::of ──► conditions ──► decision ── Seen::put_back
+//!  request ──► match criteria ──► convert to the matched API version ──► match conditions ──► webhook or policy ──► apply mutation
 //! ```
 //!
-//! See `exempt` for requests that bypass all webhooks and policies.
+//! See `pipeline::admission_chain::exemptions` for requests that bypass all webhooks and policies.
 
 mod rule;
 mod versioned_request;

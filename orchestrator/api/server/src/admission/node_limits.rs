@@ -1,10 +1,10 @@
 //! Admission plugin with size and rate limits for writes by nodes.
 //!
-//! A compromised node can write arbitrary data to its own objects and to Events, and every voter holds that data in memory. Both limits are
-//! far above the needs of a full node that starts all its pods. A node that exceeds the rate limit is told to retry later, and its agent
-//! does so.
+//! A compromised node can write arbitrary data to its own objects and to Events, and every control-plane machine holds that data in memory.
+//! Both limits are far above what a node needs to start a full set of pods. A node that exceeds the rate limit is told to retry later,
+//! which the node agent does.
 //!
-//! Each API server counts independently, using its own clock. Components running on voters are exempt.
+//! Each API server counts independently, using its own clock. Components that run on control-plane machines are exempt.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

@@ -1,15 +1,17 @@
-//! NodeRestriction admission plugin, extended to Machines. Limits which fields a node may write.
+//! NodeRestriction admission plugin, which limits the fields that a node may write. Podium extends it to Machine objects, which hold each
+//! machine's identity.
 //!
 //! A compromised node must not gain privileges. It cannot update other nodes' pods, attract pods through its Node (labels, removed taints,
 //! pod CIDRs), or change its identity in its Machine (identity key, voter status or eligibility, another machine's tunnel key or address).
 //!
-//! Addresses do move between machines, and the objects are updated in any order. A node may therefore claim another machine's address, but
-//! only when connecting from it ([`User::address`]). To take over a secondary address, it must wait until the previous owner releases the
-//! address or is removed.
+//! IP addresses can legitimately move between machines, and the machines' objects are then updated in any order. A node may therefore claim
+//! another machine's address, but only if it connects from that address ([`User::address`]). To take over a secondary address, it must wait
+//! until the previous owner releases the address or is removed.
 //!
-//! The pod network uses a node's reported address only after a voter has verified the node there (`machine::PROVEN_ADDRESSES`).
+//! The pod network uses a node's reported address only after a control-plane machine has verified that the node is at that address
+//! (`machine::PROVEN_ADDRESSES`).
 //!
-//! The authorizer has already limited each node to the objects with its name. Components running on voters are exempt.
+//! The authorizer has already limited each node to the objects with its name. Components that run on control-plane machines are exempt.
 
 mod storage;
 

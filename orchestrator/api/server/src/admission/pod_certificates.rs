@@ -1,8 +1,8 @@
 //! Admission plugin for PodCertificateRequests. Verifies the request's spec and that the issued certificate matches it.
 //!
-//! Signers trust a request without further lookups. So only a node may create one, with a key that it holds, for a pod that is bound to it
-//! and references that signer. The node projects the result into the pod unchanged, so the certificate must match the key and the status
-//! timestamps. The pipeline authorizes the signer.
+//! Signers trust a request without further lookups. Therefore only a node may create one, it must hold the private key, and the pod must be
+//! bound to that node and reference that signer. The node mounts the issued certificate into the pod unchanged, so the certificate must
+//! match the key and the timestamps in the status. The signer's permissions are checked in `pipeline::signers`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,7 +1,7 @@
-//! Admission plugin for the PodNetwork (the cluster CIDR). It must contain the configured range and every node's pod CIDR, and must not
-//! overlap other known addresses.
+//! Admission plugin for the PodNetwork, the object that enlarges the cluster CIDR. The new range must contain the range in the machine
+//! config and every node's pod CIDR, and must not overlap other known addresses.
 //!
-//! A mistaken PodNetwork can therefore be shrunk or deleted until a node is allocated a pod CIDR from it.
+//! A PodNetwork that was created by mistake can be shrunk or deleted, as long as no node has a pod CIDR in the added range.
 
 use std::net::Ipv4Addr;
 

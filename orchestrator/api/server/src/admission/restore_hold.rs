@@ -1,6 +1,7 @@
-//! Admission for the restore hold ([`podium_types::restore_hold`]).
+//! Admission plugin that enforces the restore hold ([`podium_types::restore_hold`]). After a restore from backup, the hold keeps the
+//! cluster from using external storage and IP addresses, because the original cluster may still be using them.
 //!
-//! New objects are held too: a recreated claim can be provisioned onto the directory that the original cluster uses.
+//! The plugin also puts new objects on hold, because a recreated PVC could be provisioned onto a directory that the original cluster uses.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

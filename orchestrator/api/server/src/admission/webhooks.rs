@@ -1,7 +1,7 @@
 //! Admission webhooks (MutatingAdmissionWebhook and ValidatingAdmissionWebhook). Mutating webhooks are called sequentially, ordered by
 //! configuration name; validating webhooks are called concurrently.
 //!
-//! Configurations are read from the request's store snapshot, so a new one applies from the next write on every voter. `failurePolicy`
+//! Configurations are read from the request's store snapshot, so a new one applies from the next write on every API server. `failurePolicy`
 //! handles call failures and malformed responses. A patch that cannot be applied fails the request.
 //!
 //! See [`super::matching`] for request matching and [`crate::webhook_client`] for the client.

@@ -1,11 +1,12 @@
-//! Admin key set and rotation: the key in the machine config plus those in the store, minus revoked keys. No I/O.
+//! The set of valid admin keys, and their rotation. An admin key is a key pair that identifies the cluster administrator. The set consists
+//! of the key in the machine config and the keys in the store, minus revoked keys. No I/O.
 //!
 //! ```text
 //!   an admin adds a key ──► both keys are valid ──► a request with the new key revokes all others
 //! ```
 //!
-//! The surviving key is always the one just used, which prevents accidental lockout. A new key in a machine's config is always valid on
-//! that machine, so the owner of the machines can regain access.
+//! An administrator can revoke only keys other than the one that authenticated the request, which prevents accidental lockout. A new key in
+//! a machine's config is always valid on that machine, so the owner of the machines can regain access.
 
 use std::collections::BTreeSet;
 

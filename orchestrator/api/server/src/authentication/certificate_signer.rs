@@ -1,4 +1,5 @@
-//! Client certificate signer interface. The node implements it, because it holds the CA key.
+//! Interface through which the API server has users' client certificates signed. The `node` daemon implements it, because it holds the CA
+//! key.
 
 use crate::status::Status;
 

@@ -2,7 +2,7 @@
 //!
 //! A session token carries the certificate's identity, is signed with the service account token keys, and is not stored. It is short-lived,
 //! read-only, and limited to the resources that the dashboard shows. Unrestricted reads would give permanent access, because Secrets and
-//! machine configs hold credentials. RBAC still applies, and deleting a Person invalidates their sessions.
+//! machine configs hold credentials. RBAC still applies, and deleting a user's Person object invalidates that user's sessions.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
-//! Revocable users, stored as Person objects.
+//! Revocation of users' client certificates. Each user is stored as a Person object, and a certificate is valid only while that object
+//! exists.
 //!
-//! Client certificates cannot be revoked, so a user's certificate carries the UID of their Person ([`User::uid`](super::User::uid)).
-//! Deleting the Person invalidates the certificate, even if the name is reused.
+//! The certificate carries the UID of the Person ([`User::uid`](super::User::uid)), so it stays invalid even if a deleted user's name is
+//! reused.
 
 use podium_store::View;
 use podium_types::kind::resources;

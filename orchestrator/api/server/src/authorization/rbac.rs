@@ -4,10 +4,11 @@
 //!   user, groups ──► ClusterRoleBindings and RoleBindings ──► roles ──► any matching rule allows
 //! ```
 //!
-//! Decisions use the store view that is passed in. Parsed records are cached until they change ([`memory`]), so a request costs two binding
-//! lookups and no JSON parsing.
+//! Each decision uses the store snapshot that the caller passes in. Parsed roles and bindings are cached until they change ([`memory`]), so
+//! a request costs two binding lookups and no JSON parsing.
 //!
-//! `admission::escalation` prevents privilege escalation. The default roles in [`defaults`] apply even before a leader has created them.
+//! `admission::rbac_escalation` prevents privilege escalation. The default roles in [`defaults`] apply even before a leader has created
+//! them.
 
 pub mod defaults;
 

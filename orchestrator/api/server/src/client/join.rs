@@ -1,8 +1,8 @@
 //! Node registration: claims a unique machine name and obtains a pod CIDR.
 //!
-//! The first machine to create the Machine object, which holds its identity key, owns the name. The API allocates the pod CIDR when the
-//! Node is created and releases it when the Node is deleted. An already registered machine needs no API call, so its pod network starts
-//! before there is a quorum.
+//! A name belongs to the first machine that creates a Machine object with that name; the object holds the machine's identity key. The API
+//! server allocates the pod CIDR when the Node is created, and releases it when the Node is deleted. A machine that is already registered
+//! needs no API call, so its pod network can start while the control plane has no quorum.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! An aggregated server takes precedence over a CRD of the same group and version, but not over a built-in API. The exception is
-//! `metrics.k8s.io`, which it serves while available. Without registered servers, no task wakes up and a request costs one path check.
+//! `metrics.k8s.io`: an aggregated server replaces the built-in implementation while that server is available. If no server is registered,
+//! aggregation does no background work and costs one path check per request.
 //!
 //! The headers and the ConfigMap follow Kubernetes ("Configure the Aggregation Layer").
 

@@ -1,7 +1,7 @@
-//! Endpoint that issues a Person's client certificate: takes a PKCS#10 request and returns PEM.
+//! HTTP endpoint that issues a client certificate for a user (a Person object). Takes a PKCS#10 request and returns the certificate as PEM.
 //!
-//! The certificate identifies the current Person object. The caller can then act as that user, so this is an administrator's permission,
-//! like creating the Person.
+//! Whoever holds the certificate can act as that user. Calling the endpoint therefore requires an administrator's permission, as creating
+//! the Person does. The certificate is tied to the Person object that exists at that time.
 
 use http::Method;
 use hyper::body::Incoming;

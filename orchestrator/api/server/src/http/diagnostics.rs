@@ -1,4 +1,5 @@
-//! Handler for `troubles.podium.dev`, the diagnoses shown by `podium why` and the dashboard. Supports get and list, but not watch.
+//! HTTP handler for the `troubles.podium.dev` resource. A Trouble is a diagnosis of an unhealthy object, shown by `podium why` and the
+//! dashboard. Supports get and list, but not watch.
 
 use std::sync::Arc;
 

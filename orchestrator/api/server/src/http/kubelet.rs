@@ -1,11 +1,13 @@
-//! The kubelet API on port 10250 of every node.
+//! Serves the kubelet API for connections to port 10250 of any node. The node forwards each connection to an API server, which handles it
+//! like a request to `nodes/NAME/proxy`.
 //!
 //! ```text
 //!  client ── TLS ──► node:10250 ── preamble, then the TLS bytes ──► API server ──► nodes/NAME/proxy
 //! ```
 //!
-//! A worker has no serving certificate and must not see its clients' tokens, so it only forwards the connection. The preamble names the
-//! node. It needs no authentication, because every request is authorized for that node as if the client had put the name in the path.
+//! A worker has no serving certificate and must not see clients' tokens, so it forwards the TLS bytes without decrypting them. It first
+//! sends a preamble with the node's name. The preamble needs no authentication, because each request is authorized as if the client had put
+//! that name in the path.
 
 use std::io;
 use std::time::Duration;

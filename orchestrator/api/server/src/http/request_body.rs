@@ -1,4 +1,5 @@
-//! Request body reader. Authorizes first, applies a timeout, and charges the client's memory budget.
+//! Reads HTTP request bodies. A body is read only after the request is authorized, must arrive within a timeout, and counts against the
+//! client's memory budget.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Memory accounting for watches.
 //!
-//! A watch starts with a normal request reservation. After its initial events it is little more than a history cursor, and a client may
-//! have thousands. It then moves to the idle watch pool and charges its client only for events in flight. If that pool is full it keeps its
-//! reservation, so other clients' watches never reduce a client's limit.
+//! A new watch reserves memory from its client's budget, like any request. After its initial events it needs very little, and a client may
+//! have thousands of watches. The reservation is therefore moved to a separate pool for idle watches, and the client is charged only for
+//! events that are being sent. If that pool is full, the watch keeps its original reservation, so other clients' watches never reduce a
+//! client's budget.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Updates that a voter sends to a node, and the batches that they share.
+//! Message types of the node-scoped watch: the batches of object changes that the API server streams to a worker node, and the parts of
+//! them that are shared between nodes.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,7 +1,8 @@
-//! State shared by all node-scoped watches: a paged snapshot and a change log.
+//! The objects that the API server streams to every worker node alike (the common part of the node-scoped watch). They are kept as a paged
+//! snapshot, for a node's initial sync, and as a log of later changes.
 //!
-//! Both consist of [`SharedChanges`]s that all streams share. A change rebuilds one page and leaves the others' compressed form intact.
-//! Changes are numbered, so a node's position is just the next number that it needs.
+//! Pages and log entries are [`SharedChanges`]s, so all nodes' streams share one copy. A change rebuilds only its own page; the other pages
+//! keep their compressed form. Changes are numbered, so a node's position in the log is the number of the next change that it needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Included, Unbounded};

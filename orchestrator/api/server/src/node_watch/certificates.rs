@@ -1,5 +1,5 @@
-//! Tracking of the TLS Secrets that every node needs: those that Ingresses and Gateways of Podium's classes reference and are allowed to
-//! use.
+//! Selects the TLS Secrets that the API server streams to every worker node for the built-in Ingress and Gateway API proxy. A Secret is
+//! selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use it.
 //!
 //! Only Secrets of type [`SECRET_TYPE`] are ever included. The ConfigMaps that BackendTLSPolicies reference are tracked in the same way,
 //! if they have a [`CA_KEY`].

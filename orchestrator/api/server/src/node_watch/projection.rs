@@ -1,7 +1,8 @@
-//! Trimmed Nodes and Machines for workers, with only the fields needed to reach another node.
+//! Trims the Node and Machine objects that the API server streams to all worker nodes, leaving only the fields needed to reach another
+//! node.
 //!
-//! Tunnels, routes, the packet filter, Services and peer sessions read them like full objects. Every change is sent to all workers, so
-//! fields that change in normal operation (conditions, taints, images) must stay out.
+//! Workers read the trimmed objects like full ones, to set up tunnels, routes, firewall rules, Services and peer connections. Every change
+//! is sent to all workers, so fields that change in normal operation (conditions, taints, images) must be left out.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,5 @@
-//! Tracking of the objects that a node receives through its pods' PVCs ([`podium_types::node_scope::pvcs`]), updated as the PVCs are bound.
+//! Tracks the storage objects that the API server streams to a worker node because the node's pods use PVCs
+//! ([`podium_types::node_scope::pvcs`]). The set is updated as the PVCs become bound.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};

@@ -1,6 +1,8 @@
-//! Event router of the node-scoped watch. Reads store changes once and dispatches them to the affected nodes. Synchronous, without a clock.
+//! Event router of the node-scoped watch, the stream of objects from the API server to each worker node. Reads each store change once, and
+//! dispatches it to the nodes that need it. Synchronous, and uses no clock.
 //!
-//! Events only mark keys as dirty. All values come from one view, so the state is consistent at one revision.
+//! An event only marks a key as changed. The values are then all read from one store snapshot, so a node's state is consistent at one
+//! revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};

@@ -1,7 +1,8 @@
-//! Per-node part of the node-scoped watch.
+//! Tracks the objects that the API server streams to one specific worker node (the per-node part of the node-scoped watch), such as its
+//! pods and their Secrets.
 //!
-//! The router only marks keys as dirty. Their values are read when the node is ready for an update, so a slow node buffers no more than the
-//! keys of its scope.
+//! A change only marks the object's key as dirty. The value is read when the node is ready for its next update, so the backlog of a slow
+//! node is at most one key per object.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};

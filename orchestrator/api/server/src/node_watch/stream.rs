@@ -1,4 +1,5 @@
-//! A voter's watch streams to workers: the shared store reader, wakeup pacing, and per-node updates.
+//! The streams in which the API server sends object changes to worker nodes (the node-scoped watch). Contains the store reader that all
+//! streams share, the rate limit on waking them, and the building of each node's updates.
 //!
 //! Independent of any runtime or clock: the caller supplies the sleep function.
 

@@ -1,9 +1,9 @@
 //! Compact storage form of `metadata.managedFields`.
 //!
-//! Most objects (pods, ReplicaSets, EndpointSlices, write-once objects) have one manager for the object and one for its status. Full
-//! entries would add half of the object's size to every voter's memory. So an entry that owns its entire subresource stores only its name,
-//! and its fields are computed on read. The operation (Update), the version (the storage version) and a time equal to the creation time are
-//! implied.
+//! Full entries would make each object about 50% larger in the memory of every control-plane machine. Most objects (pods, ReplicaSets,
+//! EndpointSlices, write-once objects) have just one field manager for the object and one for its status. For a manager that owns a whole
+//! subresource, only its name is stored, and its field set is computed on read. The rest of the entry is implied: the operation is Update,
+//! the API version is the storage version, and the time is omitted if it equals the creation time.
 //!
 //! An object's entries are either all compact or all full.
 

@@ -1,4 +1,5 @@
-//! Object diff as field sets, for managed fields tracking.
+//! Compares two versions of an object and returns the differences as sets of field paths, which are used to update
+//! `metadata.managedFields`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Execution order of the admission chains.
+//! Runs the admission plugins for a request, in order: the mutating chain before the object is validated, and the validating chain
+//! afterwards.
 
 use podium_store::View;
 use podium_types::Resource;

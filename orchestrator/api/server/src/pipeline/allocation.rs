@@ -1,8 +1,8 @@
 //! Allocation of exclusive resources: Service cluster IPs, node ports, and node pod CIDRs.
 //!
-//! Each allocation is a separate store key (a claim) whose value is the owner's key. The transaction that writes the owner creates the
-//! claim, guarded on it being free. The one that removes the owner or its use deletes the claim. Concurrent writes therefore never allocate
-//! an address twice.
+//! Each allocated value is recorded as a separate store key, called a *claim*, which points to the owning object. The transaction that
+//! writes the owner also creates the claim, on the condition that the claim does not exist yet. The transaction that deletes the owner, or
+//! ends its use of the value, deletes the claim. Concurrent writes therefore never allocate a value twice.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

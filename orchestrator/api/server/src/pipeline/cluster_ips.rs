@@ -6,11 +6,12 @@
 //!                                 └── mirrored by ──► IPAddress      Service, claim and IPAddress: one transaction
 //! ```
 //!
-//! The claim key is authoritative. An IPAddress is a client-readable view of it, so a missing one (older releases create none) is harmless,
-//! and a controller adds it later. A user-created IPAddress holds the claim itself until it is deleted.
+//! Each allocated IP is recorded in an internal store key (the *claim*), which is authoritative. The IPAddress object only makes the claim
+//! visible to clients, so a missing IPAddress is harmless: older releases create none, and a controller adds it later. An IPAddress that a
+//! user creates owns the claim for its address until it is deleted.
 //!
-//! A terminating ServiceCIDR allocates nothing, and each allocation is guarded on its revision. Once it is terminating and unused, it stays
-//! unused.
+//! No addresses are allocated from a terminating ServiceCIDR, and each allocation commits only if the ServiceCIDR is unchanged. A
+//! ServiceCIDR that is terminating and unused therefore stays unused.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

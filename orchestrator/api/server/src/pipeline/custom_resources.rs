@@ -1,6 +1,7 @@
 //! Pipeline support for custom resources and CustomResourceDefinitions (CRDs).
 //!
-//! Every custom resource write is guarded on its CRD, so none is stored under an outdated schema or created after the CRD's deletion.
+//! A write to a custom resource commits only if its CRD is unchanged. No object is therefore stored under an outdated schema, or created
+//! after its CRD was deleted.
 
 use std::slice;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Authorization and state selection for Troubles, the diagnoses that `podium_diagnostics` computes on read.
+//! Serves Trouble objects, the `podium why` diagnoses that `podium_diagnostics` computes on each read. Authorizes the request and selects
+//! the cluster state to diagnose.
 //!
-//! Users who can list Troubles in all namespaces also see machines and other namespaces; others see only their own namespace. Without a
-//! leader, diagnoses use the last known state and report that first.
+//! For a user who can list Troubles in all namespaces, a diagnosis may mention machines and other namespaces. Other users see only their
+//! own namespace. While there is no Raft leader, diagnoses use the last known state, and the missing leader is reported first.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! IPv4/IPv6 dual-stack: the cluster's IP families and their assignment to Services (KEP-563).
 //!
-//! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That object holds a claim
-//! key, so there can be only one.
+//! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That ServiceCIDR reserves
+//! a unique key in the store, so only one such object can exist.
 
 use podium_store::View;
 use podium_types::cidr::Cidr;

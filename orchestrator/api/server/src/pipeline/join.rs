@@ -1,10 +1,12 @@
-//! Machine admission with join tokens (similar to Kubernetes' bootstrap tokens), and barring of removed machines.
+//! Joining of machines to the cluster with join tokens (similar to Kubernetes' bootstrap tokens), and the ban that keeps removed machines
+//! from rejoining.
 //!
-//! One transaction, guarded on the token, assigns the machine's name and counts the use. A token therefore never exceeds its uses or works
-//! after revocation. Removing or expelling a machine is also one transaction: it bars the key and revokes the tokens on that machine's disk
-//! (the config's token and the one it joined with). Machines that have joined are unaffected by later changes to their token.
+//! A single transaction assigns the machine's name and counts the use of the token, and commits only if the token is unchanged. A token is
+//! therefore never used too often or after its revocation. Removing a machine, or expelling a compromised one, is also a single
+//! transaction. It bans the machine's key, and revokes the tokens on its disk: the one in its config and the one that it joined with.
+//! Changing a token does not affect machines that have already joined with it.
 //!
-//! `podium_peer` verifies possession of the key and the token, and `client::Enrolment` creates the Node.
+//! `podium_peer` verifies possession of the key and the token, and `client::JoinRequest` creates the Node.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! Node Leases, renewed without writes. Heartbeats stay in memory, and reads report the latest one.
+//! Serves node Leases with an up-to-date `renewTime`. Podium keeps node heartbeats in memory instead of writing them to the store, so the
+//! time of the latest heartbeat is filled in when a Lease is read.
 //!
-//! Watches report only stored changes, so they see no renewals.
+//! Watches report only stored changes, so they do not show Lease renewals.
 
 use std::sync::Arc;
 

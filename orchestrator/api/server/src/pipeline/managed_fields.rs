@@ -1,8 +1,8 @@
 //! Field manager step of the pipeline, which updates `metadata.managedFields` on writes.
 //!
-//! Ownership follows the request: the client owns defaults, while allocated addresses and admission changes have no owner. The cluster's
-//! own writes are tracked only per subresource, which is nearly free ([`compact_managers`]). If a user clears the managed fields, tracking
-//! stays off until the next apply.
+//! The client owns the fields in its request and their defaults. Allocated addresses and fields changed by admission have no owner. Writes
+//! by Podium's own components are tracked per subresource instead of per field, which is much cheaper ([`compact_managers`]). If a user
+//! clears the managed fields, tracking stays off until the next server-side apply.
 
 use podium_types::object;
 use podium_types::resource::ResourceDefinition;

@@ -1,4 +1,5 @@
-//! Checks of client-supplied metadata that the pipeline replaces before validation could see it.
+//! Validation of the `metadata` fields in a request that the API server owns, such as `deletionTimestamp` and `generation`. It runs early,
+//! because the server overwrites these fields before the normal validation.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,11 @@
-//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Uses the configured network or the larger PodNetwork.
+//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Allocates from the cluster CIDR in the machine config, or from the larger range in
+//! the PodNetwork object if there is one.
 //!
 //! A small cluster allocates the lowest free subnet, from the configured network first. A large one starts at a random subnet, which needs
 //! few probes at any size and avoids conflicts between concurrent joins.
 //!
-//! An allocation outside the configured network is guarded on the PodNetwork, and writes a key that guards every PodNetwork change. It
-//! therefore cannot race with shrinking the network.
+//! An allocation outside the configured range commits only if the PodNetwork is unchanged. It also writes a key that every change to the
+//! PodNetwork checks, so it cannot race with an update that shrinks the network.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! The get and list verbs.
 //!
-//! A read without a resourceVersion is linearizable and fails if there is no leader. With one, the result is at least that recent; 0 means
-//! local state. A paginated list uses the revision in its continue token until that is compacted.
+//! A read without a resourceVersion is linearizable, and fails if there is no Raft leader. A read with a resourceVersion returns data that
+//! is at least that recent; `0` accepts whatever this server has. All pages of a list are read at the revision in the continue token, until
+//! that revision is compacted.
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
 //! ResourceQuota admission and accounting. `status.used` is exact at every revision, because each write updates it in the same transaction.
 //!
-//! The quota guards those transactions, so concurrent writes cannot jointly exceed a limit. A new or changed quota has no usage yet. Its
-//! writer computes the usage immediately, or else the next write in the namespace does. No change is missed in between: writing an
-//! uncounted quota also rewrites the Namespace, which guards every usage change. A write that did not see the quota therefore retries, and
-//! a write that sees it updates it.
+//! Each such transaction commits only if the quota is unchanged, so concurrent writes cannot together exceed a limit.
+//!
+//! A new or changed quota has no usage yet. The request that wrote the quota computes the usage immediately; failing that, the next write
+//! in the namespace does. No write in between goes uncounted: writing such a quota also rewrites the Namespace, and every write that
+//! changes usage commits only if the Namespace is unchanged. A write that did not see the quota is therefore retried.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};

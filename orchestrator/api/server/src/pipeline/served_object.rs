@@ -1,4 +1,5 @@
-//! Lazily decoded response objects.
+//! The object that an API request returns, in the requested API version. It wraps the stored bytes, and parses them only if the caller
+//! needs the JSON tree.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Byte-level splicing that turns stored JSON into responses without parsing it.
+//! Builds API responses from stored JSON by inserting fields into the bytes, without parsing them.
 //!
-//! Objects are stored as canonical JSON without a resourceVersion, usually with compact managed fields. Splicing serves large lists and
-//! widely watched events by copying.
+//! Objects are stored as canonical JSON without a resourceVersion, and usually with abbreviated `managedFields`, so both must be filled in.
+//! Doing this by copying bytes keeps large lists and events with many watchers cheap.
 
 use podium_types::Resource;
 

@@ -1,8 +1,8 @@
 //! Storage quota enforcement (like etcd's space quota and NOSPACE alarm).
 //!
-//! Every voter holds the store in memory. User writes stop at the quota. The cluster's own updates (statuses, bindings, addresses) may use
-//! a reserve, so a full cluster keeps working and can be cleaned up. Deletes are never rejected. Events have the lowest limit, so that a
-//! flood of them cannot block other writes.
+//! Every control-plane machine holds the whole store in memory. Users' writes are rejected once the quota is reached. Podium's own updates
+//! (statuses, bindings, addresses) may use a reserve above the quota, so a full cluster keeps working and can be cleaned up. Deletes are
+//! never rejected. Events have the lowest limit, so that a flood of them cannot block other writes.
 //!
 //! The store enforces the limit with the transaction's `Bytes` guard, so concurrent servers cannot jointly exceed it. This module chooses
 //! the limit and reports the state.

@@ -1,4 +1,5 @@
-//! The store's quota, like etcd's `--quota-backend-bytes`: the configured size, or a default from the memory of the smallest voter.
+//! Computes the size limit of the store, like etcd's `--quota-backend-bytes`. The limit is either configured, or derived from the memory of
+//! the smallest control-plane machine.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

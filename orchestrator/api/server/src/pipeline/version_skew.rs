@@ -1,4 +1,5 @@
-//! Updates under version skew: keeps the fields that either this server or the writing node does not know.
+//! Prevents updates from dropping fields while machines run different Podium versions. A field is preserved if this API server, or the node
+//! that sends the update, is too old to know it.
 
 use podium_store::View;
 use podium_types::ObjectKey;

@@ -1,4 +1,4 @@
-//! Transaction builder: guards and operations.
+//! Builder for the store transaction of an API write: its preconditions (guards) and its put and delete operations.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! API Priority and Fairness dispatcher, which allocates one server's seats to requests.
+//! API Priority and Fairness dispatcher, which allocates one API server's seats (units of concurrency) to requests.
 //!
 //! ```text
 //!   enter ──► waiting ── dispatched ──► seated ── leave

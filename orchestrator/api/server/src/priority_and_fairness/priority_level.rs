@@ -1,8 +1,9 @@
 //! Fair queueing within one API Priority and Fairness level.
 //!
-//! Shuffle sharding deals each flow a hand of queues, and a request joins the shortest. A flow can fill only its own queues, and two flows
-//! rarely share all of them. Each queue tracks its service in seat-time, and the least served goes next. An empty queue restarts at the
-//! current virtual time, so it cannot accumulate credit (start-time fair queueing; Goyal, Vin and Cheng, 1996).
+//! Shuffle sharding assigns each flow a small subset of the queues (its *hand*), and a request joins the shortest of them. A flow can fill
+//! only its own queues, and two flows rarely share all of theirs. Each queue tracks how much service it has received, as seats multiplied
+//! by time, and the queue with the least is served next. An empty queue restarts at the current virtual time, so it cannot save up credit
+//! (start-time fair queueing; Goyal, Vin and Cheng, 1996).
 
 use std::collections::BTreeMap;
 

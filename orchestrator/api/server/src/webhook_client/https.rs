@@ -1,14 +1,14 @@
 //! HTTPS client for webhooks and other third-party servers: HTTP/1.1 over TLS, to URLs and to the pods of Services.
 //!
 //! ```text
-//!  Callee ── endpoints ──► pooled or new connection ── TLS ──► one request ──► size-limited response
+//!  target ── endpoints ──► pooled or new connection ── TLS ──► one request ──► size-limited response
 //! ```
 //!
-//! Pods are dialled through their node ([`PodStreams::reach`]). This works from every voter, and limits targets to pods in the Service's
-//! namespace regardless of EndpointSlice contents. A redirect is an error unless the call asks to follow it.
+//! Connections to a pod go through the pod's node ([`PodStreams::reach`]). This works from every API server, and limits targets to pods in
+//! the Service's namespace regardless of EndpointSlice contents. A redirect is an error unless the call asks to follow it.
 //!
-//! A URL is reached through `machine.proxy`. If that fails, it is dialled directly: an internal webhook or OIDC provider that is missing
-//! from `except` must not lock users out of the cluster.
+//! A URL is reached through the HTTP proxy in the machine config (`machine.proxy`). If that fails, the client connects directly, so that an
+//! internal webhook or OIDC provider that is missing from the proxy's `except` list cannot lock users out of the cluster.
 
 use std::borrow::Cow;
 use std::future::ready;

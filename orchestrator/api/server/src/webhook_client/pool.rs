@@ -1,5 +1,5 @@
-//! Idle connection pool for outbound calls. The pool is small and expires quickly, so a cluster that makes no calls has no connections and
-//! no sweeper task.
+//! Pool of idle connections to webhooks and other servers that the API server calls. The pool is small and its connections expire quickly,
+//! so a cluster that makes no such calls keeps no connections and runs no cleanup task.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;

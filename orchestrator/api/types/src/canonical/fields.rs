@@ -1,7 +1,7 @@
 //! Extraction of raw field values from a JSON object without parsing the other fields.
 //!
-//! `serde_json` offers this through its `raw_value` feature, but that adds a magic field name that parses any string as JSON and bypasses
-//! the depth limit. No Podium crate may enable the feature.
+//! `serde_json` offers this through its `raw_value` feature. However, that feature gives one field name a special meaning: its string value
+//! is parsed as JSON, which bypasses the nesting limit. No Podium crate may enable the feature.
 
 /// Iterates over the raw name and value of each field in compact JSON. Yields nothing if the input is not an object.
 pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {

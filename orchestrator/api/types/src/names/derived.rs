@@ -1,7 +1,8 @@
 //! Deterministic names for objects that controllers create.
 //!
-//! A name is a hash of the inputs to the controller's decision, which makes creation idempotent. If a controller repeats a decision on a
-//! stale cache, it requests the same name again and the API server rejects the duplicate.
+//! Where Kubernetes would use a random suffix, Podium uses a hash of the inputs to the controller's decision, which makes creation
+//! idempotent. If a controller repeats a decision on a stale cache, it requests the same name again and the API server rejects the
+//! duplicate.
 
 use sha2::{Digest as _, Sha256};
 

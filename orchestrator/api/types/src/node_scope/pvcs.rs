@@ -1,7 +1,7 @@
 //! The objects that a node needs for its pods' PVCs: each PVC, its PersistentVolume, the node's VolumeAttachment, and the Secrets for CSI
 //! node calls. Secrets for CSI controller calls are excluded.
 //!
-//! A PVC's author can put any volume name in it, so a volume is included only if it references the PVC in turn.
+//! A PVC's author can put any volume name in it, so a PersistentVolume is included only if its `claimRef` points back to that PVC.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Compilation of a CRD's OpenAPI schema into a field tree.
+//! Compiles a CRD's OpenAPI schema into a field tree, the in-memory schema form that built-in kinds also use.
 //!
 //! The tree determines field ownership for server-side apply. Value constraints are in [`super::structural`].
 

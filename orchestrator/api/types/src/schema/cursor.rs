@@ -1,4 +1,4 @@
-//! A cursor for walking a kind's field tree in step with an object.
+//! A cursor that tracks the current position in a kind's schema while the caller walks through an object of that kind.
 
 use super::Schema;
 use super::merge::Merge;

@@ -1,7 +1,7 @@
 //! Decoder for Kubernetes protobuf request bodies, which kubectl and Helm use for most objects that they create.
 //!
-//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The field tree converts it
-//! to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
+//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The kind's schema is used to
+//! convert the message to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
 //!
 //! - Structs that are inline in JSON are nested messages ([`Wire::way`]).
 //! - Go encodes zero values for unset fields, which JSON omits ([`Wire::zero_is_none`]).

@@ -1,4 +1,4 @@
-//! The field tree: the in-memory types and fields of a schema.
+//! The field tree: the in-memory representation of a kind's schema, as a tree of types and their fields.
 
 use std::sync::OnceLock;
 

@@ -1,7 +1,7 @@
-//! Preservation of fields that a newer release has stored.
+//! Preserves the fields of a stored object that a newer Podium release wrote and that this release does not know.
 //!
-//! Decoding and typed clients both drop the fields that they do not know. During an upgrade or a rollback, that must not remove
-//! them from the stored object.
+//! Decoding and typed clients both drop the fields that they do not know. During an upgrade or a rollback, an update must not remove such
+//! fields from the stored object.
 
 use serde_json::{Map, Value};
 

@@ -1,4 +1,5 @@
-//! Tests that no field of a workload kind is accepted and ignored. `workload_fields.txt` classifies every field.
+//! Tests that Podium does not silently ignore any field of a workload kind. `workload_fields.txt` lists every field and how Podium handles
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,9 +1,10 @@
-//! Validation ratcheting: rules that an earlier release did not enforce must not strand the objects that it stored.
+//! Validation ratcheting: an object that an earlier release accepted must remain updatable after a later release adds a validation rule.
 //!
-//! An update may keep any error that the stored object has, so the object can still be changed, scaled and finalized.
+//! An update is allowed to keep any validation error that the stored object already has, so the object can still be changed, scaled and
+//! finalized.
 //!
-//! Controllers copy stored templates into new objects, and nodes may run an earlier release. A new rule that their writes could break
-//! therefore reports to [`Report::ratcheted`], which applies only to users.
+//! Controllers copy stored templates into new objects, and nodes may run an earlier release. A new rule that such writes could violate must
+//! therefore report its errors to [`Report::ratcheted`], which is enforced only for users' requests.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! Scheduling queues: pending pods with the same group and spec share a queue, oldest first.
+//! The scheduler's queues of pending pods. Pods with the same namespace, controller, labels and spec share one queue, oldest first.
 //!
-//! The scheduler's result for the first pod of a queue applies to all of it.
+//! Such pods are interchangeable for scheduling, so the scheduler's result for the first pod applies to the whole queue.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Incremental pod counts per group (same namespace, controller and labels), by state and by node.
+//! Running pod counts in the controller cache, by state and by node, for each group of pods with the same namespace, controller and labels.
 //!
-//! A workload with 30,000 pods needs its counts at every pod change, so they are maintained rather than recomputed. Invariant: removing a
-//! pod exactly undoes its insertion.
+//! A workload with 30,000 pods needs its counts at every pod change, so they are updated incrementally rather than recomputed. Invariant:
+//! removing a pod exactly undoes its insertion.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,5 @@
-//! Interned topology domains: numbers the values of one node label, so that topology spread can count in arrays.
+//! Assigns an integer index to each topology domain (each value of a node label, such as a zone), so that the scheduler's topology spread
+//! plugin can count pods in arrays.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
-//! Panic containment for cache updates.
+//! Handling of objects that cause a panic when the controller cache decodes or indexes them.
 //!
-//! An object whose decoding or indexing panics stays in the cache with only its metadata, so garbage collection and namespace deletion
-//! still see it. Other controllers must not take it for deleted, or they would release a claim's volume or replace a pod without end.
-//! So a plan that looks it up fails, and so does every plan for its owner.
+//! Such an object stays in the cache with only its metadata, so garbage collection and namespace deletion still see it. Other controllers
+//! must not mistake it for deleted, or they would release a PVC's volume or create replacement pods endlessly. Any reconcile that looks the
+//! object up therefore fails, and so does every reconcile of its owner.
 
 use std::sync::Arc;
 

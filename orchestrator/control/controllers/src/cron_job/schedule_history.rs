@@ -1,7 +1,9 @@
-//! CronJob schedule history: every time up to `status.lastScheduleTime` counts as run, except for the gaps in an annotation.
+//! Records which of a CronJob's scheduled times have already run. Every time up to `status.lastScheduleTime` counts as run, except for time
+//! ranges (gaps) that are listed in an annotation.
 //!
-//! A clock that briefly jumps a year ahead leaves a last schedule time in the future. The gap before it lets the CronJob resume once the
-//! clock is corrected. Discarded gaps count as run, so no time runs twice.
+//! Gaps handle clock errors. If the clock briefly jumps a year ahead, `lastScheduleTime` ends up in the future. The skipped year is
+//! recorded as a gap, so the CronJob resumes once the clock is corrected. If a gap is dropped from the annotation, its times count as run,
+//! so no time runs twice.
 
 use jiff::Timestamp;
 use podium_types::Step;

@@ -1,8 +1,9 @@
 //! Opt-in automatic rollback of a Deployment whose rollout exceeds its progress deadline.
 //!
-//! When a rollout completes, its ConfigMaps are copied and its ReplicaSet is marked known-good. When one times out, the Deployment gets the
-//! last known-good template, which references the copy of any ConfigMap that has changed since. The user's ConfigMaps are never modified,
-//! and Secrets are never copied. If the rollback also fails, the Deployment stays on it.
+//! When a rollout completes, the controller copies the ConfigMaps that it uses and marks its ReplicaSet as known-good. When a rollout times
+//! out, the controller restores the last known-good pod template. If a ConfigMap has changed since then, the restored template references
+//! the copy instead. The user's ConfigMaps are never modified, and Secrets are never copied. If the rollback also fails, there is no
+//! further rollback.
 //!
 //! Copies are owned by the Deployment, immutable, named by content hash, and deleted with the last ReplicaSet that needs them.
 

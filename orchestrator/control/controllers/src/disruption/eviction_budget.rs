@@ -1,4 +1,5 @@
-//! PodDisruptionBudget accounting for a batch of evictions. Mirrors the Eviction API, which makes the final decision.
+//! Predicts whether PodDisruptionBudgets allow a batch of evictions that a controller is planning. It follows the same rules as the
+//! Eviction API, which makes the final decision.
 
 use std::collections::BTreeMap;
 

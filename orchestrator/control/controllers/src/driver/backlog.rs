@@ -1,7 +1,8 @@
 //! Controller backlog measurement and overload reporting.
 //!
-//! The backlog consists of queued keys and pods that the scheduler has not tried yet. When it is large and old, the leader annotates its
-//! Lease, which `podium why` can read on any voter, and emits one Warning Event. Both writes bypass the queue.
+//! The backlog consists of the objects that are waiting to be reconciled and the pods that the scheduler has not tried yet. When it is both
+//! large and old, the Raft leader emits one Warning Event and annotates its Lease, where `podium why` reads it. These two writes bypass the
+//! work queue.
 
 use std::time::Duration;
 

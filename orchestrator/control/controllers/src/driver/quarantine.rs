@@ -1,4 +1,5 @@
-//! Quarantine of objects whose reconciliation panicked: suspension, Events and retries.
+//! Quarantine: when reconciling an object causes a panic, the controller stops reconciling that object, reports it in Events, and retries
+//! later.
 //!
 //! ```text
 //!   panic ──► Waiting ── the object changes, or the back-off ends ──► Due ──► Trying ──► released
@@ -6,8 +7,8 @@
 //!                └──────────────────────────── panic ───────────────────────────┘
 //! ```
 //!
-//! Only the stage that panicked is suspended; other controllers, such as the garbage collector, still process the object. Nothing is
-//! stored: a new leader meets the same panic and quarantines the object again.
+//! Only the work that panicked is suspended; other controllers, such as the garbage collector, still process the object. The quarantine is
+//! not persisted: a new leader hits the same panic and quarantines the object again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
-//! Controller work queue (the counterpart of client-go's workqueue) with delays, backoff and write barriers, as a clockless state machine.
+//! The controllers' work queue (the counterpart of client-go's workqueue), with delays and backoff. It is a state machine that reads no
+//! clock.
+//!
+//! Related keys, such as a Deployment and its ReplicaSets, form a *family*. A key is *parked* while another key of its family is running,
+//! or until the cache shows the family's last write.
 //!
 //! ```text
 //!           add, timer               start                    done

@@ -1,4 +1,4 @@
-//! Borrowed view of a pod as a Service endpoint.
+//! A pod seen as a Service endpoint, without copying its data. Used by the EndpointSlice controller.
 //!
 //! A large Service has thousands of endpoints, but they change one at a time. Pods are therefore compared with existing endpoints in place,
 //! and endpoint objects are built only for slices that must be written.

@@ -1,8 +1,8 @@
 //! Announcement controller: chooses the nodes that announce a load balancer address by ARP, NDP or BGP.
 //!
-//! A node is eligible if it is not considered dead, the pool selects it, it has a link in the address's subnet or a BGP session of the same
-//! IP family, and, under `externalTrafficPolicy: Local`, it has an endpoint. An eligible announcer is replaced only by one with a better
-//! [`Rank`], because each move breaks connections.
+//! A node is eligible if it is not considered dead, the AddressPool selects it, and it has either an interface in the address's subnet or a
+//! BGP session of the same IP family. Under `externalTrafficPolicy: Local`, it must also run one of the Service's endpoints. Moving an
+//! address breaks connections, so an eligible node is replaced only by one with a better [`Rank`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};

@@ -1,4 +1,5 @@
-//! Address selection for LoadBalancer Services. Errors never name another Service, which may belong to another tenant.
+//! Chooses the IP addresses for a LoadBalancer Service from the AddressPools. Error messages never name another Service, because it may
+//! belong to another tenant.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,7 +1,8 @@
-//! One node health check: derives each node's liveness from its heartbeats and its peers' reports.
+//! One pass of the node failure detector: decides for each node whether it is alive, from its own heartbeats and from what other nodes
+//! report about it.
 //!
-//! All nodes are assessed against the table as it was before the check. The few witnesses are consulted only for silent, dead or returning
-//! nodes, so the cost is linear in the number of nodes.
+//! All nodes are assessed against the heartbeat table as it was before the pass. The few nodes that report on their peers are called
+//! *witnesses*, and their reports are read only for silent, dead or recovering nodes. The cost is therefore linear in the number of nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //!
 //! Worst-case failover takes a 3.5 s timeout, up to 0.3 s for a peer's confirming heartbeat, up to 0.25 s until the leader's next check,
 //! and four commits (taint, eviction, replacement, binding). That is under the 5 s that the simulator enforces. If the leader fails too, an
-//! election (under 1 s) comes first and the new leader restarts the timeout, for a total under 8 s. An eviction delay replaces the 3.5 s in
-//! these sums.
+//! election (under 1 s) comes first and the new leader restarts the timeout, for a total under 8 s. If the cluster configures a delay
+//! before pods are evicted from a silent node, that delay replaces the 3.5 s in these sums.
 
 use std::time::Duration;
 

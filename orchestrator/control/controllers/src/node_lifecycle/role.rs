@@ -1,4 +1,5 @@
-//! Control-plane role label on voters, shown by `kubectl get nodes`. It is informational.
+//! Sets the control-plane role label on the Nodes that are Raft voters, so that `kubectl get nodes` shows their role. The label is
+//! informational.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Machine, ObjectKey, Step};

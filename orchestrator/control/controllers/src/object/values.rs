@@ -1,4 +1,5 @@
-//! Lazily decoded ConfigMap and Secret data. Few are ever inspected, so the cache shares the store's bytes.
+//! The data of ConfigMaps and Secrets in the controller cache. Controllers rarely read it, so the cache shares the store's bytes and
+//! decodes them only on demand.
 
 use std::sync::OnceLock;
 

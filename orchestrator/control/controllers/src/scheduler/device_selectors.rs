@@ -1,7 +1,8 @@
-//! Cached results of CEL device selectors.
+//! The scheduler's cache of which devices match the CEL selectors of ResourceClaims and DeviceClasses (Dynamic Resource Allocation).
 //!
-//! CEL runs in other processes, and a scheduling cycle cannot wait. A cycle therefore lists the results that it lacks, the driver's caller
-//! evaluates them, and the response triggers the next cycle. Nothing is persisted: a new leader evaluates again.
+//! CEL runs in separate processes, and a scheduling cycle cannot wait for them. A cycle therefore lists the results that it lacks,
+//! `podium_leader` evaluates them asynchronously, and the response triggers the next cycle. Nothing is persisted: a new leader evaluates
+//! the selectors again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Scheduler extenders: requests, responses and per-pod state.
+//! State machine for scheduler extenders, the external HTTP services that filter, score or bind pods as in kube-scheduler. Defines the
+//! requests, the responses and the state of each pod.
 //!
 //! ```text
 //!   fits somewhere ──► Asking ──► Advised ──┬─► Placed ─────────────┬─► on its node: forgotten
@@ -7,11 +8,12 @@
 //!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
 //! ```
 //!
-//! A scheduling cycle emits requests ([`ExtenderWork`]), the driver's caller sends them, and the [`ExtenderResponse`] is cached for the
-//! next cycle. Nothing is persisted: a new leader repeats the requests.
+//! A scheduling cycle emits requests ([`ExtenderWork`]), `podium_leader` sends them, and the [`ExtenderResponse`] is cached for the next
+//! cycle. Nothing is persisted: a new leader repeats the requests.
 //!
-//! Extenders do their own accounting, so they get the next pod only after the previous one is bound, as in Kubernetes. Only pods that need
-//! the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node meanwhile.
+//! Extenders track resource usage themselves, so they are asked about the next pod only after the previous one is bound, as in Kubernetes.
+//! Only pods that need the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node
+//! meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Fair sharing between tenants by Dominant Resource Fairness (Ghodsi et al., NSDI 2011).
 //!
 //! A tenant is a namespace with a weight. Its share is its largest fraction of any cluster resource, divided by the weight. At equal
-//! priority, pods of the tenant with the smallest share are scheduled first. They may preempt a tenant whose share would be no smaller
-//! afterwards, so two tenants never preempt each other in turn. Other namespaces do not take part.
+//! priority, pods of the tenant with the smallest share are scheduled first. They may preempt another tenant's pods only if that tenant's
+//! share would afterwards still be at least as large as their own, so two tenants never preempt each other in turn. Namespaces without a
+//! weight do not take part.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
-//! Priority queue of a group's candidate nodes, which finds the best node for each pod without a full rescan.
+//! Priority queue of candidate nodes for scheduling many identical pods. It finds the best node for each pod without scoring all nodes
+//! again.
 //!
-//! A score has two parts. The base score falls when a pod is placed on the node. The spread score changes for thousands of nodes when a
-//! zone gets a pod, but depends only on their [`NodeDomain`]s. Nodes with equal standings therefore share a bucket ordered by base score,
-//! and the best node is the best of a few bucket heads.
+//! A node's score has two parts. The base score falls when a pod is placed on that node. The topology spread score changes for thousands of
+//! nodes when their zone gets a pod, but it depends only on a node's [`NodeDomain`]s. Nodes with the same domains therefore share a bucket
+//! that is ordered by base score, and only the first node of each bucket must be compared.
 //!
 //! Entries are updated lazily. Within a cycle scores only fall, so stored values are upper bounds: the top entry is re-evaluated, and
 //! reinserted if it changed. The result equals that of a full scan of the same candidates.

@@ -1,8 +1,9 @@
 //! Node sampling in large clusters (comparable to kube-scheduler's `percentageOfNodesToScore`).
 //!
-//! Scanning 10,000 nodes for ten pods costs more than all other work for those pods. If only capacity and neighbouring pods distinguish
-//! nodes, the best of a few hundred is as good. The sample has the emptiest nodes, so that a new one is never missed, plus nodes from
-//! across the name order, since consecutive names share a rack. If the sample has no feasible node, all nodes are scanned.
+//! Scanning 10,000 nodes to place ten pods costs more than all other work for those pods. If nodes differ only in free capacity and in the
+//! pods that they run, the best of a few hundred is good enough. The sample contains the emptiest nodes, so that a new node is never
+//! missed. It also contains nodes from across the sorted list of names, because nodes with consecutive names tend to share a rack. If no
+//! node in the sample fits, all nodes are scanned.
 
 use super::candidates::Candidates;
 use crate::pod::Spec;

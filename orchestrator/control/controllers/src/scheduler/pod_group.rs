@@ -1,7 +1,7 @@
 //! Node selection for a group of pending pods with identical requirements (an equivalence class).
 //!
-//! Invariant: node usage only grows within a cycle, so once one pod of a group is unschedulable, the rest are too. Other groups' placements
-//! may satisfy a hard spread constraint or affinity, but their bindings trigger another cycle.
+//! Invariant: node usage only grows within a cycle, so once one pod of a group is unschedulable, the rest are too. Placing other pods may
+//! later satisfy the group's spread constraint or affinity. Binding those pods triggers another cycle, which tries the group again.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Pod preemption: evicts lower-priority pods, or equal-priority pods of a tenant above its fair share, to fit an unschedulable pod.
 //!
-//! The chosen node has the lowest highest-priority victim, then the fewest victims. Terminating pods count as gone, so repeating the search
-//! evicts no more pods.
+//! The scheduler chooses the node whose most important victim has the lowest priority; on a tie, the node with the fewest victims.
+//! Terminating pods count as gone, so repeating the search evicts no more pods.
 //!
 //! PodDisruptionBudgets are never violated (Kubernetes violates them as a last resort). Pods are preempted only for resources and host
 //! ports, not for affinity or topology spread.

@@ -3,8 +3,8 @@
 //! A [`TopologySpread`] counts the matching pods in each topology domain. A hard constraint excludes domains that would exceed `maxSkew`; a
 //! soft one only scores. Workloads without constraints are spread softly over nodes and zones.
 //!
-//! The result for a node depends only on its [`NodeDomain`], so the few distinct standings are evaluated instead of all nodes. Within a
-//! cycle, pod counts only grow.
+//! The result for a node depends only on its [`NodeDomain`], so it is computed once for each distinct value instead of once for each node.
+//! Within a cycle, pod counts only grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //!
 //! A provisioner that fails on a node clears the selection. The feasible nodes are then tried in name order.
 //!
-//! A pod without PVCs costs only an empty list.
+//! Pods without PVCs skip all of this work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

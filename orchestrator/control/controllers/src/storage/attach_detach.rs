@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A node holds a volume from the first step to the last, and only one node holds a single-writer volume. The node reports a volume in use
-//! before checking that it is listed, in the same Node object. So either it sees the volume removed, or the removal fails with a conflict.
+//! before checking that it is listed, in the same Node object. In a race, therefore, either the node sees that the volume is no longer
+//! listed, or the controller's removal fails with a conflict.
 //!
 //! There is no force-detach timeout, because an unreachable node may still be writing. An administrator must delete the Node or add the
 //! taint `node.kubernetes.io/out-of-service`. Replicated volumes are the exception, since a new primary fences the old one: they detach

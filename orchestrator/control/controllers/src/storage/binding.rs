@@ -4,8 +4,8 @@
 //! WaitForFirstConsumer; the default StorageClass, if it specifies none; a dynamically provisioned PV. A pod that bypassed the scheduler
 //! also counts as a first consumer. (In Kubernetes it waits forever.)
 //!
-//! Each plan is one conditional write: the PV's `claimRef`, then the PVC's `volumeName`, then the PVC's status. A new leader can resume
-//! from any step.
+//! Each reconcile makes one conditional write: the PV's `claimRef`, then the PVC's `volumeName`, then the PVC's status. A new leader can
+//! resume from any step.
 
 use std::cmp::Reverse;
 use std::time::Duration;

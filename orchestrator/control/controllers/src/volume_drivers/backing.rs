@@ -1,4 +1,5 @@
-//! Common interface to Allotment and ReplicatedVolume, the backing objects of built-in volumes, for provisioning, expansion and erasure.
+//! Common interface to the two kinds that represent the storage behind a built-in driver's PersistentVolume: Allotment (local and NFS
+//! volumes) and ReplicatedVolume. Used to provision, expand and erase volumes.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};

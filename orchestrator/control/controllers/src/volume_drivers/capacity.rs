@@ -1,7 +1,7 @@
-//! CSIStorageCapacity publisher: one object per StorageClass of `local.podium.dev` or `replicated.podium.dev` and per machine that reports
-//! free space.
+//! Controller that publishes free disk space for the scheduler. It writes a CSIStorageCapacity for each pair of a StorageClass (of
+//! `local.podium.dev` or `replicated.podium.dev`) and a machine that reports free space.
 //!
-//! Each key is a pair: the class in the namespace field and the node in the name field.
+//! The work queue key encodes that pair: its namespace field holds the StorageClass, and its name field holds the node.
 
 use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::names::derived;

@@ -1,4 +1,5 @@
-//! Lifecycle controller for Allotments and ReplicatedVolumes, and the only code that requests their erasure.
+//! Controller that decides when the data of a built-in driver's volume is erased; no other code requests erasure. It manages the objects
+//! that represent allocated storage: Allotments (local and NFS volumes, and snapshots) and ReplicatedVolumes.
 //!
 //! ```text
 //!   requested ──(referenced by a PV or snapshot)──► in use ──(deleted)──┐

@@ -1,4 +1,5 @@
-//! Node-side Allotment state machine: the next task and the resulting status. Pure; run by nodes and the simulator, not by the leader.
+//! Decides what a node must do next for an Allotment (a request to allocate storage for a volume or snapshot), and which status it reports
+//! afterwards. The code does no I/O. It runs on the nodes and in the cluster simulator, not in the controller manager.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
 

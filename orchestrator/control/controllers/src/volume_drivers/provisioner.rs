@@ -1,10 +1,10 @@
 //! Dynamic volume provisioner (the counterpart of the CSI external-provisioner): requests storage from a node, then creates the PV.
 //!
-//! The Allotment and the PV are both named `pvc-<PVC UID>`. If the node lacks space, the PVC returns to the scheduler. A clone is placed
-//! with its source, so it does not wait for a pod: the pod follows it. A PVC that no node can serve has its selected node cleared, or it
-//! would count against that node's capacity forever.
+//! The request is an Allotment object, which like the PV is named `pvc-<PVC UID>`. If the node lacks space, the scheduler selects another
+//! node for the PVC. A clone is created on the node of its source without waiting for a pod, and the pod is then scheduled there. If no
+//! node can serve a PVC, its selected node is cleared; otherwise it would count against that node's capacity forever.
 //!
-//! For a replicated volume this applies to the first replica. The PV is created once all replicas are in sync.
+//! For a replicated volume, these rules place the first replica. The PV is created once all replicas are in sync.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{

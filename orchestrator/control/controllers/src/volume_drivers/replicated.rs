@@ -1,8 +1,9 @@
 //! Controllers specific to `replicated.podium.dev`: replica placement and pod failover.
 //!
-//! - [`ReplicaController`], keyed by volume: maintains the number of healthy replicas, and one where the pod must run.
+//! - [`ReplicaController`], keyed by volume: maintains the number of healthy replicas, and adds a replica on the node where the pod must
+//!   run.
 //! - [`ReplicaRebalancer`], with a single key: moves a replica to a zone that has none, or to a less loaded machine.
-//! - [`SnapshotRequests`], keyed by volume: populates pending snapshot Allotments, one at a time.
+//! - [`SnapshotRequests`], keyed by volume: has the nodes take the requested snapshots, one at a time.
 //! - [`FailoverController`], keyed by node: removes pods from a lost node if their volumes can be opened elsewhere.
 //!
 //! Data safety does not depend on these controllers. The nodes agree on the primary and the in-sync set in the volume's status, and the API

@@ -1,6 +1,8 @@
-//! Volume expansion (the counterpart of the CSI external-resizer) and health conditions for bound PVCs.
+//! Volume expansion for the built-in storage drivers (the counterpart of the CSI external-resizer). Also sets the health conditions of
+//! bound PVCs.
 //!
-//! The node expands the file and its file system in one step, mounted or not, so expansion neither needs nor delays a pod.
+//! The node expands the volume's backing file and its file system in one step, whether or not the volume is mounted. Expansion therefore
+//! needs no running pod, and delays none.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
 use podium_types::{Now, ObjectKey, Severity};

@@ -1,8 +1,8 @@
-//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). Each
-//! VolumeSnapshotContent is backed by an Allotment copied from its volume.
+//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). For each
+//! VolumeSnapshotContent, it creates an Allotment object, which asks a node to allocate storage and copy the volume into it.
 //!
-//! The content gets its handle once the copy is complete. A lost snapshot is never retaken, because it would capture a different point in
-//! time.
+//! The VolumeSnapshotContent gets its snapshot handle once the copy is complete. A lost snapshot is never retaken, because it would capture
+//! a different point in time.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::{Now, ObjectKey, Propagation, Step};

@@ -1,6 +1,6 @@
 //! VolumeSnapshot lifecycle: class selection, binding to a VolumeSnapshotContent, and deletion.
 //!
-//! Each plan is one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
+//! Each reconcile makes one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
 
 use jiff::Timestamp;
 use podium_types::object::{self, at};

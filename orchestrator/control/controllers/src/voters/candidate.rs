@@ -1,4 +1,5 @@
-//! Voter candidates: the Machine and Node properties relevant to Raft membership.
+//! The properties of a machine, taken from its Machine and Node objects, that determine whether it should be a Raft voter (a control-plane
+//! member).
 
 use std::sync::Arc;
 

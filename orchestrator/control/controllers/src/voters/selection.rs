@@ -1,4 +1,4 @@
-//! Voter selection: computes the desired Raft voters and the next membership change towards them.
+//! Chooses which machines should be Raft voters (control-plane members), and the next single membership change that leads towards that set.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Workload status updates: skipped if unchanged, and batched during pod churn.
+//! Writes the status of workloads. An unchanged status is not written, and updates are batched while many pods are changing.
 
 use std::time::Duration;
 

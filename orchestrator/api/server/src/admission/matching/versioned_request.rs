@@ -1,5 +1,5 @@
-//! Versioned view of a request for admission webhooks and policies (Kubernetes' VersionedAttributes): the client-facing objects, converted
-//! to the matched API version.
+//! A request as an admission webhook or policy sees it (Kubernetes' VersionedAttributes): its objects in the form that clients get,
+//! converted to the API version that the webhook or policy matched.
 
 use std::sync::Arc;
 

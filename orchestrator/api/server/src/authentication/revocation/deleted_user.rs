@@ -1,6 +1,7 @@
 //! Disconnection of deleted users. Closes their connections, including all watches and exec sessions.
 //!
-//! [`person::is_on_record`] rejects new requests, but long-running ones must be terminated.
+//! [`person::is_on_record`] rejects a deleted user's new requests. This module terminates the long-running requests that began before the
+//! deletion.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Rejection of ambiguous requests, which an aggregated server could parse differently from this one ([`crate::request_info`]).
+//! Rejects requests that an aggregated API server might interpret differently from this server ([`crate::request_info`]), such as paths
+//! that contain `..`.
 
 use http::Method;
 

@@ -1,7 +1,8 @@
 //! Objects that the leader maintains for API aggregation: the `extension-apiserver-authentication` ConfigMap, and a local APIService for
 //! each built-in group version.
 //!
-//! `metrics.k8s.io` gets no APIService. The name stays free for another metrics server, because Helm does not adopt existing objects.
+//! No APIService is created for the built-in `metrics.k8s.io`. Helm refuses to adopt existing objects, so one would block the installation
+//! of metrics-server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! APIService availability controller. Each aggregated server has its own task, so a hanging server blocks no others.
 //!
-//! A server is probed when its registration or pods change, and every 30 seconds. Every voter caches the result for discovery, and the
-//! leader writes it to the APIService.
+//! A server is probed when its registration or pods change, and every 30 seconds. Every API server caches the result for discovery, and the
+//! one on the Raft leader writes it to the APIService's status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Proxy to aggregated API servers, for client requests and this server's own.
+//! Reverse proxy to aggregated API servers. Carries both clients' requests and the requests that this API server makes itself.
 
 use std::io;
 use std::net::IpAddr;

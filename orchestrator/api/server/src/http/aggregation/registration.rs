@@ -1,4 +1,4 @@
-//! Parsed form of a Service-backed APIService.
+//! The parsed form of an APIService that registers an aggregated API server, which runs behind a Service.
 
 use podium_store::Record;
 use podium_types::kinds::apiregistration::api_service::{availability, is_reserved};

@@ -1,4 +1,5 @@
-//! Connection slots and memory accounting per client class.
+//! Accounting of the API server's open connections and request memory. Each class of client (such as unauthenticated clients, users, nodes
+//! and administrators) has its own connection slots and memory budget.
 //!
 //! ```text
 //!  connection ──► arrive ── TLS, certificate ──► identify ──► Client ──► take, for each request

@@ -1,13 +1,13 @@
-//! The identity of a connection: caches the results of [`crate::authentication`] and applies the user's connection limits.
+//! Tracks which user a connection belongs to. Caches the result of [`crate::authentication`], and applies that user's connection limits.
 //!
 //! ```text
 //!  no certificate ── request with a valid token ──► the user's slot, timeouts and threads
 //!         └───────── invalid token, or none ──────► handled as unauthenticated
 //! ```
 //!
-//! In-cluster clients have only a bearer token and send it with each request, so their connection is unauthenticated until the first one.
-//! The token is verified on the thread for unauthenticated clients before the request is buffered. That costs less than the TLS handshake,
-//! so invalid tokens give no extra denial-of-service leverage.
+//! In-cluster clients have only a bearer token and send it with each request, so their connection is unauthenticated until the first
+//! request. The token is verified on the thread for unauthenticated clients before the request is buffered. Verification costs less than
+//! the TLS handshake, so sending invalid tokens does not make a denial-of-service attack more effective.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};

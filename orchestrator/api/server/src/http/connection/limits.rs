@@ -1,7 +1,7 @@
 //! Connection, memory and time limits for API clients (denial-of-service protection).
 //!
-//! A voter must run in 512 MiB, of which the store and the system use about 200. All clients together can hold less than 224 MiB, and
-//! unauthenticated clients less than 21 MiB of that:
+//! A control-plane machine must run in 512 MiB, of which the store and the system use about 200 MiB. All clients together can hold less
+//! than 224 MiB, and unauthenticated clients less than 21 MiB of that:
 //!
 //! | class | connections | memory |
 //! |---|---|---|

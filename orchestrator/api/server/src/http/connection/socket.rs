@@ -1,7 +1,8 @@
-//! Client socket wrapper that owns the connection slot and enforces revocation.
+//! Wrapper around a client's socket. Holds the client's slot in the connection limit, and closes the connection when the user's access is
+//! revoked.
 //!
-//! An upgraded connection, such as a WebSocket, outlives the HTTP server's task. Tying both to the socket frees the slot with the
-//! descriptor, and cuts off a deleted user under any protocol.
+//! Both are tied to the socket because an upgraded connection, such as a WebSocket, outlives the HTTP server's task. The slot is therefore
+//! freed exactly when the socket closes, and a deleted user is disconnected whatever the protocol.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

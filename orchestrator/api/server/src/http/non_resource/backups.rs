@@ -1,6 +1,6 @@
 //! Backup and restore endpoints. A backup contains every secret, so only administrators have access and no role grants it.
 //!
-//! The embedding program implements the operations. Bodies are streamed in both directions.
+//! The `node` daemon implements the operations. Bodies are streamed in both directions.
 
 use futures::future::BoxFuture;
 use http::Method;

@@ -2,8 +2,9 @@
 //!
 //! Documents are generated on demand from the registry and schemas. Clients cache them by hash, so the server does not.
 //!
-//! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They omit strategic merge
-//! patch although it is supported: kubectl would compute patches from the documents, and its built-in schemas give better ones.
+//! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They do not list strategic
+//! merge patch, although it is supported. Otherwise kubectl would compute its patches from these documents, and its compiled-in schemas
+//! produce better patches.
 
 pub(in crate::http) mod v2;
 

@@ -1,4 +1,5 @@
-//! The endpoints behind `podium plan` and the fault tolerance check. The embedding program runs the simulations.
+//! HTTP endpoints for what-if simulations: `podium plan`, which predicts the effect of a change, and the check whether the cluster would
+//! survive the failure of any one machine. The program that runs the API server performs the simulations.
 
 use futures::future::BoxFuture;
 use http::Method;

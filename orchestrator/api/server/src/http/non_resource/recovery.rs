@@ -1,6 +1,7 @@
-//! Quorum loss recovery endpoint. Reports the cluster's state when there is no leader, and continues without the lost voters.
+//! HTTP endpoint for recovery from the loss of Raft quorum (`podium recover`). Reports the cluster's state while there is no leader, and
+//! lets an administrator restart the cluster without the lost control-plane machines.
 //!
-//! The embedding program implements both. It is authorized like any non-resource URL, which limits it to administrators.
+//! The `node` daemon implements both operations. The endpoint is authorized like any non-resource URL, which limits it to administrators.
 
 use futures::future::BoxFuture;
 use http::Method;

@@ -9,7 +9,7 @@
 //! | `POST /revocation` | revokes all admin keys but the caller's | an admin key |
 //! | `POST /renewal`, `?request=…` | returns the CA and renews a Person's certificate | any user |
 //!
-//! CSRs are base64url-encoded. The embedding program implements the operations.
+//! CSRs are base64url-encoded. The `node` daemon implements the operations.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Flow control attributes and work estimation (seats) for a request.
+//! API Priority and Fairness inputs for a request: the attributes that FlowSchemas match on, and an estimate of the request's cost in
+//! seats.
 
 use podium_store::View;
 use podium_types::ObjectKey;

@@ -1,7 +1,7 @@
 //! Request counters and latency histograms per label set.
 //!
-//! Series are never removed, so cardinality is capped. Half of the label sets are reserved for executed requests on built-in kinds, so that
-//! CRD churn and forbidden requests cannot exhaust them.
+//! Time series are never removed, so the number of label sets is capped. Half of them are reserved for requests on built-in kinds that were
+//! actually executed, so that short-lived CRDs and forbidden requests cannot use them all.
 
 use std::collections::BTreeMap;
 use std::iter::once;

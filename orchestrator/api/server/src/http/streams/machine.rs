@@ -1,4 +1,5 @@
-//! Machine subresources: log, audit log, report, config, OS image upload and container images.
+//! HTTP handlers for the subresources of a Machine object: the machine's log, audit log, status report and config, the upload of an OS
+//! image, and its container images.
 //!
 //! Images are a hundred times larger than any object, so they are streamed without buffering.
 

@@ -1,7 +1,7 @@
 //! Stream multiplexing shared by SPDY and WebSocket channels.
 //!
-//! One reader demultiplexes and one writer multiplexes, with short queues to each stream. Clients implement no flow control windows, so a
-//! slow consumer applies backpressure to the whole connection instead of filling memory.
+//! One task reads from the connection and one writes to it, with a short queue to and from each stream. Clients do not implement flow
+//! control windows, so a slow stream slows down the whole connection instead of filling memory.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! port-forward: connections to a pod's ports, over one connection of the client.
+//! Pod port forwarding (`kubectl port-forward`): carries TCP connections to a pod's ports over a single client connection.
 //!
-//! kubectl speaks SPDY, since 1.31 inside a WebSocket, and opens a pair of streams for each connection ([`spdy_streams`]). Libraries
-//! speak channels of a WebSocket: a pair for each port that the request names, which is one connection ([`channels`]).
+//! kubectl uses SPDY, tunnelled through a WebSocket since 1.31, and opens a pair of streams for each forwarded connection
+//! ([`spdy_streams`]). Client libraries use WebSocket channels: each requested port gets one pair of channels, which carries one connection
+//! ([`channels`]).
 
 mod channels;
 mod spdy_streams;

@@ -1,4 +1,4 @@
-//! FieldsV1 path elements.
+//! One element of a field path in `metadata.managedFields` (the FieldsV1 format), such as `f:spec` or `k:{"name":"c"}`.
 
 use podium_types::schema::ItemKey;
 use serde_json::{Map, Value};

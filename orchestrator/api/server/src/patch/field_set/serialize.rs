@@ -1,6 +1,8 @@
-//! Single-pass FieldsV1 generator for serialized or in-memory JSON objects.
+//! Generates the list of all fields of a JSON object in the FieldsV1 format of `metadata.managedFields`, in a single pass over the
+//! serialized or parsed object.
 //!
-//! It runs on every read of an object with compact managed fields, so it emits text instead of building a tree.
+//! It runs on every read of an object whose managed fields are stored in compact form (see `compact_managers`), so it writes text directly
+//! instead of building a tree.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -2,7 +2,8 @@
 //!
 //! - Admission configuration itself, so that a broken webhook can be removed.
 //! - Authentication and audit configuration, which webhooks cannot affect in Kubernetes either.
-//! - The cluster's own liveness and placement writes. A webhook runs in a pod, and cannot recover if these depend on it.
+//! - Writes by Podium's own components that keep nodes and pods running, such as node status, endpoints and evictions. A webhook runs in a
+//!   pod, so a failed webhook could never recover if these writes depended on it.
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, object};

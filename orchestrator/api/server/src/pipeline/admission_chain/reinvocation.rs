@@ -1,5 +1,5 @@
-//! Reinvocation of mutating admission. If a webhook or policy mutates the object, a second round runs the built-in plugins, and those with
-//! `reinvocationPolicy: IfNeeded` whose output was later changed.
+//! Reinvocation of mutating admission. If a webhook or policy mutates the object, a second round follows. It runs the built-in plugins
+//! again, and each webhook or policy with `reinvocationPolicy: IfNeeded` if the object changed after its first call.
 
 use std::collections::BTreeMap;
 

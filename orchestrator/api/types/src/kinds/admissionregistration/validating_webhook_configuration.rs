@@ -1,4 +1,5 @@
-//! ValidatingWebhookConfiguration: admission webhooks that can reject a request. Mutating webhooks share these rules and add one.
+//! ValidatingWebhookConfiguration: admission webhooks that can reject a request. MutatingWebhookConfiguration reuses this defaulting and
+//! validation.
 
 use std::collections::BTreeSet;
 

@@ -4,8 +4,8 @@
 //!  create: request, signer, requester ──► approval: Approved or Denied ──► status: the certificate, or Failed
 //! ```
 //!
-//! Each part has a different writer, and none can modify another's part. This module validates the object; the API server's admission
-//! checks the DER content.
+//! The requester, the approver and the signer each write their own part, and cannot modify the other parts. This module validates the
+//! object; the API server's admission checks the DER content.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! ClusterTrustBundle: CA certificates that pods can trust, optionally linked to a signer (KEP-3257).
 //!
-//! A signer's bundles are prefixed with its name, which prevents name squatting. This module validates the object; the API server's
-//! admission checks that the certificates are CAs.
+//! The name of a signer's bundle must start with the signer's name, so that other users cannot take it. This module validates the object;
+//! the API server's admission checks that the certificates are CAs.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! The default FlowSchemas and PriorityLevelConfigurations, and validation shared by both kinds.
 //!
 //! `exempt` and `catch-all` are mandatory and immutable, as in Kubernetes. The others use Kubernetes' names and values and may be changed
-//! by an administrator. Those for control-plane components that run inside a Podium voter are omitted.
+//! by an administrator. The defaults for components that run in the same process as Podium's API server, such as the controllers, are
+//! omitted.
 
 use serde_json::{Value, json};
 

@@ -1,6 +1,7 @@
 //! Node statistics in the format of the kubelet's `/stats/summary`. All other metrics formats are derived from it.
 //!
-//! Counters are cumulative since their subject started. Adjacent releases read each other's summaries, so fields may only be added.
+//! Counters are cumulative since the start of the node, pod or container. During an upgrade, consecutive Podium releases read each other's
+//! summaries, so fields may only be added.
 
 #![allow(missing_docs, reason = "the fields are kubelet's, and carry their units")]
 

@@ -1,5 +1,5 @@
-//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A deleted
-//! range stops allocating and is removed once unused, so its finalizer is set at creation.
+//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A
+//! finalizer, set at creation, keeps a deleted range until no Service uses it; no new addresses are allocated from it meanwhile.
 //!
 //! The first IPv6 ServiceCIDR enables IPv6 in the cluster, and sets the pods' IPv6 range with [`POD_CIDR`].
 

@@ -1,7 +1,8 @@
-//! Allotment (`podium.dev/v1`, cluster-scoped): the storage allocated for a volume or snapshot of the built-in drivers.
+//! Allotment (`podium.dev/v1`, cluster-scoped): a request to a node to allocate storage for one volume or snapshot. It takes the place of a
+//! CSI CreateVolume call for Podium's built-in storage drivers.
 //!
-//! The leader writes the desired state in the spec, and one node reports the status. The name is the handle in the PersistentVolume or
-//! VolumeSnapshotContent.
+//! The controllers write the desired state in the spec, and one node reports the status. The object's name is the volume or snapshot handle
+//! in the PersistentVolume or VolumeSnapshotContent. The phases are:
 //!
 //! ```text
 //!   (none) ◄──► Refused ──► Ready ◄──► Lost           any of them, once `erase` is set ──► Erased

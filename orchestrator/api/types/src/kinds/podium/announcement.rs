@@ -1,9 +1,9 @@
-//! Announcement (`podium.dev/v1`, cluster-scoped): an assigned load balancer address, its owner, and the nodes that announce it. The leader
-//! writes it, and every node reads it.
+//! Announcement (`podium.dev/v1`, cluster-scoped): an allocated load balancer IP address, its owner, and the nodes that advertise it by
+//! ARP, NDP or BGP. The load balancer controller writes it, and every node reads it.
 //!
 //! The name is the address in canonical form, so an address cannot be assigned twice.
 //!
-//! Also defines [`AnnounceCapabilities`], with which a node reports its announcement capabilities to the leader.
+//! Also defines [`AnnounceCapabilities`], in which a node tells the controller which addresses it is able to advertise.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! BackupPlan (`podium.dev/v1`, cluster-scoped): the schedule, destination and results of cluster backups.
 //!
-//! It is a singleton named `cluster`. The backup key is not stored in it or in any other object.
+//! It is a singleton named `cluster`. The key that encrypts the backups is not stored in it or in any other object.
 //!
 //! Scheduling is in `podium_backup::schedule`, and the backups themselves are in `podium_backup`.
 

@@ -1,7 +1,7 @@
 //! IdentityProvider (`podium.dev/v1`, cluster-scoped): an OpenID Connect (OIDC) provider whose ID tokens the API server accepts.
 //!
 //! The spec corresponds to one `jwt` entry in Kubernetes' AuthenticationConfiguration. Kubernetes reads that from a file on each server,
-//! whereas this object applies to all voters at once.
+//! whereas this object applies to all API servers at once.
 //!
 //! Token verification is in `podium_api::authentication::oidc`.
 

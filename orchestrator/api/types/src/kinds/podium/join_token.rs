@@ -1,8 +1,8 @@
 //! JoinToken (`podium.dev/v1`, cluster-scoped): allows machines to join the cluster, limited by time and number of uses (the counterpart of
 //! a kubeadm bootstrap token).
 //!
-//! The object holds no secret. The machines' token is an Ed25519 private key, and the object holds the public key. The token named
-//! [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
+//! The object holds no secret. The token given to machines is an Ed25519 private key, and the object holds only the public key. The token
+//! named [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
 //!
 //! The proof of possession is in `podium_peer`, and the join transaction is in `podium_api::pipeline`.
 

@@ -1,4 +1,4 @@
-//! Desired OS version and upgrade status of a machine. Machine and ClusterUpgrade share these types.
+//! Types for a machine's desired OS version and the status of its OS upgrade, shared by the Machine and ClusterUpgrade kinds.
 
 use serde::{Deserialize, Serialize};
 

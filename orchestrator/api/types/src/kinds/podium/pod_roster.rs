@@ -1,6 +1,7 @@
-//! PodRoster (`podium.dev/v1`, cluster-scoped): the identities of one node's pods, which other nodes need to enforce NetworkPolicies.
+//! PodRoster (`podium.dev/v1`, cluster-scoped): a summary of one node's pods, with just the data that other nodes need to match them
+//! against NetworkPolicies.
 //!
-//! The leader writes one per node while the cluster has any policy. Nodes only read them.
+//! A controller writes one PodRoster per node while the cluster has at least one NetworkPolicy. Nodes only read them.
 //!
 //! The contents are defined in `podium_network_policy::pod_roster`.
 

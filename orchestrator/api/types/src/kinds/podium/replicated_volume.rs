@@ -1,8 +1,8 @@
-//! ReplicatedVolume (`podium.dev/v1`, cluster-scoped): a volume that the kernel mirrors across nodes.
+//! ReplicatedVolume (`podium.dev/v1`, cluster-scoped): a persistent volume that is mirrored across nodes with the kernel's RAID 1.
 //!
-//! The leader writes the spec: the size and the replica placement. Only the replicas' nodes write the status: the primary, the in-sync set
-//! and each replica's own state. Every status change is conditional on the revision that it was based on, and nothing is written in steady
-//! state. The name is the PersistentVolume's handle.
+//! The controllers write the spec: the size and the replica placement. Only the replicas' nodes write the status: the primary (the node
+//! that may write to the volume), the set of in-sync replicas, and each replica's own state. Every status change is conditional on the
+//! revision that it was based on, and nothing is written in steady state. The name is the PersistentVolume's handle.
 //!
 //! ```text
 //!   a replica:   stale ──► resyncing ──► in sync        and from either back to stale

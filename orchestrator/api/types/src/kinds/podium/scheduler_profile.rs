@@ -1,8 +1,8 @@
 //! SchedulerProfile (`podium.dev/v1`, cluster-scoped): scheduler settings for the pods whose `schedulerName` is the profile's name (the
 //! counterpart of KubeSchedulerConfiguration).
 //!
-//! It is an API object rather than a file, because Podium has no such files and any voter may become the leader. Extender fields have their
-//! Kubernetes names, except that the address is given as for a webhook.
+//! It is an API object rather than a file, because Podium has no component config files and the scheduler may run on any control-plane
+//! machine. Extender fields have their Kubernetes names, except that the address is given as for a webhook.
 
 use std::time::Duration;
 

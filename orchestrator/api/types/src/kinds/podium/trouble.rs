@@ -1,4 +1,5 @@
-//! Trouble (`podium.dev/v1`): the diagnosis of an object, with the cause and the remedy.
+//! Trouble (`podium.dev/v1`): a read-only diagnosis of another object, with the problem, its cause and a remedy. `podium why` and the
+//! dashboard show Troubles.
 //!
 //! Troubles are not stored; `podium_diagnostics` computes them on read. Those about cluster-scoped objects are in `kube-system`.
 

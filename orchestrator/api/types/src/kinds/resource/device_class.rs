@@ -1,5 +1,4 @@
-//! DeviceClass (Dynamic Resource Allocation, DRA): a named set of similar devices. The kinds in this group are stored for drivers, but pods
-//! cannot claim devices yet.
+//! DeviceClass (Dynamic Resource Allocation, DRA): a named set of similar devices, from which ResourceClaims request devices.
 
 use serde_json::Value;
 

@@ -1,6 +1,7 @@
 //! Decoding of custom resources, which are parsed as arbitrary JSON and then pruned.
 //!
-//! Values are kept as sent, and validation reports the invalid ones. Only metadata is decoded through the field tree, as for all kinds.
+//! Values are kept as sent, and validation reports the invalid ones. Only `metadata` is decoded against a fixed schema, as it is for
+//! built-in kinds.
 
 use std::fmt;
 

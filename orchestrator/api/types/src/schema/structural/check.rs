@@ -1,7 +1,7 @@
 //! OpenAPI schema validation of custom resources, with Kubernetes' error messages.
 //!
-//! Unchanged values are skipped (validation ratcheting, KEP-4008), so an object stored under a looser schema can still be updated
-//! elsewhere. Old values are correlated by field name and list key. Items of lists without keys have no old value.
+//! Unchanged values are skipped (validation ratcheting, KEP-4008), so an object that was stored under a looser schema can still have its
+//! other fields updated. Old values are correlated by field name and list key. Items of lists without keys have no old value.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Extender handling within a scheduling cycle; see [`crate::scheduler::extenders`].
+//! The part of a scheduling cycle that handles pods that need a scheduler extender (an external HTTP service). See
+//! [`crate::scheduler::extenders`].
 //!
-//! Pods in progress come first, then new pods in queue order, then retries. A pod on which an extender always hangs therefore cannot starve
-//! the others.
+//! Pods whose extender calls are in progress are handled first, then new pods in queue order, then retries. A pod for which an extender
+//! always hangs therefore cannot starve the others.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

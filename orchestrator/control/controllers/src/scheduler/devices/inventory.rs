@@ -1,4 +1,5 @@
-//! The devices that ResourceSlices offer, and their use by allocated claims.
+//! The scheduler's inventory of devices for Dynamic Resource Allocation: the devices that ResourceSlices publish, and which of them are
+//! allocated to ResourceClaims.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Volume options for a WaitForFirstConsumer PVC: available PVs and the provisioner's CSIStorageCapacity.
+//! Finds the ways in which a node could provide a volume for an unbound WaitForFirstConsumer PVC: an available PersistentVolume, or
+//! provisioning a new one within the capacity that CSIStorageCapacity objects report.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
 //! Replicated volume failover: force-deletes pods on a lost node if all their PVCs are replicated and can be opened elsewhere.
 //!
-//! Any other pod with a PVC stays until its node or an administrator confirms termination, since it may still be writing. These pods cannot
-//! be: the next node to open a volume first fences the old primary. A node that is merely partitioned has killed them by the time it is
-//! [given up](crate::node_health::Timings::given_up), so their names can be reused.
+//! Normally a pod with a PVC stays until its node or an administrator confirms its termination, because it may still be writing. A pod with
+//! only replicated volumes cannot corrupt them, because the next node to open a volume first blocks (fences) writes from the old node. If
+//! the old node is only cut off from the network, it kills these pods itself before the leader [declares it
+//! lost](crate::node_health::Timings::given_up), so the pods' names can be reused.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;

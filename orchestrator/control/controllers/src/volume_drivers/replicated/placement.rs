@@ -1,7 +1,8 @@
-//! Volume replica placement: one ranking chooses both where to add a replica and which surplus replica to remove.
+//! Ranks machines for the replicas of a replicated volume. The same ranking decides where to add a replica and which surplus replica to
+//! remove.
 //!
-//! In order of preference: a zone without another replica; a machine on which the volume's pods can run; one with those pods' other
-//! volumes, since a pod needs them co-located; the fewest replicas.
+//! In order of priority, it prefers a machine that is in a zone without another replica, that can run the volume's pods, that holds those
+//! pods' other volumes (a pod needs all its volumes on one node), and that has the fewest replicas.
 
 use std::cmp::Reverse;
 

@@ -1,8 +1,9 @@
 //! Volume replica rebalancer: spreads replicas over new or recovered zones and machines.
 //!
-//! One replica moves at a time cluster-wide, and only while none is being rebuilt. A move must increase the volume's zone count, or
-//! preserve it and leave a machine with at least two more replicas than the target. Both measures are monotonic, so rebalancing terminates.
-//! The replica on a pod's node stays. Replicas of a multi-volume pod move only for zone spread, because the pod needs them co-located.
+//! Only one replica in the cluster moves at a time, and only while no replica is being rebuilt. A move must either spread the volume over
+//! more zones, or keep the number of zones and go to a machine with at least two fewer replicas. Every move is thus an improvement, so
+//! rebalancing terminates. The replica on the node of the volume's pod is never moved. If a pod has several volumes, their replicas move
+//! only to gain a zone, because the pod needs them on the same node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! Volume replica controller: maintains the desired number of healthy replicas, and one where the volume's pod must run.
+//! Replica controller for replicated volumes. Maintains the desired number of healthy replicas, and adds a replica on the node where the
+//! volume's pod must run.
 //!
 //! A replica *counts* unless it is unrecoverable or due for replacement: its machine has been down or drained too long, it is failing on an
-//! available machine, or the rebalancer chose it. Each plan performs the first action that applies:
+//! available machine, or the rebalancer chose it. Each reconcile performs the first action that applies:
 //!
 //! ```text
 //!   forget   drop the entry of an erased replica
@@ -11,8 +12,8 @@
 //!   trim     enough replicas count and are in sync: erase the lowest-ranked
 //! ```
 //!
-//! A replica that does not count stays until the last action. If it recovers before its replacement has synced, it is kept instead, and a
-//! failed machine is not chosen repeatedly.
+//! A replica that does not count is removed only by `trim`. It can therefore be kept if it recovers before its replacement has synced, and
+//! its machine is not chosen again for the replacement.
 
 use std::time::Duration;
 

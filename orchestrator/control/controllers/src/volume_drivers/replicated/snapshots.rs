@@ -1,5 +1,8 @@
-//! Snapshots of replicated volumes. Each is a `local`-style Allotment on one replica's machine, with the volume as its source. The nodes
-//! populate one at a time: the one named in the volume's spec.
+//! Controller that has nodes take snapshots of replicated volumes.
+//!
+//! A snapshot is stored like a local volume, on the machine of one replica. It is represented by an Allotment (a request for storage on a
+//! node) that names the volume as its source. The controller names one pending snapshot at a time in the volume's spec, and the nodes then
+//! copy the data.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! port-forward over SPDY: two streams for each connection, `data` and `error`, that name their port and share a request id.
+//! Port forwarding over SPDY. For each forwarded connection, the client opens a `data` stream and an `error` stream, whose headers carry
+//! the port and the same request ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! TLS to proxied pods, without certificate verification. The node has already identified the pod, and pod certificates are self-signed.
+//! TLS client for requests that the API server proxies to pods. It does not verify certificates: pods' certificates are usually
+//! self-signed, and the pod's node has already made sure that the connection goes to the right pod.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! The table row for `kubectl get pods`. The status column shows the first blocking state, if there is one.
+//! The table row for `kubectl get pods`. The STATUS column shows the first reason that keeps the pod from running, if there is one.
 
 use jiff::Timestamp;
 use serde_json::Value;

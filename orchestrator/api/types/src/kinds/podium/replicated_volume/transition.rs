@@ -1,8 +1,8 @@
 //! Legal state transitions of a ReplicatedVolume: spec updates by any client and status updates by a node. The API server rejects all
 //! others.
 //!
-//! A node with an out-of-sync replica cannot promote itself, mark itself in sync or change other replicas' status. A primary's reports
-//! about its kernel state cannot be verified.
+//! A node with an out-of-sync replica cannot promote itself, mark itself in sync or change other replicas' status. What the primary (the
+//! node that writes to the volume) reports about its kernel's state cannot be verified, and is trusted.
 
 use std::collections::BTreeSet;
 
