@@ -29,7 +29,11 @@ pub(crate) fn controllers(inquiry: &ObjectCache<'_>) -> Trouble {
     let far = if inquiry.look.sees_all { format!(" {}", quote(note)) } else { String::new() };
     let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this persists, reduce the load or \
      give the voters faster CPUs";
-    let finding = Finding::new(Reason::Overloaded, format!("its leader is behind{far}"), next);
+    let finding = Finding::new(
+        Reason::Overloaded,
+        format!("the controllers on the Raft leader are behind{far}"),
+        next,
+    );
     finding.told(&about, "The cluster's controllers are overloaded")
 }
 

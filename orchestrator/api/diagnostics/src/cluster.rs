@@ -122,7 +122,7 @@ fn awaited(line: &str) -> Finding {
         Finding::new(
             Reason::UpgradeRefused,
             message,
-            "Follow the machine's advice, or use another image",
+            "Fix the problem that the machine reports, or use another image",
         )
     } else if has(" fell back from ") {
         Finding::new(

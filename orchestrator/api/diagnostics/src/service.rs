@@ -92,7 +92,7 @@ fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
         );
     }
     if BUILT_IN.contains(&(place.name, name)) && selector(service).is_none() {
-        return Some(about.fine("is served by the nodes"));
+        return Some(about.fine("is built in and needs no pods"));
     }
     let pod = summary(place, name, |it| it.ready.clone())?;
     let pod = place.get(resources::PODS, &pod).filter(|_| selector(service).is_some());

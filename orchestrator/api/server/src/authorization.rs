@@ -95,7 +95,7 @@ pub trait Authorizer: Send + Sync {
     /// Lists a user's permissions in a namespace. The default implementation reports an incomplete list.
     fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
         let _ = (user, namespace, state);
-        let evaluation_error = "the rules cannot be listed".to_owned();
+        let evaluation_error = "this authorizer cannot list a user's permissions".to_owned();
         Rules { incomplete: true, evaluation_error, ..Rules::default() }
     }
 }

@@ -431,7 +431,7 @@ fn answer_open(open: &OpenPath, context: &RequestContext<'_>) -> Reply {
     match (open.answer)(given) {
         Some(answer) => response::json(&answer),
         None => response::status(&Status::bad_request(format!(
-            "the parameter {} is missing or malformed",
+            "the query parameter {} is missing or malformed",
             open.parameter
         ))),
     }

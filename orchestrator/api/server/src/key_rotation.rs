@@ -94,7 +94,7 @@ pub enum RotationStep {
 /// The ring has too many keys to announce another.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{KEYS_MAX} keys are trusted already: wait until one expires, or replace them all with --now"
+    "cannot rotate: the maximum of {KEYS_MAX} keys are already trusted; wait until one expires, or replace them all with --now"
 )]
 pub struct RingFull;
 

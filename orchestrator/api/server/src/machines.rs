@@ -45,7 +45,9 @@ pub trait MachineStreams: Send + Sync {
         machine: &'a str,
         _page: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
-        Box::pin(async move { Err(Status::path_not_found(format!("{machine} has no metrics"))) })
+        Box::pin(async move {
+            Err(Status::path_not_found(format!("metrics are not available for machine {machine}")))
+        })
     }
 
     /// POST `machines/<name>/image`: verifies an OS image and writes it to the inactive slot. Fails with 422 and one cause per problem
@@ -70,7 +72,9 @@ pub trait MachineStreams: Send + Sync {
 
     /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the API.
     fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
-        Box::pin(async move { Err(Status::path_not_found(format!("{machine} keeps no backups"))) })
+        Box::pin(async move {
+            Err(Status::path_not_found(format!("backups are not available on machine {machine}")))
+        })
     }
 
     /// `machines/<name>/config` and `reset`. Fails with 400 and the machine's reason if it rejects the command.

@@ -334,7 +334,9 @@ impl Pipeline {
     pub async fn barrier(&self) -> Result<u64, Status> {
         match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),
-            Outcome::Refused { .. } => Err(Status::internal("a barrier was refused")),
+            Outcome::Refused { .. } => {
+                Err(Status::internal("the store rejected a barrier (no-op) write"))
+            }
         }
     }
 

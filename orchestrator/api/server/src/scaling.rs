@@ -33,7 +33,10 @@ pub async fn scale_of(
     let resource = resource_of(pipeline, named)?;
     // An autoscaler and its creator's permissions are limited to one namespace.
     if !resource.namespaced() || resource.subresource("scale").is_none() {
-        return Err(format!("{} is not namespaced, or has no subresource scale", resource.names));
+        return Err(format!(
+            "cannot scale {}: the resource is not namespaced or has no scale subresource",
+            resource.names
+        ));
     }
     let stored_as = resource.stored_as().clone();
     let target = Target { name: &named.name, ..Target::collection(resource, namespace) };

@@ -18,7 +18,8 @@ use crate::patch::Conflict;
 
 /// Machine-readable cause of a [`Status::leaderless`].
 const LEADERLESS: &str = "NoLeader";
-const REDEFINED: &str = "the definition of the kind has changed meanwhile; try again";
+const REDEFINED: &str =
+    "the CustomResourceDefinition changed while the request was being processed; try again";
 
 /// An API error response.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -346,8 +347,10 @@ impl Status {
     #[must_use]
     pub fn refused_image(machine: &str, refusals: &[OsRefusal]) -> Self {
         let lines = refusals.iter().map(|it| format!("{}: {}; {}", it.check, it.found, it.advice));
-        let message =
-            format!("{machine} refuses the image: {}", lines.collect::<Vec<_>>().join("; "));
+        let message = format!(
+            "machine {machine} rejected the OS image: {}",
+            lines.collect::<Vec<_>>().join("; ")
+        );
         let status = Self::new(422, "Invalid", message).about(&resources::MACHINES, machine);
         refusals.iter().fold(status, |status, it| {
             status.cause(&it.check, format!("{}; {}", it.found, it.advice), "")

@@ -132,10 +132,10 @@ pub enum CallError {
     #[error("failed to call webhook: context deadline exceeded (no answer within {0:?})")]
     TooSlow(Duration),
     /// The response exceeds [`CallLimits::response_bytes_max`].
-    #[error("the response has more than {0} bytes")]
+    #[error("the response exceeds the limit of {0} bytes")]
     TooLarge(usize),
     /// The response has a non-success status.
-    #[error("the server answered with status {0}")]
+    #[error("the server responded with HTTP status {0}")]
     Refused(u16),
 }
 

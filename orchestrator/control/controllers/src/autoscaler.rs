@@ -84,7 +84,7 @@ fn plan(world: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
     let scaled = Workload::of(world, autoscaler, advice.scale.as_ref());
     let mut after = advice.status(&before, scaled.is_some(), now);
     if let Some(scaled) = scaled.filter(|it| advice.from != advice.to && it.wants(advice.from)) {
-        let message = format!("New size: {}; it was {}", advice.to, advice.from);
+        let message = format!("New size: {}; previous size: {}", advice.to, advice.from);
         plan.push_with_event(
             scaled.scale_to(advice.to),
             object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),

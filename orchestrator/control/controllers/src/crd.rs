@@ -64,7 +64,11 @@ impl Controller for CrdController {
             let living = objects().filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
             plan.steps.extend(living.map(|object| object.delete(Propagation::Background)));
             let message = match plan.steps.is_empty() {
-                true => format!("{} waits for {}", first.key, first.metadata.finalizers.join(", ")),
+                true => format!(
+                    "deletion of {} is waiting for the finalizers {}",
+                    first.key,
+                    first.metadata.finalizers.join(", ")
+                ),
                 false => "CustomResource deletion is in progress".to_owned(),
             };
             standing.set_terminating(&message, &time);

@@ -194,7 +194,7 @@ fn replicas(world: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
         let Some(uid) = likeness.controller() else { continue };
         let Some((owner, replicas)) = world.by_uid(uid).and_then(|it| scale(world, it)) else {
             let pod = tally.pods().next().map_or("", |pod| &pod.key.name);
-            return Err(format!("found no controller with a scale for pod {pod:?}"));
+            return Err(format!("found no scalable controller for pod {pod:?}"));
         };
         wanted.insert(owner, i64::from(replicas));
     }

@@ -55,7 +55,7 @@ impl Controller for ServiceCidrController {
             return Plan::nothing();
         };
         if !object.terminating() {
-            let desired = ("True", "Ready", "Services get addresses of this range");
+            let desired = ("True", "Ready", "Service cluster IPs can be allocated from this range");
             return Plan::of(update_condition(object, range, desired, now).into_iter().collect());
         }
         if !object.metadata.has_finalizer(FINALIZER) {
@@ -65,7 +65,7 @@ impl Controller for ServiceCidrController {
             None => Plan::of(vec![remove_finalizer(object, FINALIZER)]),
             Some(service) => {
                 let why = format!(
-                    "Service {}/{} still has an address of this range",
+                    "Service {}/{} still has a cluster IP in this range",
                     service.namespace, service.name
                 );
                 let desired = ("False", "Terminating", why.as_str());

@@ -372,7 +372,10 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
         match pipeline.barrier().await {
             Ok(revision) => return Input::Fenced { run, revision },
             Err(status) => {
-                tracing::debug!(message = status.message, "barrier write failed; retrying");
+                tracing::debug!(
+                    message = status.message,
+                    "the barrier (no-op) write for the controllers failed; retrying"
+                );
             }
         }
         surroundings.sleep(RETRY_DELAY).await;

@@ -39,7 +39,9 @@ pub(crate) fn run(
         let Some(resource) =
             resources.all().find(|it| it.kind.api_version() == version && it.kind.name == kind)
         else {
-            let message = format!("is rejected: {version} has no such kind; install its CRD first");
+            let message = format!(
+                "is rejected: API version {version} has no such kind; install its CRD first"
+            );
             simulation.findings.block("Rejected", format!("{kind} {name}"), message);
             continue;
         };

@@ -124,7 +124,7 @@ impl<'a> Authorizer<'a> {
         if !self.questions.contains(&spec) {
             self.questions.push(spec);
         }
-        Err("the authorization check is still pending".to_owned())
+        Err("the CEL authorizer check has not been evaluated yet".to_owned())
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) fn failure(pod: Pod<'_, '_>) -> Option<Finding> {
 /// Describes the startup progress of a pod that has no known problem.
 pub(super) fn startup_progress(pod: Pod<'_, '_>) -> String {
     let Some(status) = pod.statuses().find(|it| it["ready"] != true) else {
-        return format!("node {} has not begun the startup yet", pod.node_name());
+        return format!("node {} has not begun to start the pod yet", pod.node_name());
     };
     let name = text(status, &["name"]);
     if status["state"]["running"].is_object() {

@@ -169,7 +169,7 @@ fn explain(failure: Failure<'_>, all: &[Failure<'_>], image: &str) -> Finding {
     };
     match all.iter().find(|it| it.is_mirror && it.cause != failure.cause) {
         Some(mirror) if mirror.cause == Cause::NotFound => {
-            because.push_str(", and a mirror does not have this name and tag");
+            because.push_str(", and a registry mirror does not have this image and tag");
         }
         Some(mirror) => {
             because += &format!(", and a mirror failed too ({})", quote(mirror.message));

@@ -273,7 +273,7 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
         ),
         STARTING => Finding::waiting(
             Reason::Starting,
-            format!("{those} are starting their daemon pods first"),
+            format!("{those} are waiting for their DaemonSet pods to become ready"),
         ),
         _ => {
             let (key, equals) = (shell_safe(key), if value.is_empty() { "" } else { "=" });

@@ -293,7 +293,10 @@ impl<'a> PathTrace<'a> {
         if !healthy.is_empty() {
             self.passes(
                 Stage::Node,
-                format!("the tunnel or route from {home} leads to {}: ready", listed(&healthy)),
+                format!(
+                    "the tunnel or route from {home} leads to ready nodes: {}",
+                    listed(&healthy)
+                ),
             );
         }
     }
@@ -317,7 +320,7 @@ impl<'a> PathTrace<'a> {
         if let Some(it) = true_condition(node, "MTUTooLarge") {
             return Some((
                 false,
-                format!("large packets of {name} may be lost: {}", message_of(it)),
+                format!("large packets to or from node {name} may be dropped: {}", message_of(it)),
             ));
         }
         (ready["status"] != "True")

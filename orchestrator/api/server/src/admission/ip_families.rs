@@ -27,7 +27,7 @@ impl ValidatingPlugin for IpFamilyProtection {
             }
             let Some(pods) = service_cidr::pod_range(range) else { return Ok(()) };
             let why = format!(
-                "it provides the pod CIDR {pods}; disabling IPv6 is not supported by Podium yet"
+                "this ServiceCIDR provides the pod CIDR {pods}; disabling IPv6 is not supported by Podium yet"
             );
             Err(Status::forbidden(&review.resource.names, object::name(range), &why))
         })

@@ -67,7 +67,9 @@ fn check_requester(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), Str
     let spec_field = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());
     let Some(node) = node.filter(|node| *node == spec_field("nodeName")) else {
-        return Err("spec.nodeName: only that node may ask for certificates of its pods".into());
+        return Err(
+            "spec.nodeName: only the named node may request certificates for its pods".into()
+        );
     };
     let find = |resource: GroupResource, namespace: &str, what: &str| {
         let (name, uid) = (spec_field(&format!("{what}Name")), spec_field(&format!("{what}UID")));

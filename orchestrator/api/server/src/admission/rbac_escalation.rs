@@ -113,7 +113,7 @@ impl NoEscalation {
             > COMPARED_BYTES_MAX
         {
             let why =
-                "rules: too many permissions to compare with those that are held; split the role";
+                "rules: too many permissions to check for privilege escalation; split the role";
             return Err(Status::forbidden(&review.resource.names, object::name(object), why));
         }
         let mut lacks: Vec<String> = self.lacks(review, rules).iter().map(rule::print).collect();

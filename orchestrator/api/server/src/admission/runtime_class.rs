@@ -67,7 +67,7 @@ fn apply_class(class: &Value, spec: &mut Value) -> Result<(), String> {
         let own = std::mem::replace(&mut spec["nodeSelector"][label], value.clone());
         if !own.is_null() && own != *value {
             return Err(format!(
-                "spec.nodeSelector[{label}] is {own}, and {value} in its RuntimeClass"
+                "spec.nodeSelector[{label}] is {own}, but the pod's RuntimeClass requires {value}"
             ));
         }
     }

@@ -110,7 +110,11 @@ impl Queue {
         self.dropped = self.dropped.saturating_add(events as u64);
         if self.dropped >= self.logged_drops.saturating_mul(2) {
             self.logged_drops = self.dropped;
-            tracing::warn!(sink = sink.name(), so_far = self.dropped, "audit events are dropped");
+            tracing::warn!(
+                sink = sink.name(),
+                so_far = self.dropped,
+                "dropping audit events that could not be delivered to the sink"
+            );
         }
     }
 }

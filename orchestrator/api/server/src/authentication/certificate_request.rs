@@ -32,7 +32,7 @@ pub enum RequestError {
     #[error("cannot parse the certificate request as PKCS#10")]
     Unreadable,
     /// Signed with a different key or an unknown algorithm.
-    #[error("the request is not signed with its key")]
+    #[error("the certificate request's signature does not match its public key")]
     Signature,
 }
 

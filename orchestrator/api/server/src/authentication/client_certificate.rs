@@ -36,7 +36,7 @@ pub const AUTHORITY: &str = "/podium/authority";
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// The CA certificate is invalid.
-    #[error("the certificate of the cluster's CA cannot be used")]
+    #[error("cannot load the cluster's CA certificate to verify clients")]
     Authority(#[source] rustls::Error),
     #[error("cannot build the client certificate verifier")]
     Verifier(#[source] rustls::server::VerifierBuilderError),

@@ -77,7 +77,7 @@ pub(super) fn authorize(
     let resource = request.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
         return match changes && request.name != node {
-            true => Err(format!("node '{node}' may only change its own")),
+            true => Err(format!("node '{node}' may only change its own Node and Machine objects")),
             false => only(is_object && (reads || changes)),
         };
     }
@@ -154,7 +154,7 @@ fn read_reference(
         return Err("can only read resources of this type".into());
     }
     match single(request).as_deref() {
-        None => Err("can only read single resources of this type, by their names".into()),
+        None => Err("can only read individual objects of this type, by name".into()),
         Some(name) if refers(node, NodeRequest { name, ..request }, state) => Ok(()),
         Some(_) => Err(unrelated(node)),
     }

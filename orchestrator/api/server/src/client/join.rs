@@ -40,7 +40,7 @@ pub enum EnrolmentError {
     #[error("the machine {name} was expelled from this cluster")]
     Expelled { name: String },
     /// The API allocated no pod CIDR.
-    #[error("the Node {0} has no pod addresses")]
+    #[error("Node {0} has not been allocated a pod CIDR")]
     NoAddresses(String),
     /// An API error.
     #[error(transparent)]

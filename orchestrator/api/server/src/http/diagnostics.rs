@@ -48,7 +48,9 @@ impl Server {
         let diagnose =
             self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
         let listing = run_blocking(diagnose).await?;
-        let more = listing.remaining.map(|more| format!("{more} more troubles are left out"));
+        let more = listing.remaining.map(|more| {
+            format!("the list is truncated: {more} more Trouble objects are not shown")
+        });
         let mut reply = view.list(Arc::clone(&path.resource), listing);
         response::warn(&mut reply, more.as_slice());
         Ok(reply)

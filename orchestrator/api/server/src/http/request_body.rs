@@ -37,7 +37,7 @@ impl Server {
             Ok(()) => timeout(self.clients.limits.body, read(&mut incoming, context.memory)).await,
             Err(status) => Ok(Err(status)),
         };
-        let late = || Err(Status::timeout("the body of the request did not arrive in time"));
+        let late = || Err(Status::timeout("timed out reading the request body"));
         let received = received.unwrap_or_else(|_| late()).and_then(|body| {
             let reserved = context.memory.grow(self.stored_object_cost(target, &body));
             if reserved { Ok(body) } else { Err(Status::busy()) }

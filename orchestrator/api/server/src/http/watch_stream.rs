@@ -92,7 +92,9 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     crate::panics::spawn(async move {
         match socket.await {
             Ok(socket) => websocket::send_all(socket, events.filter_map(message)).await,
-            Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
+            Err(error) => {
+                tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol")
+            }
         }
     });
     Ok(reply)

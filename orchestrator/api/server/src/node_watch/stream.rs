@@ -42,7 +42,7 @@ pub enum FeedError {
     #[error("this voter cannot confirm that its state is current")]
     Ended,
     /// The changes that the node still needs were discarded.
-    #[error("the node has fallen too far behind")]
+    #[error("the node has fallen too far behind its watch stream and must resync")]
     Behind,
 }
 

@@ -105,7 +105,7 @@ impl Pipeline {
         let node = object::str_at(&object, &["target", "name"]).unwrap_or_default();
         let node_kind = object::str_at(&object, &["target", "kind"]).unwrap_or("Node");
         if node.is_empty() || !matches!(node_kind, "" | "Node") {
-            return Err(Status::bad_request("a binding needs the name of a Node as its target"));
+            return Err(Status::bad_request("the target of a Binding must be the name of a Node"));
         }
         let binding = Binding {
             pod: ObjectKey::new(resources::PODS, target.namespace, target.name),

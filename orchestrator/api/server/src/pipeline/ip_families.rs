@@ -48,7 +48,7 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
     {
         (Some(pods), None) | (None, Some(pods)) => pods,
         (Some(pods), Some(other)) => {
-            let why = format!("pods have their IPv6 addresses from {pods} already");
+            let why = format!("the cluster already has the IPv6 pod CIDR {pods}");
             return Some(invalid(&field, &json!(other.to_string()), &why));
         }
         // The kind's validation reports the malformed annotation.

@@ -68,7 +68,7 @@ pub enum JoinError {
     #[error("this cluster has no such token; create one with `podium token create`")]
     Unknown,
     /// The token is no longer valid.
-    #[error("the token {name} {why}; `podium token create` makes another")]
+    #[error("the token {name} {why}; create a new one with `podium token create`")]
     Closed {
         /// The token's name.
         name: String,
@@ -83,7 +83,7 @@ pub enum JoinError {
         fingerprint: String,
     },
     /// Too many machines are pending approval.
-    #[error("{WAITING_MAX} machines wait for approval already")]
+    #[error("cannot join: the maximum of {WAITING_MAX} machines are already waiting for approval")]
     TooManyPending,
     /// An API error.
     #[error(transparent)]

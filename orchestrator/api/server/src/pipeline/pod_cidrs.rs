@@ -121,7 +121,7 @@ pub(super) fn fill(
             return Err(invalid("spec.podCIDRs", range, &why));
         }
         if view.get(&claim(text)).is_some() {
-            return Err(invalid("spec.podCIDRs", range, "belongs to another node"));
+            return Err(invalid("spec.podCIDRs", range, "is already allocated to another node"));
         }
     }
     Ok(())

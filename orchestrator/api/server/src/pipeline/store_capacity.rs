@@ -128,12 +128,12 @@ impl CapacityAlarm {
             _ if level == before => {}
             Level::Full => {
                 tracing::warn!(
-                    "the store is full, and takes no new objects: {used} of {quota} MiB, most of it {largest}"
+                    "the store is full and rejects new objects: {used} of {quota} MiB used, mostly by {largest}"
                 );
             }
             Level::Scarce if before == Level::Ample => {
                 tracing::warn!(
-                    "the store is nearly full: {used} of {quota} MiB, most of it {largest}"
+                    "the store is nearly full: {used} of {quota} MiB used, mostly by {largest}"
                 );
             }
             Level::Scarce | Level::Ample => {

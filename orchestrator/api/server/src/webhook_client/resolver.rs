@@ -108,7 +108,9 @@ fn ready(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, String>
     let service = objects.next().unwrap_or_default();
     let (namespace, name) = (object::namespace(&service), object::name(&service));
     if object::str_at(&service, &["spec", "type"]) == Some("ExternalName") {
-        return Err(format!("service {name:?} is an ExternalName: only pods are called"));
+        return Err(format!(
+            "cannot call service {name:?}: Services of type ExternalName are not supported"
+        ));
     }
     let is_own = |slice: &Value| object::label(slice, "kubernetes.io/service-name") == Some(name);
     let (slices, port): (Vec<Value>, _) = (objects.filter(is_own).collect(), port.to_string());

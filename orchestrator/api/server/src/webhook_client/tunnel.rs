@@ -25,7 +25,9 @@ pub(super) async fn through_proxy(
     certificates: &str,
     destination: &Url,
 ) -> Result<Connection, CallError> {
-    let proxy = proxy.intercept(destination).ok_or_else(|| unreachable("no proxy is set"))?;
+    let proxy = proxy
+        .intercept(destination)
+        .ok_or_else(|| unreachable("no HTTP proxy is configured for this host"))?;
     let (uri, is_tls) = (proxy.uri(), proxy.uri().scheme_str() == Some("https"));
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let mut connection =

@@ -30,7 +30,7 @@ const UNKNOWN_FIELDS_MAX: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
     /// The body lacks the Kubernetes protobuf prefix.
-    #[error("the body does not begin with \"k8s\\0\", as Kubernetes' protobuf does")]
+    #[error("the body is not Kubernetes protobuf: it does not begin with \"k8s\\0\"")]
     Magic,
     /// The envelope specifies a content encoding, such as compression.
     #[error("the message has the content encoding {0:?}, which is not supported")]
@@ -155,7 +155,7 @@ impl<'t> Reader<'t> {
         message: &[u8],
     ) -> Result<Map<String, Value>, ProtobufError> {
         if self.depth == DEPTH_MAX {
-            return Err(ProtobufError::new("the message is too deep"));
+            return Err(ProtobufError::new("the message is nested too deeply"));
         }
         self.charge(decoded_size::MAP_BYTES)?;
         self.depth += 1;

@@ -85,7 +85,7 @@ impl BacklogPublisher {
         let note = is_behind.then(|| {
             let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
             format!(
-                "by {seconds} s; {keys} objects wait to be reconciled, and {pods} pods for a node"
+                "by {seconds} s; {keys} objects are waiting to be reconciled, and {pods} pods to be scheduled"
             )
         });
         let patch = json!({"metadata": {"annotations": {BEHIND: note}}});

@@ -252,7 +252,7 @@ impl<'a> SchedulingCycle<'a> {
             // Identify the preemptor by UID: the victim's owner may not be allowed to see its name.
             let mut why = format!("Preempted by pod {} on node {node}", pod.metadata.uid);
             if victim.spec.priority == pod.spec.priority {
-                why.push_str(": this namespace holds more than its share");
+                why.push_str(": this namespace uses more than its fair share of the cluster");
             }
             self.candidates.shares.take_from(victim);
             self.plan.steps.extend(victim.mark_disrupted("PreemptionByScheduler", &why, self.now));

@@ -120,7 +120,10 @@ impl<'a> Volumes<'a> {
         node: usize,
     ) -> Option<&'static str> {
         if self.needs.is_empty() {
-            return self.obstacle.as_ref().map(|_| "node(s) cannot have the pod's claims");
+            return self
+                .obstacle
+                .as_ref()
+                .map(|_| "node(s) could not use the pod's PersistentVolumeClaims");
         }
         self.choose(candidates, node).err()
     }
@@ -142,7 +145,9 @@ impl<'a> Volumes<'a> {
             }
             let placed = promises.used.get(&*claim.head.key);
             if claim.is_for_one_pod() && (placed.is_some() || !holders.is_empty()) {
-                return Err("node(s) cannot have a ReadWriteOncePod claim that another pod has");
+                return Err(
+                    "node(s) could not use a ReadWriteOncePod claim that another pod is using",
+                );
             }
             let is_elsewhere = placed.is_some_and(|nodes| !nodes.contains(&place))
                 || !(holders.is_empty() || holders.contains(&*book.name));
@@ -153,7 +158,9 @@ impl<'a> Volumes<'a> {
                 State::Has(it)
                     if is_elsewhere && it.unique_name.is_some() && !it.is_shared_by(claim) =>
                 {
-                    return Err("node(s) cannot have a ReadWriteOnce volume that another node has");
+                    return Err(
+                        "node(s) could not use a ReadWriteOnce volume that another node is using",
+                    );
                 }
                 State::Has(_) => {}
                 State::Asked(selected) if *selected == &*book.name => {}

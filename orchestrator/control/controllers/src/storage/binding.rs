@@ -206,7 +206,10 @@ fn keep(world: &Cache, claim: &Claim, name: &str) -> BindAction {
         ),
     };
     let Some(volume) = world.named::<Volume>("", name) else {
-        return denied("ClaimLost", format!("there is no volume {name:?}"));
+        return denied(
+            "ClaimLost",
+            format!("the claim's PersistentVolume {name:?} does not exist"),
+        );
     };
     if volume.is_bound_to(claim) {
         return complete(claim, volume);

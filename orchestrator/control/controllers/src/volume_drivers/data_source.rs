@@ -40,7 +40,7 @@ pub(super) fn find(world: &Cache, claim: &Claim, named: &Value) -> Result<DataSo
     let handle = match (field("apiGroup"), kind) {
         ("", "PersistentVolumeClaim") => of_claim(world, namespace, name),
         (volume_snapshot::GROUP, "VolumeSnapshot") => of_snapshot(world, namespace, name),
-        _ => Err("is neither a claim nor a snapshot; a populator has to fill the volume"),
+        _ => Err("is neither a PVC nor a VolumeSnapshot, so it requires a volume populator"),
     };
     let found =
         handle.map_err(str::to_owned).and_then(|handle| resolve_handle(world, claim, handle));
@@ -84,7 +84,7 @@ fn fits(claim: &Claim, is_block: bool, size: u64) -> Result<(), String> {
     }
     // ResourceQuota counts the requested size.
     if bytes(claim.shape.size).next_multiple_of(MIB).max(SMALLEST_BYTES) < size {
-        return Err(format!("has {}, but this PVC requests less", quantity(size)));
+        return Err(format!("has a size of {}, but this PVC requests less", quantity(size)));
     }
     Ok(())
 }

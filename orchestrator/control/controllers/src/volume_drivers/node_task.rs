@@ -18,8 +18,7 @@ pub enum Task {
     MarkFound,
 }
 
-const LOST: &str =
-    "the volume's file is on no disk of the machine: the machine was reset, or a disk is missing";
+const LOST: &str = "the volume's backing file was not found on any disk: the machine was reset, or a disk is missing";
 
 /// Returns the next task. `there` is whether the volume currently exists on the node.
 #[must_use]

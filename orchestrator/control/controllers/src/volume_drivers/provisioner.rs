@@ -180,8 +180,9 @@ impl<'a> ProvisionRequest<'a> {
                 share: needed("share")?,
                 options,
             });
-            spec.node_name =
-                nfs_provisioning_node(self.world).ok_or("no node is Ready")?.to_owned();
+            spec.node_name = nfs_provisioning_node(self.world)
+                .ok_or("cannot provision the NFS volume: no node is Ready")?
+                .to_owned();
             return Ok(Some(order::<Allotment>(&self.name, &spec)));
         }
         let mut node = claim.provisioning.node.clone();

@@ -62,7 +62,7 @@ impl Controller for Resizer {
             None if volume.csi.as_ref().is_some_and(|(driver, _)| is_on_disks(driver)) => {
                 let is_replicated = replicated::is_replicated(volume);
                 let kind = if is_replicated { "ReplicatedVolume" } else { "Allotment" };
-                Some((LOST, format!("there is no {kind} {handle}")))
+                Some((LOST, format!("the volume's storage ({kind} {handle}) does not exist")))
             }
             // A pre-existing NFS export.
             None => return plan,

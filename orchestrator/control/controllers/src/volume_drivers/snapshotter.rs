@@ -64,8 +64,9 @@ fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
     let name = allotment_of(content);
     let Some((_, copy)) = allotment(world, &name).filter(|(_, it)| it.spec.snapshot) else {
         let volume = content.volume_handle().filter(|_| content.handle().is_none());
-        let volume =
-            volume.ok_or_else(|| format!("there is no Allotment {name} that is a snapshot"))?;
+        let volume = volume.ok_or_else(|| {
+            format!("the snapshot's storage (Allotment {name}) does not exist or is not a snapshot")
+        })?;
         let spec = copy_of(world, volume, content.object.uid())?;
         return Ok(Some(order::<Allotment>(&name, &spec)));
     };
@@ -108,7 +109,9 @@ fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, Stri
             replicated::order_of_snapshot(world, volume, uid)
                 .map_err(|why| format!("the volume {handle} {why}"))
         }
-        Some(_) | None => Err(format!("there is no Allotment {handle}")),
+        Some(_) | None => {
+            Err(format!("the source volume's storage (Allotment {handle}) does not exist"))
+        }
     }
 }
 

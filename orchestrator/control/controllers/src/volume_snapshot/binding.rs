@@ -97,9 +97,10 @@ fn bind(world: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
             let own = json!({"spec": {"volumeSnapshotRef": {"uid": object.uid()}}});
             Ok(Some(content.object.patch(None, own)))
         }
-        (_, _) => {
-            Err(format!("there is no VolumeSnapshotContent {} that is for this snapshot", key.name))
-        }
+        (_, _) => Err(format!(
+            "VolumeSnapshotContent {} does not exist or does not reference this snapshot",
+            key.name
+        )),
     }
 }
 

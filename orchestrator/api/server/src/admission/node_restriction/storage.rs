@@ -16,7 +16,7 @@ const EXPANSION_FIELDS: [&str; 4] =
 
 /// Checks a PVC update. The authorizer has already limited it to the status of a PVC used by one of the node's pods.
 pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let Some(old) = old else { return Err("can not create claims".into()) };
+    let Some(old) = old else { return Err("can not create PersistentVolumeClaims".into()) };
     for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
         unchanged(old, new, &["metadata", field], field)?;
     }

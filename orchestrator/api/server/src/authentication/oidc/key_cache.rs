@@ -145,9 +145,13 @@ impl Source {
             return Err(format!("the issuer in {} does not match {}", self.discovery, self.issuer));
         }
         let Some(url) = about["jwks_uri"].as_str().filter(|url| url.starts_with("https://")) else {
-            return Err(format!("{} has no jwks_uri with https", self.discovery));
+            return Err(format!(
+                "the OIDC discovery document {} has no jwks_uri with an https URL",
+                self.discovery
+            ));
         };
-        KeySet::read(&self.get(callbacks, url).await?).ok_or_else(|| format!("{url} has no keys"))
+        KeySet::read(&self.get(callbacks, url).await?)
+            .ok_or_else(|| format!("the JWKS at {url} has no keys"))
     }
 
     async fn get(&self, callbacks: &dyn WebhookClient, url: &str) -> Result<Value, String> {

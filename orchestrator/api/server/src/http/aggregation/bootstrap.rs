@@ -49,7 +49,7 @@ impl Aggregator {
                 // In a new cluster the namespace may not be there yet.
                 tracing::debug!(
                     message = status.message,
-                    "cannot write the API aggregation objects yet"
+                    "cannot write the aggregation layer's ConfigMap and APIServices yet"
                 );
                 tokio::time::sleep(pause).await;
                 pause = BACKOFF_MAX.min(pause.saturating_mul(2));

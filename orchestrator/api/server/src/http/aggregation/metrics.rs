@@ -61,7 +61,7 @@ impl Aggregator {
             let _turn = self.metric_queries.acquire(namespace).await;
             self.get(&server, &scaling::user(), &path, QUERY_TIMEOUT).await
         };
-        let late = |_| format!("no answer within {QUERY_TIMEOUT:?}");
+        let late = |_| format!("the metrics API did not respond within {QUERY_TIMEOUT:?}");
         let values: Values = tokio::time::timeout(QUERY_TIMEOUT, ask).await.map_err(late)??;
         values.items.unwrap_or_default().into_iter().map(reading).collect()
     }
@@ -92,7 +92,7 @@ impl Aggregator {
 
 fn segment(name: &str) -> Result<String, String> {
     match names::path_segment(name).first() {
-        Some(reason) => Err(format!("a name {reason}")),
+        Some(reason) => Err(format!("invalid metric query: a name {reason}")),
         None => Ok(escaped(name)),
     }
 }

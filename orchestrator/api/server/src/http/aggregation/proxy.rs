@@ -99,7 +99,12 @@ impl Server {
         };
         let passed =
             exchange::relay(connection, &way, request, |it| identity::name(it, context.user));
-        let late = |_| Status::timeout(format!("the APIService {} does not answer", server.name));
+        let late = |_| {
+            Status::timeout(format!(
+                "timed out waiting for a response from APIService {}",
+                server.name
+            ))
+        };
         let reply = timeout(limit, passed).await.map_err(late)??;
         if reply.status().is_redirection() && reply.headers().contains_key(LOCATION) {
             // Clients would follow the redirect and send their credentials.
@@ -145,7 +150,8 @@ impl Aggregator {
     }
 
     fn manners(&self, server: &Registration) -> Result<TlsOptions, String> {
-        let front = self.front.get().ok_or("the front proxy has no certificate yet")?;
+        let front =
+            self.front.get().ok_or("the API server has no front-proxy client certificate yet")?;
         Ok(TlsOptions {
             certificate: Some(front.certificate()?),
             insecure_skip_verify: server.trusts_anybody,
@@ -174,7 +180,10 @@ impl Aggregator {
             return Err(TOO_LARGE.to_owned());
         }
         serde_json::from_slice(&body).map_err(|error| {
-            format!("the response cannot be read: {error}").chars().take(ERROR_CHARS_MAX).collect()
+            format!("cannot read the aggregated API server's response: {error}")
+                .chars()
+                .take(ERROR_CHARS_MAX)
+                .collect()
         })
     }
 }
@@ -183,7 +192,9 @@ impl Aggregator {
 fn describe_error(error: CallError) -> String {
     match error {
         CallError::Unreachable(why) => why,
-        CallError::TooSlow(time) => format!("no answer within {time:?}"),
+        CallError::TooSlow(time) => {
+            format!("the aggregated API server did not respond within {time:?}")
+        }
         CallError::TooLarge(_) => TOO_LARGE.to_owned(),
         other => other.to_string(),
     }

@@ -53,7 +53,7 @@ impl Server {
         if !(1..=dashboard_session::SECONDS_MAX).contains(&seconds) {
             let most = dashboard_session::SECONDS_MAX;
             return Err(Status::bad_request(format!(
-                "seconds: the session lifetime must be from 1 to {most}"
+                "invalid value for query parameter seconds: the session lifetime must be from 1 to {most}"
             )));
         }
         let keys = self.pipeline.token_keys().ok_or_else(|| {

@@ -59,7 +59,7 @@ pub enum ServeError {
     /// The cluster CA certificate is unusable.
     #[error("cannot set up client certificate verification")]
     Clients(#[source] CertificateError),
-    #[error("the server's certificate and key cannot be used")]
+    #[error("cannot load the API server's TLS certificate and key")]
     Own(#[source] rustls::Error),
 }
 
@@ -324,7 +324,7 @@ async fn connection(
         () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
     if let Err(error) = ended {
-        tracing::debug!(error, "a connection ended");
+        tracing::debug!(error, "client connection closed with an error");
     }
 }
 

@@ -34,7 +34,10 @@ impl<Stream> Socket<Stream> {
     fn check(&self) -> io::Result<()> {
         match self.dismissal {
             Some(_) => Ok(()),
-            None => Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the user was removed")),
+            None => Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "connection closed because the user was deleted",
+            )),
         }
     }
 }

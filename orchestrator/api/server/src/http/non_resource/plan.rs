@@ -68,9 +68,8 @@ impl Server {
             (&Method::POST, PLAN_PATH) => {
                 let body =
                     timeout(limits.body, request_body::read(&mut incoming, context.memory)).await;
-                let body = body.map_err(|_| {
-                    Status::timeout("the body of the request did not arrive in time")
-                })??;
+                let body =
+                    body.map_err(|_| Status::timeout("timed out reading the request body"))??;
                 let request = serde_json::from_slice(&body);
                 let request = request.map_err(|error| {
                     Status::bad_request(format!("invalid plan request: {error}"))

@@ -134,7 +134,7 @@ fn order(
     match what {
         ("get", "") => Ok(RotationRequest::List),
         ("post", "/authority") if now && caller.is_none() => Err(Status::not_allowed(
-            "now: immediate rotation may invalidate your own certificate, so it requires the administrator's key",
+            "immediate rotation (now=true) may invalidate your own certificate, so it requires the administrator's key",
         )),
         ("post", "/authority") => {
             let overlap = context.query.number("overlapSeconds")?.unwrap_or(OVERLAP_SECONDS);
@@ -144,7 +144,9 @@ fn order(
         ("post", "/administrator") => {
             let key = request(context)?.and_then(|request| AdminKey::requested(&request));
             let none = || {
-                Status::bad_request("request: must be a PKCS#10 request signed with its own key")
+                Status::bad_request(
+                    "query parameter request: must be a PKCS#10 request signed with its own key",
+                )
             };
             Ok(RotationRequest::Admit { key: key.ok_or_else(none)?, asker: caller })
         }
@@ -159,5 +161,7 @@ fn order(
 
 fn request(context: &RequestContext<'_>) -> Result<Option<Vec<u8>>, Status> {
     let bytes = context.query.get("request").map(|text| URL_SAFE_NO_PAD.decode(text));
-    bytes.transpose().map_err(|_| Status::bad_request("request: not base64url"))
+    bytes.transpose().map_err(|_| {
+        Status::bad_request("invalid value for query parameter request: must be base64url-encoded")
+    })
 }

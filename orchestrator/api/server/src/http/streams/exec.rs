@@ -44,7 +44,7 @@ impl Server {
                 "you must specify at least 1 of stdin, stdout, stderr",
             ));
         }
-        let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
+        let lost = |error| tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
         if spdy::is_requested(request.headers()) {
             let (reply, protocol, connection) = spdy::upgrade(request, &streams::PROTOCOLS)?;
             let session = self.session(pod, wanted.clone(), attach).await;

@@ -56,7 +56,9 @@ impl Server {
                 let pieces = pieces.filter_map(ready);
                 match socket.await {
                     Ok(socket) => websocket::send_all(socket, pieces).await,
-                    Err(error) => tracing::debug!(%error, "a connection was not upgraded"),
+                    Err(error) => {
+                        tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol")
+                    }
                 }
             });
             return Ok(reply);

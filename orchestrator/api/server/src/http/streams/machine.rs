@@ -231,11 +231,11 @@ async fn next_chunk(upload: &mut Upload) -> Option<io::Result<Bytes>> {
 
 fn length(context: &RequestContext<'_>) -> Result<u64, Status> {
     let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-    length.ok_or_else(|| Status::bad_request("the length of the image is missing (Content-Length)"))
+    length.ok_or_else(|| Status::bad_request("an image upload requires the Content-Length header"))
 }
 
 fn needed(context: &RequestContext<'_>, parameter: &str) -> Result<String, Status> {
-    let missing = || Status::bad_request(format!("the parameter {parameter} is missing"));
+    let missing = || Status::bad_request(format!("the query parameter {parameter} is missing"));
     context.query.get(parameter).map(str::to_owned).ok_or_else(missing)
 }
 

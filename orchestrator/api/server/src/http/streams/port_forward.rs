@@ -64,7 +64,7 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
-        let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
+        let lost = |error| tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
         if spdy::is_requested(request.headers()) {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             crate::panics::spawn(async move {

@@ -57,7 +57,7 @@ impl Rules for AuditLog {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         check_policy(report, &path.child("policy"), &spec["policy"]);
         if sinks(spec).is_empty() {
-            report.required(&path, "at least one of file, webhook and machineLog");
+            report.required(&path, "at least one of file, webhook and machineLog must be set");
         }
         let file = path.child("file");
         for (field, _, most) in FILES {

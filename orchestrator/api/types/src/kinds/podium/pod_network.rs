@@ -74,10 +74,10 @@ impl Rules for PodNetwork {
         let is_fit = |it: &Cidr| !it.is_ipv6() && it.prefix() >= SHORTEST_PREFIX;
         match cidr(object).filter(is_fit) {
             None if text.is_empty() => {
-                report.required(&path, "must specify the pod network, (e.g. 10.192.0.0/10)");
+                report.required(&path, "must specify the pod network (e.g. 10.192.0.0/10)");
             }
             None => {
-                let why = "must be an IPv4 CIDR of at most a /8, (e.g. 10.192.0.0/10)";
+                let why = "must be an IPv4 CIDR no larger than a /8 (e.g. 10.192.0.0/10)";
                 report.invalid(&path, text, why);
             }
             Some(cidr) if cidr.to_string() == text => {}

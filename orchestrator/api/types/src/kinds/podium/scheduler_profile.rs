@@ -210,7 +210,7 @@ fn extender(report: &mut Report, path: &Path<'_>, it: &Value, before: &[Value]) 
     }
     weight(report, &path.child("weight"), &it["weight"], 1);
     if timeout(text(it, "httpTimeout")).is_none() {
-        let detail = "must be a duration such as 500ms, of 30s at most";
+        let detail = "must be a duration of at most 30s, such as 500ms";
         report.invalid(&path.child("httpTimeout"), it["httpTimeout"].clone(), detail);
     }
     for (index, resource) in items(it, "managedResources").iter().enumerate() {

@@ -52,7 +52,7 @@ impl Rules for TelemetryExport {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
         if spec["otlp"].is_null() && spec["syslog"].is_null() {
-            report.required(&path, "at least one of otlp and syslog");
+            report.required(&path, "at least one of otlp and syslog must be set");
         }
         if spec["otlp"].is_object() {
             check_otlp(report, &path.child("otlp"), &spec["otlp"]);

@@ -65,7 +65,9 @@ impl<'a> AvailableStorage<'a> {
             return Err("node(s) didn't find available persistent volumes to bind");
         }
         if volume_drivers::refusal(claim, self.class).is_some() {
-            return Err("node(s) cannot have a claim that the driver of its class refuses");
+            return Err(
+                "node(s) could not provision a claim that its StorageClass's driver rejects",
+            );
         }
         if !self.class.allows(node) {
             return Err("node(s) were outside the allowedTopologies of a StorageClass");

@@ -33,7 +33,9 @@ pub(super) async fn relay(
     let converse = |opened| async {
         match tokio::time::timeout(STREAM_CREATION_TIMEOUT, all(opened, count)).await {
             Ok(streams) => run_session(streams, session, protocol).await,
-            Err(_) => tracing::debug!("a client did not open all streams that it asked for"),
+            Err(_) => tracing::debug!(
+                "the exec or attach client did not open all the streams that it requested"
+            ),
         }
     };
     if let Err(error) = spdy::serve(connection, converse).await {

@@ -45,7 +45,8 @@ impl Server {
             stream::iter(candidates).map(ask).buffer_unordered(CONCURRENCY).collect().await;
         if let Some((_, pod)) = answers.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
             // Any node can claim to have the log, so report its source.
-            let source = format!("this is the log that node {} has", pod["spec"]["nodeName"]);
+            let source =
+                format!("the deleted pod's log was provided by node {}", pod["spec"]["nodeName"]);
             let mut reply = response::text_stream(self.streams.logs(pod, options).await?);
             response::warn(&mut reply, &[source]);
             return Ok(reply);
@@ -53,7 +54,7 @@ impl Server {
         let refusal = answers.into_iter().filter_map(Result::err).min_by_key(|it| it.code);
         Err(refusal.unwrap_or_else(|| {
             let mut status = Status::not_found(&resources::PODS, target.name);
-            status.message = format!("no node has a line of a deleted pod {:?}", target.name);
+            status.message = format!("no node has logs of a deleted pod named {:?}", target.name);
             status
         }))
     }
@@ -94,7 +95,10 @@ impl Server {
         };
         let _turn = QUERY_PERMITS.acquire().await.map_err(Status::internal)?;
         let late = |_| {
-            Status::service_unavailable(format!("node {} does not answer", pod["spec"]["nodeName"]))
+            Status::service_unavailable(format!(
+                "cannot read the deleted pod's log: node {} did not respond",
+                pod["spec"]["nodeName"]
+            ))
         };
         let line: Bytes =
             tokio::time::timeout(NODE_TIMEOUT, first).await.map_err(late)??.unwrap_or_default();

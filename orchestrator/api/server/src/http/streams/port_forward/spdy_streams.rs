@@ -17,7 +17,7 @@ use super::Target;
 pub(super) async fn serve(connection: impl AsyncRead + AsyncWrite, target: Target) {
     let served = spdy::serve(connection, |opened| join_pairs(opened, Arc::new(target))).await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a port-forward ended");
+        tracing::debug!(%error, "port-forward session ended with an error");
     }
 }
 
@@ -42,7 +42,7 @@ async fn join_pairs(mut opened: mpsc::Receiver<Stream>, target: Arc<Target>) {
 async fn forward(target: Arc<Target>, mut data: Stream, errors: Stream) {
     match data.headers.get("port").and_then(|port| port.parse().ok()) {
         Some(port) => target.forward(port, &mut data.input, &data.output, &errors.output).await,
-        None => drop(errors.output.send(b"the stream names no port").await),
+        None => drop(errors.output.send(b"the port-forward stream has no valid port header").await),
     }
     data.output.finish().await;
     errors.output.finish().await;

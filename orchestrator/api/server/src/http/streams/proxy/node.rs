@@ -35,7 +35,10 @@ pub(super) fn check_port(called: &ProxyTarget<'_>) -> Result<(), Status> {
     if matches!(called.port, "" | PORT) {
         return Ok(());
     }
-    let message = format!("node port {} cannot be proxied, only {PORT}", called.port);
+    let message = format!(
+        "cannot proxy to port {} of a node: only the kubelet port {PORT} is supported",
+        called.port
+    );
     Err(Status::bad_request(message))
 }
 
@@ -124,7 +127,7 @@ impl Server {
             }
             ["logs", LOG] => self.machine_log(context, node).await,
             _ => Err(Status::path_not_found(format!(
-                "nodes of Podium answer {SERVED}, and not {path:?}"
+                "Podium's kubelet API serves only {SERVED}; {path:?} is not supported"
             ))),
         }
     }

@@ -35,7 +35,7 @@ pub(in super::super) enum SpdyError {
     /// Unsupported version, or too short for its type.
     #[error("malformed SPDY frame")]
     Frame,
-    #[error("the SPDY connection broke")]
+    #[error("the SPDY connection was lost")]
     Broken,
 }
 

@@ -231,7 +231,7 @@ impl Schemas {
             }
         }
         if self.pattern_bytes > PATTERNS_BYTES {
-            report.forbidden(path, "the compiled patterns of this CRD together are too large");
+            report.forbidden(path, "the regular expressions (pattern) of this CRD exceed the total size limit when compiled");
         }
     }
 

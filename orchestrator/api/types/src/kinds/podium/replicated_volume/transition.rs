@@ -116,7 +116,7 @@ impl Transition<'_> {
             let taken = next && new.writer == Some(self.me) && !new.open;
             require(
                 taken,
-                "can only start the next epoch, as its primary and with the volume closed",
+                "can only change the epoch by incrementing it, with itself as the primary and the volume closed",
             )?;
             let may = self.old.is_in_sync(self.me) || self.accepts_loss();
             return require(may, "cannot become the primary: its replica is not in sync");
@@ -129,7 +129,7 @@ impl Transition<'_> {
             );
         }
         let stays = new.writer == old.writer && (new.open || !old.open);
-        require(stays || (new.writer.is_none() && !new.open), "can only release the volume")?;
+        require(stays || (new.writer.is_none() && !new.open), "can only release the volume by both closing it and clearing the primary")?;
         let alone = self.is_alone() && self.old.is_in_sync(self.me);
         require(
             old.open || !new.open || alone,

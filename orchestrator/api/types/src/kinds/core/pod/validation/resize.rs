@@ -70,7 +70,7 @@ fn container(
         let names: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
         for name in names.into_iter().filter(|name| new.get(*name) != old.get(*name)) {
             let detail = if !is_long_running {
-                "of init containers, only sidecars can be resized"
+                "init containers cannot be resized unless they are sidecars"
             } else if !RESIZABLE.contains(&name.as_str()) {
                 "only cpu and memory can be resized"
             } else if !new.contains_key(name) {

@@ -90,7 +90,7 @@ pub(super) fn of_pod(report: &mut Report, pod: &Value) {
             report.required(&path.child("image.reference"), "");
         }
         if volume["ephemeral"].is_object() && claim_name(volume).len() > names::SUBDOMAIN_BYTES {
-            let detail = "the PVC name, which joins the pod's name and this one, is too long";
+            let detail = "the generated PVC name (pod name plus volume name) is too long";
             report.ratcheted().invalid(&path.child("name"), text(volume, "name"), detail);
         }
         let claim = text(&volume["persistentVolumeClaim"], "claimName");
