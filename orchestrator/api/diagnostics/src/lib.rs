@@ -85,7 +85,7 @@ pub struct TroubleReport {
     pub more: usize,
 }
 
-/// The reason an object has no diagnosis.
+/// The reason why a requested object could not be diagnosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LookupError {
     /// The object does not exist, or its kind is not diagnosed.

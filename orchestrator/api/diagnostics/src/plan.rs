@@ -80,7 +80,7 @@ pub struct PodChange {
     pub pending: bool,
 }
 
-/// The Ready pods of a workload that the action affects.
+/// The effect of the action on the number of Ready pods of one workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadChange {

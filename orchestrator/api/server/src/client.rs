@@ -75,7 +75,7 @@ impl From<Status> for ApiError {
     }
 }
 
-/// The client of a node that has the API in its own process.
+/// The API client of a control-plane node, which calls the API server in the same process.
 pub struct LocalClient {
     pipeline: Pipeline,
     user: User,

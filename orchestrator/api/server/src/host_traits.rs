@@ -24,13 +24,13 @@ pub trait HeartbeatSource: Send + Sync {
     fn last(&self, node: &str) -> Option<Timestamp>;
 }
 
-/// Leader loss detection. Peer heartbeats reveal it long before a request would time out.
+/// Reports when the cluster has no Raft leader. Peer heartbeats reveal this long before a request would time out.
 pub trait LeaderMonitor: Send + Sync {
     /// Completes when a request should stop waiting because there is no leader.
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless>;
 }
 
-/// A period without a leader.
+/// A period in which the cluster has no Raft leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Leaderless {
     /// Approximate start time.
@@ -58,7 +58,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// The kernel's randomness.
+/// An ID source that uses the kernel's random number generator.
 #[derive(Debug, Default)]
 pub struct SystemIds;
 

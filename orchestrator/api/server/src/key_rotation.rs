@@ -56,7 +56,7 @@ pub struct Entry<Key> {
     pub stage: KeyPhase,
 }
 
-/// All trusted keys for one purpose.
+/// A key ring: all keys that are currently trusted for one purpose, such as signing tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationRing<Key> {
     /// The signing key. Flattened, so that releases without rotation can still read it.
@@ -109,7 +109,7 @@ impl<Key> RotationRing<Key> {
         std::iter::once(&self.signer).chain(&self.others)
     }
 
-    /// Returns true if a key awaits promotion.
+    /// Returns true if a new key has been announced but does not sign yet.
     pub fn is_rotating(&self) -> bool {
         self.announced().is_some()
     }
@@ -140,8 +140,8 @@ impl<Key> RotationRing<Key> {
         }
     }
 
-    /// Performs a step. `make` generates the signer's successor, and its errors are returned. The old signer stays trusted for `overlap`
-    /// seconds.
+    /// Performs a rotation step. `make` generates the next signing key, and its errors are returned. The old signing key stays trusted for
+    /// `overlap` seconds.
     pub fn take<Error>(
         &mut self,
         turn: RotationStep,

@@ -6,11 +6,11 @@ use podium_types::panic_containment::{self, Panic, contain_future};
 
 use crate::status::Status;
 
-/// The component of panics in requests.
+/// The component name under which panics in request handlers are logged and counted.
 pub const COMPONENT: &str = "apiserver";
 
 impl Status {
-    /// The response to a request whose handler panicked, possibly after its write was proposed.
+    /// The response to a request whose handler panicked. The request's write may or may not have been committed.
     #[must_use]
     pub fn panicked(panic: &Panic) -> Self {
         Self { outcome_unknown: true, ..Self::internal(panic) }
@@ -22,7 +22,7 @@ pub(crate) fn spawn(task: impl Future<Output: Send + 'static> + Send + 'static) 
     tokio::spawn(contain_future(COMPONENT, Box::pin(task)));
 }
 
-/// Writes the metrics of all boundaries in this process.
+/// Writes this process's metrics for caught panics and for objects whose reconciliation is suspended after a panic.
 pub fn write_metrics(page: &mut Exposition) {
     let mut counts = panic_containment::counts();
     counts.entry(COMPONENT).or_default();

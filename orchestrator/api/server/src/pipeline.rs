@@ -135,7 +135,7 @@ pub struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// All objects of a resource, in one namespace or (empty) everywhere.
+    /// Targets all objects of a resource in one namespace, or in all namespaces if the namespace is empty.
     #[must_use]
     pub fn collection(resource: Arc<Resource>, namespace: &'a str) -> Self {
         Self { resource, namespace, name: "", subresource: None }
@@ -330,7 +330,7 @@ impl Pipeline {
         self
     }
 
-    /// Commits an empty transaction after all earlier local submissions and returns its revision.
+    /// Commits an empty transaction that is ordered after all earlier writes from this server, and returns its revision.
     pub async fn barrier(&self) -> Result<u64, Status> {
         match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),

@@ -41,7 +41,7 @@ pub struct Document {
 }
 
 impl Resources {
-    /// The kinds that every cluster has.
+    /// Returns the built-in resources, without any custom resources.
     #[must_use]
     pub fn built_in() -> Self {
         Self { all: kinds::served().to_vec(), ..Self::default() }
@@ -86,7 +86,7 @@ impl Resources {
         self.all.iter()
     }
 
-    /// A resource by the parts of its path; the core group is empty.
+    /// Looks up a resource by the parts of its URL path. The core group is the empty string.
     #[must_use]
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&Arc<Resource>> {
         self.of_group_version(group, version).find(|it| it.names.resource == resource)

@@ -163,13 +163,13 @@ impl Status {
         )
     }
 
-    /// There is no such object.
+    /// 404: the object does not exist.
     #[must_use]
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
         Self::new(404, "NotFound", format!("{resource} {name:?} not found")).about(resource, name)
     }
 
-    /// There is no such resource.
+    /// 404: the resource is not served.
     #[must_use]
     pub fn no_such_resource() -> Self {
         Self::new(404, "NotFound", "the server could not find the requested resource")
@@ -312,7 +312,7 @@ impl Status {
         Self::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
-    /// The body is larger than any object may be.
+    /// 413: the body exceeds the size limit.
     #[must_use]
     pub fn too_large(limit_bytes: usize) -> Self {
         let message = format!("Request entity is too large: limit is {limit_bytes}");
@@ -357,7 +357,7 @@ impl Status {
         })
     }
 
-    /// A patch cannot be applied to the object as it is.
+    /// 422: a patch cannot be applied to the current object.
     #[must_use]
     pub fn unprocessable(why: impl Into<String>) -> Self {
         let message = "the server rejected our request due to an error in our request";
@@ -431,7 +431,7 @@ impl Status {
         Self::new(504, "Timeout", format!("Timeout: {}", message.into()))
     }
 
-    /// The client has seen a revision that this server has not.
+    /// The client requested a resourceVersion that this server has not reached yet.
     #[must_use]
     pub fn resource_version_too_large(requested: u64, current: u64) -> Self {
         let message = format!("Too large resource version: {requested}, current: {current}");

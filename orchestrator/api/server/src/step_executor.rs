@@ -35,7 +35,7 @@ fn or_internal_error(attempt: CallOutcome) -> Result<u64, Status> {
     attempt.map_err(|panic| Status::panicked(&panic))?
 }
 
-/// [`make_all`] for a caller that handles panics itself. A panic in one call does not stop the others.
+/// Like [`make_all`], but returns each call's panic to the caller. A panic in one call does not stop the others.
 pub async fn make_all_contained(
     pipeline: &Pipeline,
     user: &User,

@@ -58,7 +58,7 @@ pub trait WebhookClient: Send + Sync {
     }
 }
 
-/// One request, for the path of its [`WebhookTarget`]. By default a GET of JSON.
+/// One HTTP request to the path of a [`WebhookTarget`]. The default is a GET that accepts JSON.
 #[derive(Debug, Clone, Default)]
 pub struct WebhookRequest {
     pub method: Method,
@@ -73,7 +73,7 @@ pub struct WebhookRequest {
 }
 
 impl WebhookRequest {
-    /// A POST of JSON.
+    /// Creates a POST request with a JSON body.
     #[must_use]
     pub fn post(body: Bytes) -> Self {
         Self { method: Method::POST, body, ..Self::default() }

@@ -32,7 +32,7 @@ pub struct Backend<'a> {
 }
 
 impl Backend<'_> {
-    /// Unknown counts as ready (discovery/v1, EndpointConditions).
+    /// Whether the endpoint is ready. An unset condition counts as ready, as specified for EndpointConditions in discovery/v1.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.endpoint.conditions.as_ref().and_then(|it| it.ready).unwrap_or(true)

@@ -32,7 +32,7 @@ pub fn encode(object: &Value) -> Vec<u8> {
     bytes
 }
 
-/// Any JSON value in canonical form, unchanged otherwise.
+/// Encodes any JSON value in canonical form, without removing any field.
 #[must_use]
 pub fn encode_value(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();

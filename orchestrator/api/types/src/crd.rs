@@ -80,7 +80,8 @@ pub fn expressions(crd: &Value) -> Vec<(String, String)> {
     found
 }
 
-/// Greater for the version that clients should prefer: `v2`, `v1`, `v2beta1`, `v1alpha2`, `v1alpha1`, then all others from `a` to `z`.
+/// Returns a sort key that is greater for the version that clients should prefer. In descending order: `v2`, `v1`, `v2beta1`, `v1alpha2`,
+/// `v1alpha1`, then all others from `a` to `z`.
 #[must_use]
 pub fn priority(version: &str) -> impl Ord + '_ {
     let number = |text: &str| text.parse::<u64>().ok();

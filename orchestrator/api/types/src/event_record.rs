@@ -22,7 +22,7 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// As `Event.type` spells it.
+    /// Returns the value used in `Event.type`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -43,7 +43,8 @@ pub const WITH_HOSTS: [GroupResource; 5] =
 /// The resources that reference certificates in Secrets or ConfigMaps.
 pub const WITH_CERTIFICATES: [GroupResource; 3] =
     [resources::INGRESSES, GATEWAYS, BACKEND_TLS_POLICIES];
-/// The resources from which a [`GatewayScope`] is built.
+/// The resources that determine which Ingresses and Gateways Podium serves and what they may reference. A [`GatewayScope`] is built from
+/// them.
 pub const CHARTERING: [GroupResource; 3] =
     [resources::INGRESS_CLASSES, GATEWAY_CLASSES, REFERENCE_GRANTS];
 
@@ -170,14 +171,15 @@ fn added_hosts(object: &Value) -> BTreeMap<String, Timestamp> {
     noted.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default()
 }
 
-/// Returns the time at which an object claimed a hostname.
+/// Returns the time since which an object has listed a hostname.
 #[must_use]
 pub fn host_since(object: &Value, host: &str) -> Timestamp {
     let added = added_hosts(object).remove(host);
     added.or_else(|| object::creation_timestamp(object)).unwrap_or_default()
 }
 
-/// Records the hostnames that this write adds. Otherwise an old object could take over the hostname of any newer one.
+/// Records the time at which this write adds hostnames to an object. The oldest claim to a hostname wins, so without this record an old
+/// object could be edited to take over the hostname of any newer one.
 pub fn note_hosts(new: &mut Value, old: Option<&Value>, now: Timestamp) {
     let mut added = BTreeMap::new();
     if let Some(old) = old {

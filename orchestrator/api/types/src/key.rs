@@ -53,7 +53,7 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// Identifies an object at one point in time. Objects that reuse a name differ only in their UID.
+/// Identifies an object by resource, namespace and name. An object that is deleted and recreated has the same key but a different UID.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct ObjectKey {
     /// The object's resource.

@@ -18,15 +18,17 @@ use std::time::Duration;
 
 use crate::ObjectKey;
 
-/// The reason of the Event that reports a quarantined object. It is repeated at least every [`RETRY_INTERVAL`].
+/// The reason of the Event that reports a quarantined object, whose reconciliation is suspended after a panic. The Event is repeated at
+/// least every [`RETRY_INTERVAL`].
 pub const PANICKED: &str = "ReconcilePanicked";
 /// The reason of the Event that reports the end of a quarantine.
 pub const RESUMED: &str = "ReconcileResumed";
 /// The message of the Event that reports the end of a quarantine.
 pub const RESUMED_MESSAGE: &str = "Reconciliation has resumed";
-/// The names of both Events start with this, so that they can be listed without reading all Events.
+/// The name prefix of the Events for the start and end of a quarantine, so that they can be listed without reading all Events.
 pub const EVENT_PREFIX: &str = "quarantine.";
-/// The longest time until an unchanged object is retried. The cause may lie in another object, or in the time.
+/// The longest time until a quarantined object is retried even though it has not changed. The panic may have been caused by another object,
+/// or by the current time.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 static ENABLED: AtomicBool = AtomicBool::new(false);
@@ -68,7 +70,8 @@ impl Panic {
     }
 }
 
-/// Enables the boundaries and makes every other panic abort. `log` gets the component, the panic and its message.
+/// Enables catching panics in `contain`, and makes every other panic abort the process. `log` gets the component, the panic and its
+/// message.
 pub fn install(log: fn(&str, &Panic, &str)) {
     LOG.get_or_init(|| log);
     let print = std::panic::take_hook();
@@ -79,7 +82,7 @@ pub fn install(log: fn(&str, &Panic, &str)) {
     enable();
 }
 
-/// Enables the boundaries, and leaves every other panic to the current hook.
+/// Enables catching panics in `contain`, and leaves every other panic to the current panic hook.
 pub fn enable() {
     ENABLED.store(true, Ordering::Relaxed);
     let outside = std::panic::take_hook();
@@ -92,7 +95,7 @@ pub fn enable() {
     }));
 }
 
-/// Whether boundaries contain panics in this process.
+/// Whether panic containment is enabled in this process.
 #[must_use]
 pub fn is_enabled() -> bool {
     ENABLED.load(Ordering::Relaxed)
@@ -104,7 +107,7 @@ pub fn is_inside() -> bool {
     INSIDE.get()
 }
 
-/// Runs `work` inside a boundary. `component` labels the log line and the metric.
+/// Runs `work` and catches a panic in it, if containment is enabled. `component` labels the log line and the metric.
 ///
 /// # Errors
 /// If `work` panics.
@@ -139,7 +142,8 @@ fn record(component: &'static str, payload: &(dyn Any + Send)) -> Panic {
     panic
 }
 
-/// Polls a future inside a boundary. The caller pins it, so that a large future is not stored twice.
+/// Polls a future and catches a panic in it, if containment is enabled. The caller pins the future, so that a large one is not stored
+/// twice.
 pub fn contain_future<F: Future + Unpin>(component: &'static str, future: F) -> ContainedFuture<F> {
     ContainedFuture { component, future }
 }
@@ -159,7 +163,8 @@ impl<F: Future + Unpin> Future for ContainedFuture<F> {
     }
 }
 
-/// Names one object of a batch as [`Panic::culprit`] if a panic drops the returned guard.
+/// Marks the object of a batch that is being processed. If a panic occurs while the returned guard exists, that object is reported as
+/// [`Panic::culprit`].
 pub fn blame(key: &ObjectKey) -> BlameGuard<'_> {
     BlameGuard(key)
 }
@@ -188,7 +193,7 @@ impl Default for QuarantineToken {
     }
 }
 
-/// The number of quarantines in this process.
+/// The number of objects whose reconciliation this process has suspended after a panic.
 #[must_use]
 pub fn quarantined() -> usize {
     Arc::strong_count(&QUARANTINED).saturating_sub(1)

@@ -19,7 +19,7 @@ pub enum QosClass {
 }
 
 impl QosClass {
-    /// As `status.qosClass` spells it.
+    /// Returns the value used in `status.qosClass`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -55,7 +55,7 @@ impl Verb {
     /// The verbs of a readable and writable subresource.
     pub const PART: &'static [Self] = &[Self::Get, Self::Patch, Self::Update];
 
-    /// As discovery and the authorizer spell it.
+    /// Returns the verb's name, as used in discovery and authorization.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -173,7 +173,8 @@ pub enum Deletion {
     Definition,
 }
 
-/// The query that a virtual (unstored) resource represents. Most are reviews: the client creates one and gets the result in its status.
+/// The kind of query that a virtual resource answers. Such resources are not stored. Most are reviews: the client creates one and gets the
+/// result in its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReviewKind {
     /// The caller's identity.

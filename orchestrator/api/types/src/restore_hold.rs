@@ -13,10 +13,11 @@ use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, at, list_at, str_at};
 use crate::{GroupResource, storage};
 
-/// The label of a held object, and the scheduling gate of a held pod. Its value is the deletion policy before the hold, if any.
+/// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The label's value is the
+/// object's deletion policy before the hold, if it has one.
 pub const LABEL: &str = "podium.dev/restore-hold";
 
-/// The cause and remedy, for messages about a held object.
+/// The text that explains the restore hold and how to release it, for use in messages about a held object.
 pub const EXPLANATION: &str =
     "is on hold after a restore; stop the original cluster, then run `podium backup take-over`";
 
@@ -32,7 +33,7 @@ pub static RESOURCES: [GroupResource; 5] = [
     resources::ADDRESS_POOLS,
 ];
 
-/// Whether the object has the hold's label.
+/// Whether the object is on hold after a restore, that is, has the restore hold label.
 #[must_use]
 pub fn is_held(object: &Value) -> bool {
     object::label(object, LABEL).is_some()
@@ -81,7 +82,8 @@ pub fn hold(resource: &GroupResource, object: &mut Value) {
     }
 }
 
-/// Undoes [`hold`]. A volume whose claim was deleted during the hold stays `Retain`, so that the release erases nothing.
+/// Undoes [`hold`]. If a volume's PVC was deleted during the hold, its reclaim policy stays `Retain`, so that releasing the hold erases no
+/// data.
 pub fn release(resource: &GroupResource, object: &mut Value) {
     let Some(policy) = object::label(object, LABEL).map(str::to_owned) else { return };
     object::set_label(object, LABEL, None);

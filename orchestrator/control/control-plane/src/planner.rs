@@ -27,7 +27,7 @@ const CHECK_WAIT: Duration = Duration::from_secs(2);
 const REUSE_FACTOR: u32 = 20;
 const NICENESS: i32 = 10;
 
-/// The [`Planner`] of a control-plane member.
+/// The implementation of [`Planner`] on a control-plane machine, which runs the simulations of `podium plan`.
 #[derive(Clone)]
 pub struct PlanRunner {
     pipeline: Pipeline,

@@ -108,19 +108,19 @@ impl Change {
         }
     }
 
-    /// The object before, if it was of this kind.
+    /// The object before the change, if it was of this kind.
     #[must_use]
     pub fn before<T: Typed>(&self) -> Option<&Arc<T>> {
         self.before.as_ref().and_then(|object| T::of(&object.view))
     }
 
-    /// The object after, if it is of this kind.
+    /// The object after the change, if it is of this kind.
     #[must_use]
     pub fn after<T: Typed>(&self) -> Option<&Arc<T>> {
         self.after.as_ref().and_then(|object| T::of(&object.view))
     }
 
-    /// Before and after, whichever exist.
+    /// The old and the new version of the object, whichever exist.
     pub fn sides(&self) -> impl Iterator<Item = &Object> {
         self.before.iter().chain(&self.after)
     }
@@ -134,7 +134,7 @@ impl Change {
         }
     }
 
-    /// Before and after, whichever exist and are of this kind.
+    /// The old and the new version of the object, whichever exist and are of this kind.
     pub fn sides_of<T: Typed + 'static>(&self) -> impl Iterator<Item = &Arc<T>> {
         self.sides().filter_map(|object| T::of(&object.view))
     }
@@ -292,7 +292,8 @@ impl Cache {
         self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
-    /// A superset of the namespace's Services, workloads or PodDisruptionBudgets that select these labels.
+    /// Returns the namespace's Services, workloads or PodDisruptionBudgets whose selectors may match these labels. The result can include
+    /// some that do not match.
     pub fn selecting<'a, T: Typed + 'static>(
         &'a self,
         namespace: &str,
@@ -337,7 +338,8 @@ impl Cache {
         self.index.tallies.from(&PodClass::first(namespace, ""))
     }
 
-    /// A superset of the pod groups that have all these labels, at a cost proportional to the result.
+    /// Returns the pod groups that may have all these labels, at a cost proportional to the result. The result can include groups that do
+    /// not have them.
     pub fn tallies_with<'a>(
         &'a self,
         namespace: &str,
@@ -406,7 +408,7 @@ impl Cache {
         objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
     }
 
-    /// The leader's health assessment of a node; `None` without health monitoring.
+    /// The failure detector's current assessment of a node's health, or `None` if health monitoring is disabled.
     #[must_use]
     pub fn judgement(&self, node: &str) -> Option<&NodeAssessment> {
         self.judgements.get(node)

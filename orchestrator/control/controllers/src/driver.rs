@@ -98,11 +98,11 @@ const MAX_EVENTS_PER_OBJECT: usize = 25;
 /// Multiplier for deferral times under overload, when making progress matters more than reporting it.
 const OVERLOAD_DEFER_FACTOR: u32 = 10;
 
-/// Identifies one [`Action::Run`] of a driver.
+/// Identifies one [`Action::Run`]: the API calls of one reconcile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// An input to the driver.
+/// An event that the caller passes to the reconcile loop.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Events of the store's watch, in order.
@@ -180,7 +180,7 @@ pub struct Call {
     pub after: Option<usize>,
 }
 
-/// An effect that the driver's caller must perform.
+/// An I/O operation that the reconcile loop asks its caller to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Make these calls and answer with [`Input::Finished`].

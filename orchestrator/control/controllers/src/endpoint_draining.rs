@@ -68,8 +68,8 @@ impl PodEndpoints {
         }
     }
 
-    /// The combined state. Services are checked only if no slice lists the pod: it may have just become ready, with its slice still to be
-    /// written.
+    /// Returns whether any Service still routes new connections to the pod. If no EndpointSlice lists the pod, the Services are checked as
+    /// well: the pod may have just become ready, so that its slice is still to be written.
     #[must_use]
     pub fn verdict<'a>(&self, services: impl IntoIterator<Item = &'a [u8]>) -> EndpointState {
         if self.slices.values().any(|offers| *offers) {
@@ -116,7 +116,7 @@ impl PodEndpoints {
     }
 }
 
-/// A voter's record of each node's service table revision.
+/// A control-plane machine's record of the store revision up to which each node has programmed its Service rules.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
@@ -142,12 +142,12 @@ impl ProxyRevisions {
         }
     }
 
-    /// Records a node's table revision. It may decrease after the node restarts.
+    /// Records the revision up to which a node has programmed its Service rules. It may decrease after the node restarts.
     pub fn record_revision(&mut self, name: &str, revision: u64) {
         self.change(name, |table| table.revision = revision);
     }
 
-    /// The minimum table revision of all live nodes.
+    /// The store revision up to which all live nodes have programmed their Service rules.
     #[must_use]
     pub fn min_revision(&self) -> u64 {
         let found = match active(Bug::FirstTableSpeaksForAll) {

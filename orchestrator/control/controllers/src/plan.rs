@@ -29,7 +29,7 @@ pub struct Plan {
     pub device_selectors: BTreeSet<Selectors>,
 }
 
-/// An Event and the step that it depends on.
+/// An Event to record, and the step of the plan on whose outcome it depends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// The Event.
@@ -38,7 +38,7 @@ pub struct Report {
     pub of: Option<StepRef>,
 }
 
-/// A step of a plan, or one pod of a Bind.
+/// A reference to one step of a plan, or to one pod of a step that binds several pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepRef {
     /// Index of the step.
@@ -73,7 +73,7 @@ impl From<&Step> for Verb {
 }
 
 impl Plan {
-    /// Nothing to do until something changes.
+    /// An empty plan: there is nothing to do until an object changes.
     #[must_use]
     pub fn nothing() -> Self {
         Self::default()

@@ -79,7 +79,7 @@ pub enum Phase {
     Failed,
 }
 
-/// The condition `PodScheduled` while it is false.
+/// The details of a pod's `PodScheduled=False` condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unschedulable {
     /// `Unschedulable`, `SchedulingGated`.
@@ -204,8 +204,8 @@ impl Pod {
         Step::Delete { key, uid, grace_seconds, propagation: Propagation::Background }
     }
 
-    /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get it: others may be gone before it is read, and
-    /// doubling the writes would slow node failover.
+    /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get the condition. Other pods may be gone before any
+    /// client reads it, and the extra write per pod would slow down node failover.
     #[must_use]
     pub fn mark_disrupted(&self, reason: &str, message: &str, now: Now) -> Option<Step> {
         if self.metadata.finalizers.is_empty() || self.finished() {
@@ -263,7 +263,8 @@ pub fn elapsed(then: Timestamp, now: Now) -> Duration {
     Duration::try_from(now.wall.duration_since(then)).unwrap_or_default()
 }
 
-/// The remainder of a delay that started at `then`. A start more than `pause` in the future came from a wrong clock and is ignored.
+/// The remainder of a delay that started at `then`. If `then` is more than `pause` in the future, it came from a wrong clock and the delay
+/// is ignored.
 #[must_use]
 pub fn remaining_delay(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
     let is_over = now.wall.duration_since(then).unsigned_abs() >= pause;

@@ -32,7 +32,7 @@ const POD_CLAIM_NAME: &str = "resource.kubernetes.io/pod-claim-name";
 /// The API limits `status.reservedFor` to this length.
 pub(crate) const RESERVATIONS_MAX: usize = 256;
 
-/// The controller's keys are pods, for claim creation, and ResourceClaims.
+/// The ResourceClaim controller. It reconciles pods, to create their claims, and ResourceClaims.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ResourceClaimController;
 

@@ -61,7 +61,7 @@ pub const PACKING: &str = "packing-scheduler";
 pub struct Scheduler;
 
 impl Scheduler {
-    /// The one key of this controller.
+    /// The scheduler's only work queue key. Reconciling it runs a scheduling cycle.
     #[must_use]
     pub fn key() -> ObjectKey {
         ObjectKey::new(resources::PODS, "", "")

@@ -27,13 +27,13 @@ pub fn is_empty(selector: &LabelSelector) -> bool {
         && selector.match_expressions.as_ref().is_none_or(Vec::is_empty)
 }
 
-/// Whether labels hold all of `wanted`.
+/// Whether the labels contain every key and value in `wanted`.
 #[must_use]
 pub fn includes(labels: Option<&Labels>, wanted: &Labels) -> bool {
     wanted.iter().all(|(key, value)| labels.is_some_and(|labels| labels.get(key) == Some(value)))
 }
 
-/// One requirement on one label, with the operators of label selectors and of node selectors.
+/// Evaluates one requirement against one label. Supports the operators of both label selectors and node selectors.
 #[must_use]
 pub fn requirement(labels: Option<&Labels>, key: &str, operator: &str, values: &[String]) -> bool {
     let value = labels.and_then(|labels| labels.get(key));

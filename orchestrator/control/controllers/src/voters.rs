@@ -123,7 +123,7 @@ impl Default for VoterTimeouts {
 /// The default maximum number of voters. Five tolerate two simultaneous failures, and more would slow every write.
 const MAX_VOTERS: usize = 5;
 
-/// The voter selector of one leadership term, which tracks each machine's availability.
+/// Chooses the Raft voters during one leadership term, and tracks each machine's availability for that purpose.
 #[derive(Debug, Clone)]
 pub struct VoterSelector {
     timeouts: VoterTimeouts,

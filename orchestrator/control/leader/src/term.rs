@@ -276,7 +276,7 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Makes a run's calls in dependency order, with independent calls together.
+/// Makes the API calls of one reconcile in dependency order. Independent calls are made together.
 pub fn execute_calls<'a>(
     pipeline: &'a Pipeline,
     user: &'a User,

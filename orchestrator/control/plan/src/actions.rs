@@ -1,4 +1,4 @@
-//! The machine operations that `podium plan` can simulate: a drain, a machine failure and a rolling OS upgrade.
+//! The machine operations that a plan can simulate: drain, failure and rolling upgrade.
 
 use std::collections::BTreeSet;
 

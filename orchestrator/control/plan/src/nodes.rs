@@ -1,5 +1,4 @@
-//! Simulated nodes and CSI attachers for `podium plan`. Every operation succeeds: pods start and stop, volumes are created, and machines
-//! reboot.
+//! Simulated nodes and CSI attachers, on which every operation succeeds: pods start and stop, volumes are created, and machines reboot.
 
 use std::collections::BTreeSet;
 

@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// While the cluster is on hold, holds new external objects, and keeps updates from removing a hold.
+/// Admission plugin for a cluster that is on hold after a restore. Puts new objects that use external storage or addresses on hold, and
+/// keeps updates from removing an object's hold.
 #[derive(Debug)]
 pub struct RestoreHold;
 

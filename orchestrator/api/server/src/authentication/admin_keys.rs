@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::client_certificate::AdminKey;
 use super::identity;
 
-/// Store key of the record, which is absent until a key is added. It is outside `/registry/`, so it is not an API object.
+/// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/administrators";
 /// Maximum number of added keys. Interrupted rotations leave more than one.
 const ADMITTED_MAX: usize = 8;
@@ -54,7 +54,7 @@ impl Administrators {
         serde_json::from_slice(record).unwrap_or_default()
     }
 
-    /// Whether a key is an administrator's on a machine whose config has the key `configured`.
+    /// Whether a key is a valid admin key on a machine whose config contains the admin key `configured`.
     #[must_use]
     pub fn include(&self, key: &AdminKey, configured: &AdminKey) -> bool {
         !self.is_revoked(key) && (key == configured || self.admitted.contains(&identity(&key.0)))

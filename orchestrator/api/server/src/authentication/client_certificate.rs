@@ -47,7 +47,7 @@ pub enum CertificateError {
 pub struct AdminKey(pub Vec<u8>);
 
 impl AdminKey {
-    /// The key of a certificate.
+    /// Returns the public key of a certificate.
     #[must_use]
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;

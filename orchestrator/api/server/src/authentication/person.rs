@@ -15,7 +15,7 @@ use super::{MASTERS, User, dashboard_session};
 /// The group of all Persons, set as the organization in their certificates.
 pub const PEOPLE: &str = "podium:people";
 
-/// Returns false if the user has been deleted or revoked. Users that depend on no record are always valid.
+/// Returns false if the user's Person was deleted, or an admin session predates a key revocation. All other users are always valid.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
     if has_admin_session(user) {

@@ -69,7 +69,7 @@ impl User {
         Self { address, ..user }
     }
 
-    /// The administrator.
+    /// Creates the user of the cluster administrator.
     #[must_use]
     pub fn admin() -> Self {
         Self::authenticated("admin", [MASTERS.to_owned()])
@@ -93,13 +93,13 @@ impl User {
         self.groups.iter().any(|of| of == group)
     }
 
-    /// Returns the node name if the user is a node and not an internal component of a voter.
+    /// Returns the node name if the user is a node. Returns `None` for the control plane's in-process components.
     #[must_use]
     pub fn as_node(&self) -> Option<&str> {
         self.name.strip_prefix(NODE_PREFIX).filter(|_| self.is_in(NODES) && !self.is_in(INTERNAL))
     }
 
-    /// Returns true for internal components and nodes.
+    /// Returns true if the user is part of the cluster itself: an in-process component or a node.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.is_in(INTERNAL) || self.as_node().is_some()
@@ -112,7 +112,7 @@ impl User {
     }
 }
 
-/// A machine's uid as a user of the API: the fingerprint of its public identity key (SubjectPublicKeyInfo, DER).
+/// Returns the UID under which a machine authenticates to the API: the fingerprint of its public identity key (SubjectPublicKeyInfo, DER).
 #[must_use]
 pub fn identity(public_key: &[u8]) -> String {
     let mut text = String::new();

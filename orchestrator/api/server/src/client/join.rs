@@ -58,7 +58,7 @@ impl JoinRequest {
         }
     }
 
-    /// Returns the machine's pod CIDR if the local replica shows that it is registered.
+    /// Returns the machine's pod CIDR if the local copy of the store shows that the machine is already registered.
     #[must_use]
     pub fn settled(&self, view: &View) -> Option<String> {
         let read = |key: &ObjectKey| -> Option<Value> {

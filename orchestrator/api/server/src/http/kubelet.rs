@@ -26,7 +26,7 @@ pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const PREFIX: &str = "podium-kubelet/1 ";
 const PREAMBLE_BYTES_MAX: usize = PREFIX.len() + 253;
 
-/// Returns the line that a node sends to the API port before the bytes of its client.
+/// Returns the line that a node sends to the API server, before the client's own bytes, when it forwards a kubelet API connection.
 #[must_use]
 pub fn preamble(node: &str) -> String {
     format!("{PREFIX}{node}\n")

@@ -22,7 +22,7 @@ pub struct WatchBatch {
     pub pieces: Vec<BatchPart>,
 }
 
-/// A run of changes.
+/// A consecutive sequence of changes within a batch.
 #[derive(Debug, Clone)]
 pub enum BatchPart {
     /// A batch shared with other nodes.
@@ -48,7 +48,7 @@ impl WatchBatch {
         self.pieces.iter().map(BatchPart::bytes).sum()
     }
 
-    /// Converts the update into unshared events for a worker's watch cache.
+    /// Converts the batch into individual events for a worker's watch cache.
     #[must_use]
     pub fn into_news(self) -> Vec<CacheUpdate> {
         let changes = self.pieces.iter().flat_map(BatchPart::changes);

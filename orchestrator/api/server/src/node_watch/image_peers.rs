@@ -1,5 +1,4 @@
-//! Finds the nodes that already have a container image, so that a worker can download it from them instead of the registry. The Node
-//! objects that workers receive omit the image lists, so workers ask the API server when needed.
+//! Peer lookup for peer-to-peer container image distribution. Trimmed Nodes omit image lists, so workers query a voter on demand.
 
 use podium_store::View;
 use podium_types::ObjectKey;

@@ -20,11 +20,11 @@ use super::{NodeDetail, WatchBatch};
 use crate::Pipeline;
 use crate::planted_bugs::Bug;
 
-/// Interval for heartbeats on an idle stream, and for checking that this voter is not partitioned.
+/// Interval for heartbeats on an idle stream, and for checking that this control-plane machine is still connected to the Raft quorum.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Send and receive timeout: one heartbeat interval plus the store read that may precede it.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Reconnect delay. Another voter is either available immediately or not for a while.
+/// Delay before a worker reconnects. Another control-plane machine is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
 /// Pause per subscriber after a broadcast, several times the cost of one update. With 10,000 nodes, common changes go out at most twice a
@@ -35,7 +35,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Records indexed between yields when the first node subscribes: a few milliseconds.
 const SCAN_BATCH: usize = 512;
 
-/// The reason why a stream closed. The node may try another voter.
+/// The reason why a node's watch stream closed. The node may try another control-plane machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FeedError {
     /// The store was closed, or this voter cannot confirm that its state is current.
@@ -46,7 +46,7 @@ pub enum FeedError {
     Behind,
 }
 
-/// All watch streams of a voter, shared between clones. [`NodeWatches::run`] must be running.
+/// All watch streams from this API server to worker nodes, shared between clones. [`NodeWatches::run`] must be running.
 #[derive(Clone)]
 pub struct NodeWatches(Arc<Shared>);
 

@@ -28,8 +28,8 @@ use super::{ATTEMPTS_MAX, Pipeline, WriteOptions};
 use crate::authentication::User;
 use crate::status::Status;
 
-/// Lifetime of the config's token, from when a voter first supports tokens. Long enough to build a cluster, but a forgotten USB drive will
-/// have expired.
+/// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It is long enough to
+/// build a cluster, and short enough that the token on a forgotten USB drive expires.
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Marker that the founding token was created, so that it is not recreated after deletion.
 const FOUNDED: &str = "/joining/founded";
@@ -101,7 +101,7 @@ enum Step {
 }
 
 impl Pipeline {
-    /// Creates the JoinToken for the config's token, once per cluster. Afterwards this is a local check.
+    /// Creates the JoinToken object that represents the token in the machine config, once per cluster. Later calls only read local state.
     ///
     /// # Errors
     /// Returns store errors. The caller should retry.
@@ -128,7 +128,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Admits a machine by writing its Machine with its key. Idempotent: a retry does not use the token again.
+    /// Admits a machine to the cluster by writing a Machine object with the machine's key. Idempotent: a retry does not count as another
+    /// use of the token.
     ///
     /// # Errors
     /// Fails if the machine is rejected or pending approval.

@@ -27,7 +27,7 @@ const LAST_BEYOND: &str = "/claims/pod-network";
 /// Below this many nodes, allocation picks the lowest free subnet. It is the capacity of the default network.
 const FEW: usize = 256;
 
-/// Pod addresses, and how they are divided among nodes.
+/// The cluster CIDR, and how it is divided into per-node pod CIDRs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodRange {
     /// The cluster CIDR, unless a PodNetwork extends it.

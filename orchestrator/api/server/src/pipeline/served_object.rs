@@ -38,7 +38,7 @@ impl ServedObject {
         Self { resource, form: Form::Stored(record, revision) }
     }
 
-    /// An object that is already in its served form.
+    /// Wraps an in-memory object that is already in the requested API version.
     #[must_use]
     pub fn made(resource: Arc<Resource>, object: Value) -> Self {
         Self { resource, form: Form::Made(Arc::new(object)) }

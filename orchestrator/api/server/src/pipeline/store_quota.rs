@@ -26,7 +26,7 @@ const VOTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 pub(super) type CachedQuota = Arc<Mutex<Option<(u64, Duration)>>>;
 
 impl Pipeline {
-    /// The bytes that users' objects may take in the store.
+    /// Returns the storage quota: the number of bytes that users' objects may occupy in the store.
     #[must_use]
     pub fn store_quota(&self) -> u64 {
         if let Some(bytes) = self.config.store_bytes {

@@ -2,11 +2,12 @@
 
 use serde_json::Value;
 
-/// A non-empty map allocates a full B-tree node.
+/// The estimated memory of a non-empty map, which allocates a full B-tree node.
 pub const MAP_BYTES: usize = 640;
-/// One list or map item, plus the same amount of spare capacity.
+/// The estimated memory of one list or map item, including the same amount of spare capacity.
 pub const ITEM_BYTES: usize = 64;
-/// The limit per body. An EndpointSlice with the maximum of 1,000 endpoints uses a quarter of it.
+/// The limit on the estimated memory of one decoded request body. An EndpointSlice with the maximum of 1,000 endpoints uses a quarter of
+/// it.
 pub const BYTES_MAX: usize = 12 << 20;
 
 /// Estimates the memory of the maps and lists in this JSON, excluding strings. Returns 0 unless it starts with a map or a list.

@@ -20,7 +20,8 @@ const ITEM_KEYS: [(&str, &str); 9] = [
     ("Room", "disk"),
 ];
 
-/// The fields that a built-in schema lacks. Custom resources have none: their schema is the same on every server.
+/// The fields of an object that this release's built-in schema does not know. Custom resources have none, because their schema is the same
+/// on every server.
 #[derive(Debug, Clone, Copy)]
 pub struct UnknownFields<'a> {
     schema: &'a Schema,

@@ -11,7 +11,7 @@ use podium_types::ObjectKey;
 use super::pod_counts::decrement;
 use crate::pod::{Pod, PodClass, Spec, Unschedulable};
 
-/// An iterator over a queue's pods, ordered by creation time and key.
+/// An iterator over the pods of one scheduling queue, ordered by creation time and key.
 pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Pod>>;
 
 /// A queue of equivalent pending pods.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// One value of the label: a zone, a rack, a host.
+/// A topology domain: one value of a node label, such as a zone, a rack or a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Domain(u32);
 

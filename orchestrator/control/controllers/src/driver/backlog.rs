@@ -24,7 +24,7 @@ const DROP_EVENTS_LAG: Duration = Duration::from_secs(2);
 /// The lag at which overload is reported, and the reporting interval. Shorter bursts are ignored.
 const REPORT_LAG: Duration = Duration::from_secs(5);
 
-/// The leader's pending work.
+/// The work that the controllers and the scheduler have not processed yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// The number of queued keys.

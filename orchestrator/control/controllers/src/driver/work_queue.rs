@@ -34,7 +34,7 @@ const LONG: usize = 512;
 /// Added to the queue position of every non-urgent key.
 const BEHIND_URGENT: u64 = 1 << 63;
 
-/// One key of one controller.
+/// An entry of the work queue: a controller and the key of the object to reconcile.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskKey {
     /// Index of the controller.
@@ -171,7 +171,7 @@ impl WorkQueue {
         self.non_idle == 0
     }
 
-    /// Records the cache's revision and releases the parked keys whose barrier it has reached.
+    /// Records the revision that the cache has reached, and releases the keys that were waiting for the cache to show an earlier write.
     pub fn reached(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         while self.barriers.first().is_some_and(|(barrier, _)| *barrier <= self.revision) {
@@ -181,7 +181,8 @@ impl WorkQueue {
         }
     }
 
-    /// The next key to plan. It runs until [`WorkQueue::done`], [`WorkQueue::failed`] or [`WorkQueue::defer`].
+    /// Takes the next key to reconcile. It counts as running until [`WorkQueue::done`], [`WorkQueue::failed`] or [`WorkQueue::defer`] is
+    /// called.
     pub fn start(&mut self, family_of: impl Fn(&TaskKey) -> ObjectKey) -> Option<TaskKey> {
         while let Some((position, task)) = self.queued.pop_first() {
             if let Some(&until) = self.cooldowns.get(&task) {
@@ -252,8 +253,8 @@ impl WorkQueue {
         self.set_timer(task, now.saturating_add(delay));
     }
 
-    /// Defers a key's work for up to `patience` from its first deferral. Returns `false` if that has expired. Otherwise the run ends, and
-    /// the key is requeued on a change, after `wake_after`, or on expiry.
+    /// Postpones a key's work, for at most `patience` since it was first postponed. Returns `false` if that time has already passed.
+    /// Otherwise the key stops running, and is requeued on a change, after `wake_after`, or when `patience` runs out.
     pub fn defer(
         &mut self,
         now: Duration,

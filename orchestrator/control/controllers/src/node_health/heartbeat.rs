@@ -8,7 +8,7 @@ use super::Timings;
 /// A peer that is silent for this long is no longer reported: it is known to be dead, or removed.
 const PEER_EXPIRY: Duration = Duration::from_secs(3600);
 
-/// The heartbeat that a node sends to the voters every [`Timings::beat`]. It never enters the Raft log.
+/// The heartbeat that a node sends to the control-plane machines every [`Timings::beat`]. It is never written to the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sender's node name.

@@ -25,14 +25,15 @@ use podium_types::kinds::podium::scheduler_profile::Extender;
 /// The timeout for an extender's binding to appear in the cache.
 const BINDING_TIME: Duration = Duration::from_secs(10);
 
-/// A set of extenders of one profile generation. Pods that need the same set are processed serially.
+/// The set of extenders that a pod needs, from one generation of a SchedulerProfile. Pods that need the same set are processed one at a
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExtenderChain {
     pub(super) profile: (Arc<str>, Option<i64>),
     pub(super) extenders: Vec<usize>,
 }
 
-/// An extender request for the driver's caller to send.
+/// A request to a scheduler extender, which `podium_leader` sends on the scheduler's behalf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtenderRequest {
     pub pod: ObjectKey,

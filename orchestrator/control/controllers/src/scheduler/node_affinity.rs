@@ -5,7 +5,7 @@ use podium_types::k8s::api::core::v1::{Node, NodeSelectorTerm};
 use crate::pod::Spec;
 use crate::selector::{Labels, includes, requirement};
 
-/// Whether a node has the labels and names that a pod requires.
+/// Whether a node satisfies a pod's `nodeSelector` and required node affinity.
 #[must_use]
 pub fn wants(spec: &Spec, node: &Node) -> bool {
     let affinity = spec.affinity.node_affinity.as_ref();

@@ -67,7 +67,8 @@ pub async fn convert(
 }
 
 impl VersionedRequest {
-    /// Builds the view. `resource` is the result of [`super::MatchCriteria::matches`] for this review and object.
+    /// Builds the request as a webhook or policy sees it. `resource` is the result of [`super::MatchCriteria::matches`] for this request
+    /// and object.
     ///
     /// # Errors
     /// Fails if [`convert`] fails.

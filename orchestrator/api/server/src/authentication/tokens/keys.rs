@@ -78,7 +78,7 @@ impl StoredKey {
         Key::read(self).map(|key| key.id)
     }
 
-    /// Parses a stored record. Fails if it is empty or malformed.
+    /// Parses the stored set of signing keys. Fails if it is empty or malformed.
     pub fn ring(record: &[u8]) -> Result<RotationRing<Self>, KeyError> {
         let mut keys = serde_json::from_slice::<StoredKeys>(record)?.keys.into_iter();
         Ok(RotationRing { signer: keys.next().ok_or(KeyError::None)?, others: keys.collect() })

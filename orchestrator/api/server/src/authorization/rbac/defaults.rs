@@ -48,7 +48,8 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
     all.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
 }
 
-/// Returns the steps that create or complete the defaults. A deletion step needs another pass.
+/// Returns the API writes that create missing default roles and bindings or add their missing parts. If one of the writes is a deletion,
+/// the caller must call this function again afterwards.
 #[must_use]
 pub fn reconcile(state: &View) -> Vec<Step> {
     let step = |(key, wanted): (ObjectKey, Value)| {

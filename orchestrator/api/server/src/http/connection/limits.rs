@@ -77,7 +77,7 @@ pub struct Limits {
     pub stall: Duration,
 }
 
-/// The seats that priority levels share.
+/// The concurrency limits, in seats, that the API Priority and Fairness levels share.
 #[derive(Clone, Copy, Debug)]
 pub struct SeatLimits {
     /// Total seats. Most requests mainly wait for the store, which commits dozens per batch.

@@ -45,7 +45,7 @@ pub enum MetricSubject {
     External,
 }
 
-/// The results of an [`MetricsRequest`].
+/// The results of a [`MetricsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricsResponse {
     /// The original request.

@@ -26,7 +26,7 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
     levels.into_iter().chain(schemas).collect()
 }
 
-/// Whether objects of this name are the same in every cluster.
+/// Whether the FlowSchema and priority level with this name are mandatory, and so cannot be changed.
 #[must_use]
 pub fn is_mandatory(name: &str) -> bool {
     [EXEMPT, CATCH_ALL].contains(&name)

@@ -19,7 +19,7 @@ use crate::validation::{Path, Report};
 /// `servicecidrs.networking.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "servicecidrs");
 
-/// The name of the machine config's range.
+/// The name of the default ServiceCIDR, whose range comes from the machine config.
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";

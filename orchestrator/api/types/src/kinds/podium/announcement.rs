@@ -62,7 +62,8 @@ pub struct AnnouncedService {
     pub uid: String,
 }
 
-/// A node's announcement capabilities. A node that reports none gets no addresses: it is shutting down, or runs a release without pools.
+/// The ways in which a node can advertise load balancer addresses. A node that reports none is assigned no addresses: it is shutting down,
+/// or runs a release that does not support AddressPools.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnnounceCapabilities {

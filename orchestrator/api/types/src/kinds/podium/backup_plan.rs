@@ -23,7 +23,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplan
 
 /// The singleton's name.
 pub const CLUSTER: &str = "cluster";
-/// Condition types for the last backup to the bucket, its restore test, and the workers' copies.
+/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, and on the copies of the cluster
+/// state that workers keep.
 pub const CONDITIONS: [&str; 3] = ["BackedUp", "Rehearsed", "WorkersKeep"];
 /// The store key that marks a running or finished restore. It is not an API object.
 pub const RESTORE_KEY: &str = "/podium/restore";

@@ -18,13 +18,13 @@ use crate::{GroupResource, names, time};
 /// `jointokens.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "jointokens");
 
-/// The name of the token that is in every machine config.
+/// The name of the JoinToken that represents `cluster.token`, the token in every machine config.
 pub const FOUNDING: &str = "founding";
-/// The Machine label with the name of the token that it joined with.
+/// The Machine label that holds the name of the token with which the machine joined.
 pub const LABEL: &str = "podium.dev/join-token";
-/// A value of `spec.right`: machines run pods, and become voters only if an administrator allows it.
+/// A value of `spec.right`: machines that join with the token run pods, and become Raft voters only if an administrator allows it.
 pub const WORKER: &str = "Worker";
-/// A value of `spec.right`: the cluster may make the machines voters, which gives them all cluster state.
+/// A value of `spec.right`: machines that join with the token may be promoted to Raft voters, which gives them all cluster state.
 pub const VOTER: &str = "Voter";
 /// 32 bytes in base64.
 const KEY_LETTERS: usize = 44;

@@ -38,11 +38,12 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "replicated
 /// The driver name of replicated volumes.
 pub const REPLICATED_DRIVER: &str = "replicated.podium.dev";
 
-/// Prefix of the volume's name in the `source` of an Allotment that a [`SnapshotOrder`] fills.
+/// The prefix before the volume's name in the `source` of a snapshot's Allotment. A [`SnapshotOrder`] has the nodes copy the volume into
+/// that Allotment.
 pub const SOURCE_PREFIX: &str = "replicated:";
 
-/// The annotation behind [`ReplicatedVolume::min_in_sync`]. Unlike a spec field, it survives an update through an API server of a
-/// release that does not know it.
+/// The annotation that stores [`ReplicatedVolume::min_in_sync`]. It is not a spec field, because an API server of an older release would
+/// drop an unknown field on update.
 pub const MIN_IN_SYNC: &str = "podium.dev/min-in-sync-copies";
 
 /// A replica ID. IDs start at 1 and are never reused within a volume.
@@ -115,7 +116,7 @@ pub struct SnapshotOrder {
     pub copy: CopyId,
 }
 
-/// Acceptance of losing all writes since a replica became stale.
+/// A user's consent to continue from a stale replica, losing all writes since that replica became stale.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcceptedLoss {
@@ -305,8 +306,8 @@ impl ReplicatedVolume {
         minimum.min(self.spec.replicas).max(1) as usize
     }
 
-    /// Whether a snapshot may be read from this in-sync replica. A secondary is detached for a snapshot, which must not take a
-    /// volume that pods use below [`Self::min_in_sync`].
+    /// Whether a snapshot may be taken from this in-sync replica. A secondary replica is detached while the snapshot is taken, which must
+    /// not leave a volume that is in use with fewer replicas than [`Self::min_in_sync`].
     #[must_use]
     pub fn can_snapshot(&self, id: CopyId) -> bool {
         let is_detached = self.status.serving && self.status.writer != Some(id);
@@ -319,7 +320,7 @@ impl ReplicatedVolume {
         self.spec.copy(self.status.writer?)
     }
 
-    /// Whether the volume may continue from this stale replica.
+    /// Whether data loss has been accepted, so that the volume may continue from this stale replica.
     #[must_use]
     pub fn is_loss_accepted(&self, id: CopyId) -> bool {
         let copy = self.status.copy(id);
@@ -340,7 +341,8 @@ impl ReplicatedVolume {
     }
 }
 
-/// Whether a node has a replica of the volume, including one awaiting erasure. A node sees no other volumes.
+/// Whether a node has a replica of the volume, including one that is waiting to be erased. A node receives only the ReplicatedVolumes for
+/// which this is true.
 #[must_use]
 pub fn has_copy_on(volume: &Value, node: &str) -> bool {
     list_at(volume, &["spec", "copies"]).iter().any(|copy| copy["nodeName"] == node)

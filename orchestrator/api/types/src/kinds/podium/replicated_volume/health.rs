@@ -21,7 +21,7 @@ pub enum VolumeHealth {
 }
 
 impl VolumeHealth {
-    /// `is_available` reports whether the named machine is available.
+    /// Computes the health of a volume. `is_available` reports whether the named machine is available.
     pub fn of(volume: &ReplicatedVolume, is_available: impl Fn(&str) -> bool) -> Self {
         match volume.in_sync().filter(|copy| is_available(&copy.node_name)).count() {
             _ if volume.spec.erase => Self::Erasing,
