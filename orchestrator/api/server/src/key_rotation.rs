@@ -5,8 +5,9 @@
 //!   trusted                      trusted                     trusted
 //! ```
 //!
-//! Each key's stage is stored with it, so a new leader resumes the rotation. A key signs only after all verifiers know it, and nothing
-//! expires early. The exception is a compromise, where one key replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
+//! Each key's phase is stored with the key, so a new Raft leader resumes the rotation. A key starts signing only after all verifiers trust
+//! it, and the old key stays trusted for the whole overlap period. The exception is a compromised key: then one new key immediately
+//! replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +56,7 @@ pub struct Entry<Key> {
     pub stage: KeyPhase,
 }
 
-/// All trusted keys for one purpose.
+/// A key ring: all keys that are currently trusted for one purpose, such as signing tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RotationRing<Key> {
     /// The signing key. Flattened, so that releases without rotation can still read it.
@@ -93,7 +94,7 @@ pub enum RotationStep {
 /// The ring has too many keys to announce another.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{KEYS_MAX} keys are trusted already: wait until one expires, or replace them all with --now"
+    "cannot rotate: the maximum of {KEYS_MAX} keys are already trusted; wait until one expires, or replace them all with --now"
 )]
 pub struct RingFull;
 
@@ -108,7 +109,7 @@ impl<Key> RotationRing<Key> {
         std::iter::once(&self.signer).chain(&self.others)
     }
 
-    /// Returns true if a key awaits promotion.
+    /// Returns true if a new key has been announced but does not sign yet.
     pub fn is_rotating(&self) -> bool {
         self.announced().is_some()
     }
@@ -139,8 +140,8 @@ impl<Key> RotationRing<Key> {
         }
     }
 
-    /// Performs a step. `make` generates the signer's successor, and its errors are returned. The old signer stays trusted for `overlap`
-    /// seconds.
+    /// Performs a rotation step. `make` generates the next signing key, and its errors are returned. The old signing key stays trusted for
+    /// `overlap` seconds.
     pub fn take<Error>(
         &mut self,
         turn: RotationStep,

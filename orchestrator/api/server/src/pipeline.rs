@@ -6,9 +6,9 @@
 //!            └──────────────────────◄── retry on conflict ◄─────────────────────────┘
 //! ```
 //!
-//! Writes use optimistic concurrency. Each is computed on a view and committed with guards on everything that it depends on (the object's
-//! revision, its namespace, allocated addresses), so conflicting writes from two servers cannot both commit. If a guard fails, the write is
-//! retried on a newer view.
+//! Writes use optimistic concurrency. Each write is computed from a snapshot of the store (a *view*). It is committed with preconditions
+//! (*guards*) on everything that it depends on: the object's revision, its namespace and its allocated addresses. Conflicting writes from
+//! two servers therefore cannot both commit. If a guard fails, the write is retried on a newer view.
 //!
 //! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are injected.
 
@@ -135,7 +135,7 @@ pub struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// All objects of a resource, in one namespace or (empty) everywhere.
+    /// Targets all objects of a resource in one namespace, or in all namespaces if the namespace is empty.
     #[must_use]
     pub fn collection(resource: Arc<Resource>, namespace: &'a str) -> Self {
         Self { resource, namespace, name: "", subresource: None }
@@ -330,11 +330,13 @@ impl Pipeline {
         self
     }
 
-    /// Commits an empty transaction after all earlier local submissions and returns its revision.
+    /// Commits an empty transaction that is ordered after all earlier writes from this server, and returns its revision.
     pub async fn barrier(&self) -> Result<u64, Status> {
         match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),
-            Outcome::Refused { .. } => Err(Status::internal("a barrier was refused")),
+            Outcome::Refused { .. } => {
+                Err(Status::internal("the store rejected a barrier (no-op) write"))
+            }
         }
     }
 

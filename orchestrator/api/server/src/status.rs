@@ -18,7 +18,8 @@ use crate::patch::Conflict;
 
 /// Machine-readable cause of a [`Status::leaderless`].
 const LEADERLESS: &str = "NoLeader";
-const REDEFINED: &str = "the definition of the kind has changed meanwhile; try again";
+const REDEFINED: &str =
+    "the CustomResourceDefinition changed while the request was being processed; try again";
 
 /// An API error response.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -162,13 +163,13 @@ impl Status {
         )
     }
 
-    /// There is no such object.
+    /// 404: the object does not exist.
     #[must_use]
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
         Self::new(404, "NotFound", format!("{resource} {name:?} not found")).about(resource, name)
     }
 
-    /// There is no such resource.
+    /// 404: the resource is not served.
     #[must_use]
     pub fn no_such_resource() -> Self {
         Self::new(404, "NotFound", "the server could not find the requested resource")
@@ -311,7 +312,7 @@ impl Status {
         Self::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
-    /// The body is larger than any object may be.
+    /// 413: the body exceeds the size limit.
     #[must_use]
     pub fn too_large(limit_bytes: usize) -> Self {
         let message = format!("Request entity is too large: limit is {limit_bytes}");
@@ -346,15 +347,17 @@ impl Status {
     #[must_use]
     pub fn refused_image(machine: &str, refusals: &[OsRefusal]) -> Self {
         let lines = refusals.iter().map(|it| format!("{}: {}; {}", it.check, it.found, it.advice));
-        let message =
-            format!("{machine} refuses the image: {}", lines.collect::<Vec<_>>().join("; "));
+        let message = format!(
+            "machine {machine} rejected the OS image: {}",
+            lines.collect::<Vec<_>>().join("; ")
+        );
         let status = Self::new(422, "Invalid", message).about(&resources::MACHINES, machine);
         refusals.iter().fold(status, |status, it| {
             status.cause(&it.check, format!("{}; {}", it.found, it.advice), "")
         })
     }
 
-    /// A patch cannot be applied to the object as it is.
+    /// 422: a patch cannot be applied to the current object.
     #[must_use]
     pub fn unprocessable(why: impl Into<String>) -> Self {
         let message = "the server rejected our request due to an error in our request";
@@ -428,7 +431,7 @@ impl Status {
         Self::new(504, "Timeout", format!("Timeout: {}", message.into()))
     }
 
-    /// The client has seen a revision that this server has not.
+    /// The client requested a resourceVersion that this server has not reached yet.
     #[must_use]
     pub fn resource_version_too_large(requested: u64, current: u64) -> Self {
         let message = format!("Too large resource version: {requested}, current: {current}");

@@ -1,11 +1,12 @@
-//! Admin key set and rotation: the key in the machine config plus those in the store, minus revoked keys. No I/O.
+//! The set of valid admin keys, and their rotation. An admin key is a key pair that identifies the cluster administrator. The set consists
+//! of the key in the machine config and the keys in the store, minus revoked keys. No I/O.
 //!
 //! ```text
 //!   an admin adds a key ──► both keys are valid ──► a request with the new key revokes all others
 //! ```
 //!
-//! The surviving key is always the one just used, which prevents accidental lockout. A new key in a machine's config is always valid on
-//! that machine, so the owner of the machines can regain access.
+//! An administrator can revoke only keys other than the one that authenticated the request, which prevents accidental lockout. A new key in
+//! a machine's config is always valid on that machine, so the owner of the machines can regain access.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::client_certificate::AdminKey;
 use super::identity;
 
-/// Store key of the record, which is absent until a key is added. It is outside `/registry/`, so it is not an API object.
+/// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/administrators";
 /// Maximum number of added keys. Interrupted rotations leave more than one.
 const ADMITTED_MAX: usize = 8;
@@ -53,7 +54,7 @@ impl Administrators {
         serde_json::from_slice(record).unwrap_or_default()
     }
 
-    /// Whether a key is an administrator's on a machine whose config has the key `configured`.
+    /// Whether a key is a valid admin key on a machine whose config contains the admin key `configured`.
     #[must_use]
     pub fn include(&self, key: &AdminKey, configured: &AdminKey) -> bool {
         !self.is_revoked(key) && (key == configured || self.admitted.contains(&identity(&key.0)))

@@ -36,7 +36,7 @@ pub const AUTHORITY: &str = "/podium/authority";
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// The CA certificate is invalid.
-    #[error("the certificate of the cluster's CA cannot be used")]
+    #[error("cannot load the cluster's CA certificate to verify clients")]
     Authority(#[source] rustls::Error),
     #[error("cannot build the client certificate verifier")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
@@ -47,7 +47,7 @@ pub enum CertificateError {
 pub struct AdminKey(pub Vec<u8>);
 
 impl AdminKey {
-    /// The key of a certificate.
+    /// Returns the public key of a certificate.
     #[must_use]
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;

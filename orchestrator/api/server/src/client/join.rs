@@ -1,8 +1,8 @@
 //! Node registration: claims a unique machine name and obtains a pod CIDR.
 //!
-//! The first machine to create the Machine object, which holds its identity key, owns the name. The API allocates the pod CIDR when the
-//! Node is created and releases it when the Node is deleted. An already registered machine needs no API call, so its pod network starts
-//! before there is a quorum.
+//! A name belongs to the first machine that creates a Machine object with that name; the object holds the machine's identity key. The API
+//! server allocates the pod CIDR when the Node is created, and releases it when the Node is deleted. A machine that is already registered
+//! needs no API call, so its pod network can start while the control plane has no quorum.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -40,7 +40,7 @@ pub enum EnrolmentError {
     #[error("the machine {name} was expelled from this cluster")]
     Expelled { name: String },
     /// The API allocated no pod CIDR.
-    #[error("the Node {0} has no pod addresses")]
+    #[error("Node {0} has not been allocated a pod CIDR")]
     NoAddresses(String),
     /// An API error.
     #[error(transparent)]
@@ -58,7 +58,7 @@ impl JoinRequest {
         }
     }
 
-    /// Returns the machine's pod CIDR if the local replica shows that it is registered.
+    /// Returns the machine's pod CIDR if the local copy of the store shows that the machine is already registered.
     #[must_use]
     pub fn settled(&self, view: &View) -> Option<String> {
         let read = |key: &ObjectKey| -> Option<Value> {

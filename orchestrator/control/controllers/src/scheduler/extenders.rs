@@ -1,4 +1,5 @@
-//! Scheduler extenders: requests, responses and per-pod state.
+//! State machine for scheduler extenders, the external HTTP services that filter, score or bind pods as in kube-scheduler. Defines the
+//! requests, the responses and the state of each pod.
 //!
 //! ```text
 //!   fits somewhere ──► Asking ──► Advised ──┬─► Placed ─────────────┬─► on its node: forgotten
@@ -7,11 +8,12 @@
 //!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
 //! ```
 //!
-//! A scheduling cycle emits requests ([`ExtenderWork`]), the driver's caller sends them, and the [`ExtenderResponse`] is cached for the
-//! next cycle. Nothing is persisted: a new leader repeats the requests.
+//! A scheduling cycle emits requests ([`ExtenderWork`]), `podium_leader` sends them, and the [`ExtenderResponse`] is cached for the next
+//! cycle. Nothing is persisted: a new leader repeats the requests.
 //!
-//! Extenders do their own accounting, so they get the next pod only after the previous one is bound, as in Kubernetes. Only pods that need
-//! the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node meanwhile.
+//! Extenders track resource usage themselves, so they are asked about the next pod only after the previous one is bound, as in Kubernetes.
+//! Only pods that need the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node
+//! meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,14 +25,15 @@ use podium_types::kinds::podium::scheduler_profile::Extender;
 /// The timeout for an extender's binding to appear in the cache.
 const BINDING_TIME: Duration = Duration::from_secs(10);
 
-/// A set of extenders of one profile generation. Pods that need the same set are processed serially.
+/// The set of extenders that a pod needs, from one generation of a SchedulerProfile. Pods that need the same set are processed one at a
+/// time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExtenderChain {
     pub(super) profile: (Arc<str>, Option<i64>),
     pub(super) extenders: Vec<usize>,
 }
 
-/// An extender request for the driver's caller to send.
+/// A request to a scheduler extender, which `podium_leader` sends on the scheduler's behalf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExtenderRequest {
     pub pod: ObjectKey,

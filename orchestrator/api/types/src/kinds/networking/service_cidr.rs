@@ -1,5 +1,5 @@
-//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A deleted
-//! range stops allocating and is removed once unused, so its finalizer is set at creation.
+//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A
+//! finalizer, set at creation, keeps a deleted range until no Service uses it; no new addresses are allocated from it meanwhile.
 //!
 //! The first IPv6 ServiceCIDR enables IPv6 in the cluster, and sets the pods' IPv6 range with [`POD_CIDR`].
 
@@ -19,7 +19,7 @@ use crate::validation::{Path, Report};
 /// `servicecidrs.networking.k8s.io`
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "servicecidrs");
 
-/// The name of the machine config's range.
+/// The name of the default ServiceCIDR, whose range comes from the machine config.
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
