@@ -1,7 +1,9 @@
-//! Fencing of address announcements on a node that has lost contact with the quorum.
+//! Decides whether a node keeps announcing its load balancer addresses after it loses contact with a majority of the voters (control-plane
+//! machines).
 //!
-//! The unreachable voters may form a majority and reassign the node's addresses, or they may be down, so that no other node will announce
-//! them. The node cannot tell which. It pauses before a reassignment is possible, and resumes if probes find no other announcer.
+//! The node cannot tell whether those voters are still running and will move its addresses to another node, or are down and will not. It
+//! therefore stops announcing before the addresses could be moved. Later it resumes announcing each address for which no other host
+//! answers.
 //!
 //! ```text
 //!         majority unreachable for `pause`          and for `alone`

@@ -1,8 +1,8 @@
 //! Cleanup of stale UDP conntrack entries after Service endpoints change, as in kube-proxy.
 //!
 //! A client that keeps its source port would otherwise be sent to the removed endpoint indefinitely. Once the entry is deleted, the next
-//! datagram selects a current endpoint. TCP entries are kept: both peers hold connection state, and the `podium` table resets connections
-//! to deleted pods.
+//! datagram selects a current endpoint. TCP entries are kept: both peers hold connection state, and the `podium` nftables table resets
+//! connections to deleted pods.
 //!
 //! Constants are from the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
 

@@ -1,4 +1,4 @@
-//! IP families and the node's address ranges in each.
+//! IP family (IPv4 or IPv6) helpers, and the node's address ranges in each family.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

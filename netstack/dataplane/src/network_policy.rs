@@ -10,8 +10,9 @@
 //! [`PolicyFilter::apply`] takes the complete [`Rules`] and applies the difference in one transaction per family. Pods with identical rules
 //! share a chain, so a new pod only adds set elements.
 //!
-//! A connection is evaluated once and gets the current generation as its conntrack mark. A change that revokes any access starts a new
-//! generation, so that each connection is evaluated again at its next packet in either direction.
+//! Each connection is checked against the policies once, and its conntrack mark then records the generation (version number) of the rules
+//! that allowed it. A change that revokes any access starts a new generation, so that each connection is evaluated again at its next packet
+//! in either direction.
 //!
 //! `podium-network-policy` defines the semantics of policies, and `podium-network-policy-rules` compiles them to rules.
 //!

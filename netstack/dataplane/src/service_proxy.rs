@@ -7,9 +7,9 @@
 //!   address . protocol . port . scope . random number ─► map "endpoints" ─► DNAT
 //! ```
 //!
-//! A Service consists only of elements in shared sets. The kernel looks up sets linearly and revalidates the whole table when a rule or
-//! jump is added, so per-Service chains or sets would make each update O(Services). [`elements`] encodes the entries, [`endpoint_chains`]
-//! writes the load-balancing chains, and [`base_chains`] the chains at the hooks.
+//! A Service adds no chains or rules, only elements to sets and maps that all Services share. The kernel looks up sets linearly and
+//! revalidates the whole table when a rule or jump is added, so per-Service chains or sets would make each update O(Services). [`elements`]
+//! encodes the entries, [`endpoint_chains`] writes the load-balancing chains, and [`base_chains`] the chains at the hooks.
 
 mod base_chains;
 mod elements;

@@ -8,8 +8,8 @@
 //! Queries in flight are limited in total and per client. A query fails immediately if it exceeds a limit or all its upstreams are down;
 //! queueing would outlast the client's timeout.
 //!
-//! A query that an upstream sends back joins itself instead of being forwarded again, so a loop is not amplified. [`upstream`] detects
-//! loops.
+//! If an upstream forwards a query back to this server, the copy waits for the identical query in flight and is not forwarded again, so a
+//! forwarding loop is not amplified. [`upstream`] detects loops.
 
 mod cache;
 mod exchange;

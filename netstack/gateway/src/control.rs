@@ -1,7 +1,7 @@
 //! The control protocol between the node daemon and the gateway process, on a root-only socket. Each request gets a text response.
 //!
-//! Both sides are the same binary, so the format is not stable across versions. The daemon does not trust the process: responses are
-//! limited in size and time, and are only displayed.
+//! Both sides run the same binary, so the format need not be stable across versions. The daemon does not trust the gateway process:
+//! responses are limited in size and time, and are only displayed.
 
 use std::io;
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! The compiled route table. Expensive parts are reused from the previous table: keys, regular expressions and connections.
+//! The gateway's route table, compiled for matching requests. Parts that are expensive to build are reused from the previous table: TLS
+//! keys, regular expressions and backend connections.
 //!
-//! An entry that fails to compile matches no request. The table's producer validates entries with the same functions.
+//! An entry that fails to compile matches no request. The controller that builds the table validates entries with the same functions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;

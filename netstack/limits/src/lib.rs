@@ -1,4 +1,4 @@
-//! Fair limits on a server's connections and memory.
+//! Connection and memory limits that keep one client from exhausting a server. The API, peer, DNS and gateway servers use them.
 //!
 //! ```text
 //!  connection ──► UnauthenticatedPool: per address; a new one evicts the oldest of the address with the most

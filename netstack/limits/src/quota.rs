@@ -1,4 +1,5 @@
-//! A shared resource quota with a total and a per-client limit.
+//! A limit on a server resource, such as connections or memory, with a total and a maximum per client. It is unrelated to Kubernetes'
+//! ResourceQuota.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,7 +1,8 @@
-//! The bounded pool of unauthenticated connections.
+//! A size limit for a server's connections that have not authenticated yet.
 //!
-//! A new connection is always admitted, evicting the oldest one of the address that has the most. A flooding client thus evicts itself, and
-//! any client that authenticates before a few dozen more connections arrive gets through.
+//! A new connection is always admitted. If the pool is full, the oldest connection of the source address with the most connections is
+//! closed. A flooding client thus displaces only its own connections, and any client that authenticates before a few dozen more connections
+//! arrive gets through.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

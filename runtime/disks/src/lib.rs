@@ -1,4 +1,4 @@
-//! Node-side volume storage: files on local disks, and directories on NFS servers.
+//! Node-side storage for the built-in volume drivers: volume files on local disks, and directories on NFS servers.
 //!
 //! ```text
 //! disk (ext4) ── preallocated file ── loop device (direct I/O) ── ext4 or raw block volume

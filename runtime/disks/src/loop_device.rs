@@ -3,8 +3,8 @@
 //! They use direct I/O, so nothing is cached twice, and a device flush is an fsync of the file.
 //!
 //! Any process that can open a loop device can detach it and attach another file, without a capability, and a pod is granted its device by
-//! number. So a block volume's number is not reused until the volume is closed. Devices are identified by the inode of the backing file,
-//! because a container can reproduce a path.
+//! number. The device number of a block volume is therefore not reused until the volume is closed. Devices are identified by the inode of
+//! the backing file, because a container can reproduce a path.
 //!
 //! Why unsafe: the ioctls take pointers to structures of linux/loop.h.
 #![allow(unsafe_code)]

@@ -1,4 +1,5 @@
-//! Detached mounts (fsopen(2)). A mount is attached in a second step, so one that has timed out never occupies the mount point.
+//! Mounts file systems in two steps with fsopen(2): first creates a detached mount, then attaches it. A mount that has timed out therefore
+//! never occupies the mount point.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,13 +1,13 @@
-//! Data path of replicated volumes. The kernel mirrors every write; this module configures it and seeds new replicas.
+//! Data path of replicated volumes. The kernel mirrors every write; this module configures it and copies the initial data to new replicas.
 //!
 //! ```text
 //! ext4 ── md RAID 1 ── I/O hold ── loop device ── local replica
 //! (same array)      ── I/O hold ── NVMe/TCP ── export ── remote replica
 //! ```
 //!
-//! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other. On the primary, each
-//! replica is a RAID member behind an I/O hold. The hold queues failed I/O until the member is reconnected or dropped, so a write that a
-//! replica lacks is acknowledged only after the caller has allowed it.
+//! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other. On the primary (the
+//! node that writes), each replica is a RAID member behind an I/O hold, which is a dm-multipath device. The hold queues failed I/O until
+//! the member is reconnected or dropped, so a write that a replica lacks is acknowledged only after the caller has allowed it.
 //!
 //! `podium_replicated_volumes` decides which machine is the primary and when a member may be dropped.
 //!

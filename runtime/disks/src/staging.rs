@@ -1,4 +1,5 @@
-//! Volume staging: attaching, mounting, and freezing for a copy.
+//! Makes a volume file usable on the node (CSI's staging step): attaches its loop device and mounts it. Also freezes the file system while
+//! the volume is copied.
 //!
 //! A file system is mounted once, at `open/<name>` in [`Layout::state`](crate::Layout::state), and bind-mounted from there. The marker
 //! `open/<name>.frozen` is created before a freeze and exists throughout.

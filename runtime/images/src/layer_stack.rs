@@ -1,7 +1,7 @@
-//! The layer stack of an image, the counterpart of containerd's overlay snapshotter.
+//! Unpacks and stores an image's layers in order, the counterpart of containerd's overlay snapshotter.
 //!
-//! Layers are unpacked bottom first, because an entry can refer to lower layers: through a parent directory that the archive does not
-//! list, a hard link or a whiteout. Such a layer is stored under a chain ID, and shared only by images with the same lower layers.
+//! Layers are unpacked bottom first, because an entry can refer to lower layers: through a parent directory that the archive does not list,
+//! a hard link or a whiteout. A layer with such an entry is stored under a chain ID, and shared only by images with the same lower layers.
 //! Every other layer is stored under its diff ID, and shared by all images that contain it.
 
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! Content leases, as in containerd. They protect the content of running pulls from garbage collection, without making either wait.
+//! Content leases, as in containerd. They protect the content of running pulls from garbage collection, without making pulls and garbage
+//! collection wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};

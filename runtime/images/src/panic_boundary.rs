@@ -1,4 +1,5 @@
-//! The program's panic boundary around this crate's blocking work, which runs on other threads than its caller.
+//! A hook through which the calling binary catches panics in this crate's blocking work, such as unpacking layers. That work runs on other
+//! threads, where the caller's own panic handling does not apply.
 
 use std::sync::OnceLock;
 

@@ -5,7 +5,7 @@
 //! - `packed/<digest>`: compressed layers for peers; not synced, and deleted by every collection.
 //! - `implied/<diff id>`: written only by older releases (see `Store::has_implied_parents`).
 //! - `sums/<id>`: the checksum of an unpacked layer.
-//! - `signatures/<digest>`: an image's accepted signatures (see `access`).
+//! - `signatures/<digest>`: an image's accepted signatures (see the module `access`).
 //! - `logins/<digest>`: hashes of the credentials that have pulled a private image.
 //! - `images/<digest>`: an `ImageRecord`, by manifest or index digest.
 //! - `names/<hash>`: a `NameRecord`, with a reference and its last resolved digest.

@@ -1,4 +1,4 @@
-//! A blocking client of one shim.
+//! Blocking client for a shim, the process that supervises one pod's containers.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

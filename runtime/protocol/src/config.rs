@@ -1,4 +1,5 @@
-//! Pod and container configuration, comparable to the CRI's. The agent decides every value, and the shim applies them.
+//! Pod and container configuration, comparable to the CRI's. The node agent (kubelet) decides every value, and the pod's shim (supervisor
+//! process) applies them.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Paths of the files in a pod's directory.
+//! Paths of the files in a pod's directory, which the node agent and the pod's shim (supervisor process) share.
 
 use std::path::{Path, PathBuf};
 

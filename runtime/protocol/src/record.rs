@@ -1,4 +1,4 @@
-//! Record files that the agent and the shim share. They are replaced atomically.
+//! Reads and writes the state files that the node agent and a pod's shim (supervisor process) share. The files are replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

@@ -1,4 +1,5 @@
-//! The layout of the container runtimes that image extensions add. The image builder writes it, and the agent and the shim read it.
+//! The file layout of additional container runtimes, such as gVisor, that extensions add to the OS image. The image builder writes these
+//! files, and the node agent and the shim read them.
 
 /// The RuntimeClass handlers that select the shim's own runtime.
 pub const BUILT_IN: [&str; 4] = ["crun", "podium", "runc", "youki"];

@@ -3,7 +3,7 @@
 //! As with containerd, each is a copy of the image's directory on the node's disk, and lasts as long as one container attempt. It is
 //! writable under a read-only root, and is not on overlayfs, which nested container engines require.
 //!
-//! The root filesystem has no process in it yet, so resolved paths can be used by name.
+//! No process runs in the container's root filesystem yet, so a path cannot change between being resolved and being used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};

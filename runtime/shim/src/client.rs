@@ -1,4 +1,4 @@
-//! The shim's non-blocking end of a client connection.
+//! The shim's side of a connection from a client, such as the node agent. All I/O is non-blocking.
 
 use std::collections::VecDeque;
 use std::io;

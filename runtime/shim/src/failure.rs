@@ -1,4 +1,4 @@
-//! Conversion of errors into protocol failures for the agent.
+//! Converts the shim's errors into the failure replies that it sends to the node agent.
 
 use std::error::Error;
 

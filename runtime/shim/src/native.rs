@@ -1,4 +1,5 @@
-//! Restrictions on native machines, which share their kernel with a host (see `podium_init::native`).
+//! Restrictions for machines of the native provider, which run in namespaces on a host and share its kernel instead of booting their own
+//! (see `podium_init::native`).
 
 use std::fs;
 use std::path::{Path, PathBuf};

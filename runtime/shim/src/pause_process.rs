@@ -1,8 +1,9 @@
-//! The pause process, the counterpart of Kubernetes' pause container. It creates the namespaces that the shim cannot enter itself: a user
-//! namespace, where the shim would lose its privileges, and a PID namespace, which lives as long as its first process.
+//! The pause process, the counterpart of Kubernetes' pause container. It creates the pod namespaces that the shim (the pod's supervisor)
+//! cannot enter itself: a user namespace, where the shim would lose its privileges, and a PID namespace, which lives as long as its first
+//! process.
 //!
 //! The shim starts it, writes its ID maps and opens its namespaces. On `finish`, the process does its setup, drops its privileges, and
-//! waits until the shim drops it or exits.
+//! waits until the shim releases it or exits.
 //!
 //! With `shareProcessNamespace` it is the containers' PID 1, and a container with ptrace can control it. So before any container exists it
 //! has no capabilities, no descriptor except its socket to the shim, an empty root and the strictest seccomp filter.

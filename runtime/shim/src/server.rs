@@ -1,7 +1,7 @@
 //! The shim's event loop for clients, signals and container streams. Each event is handled to completion.
 //!
-//! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps children, so it
-//! cannot interfere.
+//! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps children, so the loop
+//! cannot reap those helpers first.
 
 mod requests;
 mod streams;

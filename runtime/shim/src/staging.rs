@@ -1,4 +1,4 @@
-//! Staging of bind mount sources, including `subPath`.
+//! Resolves the source of each volume mount safely, including `subPath`, and binds it to a private path before the container is created.
 //!
 //! Running containers can replace a directory in a volume with a symlink to the node's files at any time (CVE-2021-25741). So each source
 //! is resolved once, with `RESOLVE_BENEATH` (openat2(2)), and bound by descriptor (open_tree(2)) into the shim's private directory.

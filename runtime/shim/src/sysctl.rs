@@ -1,4 +1,4 @@
-//! A pod's `securityContext.sysctls`.
+//! Applies a pod's `securityContext.sysctls`.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! The fixed nftables sets and chains of the NetworkPolicy filter.
+//! The nftables sets and chains of the NetworkPolicy firewall that do not depend on any policy or pod.
+//!
+//! The table lists each chain and its checks in order. Quoted words are the names of sets, maps and other chains.
 //!
 //! ```text
 //! arriving (before conntrack)  pod interface . source not in "links" → drop;  node-to-node tunnel traffic is untracked

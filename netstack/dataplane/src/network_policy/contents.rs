@@ -1,4 +1,4 @@
-//! The nftables sets and chains derived from [`Rules`], and their incremental update.
+//! The policy-dependent nftables sets and chains of the NetworkPolicy firewall: builds them from [`Rules`] and updates them incrementally.
 //!
 //! Pod chains and range sets are named by a hash of their content, so they are only created and deleted, never modified.
 

@@ -1,7 +1,8 @@
 //! Builders for the nftables match expressions of NetworkPolicy rules. Each match uses the first registers and stops the rule if it fails.
 //!
-//! Source and destination refer to the packet. Client and server refer to its conntrack entry, in either direction: the client before SNAT
-//! and the server after DNAT. An untracked packet matches neither.
+//! "Source" and "destination" are the addresses in the packet. "Client" and "server" are the two ends of its connection in conntrack,
+//! whichever way the packet travels: the client before SNAT and the server after DNAT. A packet without a conntrack entry matches no client
+//! or server.
 
 use std::net::IpAddr;
 

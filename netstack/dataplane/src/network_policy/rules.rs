@@ -1,4 +1,5 @@
-//! The input of the NetworkPolicy filter, for both IP families.
+//! Data types for the desired NetworkPolicy firewall rules of one node, in both IP families. They are the input from which the nftables
+//! tables are programmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Pure computation of the overlay's desired tunnels, neighbours and routes.
+//! Computes the tunnels, neighbour entries and routes that a node needs to reach pods on other nodes. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,4 +1,4 @@
-//! Pure diff between the overlay's desired and actual kernel state.
+//! Computes the steps that bring the kernel's tunnels and routes for the pod network overlay to the desired state. Does no I/O.
 //!
 //! Steps are ordered to avoid packet loss: a tunnel is created before the route into it and removed after it. A pod CIDR that moves between
 //! WireGuard peers is never unassigned, because the kernel moves it when it is added to the new peer.

@@ -1,4 +1,5 @@
-//! The fixed nftables sets and base chains of the Service proxy.
+//! The nftables sets and base chains of the Service proxy (the counterpart of kube-proxy) that do not depend on any Service. The table
+//! lists each chain and what it does.
 //!
 //! ```text
 //! prerouting, output (nat)     Service address and port → its endpoint chain

@@ -1,4 +1,4 @@
-//! Encoding of Service entries as nftables set elements, and the diff between two encodings.
+//! Encodes the Service proxy's entries as nftables set elements, and computes which elements to add and delete when an entry changes.
 //!
 //! Key and value components are aligned to four bytes, like registers. Ports are in network byte order, other numbers in host order.
 

@@ -1,4 +1,5 @@
-//! Packet field offsets and the register layout of Service proxy rules.
+//! Layout of the nftables registers into which Service proxy rules load packet fields to build set lookup keys, and the offsets of those
+//! fields in the packet.
 //!
 //! ```text
 //! │ client │ address . protocol . port . side │ tail │      an address takes one register, or four; all else one

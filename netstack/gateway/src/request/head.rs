@@ -1,6 +1,7 @@
 //! Request header normalization against request smuggling (RFC 9110, 7.6; RFC 9112, 3.2 and 6).
 //!
-//! Between [`host`] and [`address`] a request has the same form in every HTTP version: one `Host` header and an origin-form URI.
+//! [`host`] converts a request of any HTTP version to one form: a single `Host` header, and a URI without scheme and host (origin form).
+//! The request keeps that form until [`address`] prepares it for the backend.
 
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE,

@@ -1,4 +1,5 @@
-//! Backup and restore API handler, served by voters to administrators. The paths are defined in `podium_backup::wire`.
+//! API server handler for backup and restore requests from administrators. It runs on the voters (control-plane machines). The URL paths
+//! are defined in `podium_backup::wire`.
 
 use std::sync::Arc;
 

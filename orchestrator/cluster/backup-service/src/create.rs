@@ -1,6 +1,6 @@
-//! Backup creation: the cluster state at one revision, then each volume at its own point in time.
+//! Creates a backup: first all API objects at one store revision, then a snapshot of each volume, each taken at a different time.
 //!
-//! An unreadable volume is recorded in the backup and does not fail it. A write error does.
+//! If a volume cannot be read, the backup records that and continues. An error in writing the backup fails it.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Distribution of state backups to workers. The leader encrypts the state once and sends each worker only the entries it lacks.
+//! Copies a backup of the cluster state to worker nodes, so that it survives the loss of all control-plane machines. The leader encrypts
+//! the state once, and sends each worker only the entries that the worker lacks.
 
 use std::time::Duration;
 

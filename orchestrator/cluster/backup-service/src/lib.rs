@@ -6,8 +6,8 @@
 //!   backup (store and volume snapshots) ◄── node handler (any machine) ◄── restore
 //! ```
 //!
-//! Only voters hold the backup key and the bucket credentials, and all data passes through a voter. A worker therefore cannot read, write
-//! or delete a backup; it controls only the contents of its own volumes.
+//! Only voters (control-plane machines) hold the backup key and the bucket credentials, and all data passes through a voter. A worker
+//! therefore cannot read, write or delete a backup; it controls only the contents of its own volumes.
 //!
 //! Without a BackupPlan, the service runs only two single-key watches. The format and all decision logic are in `podium_backup`.
 

@@ -1,4 +1,5 @@
-//! Prometheus metrics for the BackupPlan status. Every voter exports them if a plan exists.
+//! Prometheus metrics for scheduled backups, taken from the status of the BackupPlan object. Every control-plane machine exports them if a
+//! BackupPlan exists.
 
 use podium_store::View;
 use podium_telemetry::Exposition;

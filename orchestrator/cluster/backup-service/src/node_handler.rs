@@ -1,4 +1,5 @@
-//! Node-side backup handler. At a voter's request it sends snapshots, receives restored volumes and stores a copy of the state backup.
+//! Handler on every node for backup requests from a voter (control-plane machine). It sends volume snapshots, receives restored volumes,
+//! and stores a copy of the cluster state backup.
 
 use std::io;
 use std::sync::Arc;

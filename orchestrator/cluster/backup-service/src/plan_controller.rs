@@ -1,10 +1,11 @@
-//! BackupPlan controller. The leader runs the scheduled jobs one at a time and reports the results in the plan's status.
+//! Controller for the BackupPlan object, which holds the backup schedule and destination. The leader runs the scheduled jobs one at a time
+//! and reports the results in the plan's status.
 //!
 //! # Single writer
 //!
-//! A backup reuses chunks in the bucket, and pruning deletes chunks that no root references, so the two must never overlap. The leader
-//! first sets `writing` in the status, and confirms its leadership before it writes a root or deletes anything. A leader that finds
-//! `writing` set waits until the previous leader's last request has ended.
+//! A backup reuses chunks in the bucket, and pruning deletes chunks that no root (a backup's top-level object) references, so the two must
+//! never overlap. The leader first sets `writing` in the status, and confirms its leadership before it writes a root or deletes anything. A
+//! leader that finds `writing` set waits until the previous leader's last request has ended.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Server side of a restore, run by the cluster being overwritten. The CLI reads the backup and plans; this module validates and writes.
+//! Server side of a restore from backup, run by the cluster that is being overwritten. The CLI reads the backup and plans the restore; this
+//! module validates the requests and writes the data.
 //!
 //! ```text
 //!   (no marker) ──► Clearing ──► Filling ──► Done          the marker is one store key and guards every step

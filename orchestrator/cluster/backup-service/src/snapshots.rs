@@ -1,6 +1,8 @@
-//! Volume selection and temporary snapshots for backups. The snapshots are ordinary Allotments, taken one at a time.
+//! Volume selection and temporary snapshots for backups. The snapshots are taken one at a time. Each is requested with an ordinary
+//! Allotment, the Podium object that asks a built-in volume driver for storage.
 //!
-//! Each is labelled with the voter's name, so that leftovers of an interrupted backup can be found and deleted.
+//! Each Allotment is labelled with the name of the machine that runs the backup, so that leftovers of an interrupted backup can be found
+//! and deleted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

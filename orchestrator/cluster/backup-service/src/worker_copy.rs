@@ -1,9 +1,11 @@
-//! Encrypted state backup held by a worker, which cannot decrypt it. It consists of one file per archive entry and an index.
+//! A worker node's copy of the cluster state backup. The copy is encrypted, and the worker has no key. It consists of one file per archive
+//! entry and an index.
 //!
 //! Only changed entries are written. The index is replaced once all its entries are on disk, and unreferenced files are deleted afterwards,
 //! so a power loss leaves either the old or the new copy.
 //!
-//! The copy is served on a dedicated port to clients that present its access token, so it can be fetched when all voters are lost.
+//! The copy is served on a dedicated port to clients that present its access token, so it can be fetched when all control-plane machines
+//! are lost.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsString;

@@ -1,5 +1,7 @@
 //! Backup data format. The postcard encoding must not change: a new layout needs a new variant of `VersionedManifest`.
 //!
+//! A backup is a tree. Its root references index pages, which list the chunks that hold the data.
+//!
 //! ```text
 //!   root ──► index pages of the state ──► chunks of records, in key order
 //!     └────► index pages of each volume ──► 1 MiB chunks at their offsets; gaps read as zeroes

@@ -1,4 +1,5 @@
-//! Backup encryption key. It is held by the administrator and by the voters, which already have access to everything in a backup.
+//! The backup encryption key. Only the administrator and the voters (control-plane machines) hold it; voters already have access to
+//! everything in a backup.
 //!
 //! ```text
 //!   encrypted object:  format │ 32-byte HMAC of name, format and contents │ ChaCha20-Poly1305 ciphertext, keyed from that HMAC

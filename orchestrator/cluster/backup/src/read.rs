@@ -1,4 +1,4 @@
-//! Backup reader. Both the contents and the position of all returned data are authenticated.
+//! Backup reader. It verifies that all data that it returns is authentic and is at the right position in the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,11 @@
-//! Restore planning: adapts a backup to different machines, without I/O.
+//! Restore planning: adapts a backup to the machines of a new cluster, without I/O. The diagram shows the order of the steps.
 //!
 //! ```text
 //!   a new cluster ──► cleared, its revisions raised ──► volumes ──► objects, rewritten ──► identity, in one transaction
 //! ```
 //!
-//! The new cluster keeps only its machines. Volumes are restored before the objects that reference them, so that no node finds a volume
-//! missing and no pod starts without its data. Each step is idempotent.
+//! The new cluster keeps its own machines, and everything else comes from the backup. Volumes are restored before the objects that
+//! reference them, so that no node finds a volume missing and no pod starts without its data. Each step is idempotent.
 
 mod hold;
 mod keys;

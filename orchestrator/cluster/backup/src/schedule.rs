@@ -1,4 +1,4 @@
-//! BackupPlan scheduling and status computation, without I/O.
+//! Decides when the backup jobs of a BackupPlan are due, and computes the plan's status. Does no I/O.
 //!
 //! A job is due when the plan has changed, when a scheduled time has passed since its last attempt, or a few minutes after a failure.
 //! Missed times result in a single catch-up run.

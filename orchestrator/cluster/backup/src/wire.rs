@@ -1,4 +1,5 @@
-//! Backup wire protocols: CLI to a voter's API, voter to machine, and downloads of a worker's copy.
+//! Messages of the backup protocols: between the CLI and the API server, between a voter (control-plane machine) and other machines, and
+//! for downloading the backup copy that a worker holds.
 //!
 //! Messages use postcard, so the order of variants and fields is part of the format. Between machines they are sent in frames.
 

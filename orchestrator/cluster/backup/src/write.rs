@@ -1,6 +1,6 @@
 //! Incremental backup writer. It encrypts and sends only the chunks that the destination lacks.
 //!
-//! Chunk and page boundaries are content-defined, so adding a record changes one chunk and one index page.
+//! The boundaries of chunks and index pages depend on the content, not on offsets, so adding a record changes one chunk and one index page.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Cluster bootstrap protocol (the counterpart of etcd's discovery bootstrap). Machines that share only a token agree on the initial
-//! members, each deciding locally.
+//! Cluster bootstrap protocol (the counterpart of etcd's discovery bootstrap). Machines that share only a token agree on the set of initial
+//! Raft members. There is no coordinator: each machine decides from the messages of the others.
 //!
 //! ```text
 //!            all members choose the set and this machine has the lowest key: Accept

@@ -1,4 +1,5 @@
-//! Cluster bootstrap driver: runs the decision logic, executes its actions and publishes hellos.
+//! Cluster bootstrap driver: runs the bootstrap decision logic, executes the resulting actions, and publishes this machine's state to its
+//! peers in hello messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -1,9 +1,9 @@
 //! Cluster bootstrap and join (the counterpart of kubeadm init and join). [`decision`] decides and [`Bootstrapper`] executes.
 //!
 //! ```text
-//!   Greetings ── hellos ──► Formation ── hello, proposals, join ──► OtherMachines
-//!                       │  ▲
-//!        StandingFiles ◄┘  └── proposals of others
+//!   HelloSource ── hellos ──► Bootstrapper ── hello, proposals, join ──► BootstrapPeers
+//!                               │  ▲
+//!                   StateFiles ◄┘  └── proposals from peers
 //! ```
 //!
 //! Each machine has one [`Bootstrapper`], which keeps its decision inputs, its disk and its announcements consistent. The node and the
@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //!
-//! - An acceptance is durable before it is announced or acknowledged: [`StateFiles`].
+//! - A machine's acceptance of the initial members is on disk before it is announced or acknowledged: [`StateFiles`].
 //! - The membership state changes under one lock, held from the decision until the write is durable. The crate's futures are therefore not
 //!   cancellation-safe: dropping one leaves the disk out of step with the process.
 

@@ -1,4 +1,5 @@
-//! A machine's Raft membership, derived from the member lists that voters send.
+//! Decides when a machine becomes a Raft member or stops being one, from the member lists that it receives from voters (control-plane
+//! machines).
 //!
 //! ```text
 //!            listed: Take                             caught up with the log
@@ -8,8 +9,8 @@
 //!     └──────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Each list is tied to a Raft log position. A machine persists the last list it acted on and ignores older ones. Otherwise a
-//! long-partitioned voter could make it vote again after the cluster has removed both.
+//! Each list is tied to a Raft log position. A machine persists the last list it acted on and ignores older ones. Otherwise a stale list
+//! from a long-partitioned voter could make the machine vote again after the cluster has removed both of them.
 
 use std::collections::BTreeMap;
 

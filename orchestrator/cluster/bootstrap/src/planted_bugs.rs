@@ -1,4 +1,5 @@
-//! Injected bugs for mutation tests of cluster bootstrap; see [`podium_types::switched_bugs`].
+//! Bugs that test builds can switch on in cluster bootstrap, to check that the tests detect them (mutation testing); see
+//! [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
     /// A machine releases its accepted set when a member of the set is unreachable.

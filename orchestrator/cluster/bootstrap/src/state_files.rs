@@ -1,5 +1,6 @@
-//! Persistent membership state: the accepted initial member set and the machine's cluster. See [`crate::decision`] for the safety rules of
-//! the accepted set. A machine that has joined or was demoted is a worker until it becomes a Raft member; see [`crate::MembershipState`].
+//! The files in which a machine records its cluster, and the set of initial members that it accepted during bootstrap. See
+//! [`crate::decision`] for the safety rules of the accepted set. A machine that has joined or was demoted is a worker until it becomes a
+//! Raft member; see [`crate::MembershipState`].
 //!
 //! Each item is a small file that is replaced atomically: write a temporary file, fsync it, rename it and fsync the directory.
 

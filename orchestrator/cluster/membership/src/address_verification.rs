@@ -1,8 +1,9 @@
-//! Worker address verification. A voter connects to each reported address and records those at which the worker's key responds.
+//! Verifies that a worker node owns the IP addresses that it reports. A voter (control-plane machine) connects to each address, and records
+//! those that respond with the worker's identity key.
 //!
-//! Pod traffic to a node address is not masqueraded, and tunnel traffic from it is accepted, so only verified addresses are treated that
-//! way (`Machine::has_proven`). The join source address is recorded at join time. Every voter probes, because reachability may differ
-//! between voters. Nothing is probed or written while all addresses are verified.
+//! Node addresses are privileged: pod traffic to them is not masqueraded, and tunnel traffic from them is accepted. Only verified addresses
+//! get these privileges (`Machine::has_proven`). The address from which a worker joins is recorded when it joins. Every voter probes,
+//! because reachability may differ between voters. Nothing is probed or written while all addresses are verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

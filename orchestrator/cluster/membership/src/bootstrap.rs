@@ -1,7 +1,7 @@
-//! Node integration of `podium_bootstrap`, and a member's related background work.
+//! Runs the cluster bootstrap protocol (`podium_bootstrap`) in the node daemon, and the background tasks of a Raft member that follow it.
 //!
-//! [`NodeBootstrap`] serves peer requests. Once the store is initialised, it pins the members' keys for the transport. When there is no
-//! leader, it reports the missing voters to the console and to API clients ([`LeaderMonitor`]).
+//! [`NodeBootstrap`] serves peer requests. Once the store is initialised, it tells the peer transport which public keys belong to Raft
+//! members. When there is no leader, it reports the missing voters to the console and to API clients ([`LeaderMonitor`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,8 +1,8 @@
 //! Machine identity: the Raft member ID and the identity key.
 //!
-//! Both are generated once, stored on the STATE partition and never reused by another machine. The ID changes if the machine is promoted
-//! later ([`crate::promotion`]); the key never changes. Cluster membership is in `podium_bootstrap::StateFiles`, and the cluster CA is in
-//! the store (`podium_pki::ca`).
+//! Both are generated once, stored on the STATE partition (`/var`) and never reused by another machine. The ID changes if the machine is
+//! later promoted to a Raft member ([`crate::promotion`]); the key never changes. Cluster membership is in `podium_bootstrap::StateFiles`,
+//! and the cluster CA is in the store (`podium_pki::ca`).
 
 use std::path::Path;
 

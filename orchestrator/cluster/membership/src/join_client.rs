@@ -1,5 +1,5 @@
-//! Join client: waits until this machine is registered; see `podium_api::client::JoinRequest`. An already registered machine reads its pod
-//! CIDR locally, so pod networking starts without a quorum.
+//! Client side of joining a cluster: waits until the cluster has registered this machine; see `podium_api::client::JoinRequest`. A machine
+//! that is already registered reads its pod CIDR locally, so pod networking starts even if the control plane has no quorum.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Join server (the counterpart of kubeadm's token-based join). A voter registers new machines and returns their cluster settings.
+//! Join server (the counterpart of kubeadm's token-based join). A voter (control-plane machine) registers new machines and returns their
+//! cluster settings.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Persistent node name.
+//! Chooses the node's name and keeps it stable across reboots.
 //!
-//! A name in the machine config takes precedence. Otherwise the machine keeps its first name on the STATE partition: pods are bound to that
-//! name, so a later DHCP change must not rename the node.
+//! A name in the machine config takes precedence. Otherwise the machine keeps its first name on disk (the STATE partition): pods are bound
+//! to that name, so a later DHCP change must not rename the node.
 
 use std::path::Path;
 

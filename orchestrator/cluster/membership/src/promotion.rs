@@ -1,4 +1,5 @@
-//! Promotion and demotion of this machine as a Raft member, following the voters' member list.
+//! Promotes this machine from worker to Raft member (a machine with a replica of the store), or demotes it, when the cluster's member list
+//! changes.
 //!
 //! ```text
 //!  worker   is listed ──► opens a store and catches up while it keeps working ──► restarts as a member
@@ -7,8 +8,8 @@
 //!
 //! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
 //!
-//! Nearly every node component depends on whether there is a replica, so the process restarts; pods keep running. A worker keeps working
-//! until it has the whole log, so its downtime is that of an ordinary restart.
+//! Nearly every node component depends on whether the machine has a replica, so the process restarts; pods keep running. A worker keeps
+//! working until it has the whole log, so its downtime is that of an ordinary restart.
 //!
 //! [`podium_bootstrap::MembershipState`] decides the local transition. The leader chooses the members.
 

@@ -1,11 +1,12 @@
-//! Quorum recovery after losing a majority of voters (the counterpart of etcd's --force-new-cluster).
+//! Quorum recovery: restarts the cluster from one surviving voter (control-plane machine) after a majority of voters is lost. It is the
+//! counterpart of etcd's --force-new-cluster.
 //!
 //! ```text
 //!  administrator lists the lost voters ──► check: no leader, and no survivor has a newer log ──► the store stops and is marked for recovery
 //!  ──► the node restarts ──► the store accepts writes with one member ──► the leader promotes other machines
 //! ```
 //!
-//! The store fences off the lost voters (`podium_store`, `fence`). [`crate::promotion`] handles their return.
+//! The store rejects the lost voters from then on (`epoch_fence` in `podium_store`). [`crate::promotion`] handles their return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Membership startup: loads the identity and the store, discovers peers, and bootstraps or joins the cluster.
+//! The first steps of the node daemon: loads the machine's identity and store, discovers peers, and bootstraps or joins the cluster.
 //!
 //! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store and, for a single-machine cluster, completes
 //! bootstrap. [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.

@@ -1,7 +1,8 @@
-//! Peer address book with dial backoff.
+//! The addresses at which other machines may be reachable, each with a backoff for failed connection attempts.
 //!
-//! Addresses come from the config (never evicted), announcements, peers' hellos, inbound connections and the previous run. None is trusted
-//! until the key behind it is verified. When the book is full, the address that has failed the longest is evicted.
+//! Addresses come from the config (never evicted), multicast announcements, peers' hello messages, inbound connections and the previous
+//! run. None is trusted until the key of the machine at that address is verified. When the book is full, the address that has failed the
+//! longest is evicted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

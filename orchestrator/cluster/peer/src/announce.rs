@@ -1,7 +1,7 @@
 //! Discovery announcements: small datagrams with a machine's addresses, authenticated with the cluster token.
 //!
-//! They are only hints: a replay merely causes a connection attempt to an address that a token holder once had. An unauthenticated packet
-//! costs one MAC check and one parse, which detects announcements that use another token.
+//! Announcements are only hints: a replayed one merely causes a connection attempt to an address that a token holder once had. An
+//! unauthenticated packet costs one MAC check and one parse, which detects announcements that use another token.
 
 use std::net::SocketAddr;
 

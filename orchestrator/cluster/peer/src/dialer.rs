@@ -1,4 +1,5 @@
-//! Dial-only peer client without a listener or discovery. Benchmarks run thousands of them in one process.
+//! A client that connects to peers, but neither listens nor takes part in discovery. Benchmarks run thousands of these clients in one
+//! process.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,8 @@
 //! Discovery and bootstrap protocol (`podium-meet/1`) between machines that share a token.
 //!
 //! Every machine keeps one outbound request-response session to each peer with a known address (but see [`crate::large_cluster`]). A peer
-//! counts as reachable only through that session, so mutual reachability implies connectivity in both directions.
+//! counts as reachable only while that outbound session works, so two machines that report each other as reachable can connect in both
+//! directions.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

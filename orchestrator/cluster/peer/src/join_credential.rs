@@ -1,7 +1,7 @@
 //! Join credentials (the counterpart of kubeadm bootstrap tokens).
 //!
-//! A join token is a signing key whose public key the cluster stores. A signature is bound to one machine's key, so it is useless to any
-//! observer, including a rogue voter. The cluster decides whether a token is still valid.
+//! A join token is a signing key whose public key the cluster stores. A joining machine uses the token to sign its own identity key, so the
+//! signature is useless to anyone else, including a compromised control-plane machine. The cluster decides whether a token is still valid.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Large-cluster mode of peer discovery, for clusters too large for a full mesh of hellos.
+//! Peer discovery mode for clusters that are too large for every machine to keep a discovery session with every other.
 //!
 //! Only Raft members keep discovery sessions, announce themselves and appear in gossip. New machines find them as usual. The addresses of
 //! other machines come from the cluster state.

@@ -1,7 +1,8 @@
 //! Peer listener, with connection and time limits for unauthenticated clients.
 //!
-//! A client is unauthenticated until it proves the token or the key of a cluster machine. Such clients must never lock out a returning
-//! machine: a new connection evicts the oldest one from the address with the most, and known cluster addresses have a separate pool.
+//! A client is unauthenticated until it proves the token or the key of a cluster machine. Unauthenticated clients must never lock out a
+//! cluster machine that reconnects. At the limit, the listener therefore closes the oldest connection of the address with the most
+//! connections, and the addresses of known machines have a separate limit.
 
 use std::convert::Infallible;
 use std::io;

@@ -1,6 +1,6 @@
-//! Operator client for bootstrap requests to machines that are not in a cluster yet.
+//! Client with which an administrator asks machines that are not in a cluster yet to bootstrap one.
 //!
-//! No administrator identity exists yet, so the operator authenticates like a peer: with the cluster token, plus the voter token if the
+//! No administrator identity exists yet, so the client authenticates like a peer: with `cluster.token`, plus `cluster.voterToken` if the
 //! machines have one. The client uses an ephemeral key.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Peer transport entry point: starts the listener, discovery and dialler, and exposes hellos and sessions.
+//! Entry point of the machine-to-machine transport: starts the listener, peer discovery and outbound connections, and gives access to
+//! sessions and to the peers' status messages (hellos).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

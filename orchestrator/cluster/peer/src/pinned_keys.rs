@@ -1,4 +1,4 @@
-//! Pinned public keys of the Raft members.
+//! The public keys of the current Raft members. The peer transport accepts Raft connections only from these keys.
 
 use std::collections::BTreeMap;
 

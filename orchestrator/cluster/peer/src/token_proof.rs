@@ -1,7 +1,8 @@
-//! Token authentication with TLS channel binding. The token is never sent.
+//! Proves to a peer that this machine knows a shared token, without sending the token. The proof is bound to the TLS session (channel
+//! binding).
 //!
-//! A proof is a MAC, keyed by the token, over the prover's role, the TLS exporter value and both keys. A relay has two TLS sessions, so a
-//! proof for one is invalid in the other. A reflected proof has the wrong role.
+//! A proof is a MAC, keyed by the token, over the sender's role, the TLS exporter value and both keys. A man in the middle has two TLS
+//! sessions, and a proof for one is invalid in the other. A proof that is sent back to its sender has the wrong role.
 
 use futures::FutureExt as _;
 use podium_bootstrap::Fingerprint;

@@ -1,4 +1,4 @@
-//! Cluster certificate authority (CA). It is stored outside the object API and used only by voters.
+//! Cluster certificate authority (CA). It is stored outside the object API and used only by voters (control-plane machines).
 //!
 //! Voters issue API serving certificates ([`serving_certificate`]) and node client certificates ([`node_certificate`]), both renewed
 //! automatically ([`renewal`]), as well as user certificates ([`user_certificate`]) and certificates for approved CSRs

@@ -1,4 +1,5 @@
-//! Token-authenticated CA discovery (the counterpart of kubeadm's token-based discovery); see `podium_init::ca_discovery`.
+//! Lets a client that knows only the cluster token obtain the CA certificate (the counterpart of kubeadm's token-based discovery); see
+//! `podium_init::ca_discovery`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,5 +1,5 @@
-//! Worker API client credential (the counterpart of kubelet TLS bootstrapping and certificate rotation). It authenticates the node as
-//! `system:node:<name>`.
+//! A worker node's client certificate for the API server (the counterpart of kubelet TLS bootstrapping and certificate rotation). It
+//! authenticates the node as `system:node:<name>`.
 //!
 //! ```text
 //!  identity key ── authenticates ──► voter ── signs ──► certificate ─┐

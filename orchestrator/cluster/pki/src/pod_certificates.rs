@@ -1,6 +1,7 @@
 //! PodCertificateRequest client for this node's pods: generates a key, creates the request and reads the signer's response.
 //!
-//! The node agent decides when to request certificates and how to use them. Only API calls that every voter supports are used.
+//! The node agent decides when to request certificates and how to use them. This module uses only API calls that every control-plane
+//! machine supports.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,7 +1,7 @@
-//! ServiceAccount tokens: voters create the signing keys, and each node fetches its pods' tokens (TokenRequest).
+//! ServiceAccount tokens: the control-plane machines create the signing keys, and each node fetches its pods' tokens (TokenRequest).
 //!
 //! A cluster issues and mounts tokens as soon as it has signing keys. A cluster created by a version without tokens gets keys only when all
-//! nodes can mount them, because a pod with a token volume cannot run on other nodes.
+//! nodes can mount them, because a pod with a token volume cannot run on a node without that support.
 
 use std::sync::Arc;
 use std::time::Duration;

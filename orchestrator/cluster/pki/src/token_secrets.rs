@@ -1,7 +1,7 @@
 //! Controller for Secrets of type `kubernetes.io/service-account-token` (the counterpart of kube-controller-manager's token controller).
 //!
 //! The token has no practical expiry and is bound to its Secret, so deleting the Secret revokes it. It is reissued when the signing key
-//! changes. A Secret waits for its ServiceAccount, and once it is populated it is deleted with that account.
+//! changes. A Secret gets its token only when its ServiceAccount exists, and from then on is deleted together with that account.
 
 use std::sync::Arc;
 use std::time::Duration;

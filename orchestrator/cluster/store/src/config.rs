@@ -1,4 +1,4 @@
-//! Store member configuration.
+//! Configuration of one member of the Raft store.
 
 use std::time::Duration;
 

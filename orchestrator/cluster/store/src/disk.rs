@@ -1,6 +1,6 @@
 //! Disk abstraction for the store: one flat directory of files.
 //!
-//! [`os`] is the real implementation. The simulator's tears, delays and corrupts unsynced data. Both follow this contract:
+//! [`os`] is the real implementation. The simulator's implementation tears, delays and corrupts unsynced data. Both follow this contract:
 //!
 //! - Writes are durable once [`DiskFile::sync`] on that file returns `Ok`. Before that, any subset of the bytes may survive a power loss.
 //! - Creating, renaming or removing a file is durable once [`Disk::sync_directory`] returns. Renames are atomic.

@@ -1,12 +1,13 @@
-//! Encryption at rest: per-member keys for the log and snapshots (ChaCha20-Poly1305, RFC 8439).
+//! Encryption at rest for the store: each Raft member encrypts its log and snapshots with its own keys (ChaCha20-Poly1305, RFC 8439). The
+//! diagram shows a key rotation.
 //!
 //! ```text
 //!   one key ── a new key is durable ──► two keys: all writes use the new one
 //!      ▲                                  │ start a new log segment, take a snapshot, remove the old segments
-//!      └──── overwrite the old key ◄──────┘ (`store::rotation`)
+//!      └──── overwrite the old key ◄──────┘ (`store::key_rotation`)
 //! ```
 //!
-//! Keys never leave the member's disk; replicated data is protected only by the transport. They are stored in one small file that is
+//! Keys never leave the member's disk; replicated data is protected only by the transport. The keys are stored in one small file that is
 //! overwritten in place, so erasing a key also makes freed disk blocks unreadable. The underlying disk protects that file against theft
 //! (docs/concepts/encryption-at-rest.md).
 //!

@@ -1,11 +1,12 @@
-//! Recovery epochs, which fence a recovered store off from the remains of the old cluster.
+//! Recovery epochs, which keep the members of an old cluster out of the store after quorum recovery (a forced restart from one surviving
+//! member).
 //!
-//! The epoch is the upper half of the Raft term. Only quorum recovery on a survivor starts a new one (see `store::refound`), so all new
-//! writes order after all old ones. A member never adopts a later epoch from a message. Seeing one means that the cluster was recovered
-//! without it: the member stops participating, persists that fact and can rejoin only with an empty store.
+//! The epoch is the upper half of the Raft term. Only quorum recovery on a survivor starts a new one (see `store::force_new_cluster`), so
+//! all new writes order after all old ones. A member never adopts a later epoch from a message. Such a message means that the cluster was
+//! recovered without this member, which then stops participating, persists that fact and can rejoin only with an empty store.
 //!
 //! Voters of an old epoch that restart together could elect a leader before they learn of the new one. A starting voter therefore probes
-//! its peers first, and until then it neither votes nor accepts entries: see `store::inquire`.
+//! its peers first, and until then it neither votes nor accepts entries: see `store::peer_probe`.
 
 use std::cmp::Ordering;
 use std::sync::atomic::{AtomicBool, Ordering as Access};

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! All integers are little-endian. Postcard is not self-describing, so a released type never changes. A new layout is a new version,
-//! written only once the cluster's feature level allows it. `tests/golden` holds bytes of every version, which must always decode.
+//! written only once the cluster's feature level (the newest format that all members have announced) allows it. `tests/golden` holds bytes
+//! of every version, which must always decode.
 //!
 //! Invariant: only the types in [`v1`], [`v2`] and [`v3`] are serialised, never openraft's types or the crate's working types.
 

@@ -1,4 +1,4 @@
-//! Recent event history of one member (the counterpart of etcd's MVCC history): every event since `oldest`, in order.
+//! Recent event history of one member (the counterpart of etcd's MVCC history): every event since the revision `oldest`, in order.
 //!
 //! It serves watches and views at past revisions. It is bounded by size here, and by age through the leader's `Compact`. It is not
 //! replicated: a member restored from a snapshot has a shorter history and returns `TooOld` sooner.

@@ -1,8 +1,8 @@
 //! Replicated key-value store (the counterpart of etcd): Raft, write-ahead log, snapshots, revisions and watches.
 //!
 //! It is the cluster's only source of state. A few members replicate one log and apply it deterministically to a key-value map with a
-//! cluster-wide revision. Clients use [`StoreHandle`]: guarded transactions, linearizable reads, views of recent revisions and gap-free
-//! watches.
+//! cluster-wide revision. Clients use [`StoreHandle`]: transactions with preconditions (guards), linearizable reads, views of recent
+//! revisions and gap-free watches.
 //!
 //! ```text
 //!        StoreHandle                       Transport (TLS, or the simulator's network)
@@ -18,11 +18,11 @@
 //! Guarantees, and where they are implemented:
 //! - An acknowledged transaction is durable on a majority: the [`disk`] contract, `log`.
 //! - A transaction ID is applied only once: `state::outcomes`.
-//! - A read reflects everything acknowledged before it: `store::read`.
+//! - A read reflects everything acknowledged before it: `store`.
 //! - A watch either has no gaps or fails: `replica`.
 //! - Data that fails its checksum is never served: `format`, `log::recover`, `snapshot`.
-//! - With encryption, no record is on disk in plaintext, and none is readable once its key is erased: `keys`.
-//! - A recovered store never mixes with the remains of the old cluster: `fence`.
+//! - With encryption, no record is on disk in plaintext, and none is readable once its key is erased: `encryption`.
+//! - A recovered store never mixes with members of the old cluster: `epoch_fence`.
 //! - No openraft type is serialized: `format` defines stable types, with golden bytes in `tests/golden`.
 //!
 //! The store has no clock, randomness or threads of its own. It runs on openraft's `AsyncRuntime`, over an injected [`Disk`] and

@@ -11,9 +11,9 @@
 //! Reads never touch the disk: entries are in memory and share their values with the state. [`recover`] reads the disk once, at startup.
 //!
 //! The vote does not queue behind entries, so a member with a full log can still vote. openraft waits for the vote before it appends
-//! entries of the new term, so no entry overtakes its vote. However, it assumes that a durable vote implies that all entries of older terms
-//! are durable, which does not hold here. [`Log::reaches`] is therefore awaited before entries are acknowledged to a leader. Only the very
-//! first vote waits for the initial membership entry, because a vote without it would prevent the member from ever being initialised.
+//! entries of the new term, so no entry overtakes its vote. However, openraft assumes that a durable vote implies that all entries of older
+//! terms are durable, which does not hold here. [`Log::reaches`] is therefore awaited before entries are acknowledged to a leader. Only the
+//! very first vote waits for the initial membership entry, because a vote without it would prevent the member from ever being initialised.
 
 mod free_space;
 pub(crate) mod recover;

@@ -1,4 +1,5 @@
-//! Raft membership types: member IDs, pinned keys, voters, learners and feature levels.
+//! Raft membership types: member IDs and public keys, voters, learners, and feature levels (the store format versions that members
+//! support).
 
 use std::collections::BTreeMap;
 use std::fmt;

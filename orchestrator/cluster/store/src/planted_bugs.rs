@@ -1,4 +1,4 @@
-//! Injected bugs for mutation tests of the simulator.
+//! Bugs that test builds can switch on in the store, to check that the simulator detects them (mutation testing).
 //!
 //! They need the cargo feature `planted-bugs`, which production binaries must not enable: in a release build `node` asserts that
 //! [`PLANTED_BUGS`] is false. Without the feature, [`Bugs`] is empty and every check compiles to `false`. Bugs are selected per value, so

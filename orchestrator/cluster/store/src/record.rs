@@ -1,4 +1,4 @@
-//! Store data model: records, guards, transactions and outcomes (the counterpart of etcd's KeyValue, Compare and Txn).
+//! Store data model: records, guards (preconditions), transactions and outcomes (the counterpart of etcd's KeyValue, Compare and Txn).
 //!
 //! These types are never serialized directly: [`crate::format`] defines the stable encodings and conversions.
 

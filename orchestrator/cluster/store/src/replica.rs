@@ -1,4 +1,5 @@
-//! A member's applied state and its readers: views, history, watchers and waiters for a log index.
+//! One Raft member's in-memory copy of the store, and everything that reads it: views, the event history, watchers, and callers that wait
+//! for a log index.
 //!
 //! Each applied entry takes one short, non-blocking critical section.
 //!

@@ -1,4 +1,5 @@
-//! Two-slot redundant file for small critical records: the Raft vote and the encryption keys.
+//! A file that keeps two copies (slots) of one small, critical record, so that the record survives a torn write or corruption. It is used
+//! for the Raft vote and the encryption keys.
 //!
 //! A record is written and synced to the first slot, then to the second, and only then counts as saved. If one slot is torn or corrupt, the
 //! other holds a record at least as new as the last saved one.

@@ -1,9 +1,10 @@
-//! Worker watch cache: a read-only subset of the store on a non-member (the counterpart of an informer cache).
+//! A worker node's read-only cache of the store objects that it needs (the counterpart of an informer cache). Workers are not Raft members
+//! and have no replica of the store.
 //!
 //! Selection and transport of the subset are handled elsewhere. The cache stores records verbatim and implements the read side of
 //! [`StoreHandle`], so the same consumers run on voters and workers.
 //!
-//! A voter sends [`CacheUpdate`], which an [`CacheWriter`] checks for ordering and applies.
+//! A voter sends [`CacheUpdate`], which a [`CacheWriter`] checks for ordering and applies.
 //!
 //! Invariants: the revision never decreases. Every change is one watch event, including changes found by a relist after reconnecting.
 

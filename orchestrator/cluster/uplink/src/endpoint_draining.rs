@@ -1,12 +1,13 @@
-//! Endpoint draining: a terminating pod waits until no node sends it new connections. [`podium_controllers::endpoint_draining`] has the
-//! logic, and service table progress travels on heartbeat sessions ([`crate::heartbeat`]).
+//! Endpoint draining: delays the shutdown of a terminating pod until no node sends it new connections. Each node reports in its heartbeats
+//! ([`crate::heartbeat`]) up to which revision its Service rules are programmed. [`podium_controllers::endpoint_draining`] has the decision
+//! logic.
 //!
 //! ```text
 //!  services, gateway ───────► local progress ── rate-limited ────────────────► each voter
 //!  agent ◄──── drained ────── local progress ◄── cluster-wide, while a pod waits ───┘
 //! ```
 //!
-//! Every voter tracks all nodes and responds, so losing one voter does not block draining.
+//! Every voter (control-plane machine) tracks all nodes and responds, so losing one voter does not block draining.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};

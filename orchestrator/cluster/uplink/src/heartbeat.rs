@@ -1,4 +1,5 @@
-//! Node heartbeats (the counterpart of the kubelet's node Lease). Each node reports its liveness and its recent peers to every voter.
+//! Node heartbeats (the counterpart of the kubelet's node Lease). Each node tells every voter (control-plane machine) that it is alive, and
+//! which machines it has recently been in contact with.
 //!
 //! ```text
 //!  heartbeat every interval ──► one session per voter (podium-beat/1) ──► recorded ──► acknowledgement
@@ -7,7 +8,8 @@
 //!                                      on the leader: health controller ◄────┘
 //! ```
 //!
-//! The same sessions carry service table progress in both directions: see [`crate::endpoint_draining`].
+//! The same sessions report, in both directions, up to which revision the nodes' Service rules are programmed: see
+//! [`crate::endpoint_draining`].
 //!
 //! Heartbeats are never written to the log or to disk. Only the leader evaluates them, in [`podium_controllers::node_health`]. A session
 //! with no response for the heartbeat timeout is closed, because TCP backoff would otherwise keep the node unreachable long after a

@@ -1,7 +1,7 @@
 //! Index from identity key to machine name, for session authentication and revocation.
 //!
-//! A voter has tens of thousands of sessions, and each must end when its machine leaves the cluster. They are woken only when a key is
-//! revoked, not when a machine joins or changes.
+//! A control-plane machine can have tens of thousands of sessions, and each must end when its machine leaves the cluster. Sessions are
+//! woken only when a key is revoked, not when a machine joins or changes.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Large-cluster mode switch: passes a [`LargeCluster`] with the machines' addresses to the peer transport when the cluster is large.
+//! Switches peer discovery to large-cluster mode, in which machines no longer all connect to each other. When the cluster is large, it
+//! passes the machines' addresses to the peer transport in a [`LargeCluster`].
 
 use std::sync::Weak;
 

@@ -1,4 +1,5 @@
-//! Node-to-voter communication, client and server side (the counterpart of kubelet-to-API-server traffic).
+//! Communication between nodes and voters (control-plane machines), both client and server side. It is the counterpart of the traffic
+//! between kubelet and API server.
 //!
 //! ```text
 //!  worker                          one connection per voter                voter
@@ -9,7 +10,7 @@
 //!  Machines ──► directory ──► key-to-name index; peer addresses for large-cluster mode
 //! ```
 //!
-//! The node binary runs both sides. `podium-scale` runs the voter's side against thousands of hollow nodes.
+//! The node binary runs both sides. `podium-scale` runs the voter's side against thousands of simulated nodes.
 //!
 //! Invariant: a voter's cost for one node's message does not grow with the number of nodes.
 //!

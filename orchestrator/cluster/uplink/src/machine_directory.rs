@@ -1,4 +1,5 @@
-//! Machine directory: keys and addresses from the Machine objects. Voter status comes from [`crate::voters`], not from those objects.
+//! Lookup of the cluster machines' keys and addresses, built from the Machine objects. Whether a machine is a voter (control-plane machine)
+//! comes from [`crate::voters`], not from those objects.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

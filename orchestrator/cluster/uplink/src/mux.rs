@@ -1,4 +1,4 @@
-//! Stream multiplexing (`podium-trunk/1`): all of a worker's sessions with one voter share one connection.
+//! Stream multiplexing (`podium-trunk/1`): all of a worker's sessions with one voter (control-plane machine) share one connection.
 //!
 //! A voter needs one file descriptor per worker and no handshake per call. Each stream carries the same protocol as a dedicated connection:
 //! [`crate::worker`] or [`crate::heartbeat`]. An unread stream blocks no other, and a large list delays a heartbeat acknowledgement by at

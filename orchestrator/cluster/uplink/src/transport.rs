@@ -1,4 +1,5 @@
-//! Transports to a voter: one connection per session, or one multiplexed [`MuxConnection`] for all.
+//! The two ways in which a node connects to a voter (control-plane machine): one connection per session, or one multiplexed
+//! [`MuxConnection`] for all sessions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,9 +1,9 @@
-//! Trusted voter keys: the machines that may act for the cluster.
+//! The public keys that this node trusts as voters (control-plane machines).
 //!
 //! Voters have full access, so a compromised node must not be able to claim that role. Nothing that a node writes is trusted, least of all
-//! its Machine's `status.voter`. A machine with a replica uses the keys in the Raft membership. A worker starts with the keys in its join
-//! response and accepts updates only from a trusted voter ([`crate::worker`]). It stores them on the STATE partition, so that it trusts no
-//! others after a restart.
+//! its Machine's `status.voter`. A machine with a replica of the store uses the keys in the Raft membership. A worker starts with the keys
+//! in its join response and accepts updates only from a trusted voter ([`crate::worker`]). It stores them on the STATE partition, so that
+//! it trusts no others after a restart.
 //!
 //! A machine that stays offline until all voters it knew have been replaced must be wiped and joined again.
 

@@ -1,4 +1,5 @@
-//! Worker-to-voter protocol: the node-scoped watch and API calls of a node without a replica.
+//! The protocol with which a worker node watches its objects and calls the API on a voter (control-plane machine). Workers have no replica
+//! of the store.
 //!
 //! ```text
 //!  worker                                podium-node/1            voter

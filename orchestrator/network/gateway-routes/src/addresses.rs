@@ -1,4 +1,5 @@
-//! Gateway addresses for Ingress and Gateway status: the node addresses, or those of a LoadBalancer Service that targets the nodes.
+//! Finds the addresses to publish in the status of Ingresses and Gateways: the node addresses, or the addresses of a LoadBalancer Service
+//! in front of the nodes.
 //!
 //! Such a Service is in `kube-system`, has the label [`SERVES`] and has no selector. Its endpoints are the Ready nodes.
 

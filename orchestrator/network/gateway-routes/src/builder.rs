@@ -1,4 +1,4 @@
-//! Route table builder. Also resolves references to Services and TLS certificates.
+//! Builds the route table of the gateway proxy, and resolves references to Services and TLS certificates.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,8 @@
-//! Gateways with their own address. Each has a Service that maps its listener ports to ports that only this Gateway uses on the nodes.
+//! Support for Gateways that have their own address instead of sharing the node addresses. Each such Gateway gets a Service, which maps its
+//! listener ports to ports on the nodes that no other Gateway uses.
 //!
-//! The Service's `targetPort`s record the allocation. It is in `kube-system`, so that a Gateway's owner cannot take other ports.
+//! The Service's `targetPort`s record which ports are allocated. The Service is in `kube-system`, so that a Gateway's owner cannot take
+//! other ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

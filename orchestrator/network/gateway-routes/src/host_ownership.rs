@@ -1,7 +1,8 @@
-//! Hostname ownership. A host belongs to the namespace that has claimed it longest, through an Ingress, a Gateway or a route attached to
-//! one of its Gateways.
+//! Decides which namespace may serve each hostname. A host belongs to the namespace that has claimed it longest, through an Ingress, a
+//! Gateway or a route attached to one of the namespace's Gateways.
 //!
-//! A wildcard blocks other namespaces from every matching host that they did not already own. The empty (catch-all) host has no owner.
+//! Claiming a wildcard host reserves every matching host, except those that other namespaces already own. The empty (catch-all) host has no
+//! owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Per-namespace route table quota. Every node builds and holds the entire table, and a small object can expand to many entries: hosts
-//! times matches times listeners.
+//! Limits how much of the gateway's route table one namespace may use. Every node builds and holds the entire table, and a small object can
+//! expand to many entries: hosts times matches times listeners.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Virtual host construction: one rule list per port and host, sorted by precedence so that the proxy can take the first match.
 //!
-//! A host's own rules come first, then wildcard and catch-all rules. Only rules from namespaces that hold the host apply, and for each
+//! A host's own rules come first, then wildcard and catch-all rules. Only rules from namespaces that may serve the host apply, and for each
 //! Gateway only those of its most specific matching listener. Requests do not fall through to other listeners.
 
 use std::cmp::Reverse;

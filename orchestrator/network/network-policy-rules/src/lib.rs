@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! policies × local pods ─► per-pod allow lists, in terms of groups ──┐
-//! groups × local pods and other nodes' PodRosters ─► group members ──┴─► Rules ─► podium_dataplane::filter
+//! groups × local pods and other nodes' PodRosters ─► group members ──┴─► Rules ─► podium_dataplane::network_policy
 //! ```
 //!
-//! A node has rules only for its own pods, and only the groups that those rules refer to. When another node's pods change, only that node's
-//! PodRoster is re-evaluated.
+//! A group is the set of pods that a policy rule selects. A node has rules only for its own pods, and only the groups that those rules
+//! refer to. When another node's pods change, only that node's PodRoster (the object that lists its pods' labels and addresses) is
+//! re-evaluated.
 //!
 //! Policy semantics are in `podium-network-policy`, and `podium-node` watches the store. This crate's tests cover the path from API object
 //! to packet.

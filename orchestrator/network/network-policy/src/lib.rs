@@ -1,7 +1,7 @@
 //! NetworkPolicy evaluation: decides whether a connection is allowed, and by which policy. Does no I/O.
 //!
 //! A [`Policy`] is a parsed NetworkPolicy. An [`Identity`] holds the pod attributes that policies can match; nodes learn the identities of
-//! remote pods from a [`pod_roster`]. [`judge`] evaluates one connection.
+//! remote pods from a per-node list, the [`pod_roster`]. [`judge`] evaluates one connection.
 //!
 //! `podium-network-policy-rules` compiles the same decisions into kernel rules for all connections.
 //!

@@ -1,10 +1,11 @@
-//! API server proxy on worker nodes: forwards each TCP connection on the API port to a voter (TLS passthrough).
+//! API server proxy on worker nodes: forwards each TCP connection on the API port to the API server of a voter (control-plane machine),
+//! without terminating TLS.
 //!
 //! TLS runs between the client and the voter, whose certificate lists every node. Clients can therefore use any node's address, and a
 //! compromised node can neither read nor forge traffic.
 //!
-//! The proxy cannot tell which clients are authenticated. At the connection limit it closes the oldest connection of the address that has
-//! the most. The voter closes useless connections, as it does for direct clients.
+//! The proxy cannot tell which clients are authenticated. At the connection limit it closes the oldest connection of the source address
+//! with the most connections. The voter itself closes unusable connections, as it does for direct clients.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

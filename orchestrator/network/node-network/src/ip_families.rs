@@ -1,7 +1,7 @@
 //! Dual-stack CIDR tracking: the cluster's current pod and Service ranges in IPv4 and IPv6.
 //!
-//! IPv4 ranges come from the machine config until a PodNetwork expands the pod range. IPv6 is enabled, permanently, by a ServiceCIDR that
-//! specifies a pod range. Node ranges and pod addresses in IPv6 are derived from those in IPv4, so they need no allocation or storage.
+//! IPv4 ranges come from the machine config until a PodNetwork object expands the pod range. IPv6 is enabled, permanently, by a ServiceCIDR
+//! that specifies a pod range. Node ranges and pod addresses in IPv6 are derived from those in IPv4, so they need no allocation or storage.
 
 use std::sync::Arc;
 

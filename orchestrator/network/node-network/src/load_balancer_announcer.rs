@@ -1,7 +1,7 @@
 //! LoadBalancer address announcer (the counterpart of the MetalLB speaker). Reports this node's networks and BGP sessions to the leader,
 //! and announces the addresses assigned to the node.
 //!
-//! While the cluster has no Announcement or BGPPeer, only three watches run: no timers, sockets or reports.
+//! While the cluster has no Announcement (an address assignment) or BGPPeer object, only three watches run: no timers, sockets or reports.
 //!
 //! Node selection is in `podium_controllers::load_balancer`, the protocols are in `podium_announce`, and packet forwarding is in
 //! [`crate::service_proxy`].

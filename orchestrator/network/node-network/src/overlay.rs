@@ -11,7 +11,7 @@
 //! stale view would remove tunnels that are in use.
 //!
 //! The pod MTU follows the smallest path MTU between machines, which each reports in its Machine (`podium_node_health::problem_detector`).
-//! A machine behind NAT is reached through the tunnel that it keeps open, for peer sessions too.
+//! A machine behind NAT is reached through the tunnel that it keeps open, which also carries the machine-to-machine sessions.
 //!
 //! The WireGuard key is generated once and stored on the STATE partition. [`OverlayEndpoint`] is the part published in the Machine.
 

@@ -1,7 +1,7 @@
 //! Pod recovery after a restart of the node process or a reboot.
 //!
-//! Before handling the first change, the agent scans for pod records on disk and for running shims. An unresponsive shim is treated as
-//! dead: all processes of its pod are killed here, once, so that no container runs twice later.
+//! Before handling the first change, the agent scans for pod records on disk and for running shims (the per-pod supervisor processes). An
+//! unresponsive shim is treated as dead: all processes of its pod are killed here, once, so that no container runs twice later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

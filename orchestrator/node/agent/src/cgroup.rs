@@ -1,4 +1,4 @@
-//! Pod cgroup management: controller delegation, and killing the processes of a dead shim.
+//! Pod cgroup management: controller delegation, and killing the processes of a pod whose shim (supervisor process) has died.
 //!
 //! The hierarchy is `<cgroup2>/kubepods/pod<uid>/…`. A cgroup can use a controller only if every ancestor delegates it, and a delegating
 //! cgroup must not contain processes. The agent therefore writes `cgroup.subtree_control` from the root down before the first shim starts.

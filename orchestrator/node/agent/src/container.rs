@@ -1,5 +1,5 @@
-//! Sandbox and container configuration for the shim (compare the kubelet's CRI configs). Merges the pod spec, the image config and node
-//! defaults.
+//! Sandbox and container configuration for the shim, the process that runs a pod's containers (compare the kubelet's CRI configs). Merges
+//! the pod spec, the image config and node defaults.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

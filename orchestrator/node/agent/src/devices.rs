@@ -5,7 +5,7 @@
 //!
 //! # Invariants
 //!
-//! - A pod's devices are in its [`record`] before any of its containers is created, and a claim is before its driver is called.
+//! - A pod's devices are in its [`record`] before any of its containers is created, and a claim is recorded before its driver is called.
 //! - A pod keeps its devices across a process restart without contacting the API or a plugin. After a reboot they are prepared again.
 //! - Calls for one pod are sequential. No lock that other pods need is held while a plugin works, except that of a shared claim.
 

@@ -1,4 +1,4 @@
-//! The downward API: fields of a pod and resources of its containers as text.
+//! The downward API: resolves `fieldRef` and `resourceFieldRef` to the values of a pod's fields and its containers' resources.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

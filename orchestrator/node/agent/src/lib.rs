@@ -1,8 +1,8 @@
 //! Node agent (the counterpart of the kubelet). Executes the commands of the pure pod state machine ([`podium_pod_lifecycle`]).
 //!
 //! The agent receives the pods bound to this node as [`Change`]s, passes them to [`podium_pod_lifecycle::NodePods`], executes the resulting
-//! commands, and reports through its sinks. It starts and controls one shim per pod, pulls images, prepares volumes, files and
-//! environments, runs probes and hooks, and serves logs and exec streams.
+//! commands, and reports statuses and Events. It starts and controls one shim (supervisor process) per pod, pulls images, prepares volumes,
+//! files and environments, runs probes and hooks, and serves logs and exec streams.
 //!
 //! Out of scope: decisions (the state machine), namespaces and processes (the shim), packets (the data path, through [`PodNetwork`]), and
 //! API access (the node implements [`StatusSink`], [`EventSink`] and [`ObjectReader`]).

@@ -1,4 +1,5 @@
-//! Pod manager (compare the kubelet's sync loop). Drives [`NodePods`] and starts its commands immediately.
+//! Pod manager (compare the kubelet's sync loop). Passes pod changes and command results to the pod state machines in [`NodePods`], and
+//! immediately starts the commands that they return.
 //!
 //! All inputs go through one lock, and the resulting commands start under that lock. A pod's commands therefore start in the order in which
 //! they were issued.

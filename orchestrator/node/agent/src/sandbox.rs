@@ -1,4 +1,5 @@
-//! Pod sandbox management: starts and stops the shim process and cleans up after it.
+//! Pod sandbox management: starts and stops the shim (the process that owns a pod's namespaces and supervises its containers), and cleans
+//! up after it.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! Asynchronous client for a pod's shim (compare the kubelet's CRI client).
+//! Asynchronous client for a pod's shim, the process that supervises its containers (compare the kubelet's CRI client).
 //!
 //! Each request uses a new connection, which is local and cheap and avoids head-of-line blocking. `podium-shim-protocol` defines the
 //! protocol, including the use of a connection after `Subscribe` and `Exec`.

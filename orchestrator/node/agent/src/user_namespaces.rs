@@ -1,7 +1,8 @@
 //! Host UID and GID range allocation for pods with user namespaces (`hostUsers: false`).
 //!
-//! The shim configurations are the only record of allocations. Each is written before the pod's first process starts and removed after the
-//! last exits. Volumes never store these IDs, so a pod's next shim may get a different range.
+//! Allocations are recorded only in the configuration files of the pods' shims (supervisor processes). Each file is written before the
+//! pod's first process starts and removed after the last exits. Volumes never store these IDs, so a pod's next shim may get a different
+//! range.
 
 use std::collections::BTreeSet;
 use std::fs;

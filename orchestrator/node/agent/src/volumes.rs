@@ -1,5 +1,5 @@
-//! Pod-local volumes (the kubelet's in-tree volume plugins), with one driver per volume type. See [`crate::volume_manager`] for PVC, CSI
-//! and NFS volumes.
+//! Volumes that live and end with their pod, such as emptyDir, ConfigMap and Secret (the kubelet's in-tree volume plugins), with one driver
+//! per volume type. See [`crate::volume_manager`] for PVC, CSI and NFS volumes.
 //!
 //! A volume's resources are recorded on disk ([`record`]) before they are created. Teardown uses only that record, so neither a deleted Pod
 //! nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in place ([`crate::remove_dir`]).

@@ -1,7 +1,8 @@
-//! Panic containment for the node's loops over cluster objects, such as Services, routes and NetworkPolicies.
+//! Keeps one object from crashing the node's reconcile loops for Services, routes, NetworkPolicies and other cluster objects. An object
+//! whose processing panics is quarantined: the loop skips it and continues with the others.
 //!
-//! Each loop retries an object when it changes. A node may record Events only about itself and its pods, so these quarantines are
-//! reported on the Node, with the object in the message and in `fieldPath`.
+//! Each loop retries an object when it changes. A node may record Events only about itself and its pods, so a quarantine is reported as an
+//! Event on the Node, with the object in the message and in `fieldPath`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! The node's self-check for boot assessment, and its problem detector.
+//! Node health checks: the self-check that decides whether a newly booted OS version is kept, and the node problem detector.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

@@ -1,5 +1,5 @@
-//! Node self-check for boot assessment and the watchdog. PID 1 keeps a new OS version only if the check passes, and treats a node that
-//! stops reporting as hung.
+//! The node's periodic health check of itself, reported to PID 1. After an upgrade, PID 1 keeps the new OS version only if the check passes
+//! (boot assessment). It also treats a node that stops reporting as hung (watchdog).
 //!
 //! The check acts like a client: it reads the store, calls the API and sends a DNS query. Every check reports a
 //! [`podium_init::protocol::Health`], even if unchanged.

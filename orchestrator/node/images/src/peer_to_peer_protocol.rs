@@ -1,4 +1,5 @@
-//! Peer-to-peer image protocol (`podium-image/1`): transfers an OS image from a boot slot, or a container image layer.
+//! Peer-to-peer image protocol (`podium-image/1`): lets a machine download a container image layer from another machine, or the OS image in
+//! one of that machine's A/B boot slots.
 //!
 //! A [`BlobRequest`] and a [`BlobResponse`] in framed postcard are followed by the raw file. The receiver verifies the digest, so it need
 //! not trust the sender, and concurrent writes to the slot are harmless.

@@ -1,4 +1,4 @@
-//! Peer selection for peer-to-peer image pulls: a few of the nodes whose status lists the image.
+//! Chooses the nodes from which to download a container image's layers: a few of those whose Node status lists the image.
 
 use std::sync::Arc;
 use std::time::Duration;

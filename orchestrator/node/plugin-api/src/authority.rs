@@ -1,4 +1,5 @@
-//! Filter that replaces the `:authority` of HTTP/2 requests (RFC 9113).
+//! Workaround for gRPC clients that send an invalid `:authority` header: a stream filter that replaces the header in HTTP/2 requests (RFC
+//! 9113).
 //!
 //! A Go client that dials a socket by its bare path, as most device plugins do, sends that path as the authority. Go servers accept it, but
 //! hyper resets the stream. HPACK is stateful, so the filter decodes and encodes every header block.

@@ -1,4 +1,4 @@
-//! Container state machine: state, attempts and history of one container in a pod.
+//! State machine of one container in a pod: its current state, its attempts (the first start and each restart) and its history.
 //!
 //! ```text
 //!                ┌──────────────── end of the delay ───────────────┐

@@ -1,4 +1,4 @@
-//! Node-initiated pod disruption: disk eviction, and node shutdown of pods that cannot restart.
+//! The status of a pod that the node itself terminates: by eviction for disk usage, or by a node shutdown if the pod cannot restart.
 //!
 //! Such a pod fails even if its containers exit cleanly, because their work is incomplete. If the pod is not at fault, it gets the
 //! `DisruptionTarget` condition, which lets a Job ignore the failure (KEP-3329). The API may be unreachable, so the cause is also stored in

@@ -21,10 +21,11 @@
 //! # Invariants
 //!
 //! - A container never has two instances. The next one starts only after the previous exit is known and its own attempt number is on disk.
-//! - The intent only escalates: run, halt, finish, delete. A deleted pod terminates regardless of its runtime, because the sandbox is
-//!   killed after the grace period.
+//! - A pod's goal only moves forward in this order: run, halt (for a node shutdown), finish, delete. A deleted pod terminates regardless of
+//!   its runtime, because the sandbox is killed after the grace period.
 //! - The reported phase never regresses.
-//! - [`PodLifecycle::adopt`] from the object, record and sandbox reaches the same outcome at any point.
+//! - [`PodLifecycle::adopt`] rebuilds the state after a restart from the Pod object, the on-disk record and the sandbox. The outcome is the
+//!   same whenever the restart happens.
 //!
 //! Follows the Kubernetes pod lifecycle, with the statuses, reasons and Event messages of kubelet 1.37. Sidecars (KEP-753) start in init
 //! container order, always restart, and stop last, in reverse order.

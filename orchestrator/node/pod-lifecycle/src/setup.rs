@@ -1,4 +1,5 @@
-//! Pod setup (volumes, then sandbox, then network) and adoption of existing sandboxes.
+//! The setup phase of the pod state machine: volumes, then the sandbox, then the network. It also takes over sandboxes that an earlier node
+//! process started.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Graceful container termination, for a restart or for the entire pod.
 //!
-//! The sequence is preStop hook, stop signal, SIGKILL, all within the grace period. Pod termination first waits briefly for endpoint
-//! draining.
+//! The sequence is preStop hook, stop signal, SIGKILL, all within the grace period. Pod termination first waits briefly until no node sends
+//! the pod new connections (endpoint draining).
 
 use std::time::Duration;
 

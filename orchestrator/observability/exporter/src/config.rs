@@ -1,4 +1,4 @@
-//! TelemetryExport configuration, with endpoint resolution and TLS trust for its receivers.
+//! Settings of log and trace export, taken from the TelemetryExport object: resolves each receiver's endpoint and the CAs to trust for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

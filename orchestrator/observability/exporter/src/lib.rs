@@ -1,5 +1,5 @@
-//! Telemetry exporter (log shipper): sends machine logs, pod logs and API server trace spans to the OTLP and syslog receivers of the
-//! TelemetryExport.
+//! Telemetry exporter (log shipper): sends machine logs, pod logs and API server trace spans to the OTLP and syslog receivers that the
+//! TelemetryExport object configures.
 //!
 //! ```text
 //! container log files ─┐                   ┌─► syslog ─► receiver

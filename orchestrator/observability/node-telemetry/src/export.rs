@@ -1,4 +1,5 @@
-//! TelemetryExport controller: runs this machine's exporter with the current configuration, and idles while there is none.
+//! Controller for the TelemetryExport object, which configures where logs and traces are sent. It runs this machine's exporter with the
+//! current configuration, and idles while there is no such object.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A node's Prometheus metrics, log export and replicated crash log.
+//! A node's Prometheus metrics and log export, and the copying of its kernel log to other machines for crash diagnosis.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

@@ -1,7 +1,7 @@
 //! A machine's Prometheus endpoints, with the metric names of the kubelet, cAdvisor, node-exporter and CoreDNS. Values are read at scrape
 //! time.
 //!
-//! A voter's API server has its own `/metrics`, to which [`voter`] adds node-level data.
+//! On a voter (control-plane machine), the API server has its own `/metrics`, to which [`voter`] adds node-level data.
 
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,8 @@
-//! Allotment reconciler (the node side of volume provisioning): creates, expands and erases this node's volumes concurrently, and reports
-//! their status.
+//! The node side of volume provisioning: creates, expands and erases this node's volumes concurrently, and reports their status. Each
+//! volume is requested by an Allotment, the Podium object that assigns storage to a volume of a built-in driver.
 //!
-//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from a voter, and a missing Allotment never
-//! causes an action.
+//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from the control plane, and a missing
+//! Allotment never causes an action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

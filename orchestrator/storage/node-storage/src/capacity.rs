@@ -1,4 +1,4 @@
-//! Storage capacity reporting with hysteresis (comparable to CSIStorageCapacity). Does no I/O.
+//! Decides how much free volume capacity a machine reports in its Machine object (comparable to CSIStorageCapacity). Does no I/O.
 //!
 //! Logs and images change the free space constantly, and every node receives every Machine update. A machine therefore reports slightly
 //! less than it has, and keeps that value until it is too high or far too low.

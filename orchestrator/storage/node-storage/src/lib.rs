@@ -1,5 +1,5 @@
-//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): reconciles Allotments, reports capacity, and mounts
-//! volumes for the agent.
+//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): provisions the storage that Allotment objects request,
+//! reports capacity, and mounts volumes for the agent.
 //!
 //! ```text
 //! this node's Allotments ──► reconciler ──► files and directories ◄── local, nfs ◄── agent

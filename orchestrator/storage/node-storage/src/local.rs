@@ -1,4 +1,4 @@
-//! Local volume driver (`local.podium.dev`) for the node agent. Stages existing volumes and never creates them.
+//! Local volume driver (`local.podium.dev`) for the node agent. It mounts existing volumes on the node and never creates them.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -5,7 +5,8 @@
 //! agent calls ────────┴──► task per volume ──┴──► thread per operation ──► disk operations, or pod kills via the agent
 //! ```
 //!
-//! An idle volume costs one sleeping task, and its primary polls for I/O holds twice a second. Without volumes only one watch runs.
+//! An idle volume costs one sleeping task, and its primary (the node that writes to it) checks twice a second whether I/O is held, that is,
+//! queued because a replica has failed. Without volumes only one watch runs.
 //!
 //! All decisions are made in `podium_replicated_volumes`.
 

@@ -1,6 +1,9 @@
 //! Replicated volume state machine (synchronous replication, comparable to DRBD): one node's decisions as primary or secondary. It does no
 //! I/O, so both the node and the simulator run it.
 //!
+//! The primary is the node that writes to the volume. The record is the volume's ReplicatedVolume object in the store. An I/O hold queues
+//! the I/O to a failed replica instead of failing it. Fencing a replica cuts other nodes off from it.
+//!
 //! ```text
 //! stored record ───────┐             ┌──► store call: read or commit
 //! kernel state ────────┼──► plan ────┼──► disk operation: may block on held I/O

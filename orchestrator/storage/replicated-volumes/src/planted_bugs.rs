@@ -1,4 +1,5 @@
-//! Injected bugs for mutation tests of volume replication; see [`podium_types::switched_bugs`].
+//! Bugs that test builds can switch on in volume replication, to check that the tests detect them (mutation testing); see
+//! [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
     /// A node with a stale replica takes over.

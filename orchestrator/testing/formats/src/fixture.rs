@@ -1,6 +1,7 @@
-//! Fixture files, and the reference page that lists them.
+//! Parsers for the fixture files that record each version of a serialized format, and for the reference page that lists them.
 //!
-//! `<format>.<version>.txt` has a line `<path> : <description>` for each entry of the shape, and `<part> = <sample>` for each sample.
+//! `<format>.<version>.txt` has a line `<path> : <description>` for each element of the serialized types' structure, and
+//! `<part> = <sample>` for each sample.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Repository checks: the source, the fixtures and the reference page describe the same formats.
+//! Checks that the source code, the fixture files and the reference page all describe the same set of stored and wire formats.
 //!
 //! The source is read as text in rustfmt's layout. Types are recognized by their members, so renaming or moving one changes nothing.
 

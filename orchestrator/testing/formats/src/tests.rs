@@ -1,4 +1,4 @@
-//! The changes to a type that a check accepts and rejects.
+//! Tests of which changes to a serialized type the format check accepts, and which it rejects.
 
 use serde::Deserialize;
 use tempfile::TempDir;

@@ -1,4 +1,5 @@
-//! A deserializer that invents values and records the shape that a type asks for.
+//! Discovers the serialized structure (shape) of a type, with a serde deserializer that supplies made-up values and records what the type
+//! asks for.
 //!
 //! A shape maps paths such as `request.Get.names[]` to descriptions such as `string` or `enum {Get, Put}`. It has no type names.
 //! Unlike serde-reflection, this reaches every variant of nested private enums, and allows two types with one name.

@@ -1,5 +1,5 @@
-//! A control plane with hollow nodes, for testing real clients without machines. Pods run as soon as they are bound, `exec` runs host
-//! commands, and `port-forward` reaches host ports. Pods that do not restart complete after a few seconds.
+//! A control plane with hollow (simulated) nodes, for testing real clients without machines. Pods run as soon as they are bound, `exec`
+//! runs host commands, and `port-forward` reaches host ports. Pods that do not restart complete after a few seconds.
 //!
 //! `cargo run -p podium-scale --example hollow -- [PORT [FOLDER]]` listens on 127.0.0.1 and writes `kubeconfig` into the directory
 //! (default: `.podium/hollow`).

@@ -1,4 +1,4 @@
-//! Handle for a multi-process scale test cluster: commands, status polling and waits.
+//! Controls the processes of a scale test cluster: sends them commands, polls their status and waits for conditions.
 
 use std::collections::HashMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Hollow node (as in Kubemark): its Node object and its handling of bound pods.
+//! A hollow node, which as in Kubemark is a simulated node without containers: its Node object and its handling of bound pods.
 //!
 //! It makes the minimum writes of the real agent: one read-modify-write status update per running pod, and the final deletion. A real agent
 //! writes more statuses, and Events.

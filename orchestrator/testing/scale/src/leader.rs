@@ -1,4 +1,4 @@
-//! Leader environment for scale tests: clock, heartbeats and status reporting.
+//! The clock, heartbeats and status reporting that the leader's controllers run with in scale tests.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};

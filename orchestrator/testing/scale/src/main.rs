@@ -1,4 +1,4 @@
-//! `podium-scale`: load tests of the production control plane with hollow nodes over the real network protocol.
+//! `podium-scale`: load tests of the production control plane with hollow (simulated) nodes over the real network protocol.
 //!
 //! A scenario sends commands to member processes, to which node processes connect over TLS. The report combines the members' /proc
 //! statistics with the nodes' counters.

@@ -1,4 +1,4 @@
-//! Voter process for scale tests: the production store, API, controllers, watch streams and heartbeats.
+//! The process that acts as one control-plane machine in scale tests: the production store, API, controllers, watch streams and heartbeats.
 //!
 //! It has no agent or data plane. User requests call its pipeline in-process.
 

@@ -1,7 +1,7 @@
-//! Process that hosts hollow nodes. Each has its own key and address, and one connection per voter for heartbeats, its watch and pod
-//! updates.
+//! Process that hosts the hollow (simulated) nodes of a scale test. Each has its own key and address, and one connection per voter for
+//! heartbeats, its watch and pod updates.
 //!
-//! They share the host with the measured members, so they skip decoding cluster-wide objects.
+//! The nodes share the host with the control-plane processes being measured, so they skip decoding cluster-wide objects.
 
 mod node;
 

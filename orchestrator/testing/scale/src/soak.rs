@@ -1,4 +1,5 @@
-//! Soak test (`make soak`): three members under 100 changes per second and faults for hours, checked for resource leaks.
+//! Soak test (`make soak`): runs three control-plane members for hours, with 100 changes per second and injected faults, and checks for
+//! resource leaks.
 //! ```sh
 //! podium-scale soak [--minutes 120] [--seed 1] [--out .podium/soak]
 //! ```

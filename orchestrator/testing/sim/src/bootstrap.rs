@@ -1,7 +1,7 @@
 //! Cluster bootstrap simulation: the production `podium_bootstrap` on simulated disks and links.
 //!
-//! The nemesis injects faults during bootstrap, the census checks every message against the safety rules, and the end state is checked for
-//! liveness. A machine's identity is its disk, so a replaced disk is a new machine with the same name.
+//! The fault injector (`nemesis`) runs during bootstrap, `checker` checks every message against the safety rules, and the end state is
+//! checked for liveness. A machine's identity is its disk, so a replaced disk is a new machine with the same name.
 
 pub(crate) mod boot;
 pub(crate) mod checker;

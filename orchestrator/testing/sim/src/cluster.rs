@@ -1,7 +1,7 @@
 //! Simulated cluster: boots, crashes and restarts nodes that run the production store on simulated disks.
 //!
-//! It routes messages to each node's current store and reports member status to the ledger. `nemesis` injects faults and `workload` runs
-//! clients.
+//! It routes messages to each node's current store and reports member status to the consistency checker. `nemesis` injects faults and
+//! `workload` runs clients.
 
 mod audit;
 mod start;

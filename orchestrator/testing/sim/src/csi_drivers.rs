@@ -1,6 +1,7 @@
 //! Simulated CSI drivers and node volume mounting. They follow the API protocols and store no data.
 //!
-//! They poll the canonical history and send requests over the faulty network, so like real sidecars they are slow, stale and repetitive.
+//! They poll the simulator's record of the store's history and send requests over the faulty network, so like real sidecars they are slow,
+//! stale and repetitive.
 
 use std::collections::BTreeSet;
 

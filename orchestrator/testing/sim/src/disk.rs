@@ -1,7 +1,7 @@
 //! Simulated disk that distinguishes written from durable data.
 //!
 //! Power loss keeps synced data. Each unsynced write independently survives, is torn or is lost, and a prefix of the directory changes
-//! survives, as on a journaling file system. The disk can also be slow, full or out of descriptors, and bits can flip at rest. `seam`
+//! survives, as on a journaling file system. The disk can also be slow, full or out of descriptors, and bits can flip at rest. `adapter`
 //! implements the store's `Disk` trait, whose operations take virtual time and can be interrupted.
 //!
 //! Invariants: renames are atomic, power loss never changes durable data, and an open file outlives its name.

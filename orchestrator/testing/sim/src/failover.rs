@@ -1,7 +1,8 @@
 //! Failover time guarantees at the default timings, checked in virtual time.
 //!
-//! A cluster runs a Deployment. After power loss, its pods must be rebound in time. Short outages on a lossy network must evict nothing,
-//! and an overloaded leader must mark no node unreachable. [`leader_stability`] covers write outages, and [`crate::recovery`] quorum loss.
+//! A cluster runs a Deployment. After a node loses power, its pods must be bound to other nodes in time. Short outages on a lossy network
+//! must evict nothing, and an overloaded leader must mark no node unreachable. [`leader_stability`] covers write outages, and
+//! [`crate::recovery`] quorum loss.
 
 mod leader_stability;
 

@@ -1,4 +1,4 @@
-//! Fault kinds and their coverage counters.
+//! The kinds of fault that the simulator injects, and counters of how often each has occurred.
 //!
 //! A fault is counted when it takes effect, not when it is requested. A multi-seed run fails if any kind never occurred.
 

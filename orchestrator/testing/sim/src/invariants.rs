@@ -1,4 +1,4 @@
-//! Invariants of API objects, checked at every revision of the canonical history.
+//! Invariants of API objects, checked at every revision of the simulated store's history.
 //!
 //! Submodules cover object lifecycle, bindings, replicas, workloads, addresses, storage and quotas. Controllers may act on a stale cache,
 //! so bounds that a user can lower (replicas, surge) use their maximum within [`MEMORY`].

@@ -1,4 +1,4 @@
-//! Simulated environment for the production `podium_leader`.
+//! Runs the production controller manager (`podium_leader`) in the simulator, by providing its environment.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,13 +1,13 @@
 //! Deterministic whole-cluster simulator: one process, one seed, virtual time.
 //!
-//! Production code runs on a simulated runtime, disk and network while every [`fault::Fault`] is injected. The [`consistency`] checks
-//! safety after each step. Finally all faults stop, and the cluster must converge.
+//! Production code runs on a simulated runtime, disk and network while every [`fault::Fault`] is injected. The [`consistency`] checker
+//! verifies safety after each step. Finally all faults stop, and the cluster must converge.
 //! ```text
-//!   run ── nemesis ──► disk · network · clocks        (what goes wrong)
+//!   run ── nemesis ──► disk · network · clocks        (injected faults)
 //!    │                      ▲
-//!    ├──── cluster ── shipped code ── runtime ── executor (one thread, one seed)
+//!    ├──── cluster ── product code ── runtime ── executor (one thread, one seed)
 //!    │                      ▲
-//!    └──── workload ────────┴──► ledger                (what was promised, and held)
+//!    └──── workload ────────┴──► consistency           (checks every observation)
 //! ```
 
 mod agent;

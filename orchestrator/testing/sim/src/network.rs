@@ -1,7 +1,7 @@
 //! Simulated network that delays, reorders, duplicates and drops messages.
 //!
 //! A request's handler runs as a task of the receiver. In-flight messages survive their sender's crash. Losses show only as timeouts,
-//! except that a dead node refuses immediately. `seam` implements the store's `Transport` trait.
+//! except that a dead node refuses immediately. `adapter` implements the store's `Transport` trait.
 
 pub mod adapter;
 

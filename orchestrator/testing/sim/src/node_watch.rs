@@ -1,5 +1,5 @@
-//! Simulated workers: a voter's production `NodeWatches` stream to the worker's `CacheWriter` and `WatchCache` (watch cache), whose
-//! contents and events are checked against the history.
+//! Simulated worker nodes, for testing their watch caches. A voter (control-plane machine) streams objects with the production
+//! `NodeWatches` to each worker's `CacheWriter` and `WatchCache`. The cache's contents and events are checked against the store's history.
 //!
 //! As in the node daemon, a worker tries the voters in turn and leaves an unresponsive one. Its cache is empty after power loss.
 

@@ -1,4 +1,4 @@
-//! Registry of injectable bugs (mutation tests) across all simulated crates.
+//! The list of bugs that can be switched on in the simulated crates, to check that the simulator detects them (mutation testing).
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
-//! Quorum recovery simulation: a majority fails, one voter is recovered, and the others return, under continuous writes.
+//! Simulation of quorum recovery under continuous writes: a majority of the voters (control-plane machines) fails, the cluster is recovered
+//! from one survivor, and the failed voters return.
 //!
 //! The survivor must keep its data and have every acknowledged write sent after the recovery. Other earlier writes may be lost. This run
-//! checks unique keys; [`crate::voters`] tests recovery under the [`crate::consistency`].
+//! checks unique keys; [`crate::voters`] tests recovery with the full [`crate::consistency`] checker.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

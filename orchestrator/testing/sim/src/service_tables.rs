@@ -1,4 +1,5 @@
-//! Simulated service proxy tables (kube-proxy), for checking endpoint draining.
+//! Simulated Service forwarding tables (kube-proxy), for checking that a terminating pod is stopped only after no node routes to it
+//! (endpoint draining).
 //!
 //! Each node applies EndpointSlices with a delay and reports its revision in heartbeats ([`crate::heartbeat`]). The production
 //! `podium_controllers::endpoint_draining` decides when a pod may be stopped, and no live node may still route to it then.

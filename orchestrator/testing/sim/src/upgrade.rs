@@ -1,8 +1,8 @@
 //! Rolling upgrade simulation: the production `podium_controllers::cluster_upgrade` and `podium_leader` under all faults.
 //!
 //! The scenario requests good and bad versions, and the resulting objects are checked against the upgrade invariants. Machines are modeled
-//! with two slots, a boot counter, a 30-second assessment, and pods that run once bound. All hold the store; some report as workers to test
-//! the upgrade order.
+//! with two A/B boot slots, a boot counter, a 30-second health assessment after boot, and pods that run once bound. All machines run the
+//! store, but some present themselves as workers, to test the sequence in which machines are upgraded.
 
 pub(crate) mod boot;
 mod checker;

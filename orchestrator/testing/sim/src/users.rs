@@ -1,7 +1,7 @@
 //! Simulated API users that randomly create, scale, update and delete objects.
 //!
-//! Any request may be rejected. The invariants check that conditional updates lose no increment, and this module that a deletion with a
-//! wrong UID fails.
+//! Any request may be rejected. The invariants check that conditional updates lose no increment, and this module checks that a deletion
+//! with a wrong UID fails.
 
 mod generators;
 mod limits;

@@ -1,7 +1,8 @@
 //! Version skew simulation: nodes restart with other versions, at most two apart.
 //!
-//! As in `podium_store::FeatureLevel`, the second of four versions reads level 2 and the fourth offers it. The level may be used only once
-//! no node can roll back to the first version, whose store would fail to open.
+//! Four versions are simulated, which differ in the store format (`podium_store::FeatureLevel`) that they support. The second version can
+//! read format level 2, and the fourth offers to use it. Level 2 may be used only once no node can roll back to the first version, whose
+//! store would fail to open.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Voter selection simulation: the production `podium_controllers::voters` and `podium_leader`, while machines are destroyed, rebooted and
-//! added.
+//! Simulation of how the cluster chooses its voters (control-plane machines). It runs the production `podium_controllers::voters` and
+//! `podium_leader` while machines are destroyed, rebooted and added.
 //!
 //! Joining and leaving are modeled: each store is open from boot, and a removed member restarts with a blank disk and a new ID. Timeouts
 //! are a tenth of the defaults. Quorum loss uses [`crate::recovery`].

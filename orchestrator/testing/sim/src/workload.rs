@@ -1,7 +1,7 @@
 //! Store workload: random transactions, reads and watches over the simulated network.
 //!
-//! Each value identifies its transaction, so the ledger detects duplicates. After an unknown outcome, a client retries with the same ID on
-//! another member, as the API does, or sometimes gives up.
+//! Each value identifies its transaction, so the consistency checker detects duplicates. After an unknown outcome, a client retries with
+//! the same ID on another member, as the API does, or sometimes gives up.
 
 mod watcher;
 

@@ -1,4 +1,4 @@
-//! Model of a node agent and of a pod that writes and flushes.
+//! Model of a node agent (kubelet), and of a pod that writes to and flushes the simulated replicated volume.
 
 use podium_replicated_volumes::MountRequest;
 

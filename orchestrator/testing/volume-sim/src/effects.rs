@@ -1,4 +1,4 @@
-//! Model of the operations and status of `podium_disks::replicated`.
+//! Simulated disk and kernel operations of a replicated volume: a model of what `podium_disks::replicated` does and reports.
 
 use podium_replicated_volumes::planted_bugs::{self, Bug};
 use podium_replicated_volumes::{

@@ -1,4 +1,5 @@
-//! Adversarial leader and administrator, which make any spec change that the API accepts at any time.
+//! Models of the cluster's leader and administrator in the replicated volume simulation. To provoke bugs, they make any spec change that
+//! the API accepts, at any time.
 
 use std::sync::Arc;
 

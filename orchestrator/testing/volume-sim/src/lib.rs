@@ -1,8 +1,8 @@
 //! Deterministic block-level simulation of one replicated volume under faults.
 //!
-//! It runs the production [`podium_replicated_volumes::VolumeReconciler`] and API validation. It models the kernel (I/O holds, md and its
-//! bitmap, exports), volatile disk caches, a delaying network, a store with lost responses and late commits, and a leader and agent that
-//! move the pod to any replica at any time.
+//! It runs the production [`podium_replicated_volumes::VolumeReconciler`] and API validation. It models the kernel (md RAID and its bitmap,
+//! replica exports, and I/O holds, which queue the I/O to a failed replica), volatile disk caches, a delaying network, a store with lost
+//! responses and late commits, and a leader and agent that move the pod to any replica at any time.
 //!
 //! Invariants:
 //!

@@ -1,4 +1,5 @@
-//! Model of the primary's kernel: an md RAID 1 array, an I/O hold for each member, and connections to the exported replicas.
+//! Model of the kernel on the node that writes to a replicated volume: an md RAID 1 array, an I/O hold for each member (a device that
+//! queues I/O while the replica is unreachable), and connections to the exported replicas.
 //!
 //! The model handles one request at a time. It sets a block's dirty bit on all members before writing, and clears the bits when all are in
 //! sync.

@@ -1,4 +1,5 @@
-//! Seeding: the first copy of a volume's used blocks to a replica, before md adds it. md's own full recovery would send every block.
+//! Initial sync (seeding) of a new replica: copies a volume's used blocks to the replica before it is added to the md RAID array. md's own
+//! full recovery would send every block.
 //!
 //! The replica's slot in the array is empty meanwhile, so md keeps a dirty bit for every write that completes after seeding has begun,
 //! and copies those chunks when the replica is added. Seeding therefore only has to be right for blocks that are not written to.

@@ -1,4 +1,5 @@
-//! I/O hold: a dm-multipath device with one path, which queues I/O when the path fails (`queue_if_no_path`).
+//! The I/O hold: a device between the md RAID array and one replica, which queues I/O instead of failing it when the replica fails. It is a
+//! dm-multipath device with one path and `queue_if_no_path`.
 //!
 //! md alone is not enough, because it ignores failed flushes and acknowledges a write that only one replica has. To drop a member, the
 //! table is replaced with the error target, and md fails the member at its next I/O.

@@ -1,4 +1,4 @@
-//! NVMe/TCP initiator: the primary's connection to one exported replica.
+//! NVMe/TCP initiator: connects the node that writes to a replicated volume (the primary) to a replica on another node.
 //!
 //! Specifications: NVM Express Base 2.1, 4.7 (qualified names) and 3.9 (keep alive).
 

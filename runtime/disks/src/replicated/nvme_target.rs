@@ -1,6 +1,7 @@
-//! NVMe/TCP target (nvmet, in configfs), which exports a replica file to one primary.
+//! NVMe/TCP target (nvmet, in configfs), which exports a replica file to the one node that may write to the volume (the primary).
 //!
-//! An export is reachable while its port links to it. Linking is the last step of creation, and unlinking the first step of fencing.
+//! An export is reachable while its port links to it. Linking is the last step of creation, and unlinking the first step of fencing, which
+//! cuts the primary off from the replica.
 
 use std::fs;
 use std::io;

@@ -1,6 +1,8 @@
-//! The md RAID 1 array over a volume's I/O holds.
+//! The Linux md RAID 1 array that mirrors a replicated volume. Each member is an I/O hold: a device that queues I/O while its replica is
+//! unreachable.
 //!
-//! Reading an attribute never blocks. Writing one takes md's lock, which md keeps while a superblock write is held.
+//! Reading one of the array's sysfs attributes never blocks. Writing one can block, because it takes md's lock, which md keeps while a
+//! superblock write is queued in an I/O hold.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -1,4 +1,5 @@
-//! Replica header: the first MiB, with the md superblock (version 1.2), the bitmap superblock and the write-intent bitmap.
+//! The header of a volume replica's file: the first MiB, with the md RAID superblock (version 1.2), the bitmap superblock and the
+//! write-intent bitmap.
 //!
 //! An all-zero header is valid and has no dirty bits. Layouts: linux/raid/md_p.h and drivers/md/md-bitmap.h.
 

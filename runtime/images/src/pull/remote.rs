@@ -1,4 +1,4 @@
-//! The endpoints of one pull, with fallback and retries.
+//! Tries the registry and mirrors (endpoints) of one image pull in order, with retries.
 //!
 //! Every manifest and blob is requested from each endpoint in order until one delivers it. Endpoints with a transient failure are
 //! retried only after the others have been tried, so a mirror that is down does not delay the pull by its retries.

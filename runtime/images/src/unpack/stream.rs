@@ -1,4 +1,4 @@
-//! Layer stream processing: decompression, size limit and hashing.
+//! Reads a layer archive as a stream: decompresses it, enforces the size limit and computes its hash.
 
 use std::io::{self, BufRead, BufReader, Read};
 

@@ -1,4 +1,4 @@
-//! Mirrors, fallback, tag resolution, rate limits, redirects and nested indexes.
+//! Tests of registry mirrors, fallback, tag resolution, rate limits, redirects and nested indexes.
 
 use serde_json::Value;
 

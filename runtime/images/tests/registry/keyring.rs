@@ -1,4 +1,4 @@
-//! Pull secret matching.
+//! Tests of matching pull secrets to images.
 
 use podium_images::credentials_for;
 use serde_json::{Value, json};

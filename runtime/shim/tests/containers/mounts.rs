@@ -1,4 +1,4 @@
-//! Mount points, read-only mounts and anonymous volumes.
+//! Tests of mount points, read-only mounts and anonymous volumes.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Process settings: user, environment, terminal and sysctls.
+//! Tests of a container process's settings: user, environment, terminal and sysctls.
 
 use podium_shim_protocol::User;
 

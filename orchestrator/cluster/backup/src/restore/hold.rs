@@ -1,4 +1,5 @@
-//! Applies the restore hold ([`podium_types::restore_hold`]) to the records of a backup.
+//! Puts the objects of a backup on hold during a restore, or takes them off hold. The restore hold ([`podium_types::restore_hold`]) keeps a
+//! restored cluster from using the external storage and addresses of the original cluster, which may still be running.
 
 use bytes::Bytes;
 use podium_types::kind::resources;

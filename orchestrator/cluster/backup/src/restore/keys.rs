@@ -1,4 +1,5 @@
-//! Classification of store keys for a restore: machine-specific state, cluster identity or ordinary objects.
+//! Sorts the store keys of a backup into the categories that a restore treats differently: machine-specific state, cluster identity and
+//! ordinary objects.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::backup_plan::RESTORE_KEY;

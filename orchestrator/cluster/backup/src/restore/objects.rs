@@ -1,4 +1,5 @@
-//! Rewriting of restored objects that refer to the old machines. Nothing that counts against a ResourceQuota is added or removed.
+//! Rewrites the objects of a backup that refer to machines of the original cluster, so that they are valid in the restored cluster. It adds
+//! and removes nothing that counts against a ResourceQuota.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Volume placement for a restore. Volumes from one machine stay together, because a pod may need several of them.
+//! Chooses the machine that receives each volume in a restore. Volumes that were on one machine stay together, because a pod may need
+//! several of them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Peer reachability tracking from bootstrap hellos.
+//! Tracks which peers are reachable during cluster bootstrap, from the hellos (periodic status messages) that machines exchange.
 //!
 //! Every machine sends its hello to every peer and receives the peer's hello in response. Only a response makes a peer reachable, because
 //! connectivity may be one-way. A request only updates the state of a known peer. Hellos arrive over two connections and may be reordered,

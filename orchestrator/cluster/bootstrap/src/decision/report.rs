@@ -1,4 +1,4 @@
-//! Console status lines for cluster bootstrap and lost quorum.
+//! Builds the status lines that a machine's console shows while it waits for cluster bootstrap or for a lost quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 

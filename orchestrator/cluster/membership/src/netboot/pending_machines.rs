@@ -1,5 +1,5 @@
-//! Approval of network-booted machines. Each machine that requests a config becomes a pending Machine and receives the cluster's secrets
-//! once approved.
+//! Approval of network-booted machines. Each machine that requests a config gets a pending Machine object, and receives the cluster's
+//! secrets only after that object is approved.
 //!
 //! Everything such a machine reports is untrusted. An approval applies only to the key recorded in the Machine at that time.
 

@@ -1,6 +1,7 @@
-//! Front-proxy CA and client certificate, with which a voter authenticates to aggregated API servers.
+//! Front-proxy CA and client certificate, with which the API server authenticates to aggregated API servers.
 //!
-//! It is separate from the cluster CA and issues no certificates on request, because a holder can impersonate any user to those servers.
+//! This CA is separate from the cluster CA and issues no certificates on request, because the holder of such a certificate can impersonate
+//! any user to those servers.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Certificate renewal policy, without I/O.
+//! Decides when a certificate must be renewed. Does no I/O.
 //!
 //! The policy compares the expiry with the local clock, and either that clock or the issuer's may be wrong. Renewing early costs one
 //! signature, while renewing late locks a client out, so any expiry that is impossible with correct clocks triggers renewal.
@@ -7,8 +7,8 @@
 //!   now ─►  | more than lifetime + slack left: clock error | valid | a third of the lifetime left: due ... expired |
 //! ```
 //!
-//! The slack tolerates a renewer's clock that is behind the issuer's. Within the slack, renewal happens with at least a sixth of the
-//! lifetime left. Beyond it, renewal happens immediately and repeatedly.
+//! The slack is how far the local clock may be behind the issuer's. Within the slack, renewal happens with at least a sixth of the lifetime
+//! left. With a larger clock error, renewal happens immediately and repeatedly.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! CA root: a key, its certificate and its cross-signatures.
+//! One generation of the cluster CA: its key, its root certificate, and the cross-signatures that link it to earlier roots.
 //!
 //! Each root cross-signs its successor, and servers present that chain. A client that trusts only an earlier root keeps working, with no
-//! loss of security, even after that root is dropped. There is no reverse signature, so a dropped key cannot authenticate users.
+//! loss of security, even after that root is dropped. A root never signs its predecessor, so a dropped key cannot authenticate users.
 
 use anyhow::Context as _;
 use podium_api::authentication;

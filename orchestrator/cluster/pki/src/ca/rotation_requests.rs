@@ -1,5 +1,5 @@
-//! Handler for administrators' key rotation requests, on any voter. Each request is one transaction; [`super::rotation`] completes the
-//! rotation.
+//! Handler for administrators' requests to rotate the CA or keys. Any API server accepts a request and records it in one transaction;
+//! [`super::rotation`] then completes the rotation.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! API server serving certificate, covering all names and addresses of a voter.
+//! The API server's TLS serving certificate, which covers all names and addresses of its machine.
 //!
 //! It is renewed during a TLS handshake if it is stale. There is no timer, so no clock jump can be missed.
 

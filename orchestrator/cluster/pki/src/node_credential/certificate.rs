@@ -1,4 +1,5 @@
-//! Validation of a node credential: a certificate from the cluster CA for this node, and its key. No I/O.
+//! Checks a node's API client credential: the certificate must be from the cluster CA, name this node and match the private key. Does no
+//! I/O.
 
 use podium_api::authentication;
 use rcgen::{KeyPair, PublicKeyData as _};

@@ -1,5 +1,6 @@
-//! Serialization types of format version 2 (feature level 2): transactions with a limit on the total size of all records. The rules of
-//! [`super::v1`] apply. These types are used only for data that version 1 cannot represent.
+//! Serialization types of the store's format version 2, which adds transactions with a limit on the total size of all records. They are
+//! written only when all members support them (feature level 2), and only for data that version 1 cannot represent. As in [`super::v1`],
+//! they must never change.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! Serialization types of format version 3 (feature level 3): encrypted files ([`crate::encryption`]). The rules of [`super::v1`] apply.
-//! These types are never sent over the network.
+//! Serialization types of the store's format version 3 (feature level 3), which adds encrypted files ([`crate::encryption`]). They are
+//! never sent over the network. As in [`super::v1`], they must never change.
 
 use std::fmt;
 

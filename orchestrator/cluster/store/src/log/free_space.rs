@@ -1,4 +1,4 @@
-//! Disk-full state of the log, with notification of waiting writes.
+//! Tracks whether the disk of the Raft log is full, and notifies the writes that are waiting for the log.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,9 @@
 //! WAL writer with group commit: all jobs that arrive during one sync go out in order, in one write and one sync.
 //!
 //! A transient error ([`passes`]: a full disk, too many open files) blocks the writer but not the member. The writer signals
-//! [`Room`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing is acknowledged meanwhile, and
-//! unsynced data is rewritten. Any other disk error is fatal: contents are unknown after a failed sync, so nothing is acknowledged again.
+//! [`SpaceMonitor`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing is acknowledged meanwhile,
+//! and unsynced data is rewritten. Any other disk error is fatal: contents are unknown after a failed sync, so nothing is acknowledged
+//! again.
 //!
 //! Invariants: a segment is preallocated and its header is durable before it takes entries. A segment is closed only when fully durable.
 //! Segments are deleted oldest first, each durably before the next.

@@ -1,9 +1,9 @@
 //! Deduplication cache of recent transaction outcomes, which makes retries idempotent.
 //!
 //! It is bounded by count and size, never by time, so all members evict the same entries at the same log index. Eviction must not let a
-//! late retry execute twice, so each transaction carries a *basis*: a log index applied on some member before its first attempt. Any
-//! earlier execution is after the basis. If nothing after the basis has been evicted, an unknown ID is new. Otherwise the transaction is
-//! rejected as expired.
+//! late retry execute twice, so each transaction carries a *basis*: a log index that some member had applied before the transaction was
+//! first sent. Any earlier execution of the transaction has a higher index. If no outcome after the basis has been evicted, a transaction
+//! whose ID is not in the cache is new. Otherwise the transaction is rejected as expired.
 
 use std::sync::Arc;
 

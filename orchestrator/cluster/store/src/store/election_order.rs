@@ -1,4 +1,4 @@
-//! Leader election order, for fast failover.
+//! Shortens Raft leader failover by letting the voters start elections in a fixed order.
 //!
 //! After the leader's lease expires, openraft waits a random time to avoid split votes, which would dominate write downtime. Here voters
 //! instead campaign in ID order, timed from the last heartbeat, which all received at nearly the same time. The first live voter with a

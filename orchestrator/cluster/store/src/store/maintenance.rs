@@ -1,5 +1,5 @@
-//! Periodic store maintenance: snapshots, key retirement, history compaction, feature level negotiation and detecting that Raft has
-//! stopped.
+//! Periodic store maintenance: snapshots, erasing old encryption keys, history compaction, agreeing on the store format version (feature
+//! level), and detecting that Raft has stopped.
 
 use std::sync::Weak;
 

@@ -1,8 +1,8 @@
 //! Store startup: loads the vote, snapshot and log, and checks that they are consistent.
 //!
 //! If acknowledged data is missing, the member starts as damaged when peers can restore it ([`super::repair`]), and fails otherwise. A
-//! requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed one probes its peers first
-//! ([`super::peer_probe`]).
+//! requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed a quorum recovery probes its
+//! peers first ([`super::peer_probe`]).
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};

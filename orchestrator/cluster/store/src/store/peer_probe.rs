@@ -1,4 +1,4 @@
-//! Probes of peers' terms and log positions. They use Raft pre-vote requests, which have no side effects.
+//! Asks the other Raft members for their terms and log positions. The probes are Raft pre-vote requests, which have no side effects.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,7 +1,9 @@
-//! Revision bump, for a store that replaces another and must continue after its revisions (the counterpart of etcd's --bump-revision).
+//! Raises the store's revision, so that a store that replaces another continues after the old store's revisions (the counterpart of etcd's
+//! --bump-revision).
 //!
-//! It is an ordinary transaction on a special key. An older version would not bump its revision, so the feature level is raised first. Such
-//! a version then stops, and the cluster cannot roll back to it.
+//! The bump is an ordinary transaction on a special key. An older Podium version would apply it without raising its revision, so the
+//! cluster's store format version (feature level) is raised first. A member with such a version then stops, and the cluster cannot roll
+//! back to it.
 
 use openraft::AsyncRuntime;
 

@@ -1,4 +1,4 @@
-//! Raft tick suppression for single-member clusters.
+//! Stops Raft's periodic timer (ticks) while the cluster has only one member.
 //!
 //! openraft ticks five times per heartbeat, to send heartbeats and detect a silent leader. A sole member that leads needs neither, because
 //! it is always a quorum. Its ticks are stopped, so an idle single-machine cluster stays idle. They resume as soon as the effective

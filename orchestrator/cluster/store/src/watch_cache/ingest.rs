@@ -1,7 +1,8 @@
-//! List-then-watch input for a worker's watch cache (the counterpart of a reflector): a chunked full list, then changes.
+//! Fills a worker node's watch cache from the messages of a voter (control-plane machine): first a full list in chunks, then changes. It is
+//! the counterpart of client-go's reflector.
 //!
-//! There is one [`CacheWriter`] per voter session. Invariants: a list is applied only when complete, and data older than the cache is
-//! rejected from any voter.
+//! There is one [`CacheWriter`] per voter session. Invariants: a list is applied only when complete, and data that is older than the cache
+//! is rejected, whichever voter sends it.
 
 use std::sync::atomic::Ordering;
 

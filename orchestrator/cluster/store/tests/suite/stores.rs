@@ -1,7 +1,7 @@
 //! On-disk compatibility tests: every later version must open and keep using the stores written by released versions.
 //!
-//! `tests/golden/stores` has one directory per feature level. Setting `PODIUM_WRITE_GOLDEN` writes the offered level's directory if it is
-//! missing. Existing ones never change.
+//! `tests/golden/stores` has one directory per feature level (store format version). Setting `PODIUM_WRITE_GOLDEN` writes the offered
+//! level's directory if it is missing. Existing ones never change.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

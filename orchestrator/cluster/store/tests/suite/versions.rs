@@ -1,7 +1,7 @@
 //! Rolling upgrade and rollback tests with mixed versions and interleaved writes.
 //!
-//! A version is modelled by the [`FeatureLevel`] that it reads and the one that it offers. The difference is real: level 2 added record and
-//! message encodings.
+//! A Podium version is modelled by two [`FeatureLevel`]s (store format versions): the newest that it can read, and the newest that it
+//! offers to use. The tests use real format differences: level 2 added record and message encodings.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Coalescing queue of heartbeats for the leader, holding the latest from each node.
+//! Queue of node heartbeats that wait for the leader to process them. It keeps only the latest heartbeat of each node.
 //!
 //! No node is missed, however long the leader is busy. A bounded queue would repeatedly drop the same nodes when the leader's cycle matches
 //! the heartbeat interval.

@@ -1,7 +1,7 @@
-//! Encoding and compression of watch batches for workers.
+//! Encoding and compression of the batches of watch events that are sent to worker nodes.
 //!
-//! Changes shared by all nodes are deflated once, and the same bytes go to each. Field names dominate an object and a batch holds one kind,
-//! so little more than keys and addresses is sent.
+//! Changes shared by all nodes are deflated once, and the same bytes go to each. Batches compress well, because each holds objects of one
+//! kind, which consist mostly of the same field names. Little more than keys and addresses remains.
 
 use std::io::{Read as _, Write as _};
 

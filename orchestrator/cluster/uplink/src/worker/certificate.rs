@@ -1,4 +1,4 @@
-//! Client for requesting a node certificate from a voter.
+//! Client for requesting a node certificate from a voter (control-plane machine).
 
 use podium_peer::frame::{self, FrameError};
 

@@ -1,4 +1,4 @@
-//! Worker API client, which sends calls to a voter.
+//! The API client of a worker node. It sends each call to a voter (control-plane machine).
 //!
 //! After a voter reports overload, the node sends its calls one at a time, in order, until none is waiting. An overloaded voter thus queues
 //! one call per node instead of one per pod, and does not spend its time rejecting retries.

@@ -1,6 +1,6 @@
 //! FIFO concurrency limiter for work that thousands of nodes may request at once.
 //!
-//! Running work sits in the runtime's queue ahead of heartbeats. Work that waits here does not.
+//! Work that has started competes with heartbeats in the async runtime's queue and delays them. Work that waits in this limiter does not.
 
 use std::pin::pin;
 use std::sync::Arc;

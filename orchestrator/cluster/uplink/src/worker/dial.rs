@@ -1,4 +1,4 @@
-//! Round-robin dialler for voters.
+//! Connects a worker node to a voter (control-plane machine), trying the voters in turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Client for fetching the Raft member list from a voter.
+//! Client for fetching the Raft member list from a voter (control-plane machine).
 
 use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};

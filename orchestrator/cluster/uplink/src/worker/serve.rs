@@ -1,4 +1,4 @@
-//! Voter-side handler for node API calls. [`super::watch_server`] serves the node-scoped watch.
+//! Handler on a voter (control-plane machine) for the API calls of worker nodes. [`super::watch_server`] serves their watches.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Worker side of the node-scoped watch: keeps the watch cache in sync from any reachable voter.
+//! Keeps a worker node's cache of API objects up to date, by watching the objects that the node needs on any reachable voter (control-plane
+//! machine).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Voter side of the node-scoped watch: streams a node's objects and their changes.
+//! Streams to a worker node the API objects that it needs, and then their changes. It runs on the voters (control-plane machines).
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Wire format of `podium-node/1`.
+//! Messages of `podium-node/1`, the protocol for a worker node's watches and API calls.
 //!
 //! Messages are postcard in frames, and objects are JSON. A session is either one [`WorkerRequest::Follow`] followed by an endless stream
 //! of [`WatchMessage`], or a sequence of requests, each with its [`VoterResponse`].

@@ -1,7 +1,7 @@
-//! Route rule actions: filters, backends and timeouts.
+//! Translation of a Gateway API route rule's filters, backends and timeouts into actions of the proxy.
 //!
-//! An unresolved reference returns HTTP 500 for its share of traffic, so that no request bypasses a filter or falls through to another
-//! rule's backend.
+//! If a reference cannot be resolved, the requests that would have used it get HTTP 500, so that no request bypasses a filter or falls
+//! through to another rule's backend.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! In-memory object store that applies planned steps.
+//! In-memory object store for tests. It applies the writes that the gateway controller plans.
 
 use std::collections::BTreeMap;
 

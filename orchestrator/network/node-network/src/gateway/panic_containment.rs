@@ -1,4 +1,5 @@
-//! Panic containment for route translation. It reads all routes at once, so the object that causes a panic is found by bisection.
+//! Keeps one Ingress or route that causes a panic from breaking the translation of all others. Translation reads all objects at once, so
+//! the offending object is found by bisection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

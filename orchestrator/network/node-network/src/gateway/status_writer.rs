@@ -1,4 +1,5 @@
-//! Status writer for Ingresses and Gateways, run by the leader. It never blocks callers: a newer plan replaces one that has not started.
+//! Status writer for Ingresses and Gateways, run by the leader. It never blocks callers: a newer set of updates replaces one that is still
+//! waiting to be written.
 
 use std::sync::Arc;
 use std::time::Duration;

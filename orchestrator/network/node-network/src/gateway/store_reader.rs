@@ -1,4 +1,5 @@
-//! Store reader for route translation. Tracks the keys it reads, since only changes to those can affect the route table.
+//! Reads the objects from which the gateway's route table is built. It records which store keys were read, because only changes to those
+//! keys require a rebuild.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,8 @@
-//! Self-fencing for load balancer announcements: decides whether the node may trust its cached address assignments. Does no I/O.
+//! Stops a node from announcing load balancer addresses that may have moved to another node: decides whether its cached address assignments
+//! can be trusted. Does no I/O.
 //!
-//! Regaining contact with the voters is not enough, because the cache may predate a failover. The voters must confirm the assignments.
+//! Regaining contact with the voters (control-plane machines) is not enough, because the cache may predate a failover. The voters must
+//! confirm the assignments.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Pod network wrapper that completes an attachment only once NetworkPolicy is enforced for the pod, so that no container starts
-//! unprotected.
+//! Delays the completion of a pod's network setup until NetworkPolicy is enforced for the pod, so that no container starts unprotected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Overlay peer table, computed from Machines and Nodes. Does no I/O.
+//! The list of other nodes to which the pod network overlay needs tunnels and routes, computed from Machine and Node objects. Does no I/O.
 //!
 //! A peer is a Machine and a Node with the same name: the Node supplies the pod CIDR and the Machine the tunnel endpoint. One machine's
 //! data must not break routing to another, so a range that is outside the cluster's pod network, or belongs to this node or another peer,

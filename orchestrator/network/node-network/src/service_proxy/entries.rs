@@ -1,7 +1,7 @@
-//! Service table entries for one Service on this node: cluster IPs, NodePorts, and external and load balancer IPs.
+//! Computes the forwarding entries of one Service on this node: for its cluster IPs, NodePorts, external IPs and load balancer IPs.
 //!
-//! As in kube-proxy, externalTrafficPolicy does not apply to pods and nodes. They reach every endpoint, since they could use the cluster IP
-//! anyway.
+//! As in kube-proxy, externalTrafficPolicy does not apply to traffic from pods and nodes. Those clients reach every endpoint, since they
+//! could use the cluster IP anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,4 +1,5 @@
-//! Service proxy index with change tracking. Turns informer events into service table changes. Does no I/O.
+//! The Service proxy's cache of Services, EndpointSlices and nodes. It turns watch events into changes to the node's forwarding entries
+//! (compare kube-proxy's change trackers). Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,6 @@
-//! Log retention for earlier container attempts. Some are kept in addition to the two that `kubectl logs` reads, because the first crash
-//! usually shows the cause, and a log shipper reads late if its backend is down. All functions block.
+//! Retention of the logs of a container's earlier runs (before restarts). Some are kept in addition to the current and previous logs that
+//! `kubectl logs` reads, because the first crash usually shows the cause, and a log shipper reads late if its backend is down. All
+//! functions block.
 
 use std::collections::BTreeMap;
 use std::fs;

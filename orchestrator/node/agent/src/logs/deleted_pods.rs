@@ -1,7 +1,7 @@
 //! Log retention for deleted pods. Their log directories move to an archive, where log shippers do not read them again.
 //!
-//! A directory's mtime is the time of the move. Logs are removed after a day, oldest first when over budget, and all of them before a pod
-//! is evicted for disk pressure. All functions block.
+//! A directory's mtime is the time of the move. Logs are removed after a day, or earlier, oldest first, if the archive exceeds its size
+//! limit. All are removed before a pod is evicted for disk pressure. All functions block.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

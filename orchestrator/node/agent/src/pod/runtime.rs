@@ -1,4 +1,5 @@
-//! Per-pod runtime: executes lifecycle commands and holds the state that they share.
+//! Executes the lifecycle commands of one pod, such as creating its sandbox or starting a container, and holds the state that those
+//! commands share.
 
 mod images;
 mod instances;

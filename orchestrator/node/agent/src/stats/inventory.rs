@@ -1,4 +1,4 @@
-//! Inventory of running pods and containers, for the node's metrics.
+//! The list of running pods and containers for which the node reports metrics.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};

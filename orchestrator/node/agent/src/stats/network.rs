@@ -1,4 +1,4 @@
-//! The counters of a network namespace (proc_net(5)).
+//! Reads the traffic counters of the interfaces in a network namespace (proc_net(5)), for pod and node statistics.
 
 use std::fs::read_to_string;
 

@@ -1,4 +1,5 @@
-//! Resolution of a pod volume to driver parameters. Pure: the caller supplies the API objects.
+//! Resolves a volume in a pod spec to the driver, parameters and paths needed to mount it. Does no I/O: the caller supplies the API
+//! objects.
 //!
 //! Paths match the kubelet's, because driver manifests mount its directories and some drivers parse the paths.
 

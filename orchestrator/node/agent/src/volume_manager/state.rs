@@ -1,6 +1,6 @@
-//! Per-volume state machine (compare the kubelet's desired and actual state of world). Pure: the caller supplies the time.
+//! Per-volume state machine (compare the kubelet's desired and actual state of world). It does no I/O, and the caller supplies the time.
 //!
-//! Steps are derived from the requesting pods and the record. Only their retry times are stored.
+//! The next step is computed from the pods that want the volume and from its on-disk record. Steps are not stored, only their retry times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

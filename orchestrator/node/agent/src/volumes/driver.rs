@@ -1,4 +1,4 @@
-//! Driver interface for pod-local volume types.
+//! Driver interface for the volume types that live and end with their pod, such as emptyDir, ConfigMap and Secret.
 //!
 //! ```text
 //! prepare ──▶ publish ──▶ the pod runs ──▶ unpublish ──▶ clean up
@@ -6,8 +6,8 @@
 //!                └───┘ whenever an object that the pod refers to has changed
 //! ```
 //!
-//! The outer steps manage the volume on the node, such as creating a directory or checking and mounting a disk. The inner steps manage the
-//! files or mount that the pod sees. The pod's processes have exited before `unpublish`.
+//! `prepare` and cleanup manage the volume on the node, such as creating a directory or checking and mounting a disk. `publish` and
+//! `unpublish` manage the files or mount that the pod sees. The pod's processes have exited before `unpublish`.
 //!
 //! # Driver contract
 //!

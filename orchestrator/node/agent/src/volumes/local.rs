@@ -1,4 +1,4 @@
-//! Directories and mounts of one pod-local volume.
+//! Manages the directories and mounts of one volume that lives and ends with its pod, such as an emptyDir or a Secret volume.
 
 use std::ffi::CString;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `projected`: files from several sources in one volume. Secrets may be among them, so it never reaches a disk.
+//! `projected` volumes, which combine files from several sources. Secrets may be among them, so the files are never written to a disk.
 
 use std::path::Path;
 use std::sync::Arc;

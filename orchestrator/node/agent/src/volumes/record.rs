@@ -1,4 +1,5 @@
-//! Write-ahead record of a pod's local volumes and mounts: `<state>/<uid>/volumes.record`.
+//! The on-disk list of a pod's local volumes and mounts, `<state>/<uid>/volumes.record`. Each is recorded before it is created, so that it
+//! can be cleaned up after a crash.
 //!
 //! Written atomically and durably. The encoding is not self-describing: never change a released variant of [`VersionedRecord`]; add a new
 //! one.

@@ -1,4 +1,4 @@
-//! `secret`: the entries of a Secret as files that never reach a disk.
+//! `secret` volumes: the entries of a Secret as files, which are never written to a disk.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Panics in a pod's commands. The fake cluster panics on a ConfigMap whose data is not a map.
+//! Tests of how the agent handles a panic in one pod's commands. The fake cluster triggers the panic with a ConfigMap whose data is not a
+//! map.
 
 use podium_agent::Change;
 use podium_types::panic_containment::{self, PANICKED};

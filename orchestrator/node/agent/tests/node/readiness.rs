@@ -1,4 +1,4 @@
-//! Pod readiness after the node was unreachable.
+//! Tests of pod readiness after the node was unreachable.
 
 use std::sync::Arc;
 

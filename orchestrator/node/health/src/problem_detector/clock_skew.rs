@@ -1,4 +1,4 @@
-//! Clock skew detection against peers. Pure.
+//! Detects that this machine's clock differs from the clocks of other machines. Does no I/O.
 //!
 //! There is no reference clock: a machine is skewed if it differs from most responding peers. If only two machines differ, both report it.
 

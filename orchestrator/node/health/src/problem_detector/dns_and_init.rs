@@ -1,4 +1,5 @@
-//! Node conditions derived from DNS server statistics and PID 1's config status. Pure.
+//! Derives Node conditions for two problems: upstream DNS servers that do not respond, and a machine config that PID 1 has rejected. Does
+//! no I/O.
 
 use podium_dns::Upstream;
 use podium_init::config::Problem;

@@ -1,8 +1,8 @@
 //! Failing disk detection: the disk returns errors to the store, or stays far slower than a healthy disk ([`super::slow_disk`]).
 //!
-//! An affected machine gives up leadership and its voter membership (`podium_controllers::voters`). Its disk then looks healthy because it
-//! is idle, and its node process restarts. The condition therefore outlasts its cause, and is saved in a file that survives a restart but
-//! not a reboot.
+//! An affected machine gives up Raft leadership and leaves the control plane (`podium_controllers::voters`). Its node process then
+//! restarts, and its disk looks healthy because it is idle. The condition therefore stays set after the symptoms end, and is saved in a
+//! file that survives a restart but not a reboot.
 
 use std::fs;
 use std::path::PathBuf;

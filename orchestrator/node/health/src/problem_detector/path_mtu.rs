@@ -1,4 +1,4 @@
-//! Path MTU discovery for one peer, based on RFC 8899. Pure.
+//! Path MTU discovery for one peer, based on RFC 8899. Does no I/O.
 //!
 //! Each round sends a packet of the interface MTU, followed by a small one. If only the small one gets a reply, back-to-back rounds probe
 //! the sizes in between. One reply to the large packet resets the search, so random loss is not mistaken for a limit. An ICMP "packet too

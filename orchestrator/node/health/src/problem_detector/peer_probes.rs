@@ -1,4 +1,4 @@
-//! Clock and path MTU probes of a few peers, whose number does not grow with the cluster.
+//! Probes a few other machines to detect clock skew and path MTU problems. The number of probed machines does not grow with the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

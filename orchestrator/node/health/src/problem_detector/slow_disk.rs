@@ -1,5 +1,5 @@
-//! Slow disk detection for the STATE disk, from the kernel's counters of normal I/O (Documentation/block/stat.rst). This also works on
-//! workers, which have no Raft log to sync.
+//! Slow disk detection for the disk of the STATE partition (`/var`), from the kernel's counters of normal I/O
+//! (Documentation/block/stat.rst). This also works on workers, which have no Raft log to sync.
 //!
 //! The metric is busy time per completed request, not queueing latency: a healthy disk under heavy load has long queues. An idle disk gives
 //! no signal. Probe writes are issued only while the disk is considered slow, to detect recovery.

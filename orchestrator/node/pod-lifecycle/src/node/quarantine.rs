@@ -1,8 +1,9 @@
-//! Quarantine of a pod whose lifecycle or command panicked.
+//! Quarantine of a pod: suspends the handling of one pod after its state machine or one of its commands has panicked, so that other pods
+//! are unaffected.
 //!
-//! The lifecycle is rolled back to its state before the panic, and running containers are left alone. Events are held, and replayed when
-//! the pod changes or [`RETRY_INTERVAL`] has passed. A pod that has to end and still panics is abandoned: a lifecycle that knows only its
-//! name kills the sandbox and releases its network and volumes.
+//! The pod's state machine is rolled back to its state before the panic, and running containers are left alone. Its input events are
+//! queued, and replayed when the pod changes or [`RETRY_INTERVAL`] has passed. If a pod must terminate and still causes a panic, a new
+//! state machine that knows only the pod's name kills the sandbox and releases its network and volumes.
 
 use std::mem::discriminant;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Machine log reader. Reads from the flight recorder, so it also covers the unsent tail and any panic of an earlier boot.
+//! Reads the machine's own log for export. The source is the flight recorder, which keeps the logs of recent boots on disk, so lines that
+//! an earlier boot did not send, including a panic, are exported too.
 
 use std::fs;
 use std::path::Path;

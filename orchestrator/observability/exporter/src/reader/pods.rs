@@ -1,7 +1,7 @@
 //! Pod log discovery and round-robin reading of `NAMESPACE_POD_UID/CONTAINER/ATTEMPT.log`.
 //!
-//! A deleted pod's directory is moved aside under the same name, so its checkpoints stay valid. It is read to the end and then never
-//! scanned again.
+//! A deleted pod's directory is moved aside under the same name, so the saved read positions stay valid. It is read to the end and then
+//! never scanned again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

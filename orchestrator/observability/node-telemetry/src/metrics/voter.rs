@@ -1,4 +1,5 @@
-//! Control-plane metrics of a voter: disk syncs and leader changes under etcd's metric names, and scheduling under kube-scheduler's.
+//! Control-plane metrics of a voter (control-plane machine): disk syncs and leader changes under etcd's metric names, and scheduling under
+//! kube-scheduler's.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Failure detector for replicated volumes. Uses Node readiness for other nodes, and voter heartbeats to detect that this node is
-//! partitioned.
+//! Tells the replicated volume driver which nodes are down. It judges other nodes by their Ready condition, and uses heartbeats with the
+//! control plane to detect that this node is itself partitioned.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

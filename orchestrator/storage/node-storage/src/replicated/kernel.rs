@@ -1,4 +1,5 @@
-//! Adapter that executes the volume reconciler's operations with `podium_disks`. All calls block, and none makes decisions.
+//! Executes the disk and kernel operations that the replicated volume reconciler has planned, by calling `podium_disks`. All calls block,
+//! and none makes decisions.
 
 use std::fs;
 use std::io::ErrorKind;

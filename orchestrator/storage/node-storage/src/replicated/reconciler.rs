@@ -1,5 +1,5 @@
-//! Reconcile loop of one replicated volume: observes the kernel, gets a plan from the reconciler, starts its operations, and reports their
-//! results.
+//! Reconcile loop of one replicated volume: observes the kernel, gets a plan from the state machine in `podium_replicated_volumes`, starts
+//! the planned operations, and reports their results.
 
 use std::path::PathBuf;
 use std::sync::Arc;

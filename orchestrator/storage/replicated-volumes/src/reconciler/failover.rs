@@ -1,7 +1,9 @@
-//! Failover on a node where the volume is closed: when to become the primary, the two takeover commits, and stepping down.
+//! Failover of a replicated volume, on a node that does not have it open: decides when the node becomes the primary (the node that writes),
+//! makes the two status updates of a takeover, and decides when to step down.
 //!
-//! A mount request takes the volume from any node; whether the node may mount it is decided elsewhere. A takeover only to resync replicas
-//! requires that there is no primary, or that the primary is down and has no pods that need the volume.
+//! A mount request on this node takes the volume over from any other node; whether this node may mount it is decided elsewhere. Without a
+//! mount request, the node takes over only to resync replicas, and only if there is no primary, or the primary is down and has no pods that
+//! need the volume.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{CopyLag, CopyOrder};

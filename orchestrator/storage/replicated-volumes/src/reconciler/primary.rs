@@ -1,5 +1,5 @@
-//! Primary role: checks whether a node with the volume open may keep writing, and plans volume-wide operations such as expansion and
-//! snapshots.
+//! Decisions of a replicated volume's primary, the node that has it open: checks whether the node may keep writing, and plans volume-wide
+//! operations such as expansion and snapshots.
 
 use std::time::Duration;
 

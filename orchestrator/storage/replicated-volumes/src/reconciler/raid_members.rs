@@ -1,11 +1,12 @@
-//! RAID 1 member management on the primary: replica failure and rejoin (rules 2 and 3 in the crate documentation).
+//! Manages the members of a replicated volume's RAID 1 array on the primary (the node that writes): drops replicas that have failed and
+//! adds them back (rules 2 and 3 in the crate documentation).
 //!
 //! ```text
 //! record:  stale ── invited ──► joining ──────────► in sync ──► stale
 //! kernel:                         └─ join ─ in sync ─┘   held ──┘  └─ drop
 //! ```
 //!
-//! A held member can also recover by reconnecting to a new export.
+//! A member is "held" while its I/O is queued after a failure. It can also recover by reconnecting to a new NVMe/TCP export of the replica.
 
 use std::time::Duration;
 

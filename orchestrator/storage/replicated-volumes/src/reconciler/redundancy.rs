@@ -1,6 +1,6 @@
-//! Redundancy checks on the primary: rule 6 of the crate.
+//! Delays the mount of a replicated volume until enough replicas are in sync (rule 6 in the crate documentation).
 //!
-//! A volume opens with only the primary in sync, so its mount waits for the secondaries:
+//! When a node opens a volume, only its own replica is in sync, so the mount waits for the other replicas to rejoin:
 //!
 //! | state of the volume | the mount waits |
 //! |---|---|

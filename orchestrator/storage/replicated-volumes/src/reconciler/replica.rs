@@ -1,5 +1,5 @@
-//! Local replica lifecycle, on primaries and secondaries: creates, expands, exports, snapshots and erases the replica file, and reports its
-//! status.
+//! Manages this node's replica of a replicated volume, whether or not the node is the primary: creates, expands, exports, snapshots and
+//! erases the replica file, and reports its status.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{

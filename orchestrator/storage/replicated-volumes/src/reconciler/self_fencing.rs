@@ -1,4 +1,5 @@
-//! Self-fencing of a primary that cannot continue: it kills its pods, releases its I/O holds, and closes the volume.
+//! Self-fencing: how the primary of a replicated volume stops writing when it can no longer do so safely. It kills the volume's pods,
+//! releases the I/O that is queued for failed replicas (I/O holds), and closes the volume.
 //!
 //! If the volume does not close within a second, it is still in use and the sequence restarts.
 //!

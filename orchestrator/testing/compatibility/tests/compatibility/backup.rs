@@ -1,4 +1,4 @@
-//! The file that `podium backup save` wrote.
+//! Compatibility tests for backup files that `podium backup save` wrote in earlier releases.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

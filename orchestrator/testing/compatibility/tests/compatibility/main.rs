@@ -1,4 +1,5 @@
-//! The current code opens data of earlier releases, and finds what those releases reported.
+//! Compatibility tests: the current code must open data written by earlier releases, and find the same contents that those releases
+//! reported.
 
 mod backup;
 mod node;

@@ -1,4 +1,5 @@
-//! Node-local state: keys, pod records, the image store and the flight recorder.
+//! Compatibility tests for the node-local state of earlier releases: keys, pod records, the image store and the persistent machine log
+//! (flight recorder).
 
 use std::fs;
 

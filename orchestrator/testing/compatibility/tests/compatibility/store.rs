@@ -1,4 +1,4 @@
-//! The Raft log and snapshots, plaintext and encrypted.
+//! Compatibility tests for the Raft log and snapshots of earlier releases, both plaintext and encrypted.
 
 use podium_compatibility::{Fixture, assert_same_object};
 use podium_store::StoreHandle as _;

@@ -1,4 +1,4 @@
-//! The backing files of local and replicated volumes.
+//! Compatibility tests for the backing files of local and replicated volumes that earlier releases wrote.
 
 use std::path::PathBuf;
 use std::process::Command;

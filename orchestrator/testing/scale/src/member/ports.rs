@@ -1,4 +1,4 @@
-//! Peer listeners of a scale test member, using the production protocol.
+//! The listeners on which a control-plane process of a scale test accepts Raft and node connections, with the production protocol.
 //!
 //! A real machine has one port. Here Raft and node sessions use separate ports and threads, to measure them separately.
 

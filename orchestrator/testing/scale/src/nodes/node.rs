@@ -1,4 +1,4 @@
-//! The network client of one hollow node.
+//! The network client of one hollow (simulated) node in a scale test.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};

@@ -1,7 +1,7 @@
 //! Leak detection for the soak test.
 //!
-//! The first quarter of a run is warm-up. A series is flat if its median in the last quarter is at most the second quarter's p90 plus a
-//! margin, which tolerates snapshot sawtooth and faults.
+//! The first quarter of a run is warm-up. A measurement counts as free of leaks if its median in the last quarter is at most the second
+//! quarter's p90 plus a margin, which tolerates the rise and fall caused by snapshots and faults.
 
 use std::time::Duration;
 

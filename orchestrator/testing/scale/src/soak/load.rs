@@ -1,4 +1,4 @@
-//! HTTPS load for the soak test: verifying writers, a watcher per member, repeated Deployment rollouts and a hollow node.
+//! HTTPS load for the soak test: writers that verify their writes, a watcher per member, repeated Deployment rollouts and a hollow node.
 //!
 //! Names are never reused, which exposes leaks in maps keyed by name.
 

@@ -1,4 +1,4 @@
-//! The curves of a run as an SVG, one chart below the other.
+//! Plots the measurements of a soak test over time as an SVG, one chart below the other.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Simulated node side of the `local` StorageClass: the production [`node_task`] logic over files that have only a name and a size.
 //!
-//! As on a real node, each action is based on the Allotment read from a voter, and its report may be lost. The volume disk is sometimes
-//! replaced at a restart.
+//! As on a real node, each action is based on the volume's Allotment (its storage request) as read from the control plane, and the status
+//! report may be lost. The volume disk is sometimes replaced at a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 

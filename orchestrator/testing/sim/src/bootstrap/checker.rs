@@ -1,7 +1,7 @@
 //! Safety checker for cluster bootstrap, based on all messages of all machines.
 //!
 //! - At most one cluster exists: see `disks_to_spare`.
-//! - A machine accepts one member set, and releases it only after a member joined another cluster.
+//! - A machine accepts one member set, and withdraws that acceptance only after a member of the set has joined another cluster.
 //! - A set is proposed only after all its members chose it.
 //! - A store is created only after all members accepted the set.
 //! - Cluster membership is permanent.

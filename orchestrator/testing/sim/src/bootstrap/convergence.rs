@@ -1,4 +1,5 @@
-//! Liveness check for bootstrap: after all faults end, every machine is in one cluster or its console reports one of these reasons.
+//! Liveness check for bootstrap: after all faults end, either all machines are in one cluster, or a machine's console reports one of these
+//! reasons.
 //!
 //! - A disk of a partly accepted member set was replaced.
 //! - Two overlapping sets were each partly accepted.

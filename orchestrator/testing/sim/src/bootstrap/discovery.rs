@@ -1,4 +1,4 @@
-//! Simulated peer discovery sessions of one boot.
+//! Simulated peer discovery: the sessions that one machine has with its peers between a boot and the next shutdown.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

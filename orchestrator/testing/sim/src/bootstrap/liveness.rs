@@ -1,4 +1,5 @@
-//! Post-bootstrap simulation with workers: reads, writes, failures and worker replacement must never cause a second bootstrap.
+//! Simulates a cluster with workers after bootstrap, and checks that reads, writes, failures and the replacement of workers never cause a
+//! second bootstrap.
 //!
 //! Without a cluster or its quorum, faults are still injected and machines must keep their state.
 

@@ -1,4 +1,5 @@
-//! Workload for worker watch caches: creates, binds and deletes pods with ConfigMaps and Secrets. These runs have no controllers or agents.
+//! Simulated workload that exercises the workers' watch caches: creates, binds and deletes pods with ConfigMaps and Secrets. These runs
+//! have no controllers or node agents.
 
 use podium_api::User;
 use podium_bootstrap::BootstrapState;

@@ -1,4 +1,5 @@
-//! Audit watcher on each member. Its events establish the canonical history or must match it.
+//! Watches the store on each simulated member and passes the events to the consistency checker. The first event for a revision defines the
+//! expected history, and the events of all other members must match it.
 
 use std::time::Duration;
 

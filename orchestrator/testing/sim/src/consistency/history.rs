@@ -1,4 +1,5 @@
-//! The canonical history: what each revision changed, and what each key held at each revision.
+//! The reference history against which the simulator checks all observations of the store: what each revision changed, and what each key
+//! held at each revision.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,5 @@
-//! Client observations, checked once the canonical history reaches their revision.
+//! What simulated clients have observed of the store. Each observation is checked against the reference history once that history includes
+//! its revision.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The table of tasks and the queue of those that are ready.
+//! The task table and ready queue of the simulator's executor.
 //!
 //! Wakers must be `Send + Sync` although everything runs on one thread, so the queue sits behind an (always free) mutex.
 

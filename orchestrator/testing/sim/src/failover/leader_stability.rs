@@ -1,6 +1,7 @@
-//! Leader failover time and leader stability checks.
+//! Simulation runs that measure how long a leader failover takes, and check that a healthy leader is not replaced.
 //!
-//! Each surviving node runs a sequential writer. A failed leader drops messages silently. These runs do not use the [`crate::consistency`].
+//! Each surviving node runs a sequential writer. A failed leader drops messages silently. These runs do not use the [`crate::consistency`]
+//! checker.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! LoadBalancer invariants: a Service reports only addresses allocated to it, and at most one node announces each, eventually an eligible
-//! one.
+//! LoadBalancer invariants: a Service reports only addresses that are allocated to it, at most one node announces each address, and
+//! eventually that node is an eligible one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Independent model of a worker's watch cache, derived from the history.
+//! Computes independently, from the store's history, what a simulated worker's watch cache must contain.
 //!
 //! At its revision the cache must have all cluster-wide objects, its node's pods, and trimmed versions of other Nodes and Machines. It must
 //! have exactly the objects that those pods reference, at that revision or a later one.

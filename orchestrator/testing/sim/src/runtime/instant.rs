@@ -1,4 +1,4 @@
-//! A reading of the calling node's monotonic clock.
+//! The simulated runtime's `Instant`: a point in time on the calling node's monotonic clock.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;

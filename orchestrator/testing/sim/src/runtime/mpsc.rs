@@ -1,4 +1,4 @@
-//! A bounded queue from many senders to one receiver.
+//! Bounded multi-producer, single-consumer channel of the simulated runtime.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};

@@ -1,4 +1,5 @@
-//! Simulated machine for upgrade runs: it can lead, reports pods as running, and executes its upgrade order.
+//! A simulated machine in the rolling upgrade simulation. It can become the leader, reports its pods as running, and carries out the
+//! upgrade controller's instructions for it.
 
 use std::time::Duration;
 

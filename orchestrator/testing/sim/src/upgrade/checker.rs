@@ -1,7 +1,7 @@
 //! Upgrade invariants, checked after every step.
 //!
 //! - Voters reboot one at a time, and no more machines are down than allowed.
-//! - An unproven version is tried on only one machine.
+//! - A version that has not yet booted successfully is tried on only one machine.
 //! - No node is cordoned while its pods cannot be evicted.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,7 @@
 //! ResourceQuota workload: quota changes and concurrent requests at the limit.
 //!
-//! Quotas never block controllers, which would prevent convergence. Tight limits apply only in [`NARROW`], where users create all objects.
+//! The quotas are chosen so that they never block controllers, because that would prevent convergence. Tight limits apply only in the
+//! namespace [`NARROW`], where users create all objects.
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};

@@ -1,4 +1,5 @@
-//! Simulated machine for voter selection runs: it registers, replicates when added, and leads when elected.
+//! A simulated machine in the simulation of voter (control-plane machine) selection. It registers, replicates the store once it is added to
+//! Raft, and runs the controllers when it is elected leader.
 
 use std::sync::Arc;
 use std::time::Duration;

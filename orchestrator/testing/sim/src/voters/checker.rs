@@ -1,4 +1,4 @@
-//! Voter membership invariants, checked against the leader's view after every step.
+//! Invariants of the set of voters (control-plane machines), checked against the leader's view after every simulation step.
 //!
 //! - The number of voters is odd and at most five.
 //! - Only eligible, caught-up machines are promoted.

@@ -1,5 +1,5 @@
-//! Voter selection scenario: permanent failures, reboots, new machines, eligibility changes and quorum loss, under continuous writes. The
-//! membership must converge after each.
+//! Scenario for the selection of voters (control-plane machines): permanent failures, reboots, new machines, eligibility changes and quorum
+//! loss, under continuous writes. The Raft membership must converge after each event.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Prefix watcher that starts at a past revision and checks each event against the history.
+//! Simulated client that watches a key prefix from a past revision, and checks each event against the store's history.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Container instance operations: start, probe, stop and cleanup.
+//! Starts, probes, stops and cleans up container instances. An instance is one run of a container; each restart creates a new one.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! In-place pod resize. Updates live cgroups directly; the shim only sets their initial values.
+//! In-place pod resize. The agent writes the new limits directly to the cgroups of the running pod; the shim (the pod's supervisor process)
+//! only sets the initial values.
 
 use std::fs;
 use std::path::PathBuf;

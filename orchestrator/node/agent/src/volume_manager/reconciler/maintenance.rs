@@ -1,4 +1,5 @@
-//! Maintenance of mounted volumes: online expansion and CSI republishing.
+//! Operations on volumes that are already mounted: online expansion, and the repeated `NodePublishVolume` calls of CSI drivers with
+//! `requiresRepublish`.
 
 use std::time::Duration;
 
