@@ -47,9 +47,9 @@ pub struct AnnouncedAddresses {
 pub enum LinkError {
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
-    #[error("set {0}")]
+    #[error("cannot set {0}")]
     Setting(String, #[source] io::Error),
-    #[error("send gratuitous ARP or NDP on {0}")]
+    #[error("cannot send gratuitous ARP or NDP on {0}")]
     Send(String, #[source] io::Error),
 }
 

@@ -59,9 +59,9 @@ pub enum DataplaneError {
     /// An address of an IP family that is not configured, or a range that conflicts with the configured ones.
     #[error("{0} does not match this node's IP families or pod CIDRs")]
     Family(Cidr),
-    #[error("program links and routes")]
+    #[error("cannot program links and routes")]
     Route(#[from] NetlinkError),
-    #[error("program nf_tables: {what}")]
+    #[error("cannot program nf_tables: {what}")]
     Nft {
         /// The operation that failed.
         what: &'static str,
@@ -69,10 +69,10 @@ pub enum DataplaneError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A sysctl could not be written.
-    #[error("write {0}")]
+    #[error("cannot write {0}")]
     Setting(String, #[source] std::io::Error),
     /// A pod's network namespace could not be entered.
-    #[error("enter the network namespace of pod link {0}")]
+    #[error("cannot enter the network namespace of pod link {0}")]
     Namespace(String, #[source] std::io::Error),
 }
 
@@ -188,7 +188,7 @@ impl Dataplane {
         for family in self.tables.keys() {
             if self.flows_due.contains(family) {
                 conntrack::delete_stale(&self.socket, *family, services)
-                    .map_err(failed("delete stale conntrack entries"))?;
+                    .map_err(failed("cannot delete stale conntrack entries"))?;
                 self.flows_due.remove(family);
             }
         }

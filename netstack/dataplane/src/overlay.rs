@@ -145,9 +145,9 @@ pub enum OverlayError {
         /// The node's pod CIDR.
         pods: Cidr,
     },
-    #[error("program the overlay's links and routes")]
+    #[error("cannot program the overlay's links and routes")]
     Route(#[from] NetlinkError),
-    #[error("program WireGuard")]
+    #[error("cannot program WireGuard")]
     WireGuard(#[from] WireGuardError),
 }
 

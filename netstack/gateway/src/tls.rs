@@ -21,8 +21,10 @@ const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&certificate.chain).collect();
-    let chain = chain.ok().filter(|it| !it.is_empty()).ok_or("tls.crt has no certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(&certificate.key).map_err(|_| "tls.key has no key")?;
+    let chain =
+        chain.ok().filter(|it| !it.is_empty()).ok_or("tls.crt contains no PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(&certificate.key)
+        .map_err(|_| "tls.key contains no PEM private key")?;
     CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| match error {
         rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             "tls.key is not the key of tls.crt".to_owned()

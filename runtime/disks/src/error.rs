@@ -9,26 +9,30 @@ pub enum DiskError {
     #[error("invalid volume name {0:?}")]
     Name(String),
     /// No mounted disk has the volume.
-    #[error("{0} is on no disk of this machine: the machine was reset, or a disk is missing")]
+    #[error(
+        "volume {0} was not found on any disk of this machine: the machine was reset, or a disk is missing"
+    )]
     Missing(String),
     /// No disk has enough free space.
-    #[error("{} MiB are needed, and {} MiB are left for volumes", needed_bytes >> 20, left_bytes >> 20)]
+    #[error("not enough disk space: {} MiB are needed, and {} MiB are left for volumes", needed_bytes >> 20, left_bytes >> 20)]
     NoRoom {
         needed_bytes: u64,
         /// Available space on the disk that has the most.
         left_bytes: u64,
     },
     /// The requested disk, or every candidate disk, is not mounted or not configured for volumes.
-    #[error("this machine has no such disk for volumes (machine.disks)")]
+    #[error(
+        "no matching disk for volumes is configured and mounted on this machine; check machine.disks"
+    )]
     NoDisk,
     /// The volume has another mode, such as Block instead of Filesystem.
-    #[error("{0} does not have the requested volume mode")]
+    #[error("volume {0} does not have the requested volumeMode")]
     Mode(String),
     /// The volume is busy; the operation can be retried.
-    #[error("{0} is in use")]
+    #[error("volume {0} is in use")]
     InUse(String),
     /// A replicated volume, or one of its RAID members, is not open on this machine.
-    #[error("{0} is not open on this machine")]
+    #[error("volume {0} is not open on this machine")]
     Closed(String),
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),

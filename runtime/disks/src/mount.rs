@@ -38,7 +38,9 @@ pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Resu
             Some((key, value)) => fsconfig_set_string(&context, key, value),
             None => fsconfig_set_flag(&context, option),
         };
-        set.map_err(|error| io::Error::other(format!("the option {option}: {error}")))?;
+        set.map_err(|error| {
+            io::Error::other(format!("cannot set the mount option {option}: {error}"))
+        })?;
     }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)

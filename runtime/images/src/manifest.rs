@@ -112,8 +112,8 @@ impl Document {
                 serde_json::from_slice(bytes).map(Self::Manifest).map_err(cannot_read)
             }
             // Tools could interpret an ambiguous document differently from its signer.
-            (2, Some(_), Some(_)) => Err("it is both an index and a manifest".to_owned()),
-            (2, None, None) => Err("it has neither manifests nor layers".to_owned()),
+            (2, Some(_), Some(_)) => Err("the document is both an index and a manifest".to_owned()),
+            (2, None, None) => Err("the document lists neither manifests nor layers".to_owned()),
             (schema, ..) => Err(format!("its schema version is {schema}, only 2 is understood")),
         }
     }

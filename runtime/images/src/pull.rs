@@ -210,7 +210,7 @@ impl Pull<'_> {
         }
         if layers.len() > LAYERS_MAX {
             return Err(self.invalid(format!(
-                "it has {} layers, at most {LAYERS_MAX} are possible",
+                "the image has {} layers, which exceeds the limit of {LAYERS_MAX}",
                 layers.len()
             )));
         }

@@ -25,12 +25,14 @@ pub const FRAME_FDS_MAX: usize = 3;
 /// An encoding or decoding error.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    #[error("the other side speaks version {0} of the shim protocol, this one speaks {VERSION}")]
+    #[error(
+        "shim protocol version mismatch: the peer uses version {0}, but this process uses {VERSION}"
+    )]
     Version(u16),
     /// Longer than [`FRAME_BYTES_MAX`], or shorter than a version.
-    #[error("invalid frame length {0}")]
+    #[error("invalid shim protocol frame length {0}")]
     Length(usize),
-    #[error("invalid message in a frame")]
+    #[error("invalid message in a shim protocol frame")]
     Message(#[source] postcard::Error),
 }
 
@@ -136,7 +138,7 @@ pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Resu
     if !fds.is_empty() && !ancillary.push(SendAncillaryMessage::ScmRights(fds)) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "too many descriptors on one frame",
+            "too many file descriptors in one shim protocol frame",
         ));
     }
     loop {

@@ -20,7 +20,7 @@ pub enum RecordError {
         source: io::Error,
     },
     /// The file is corrupt or has another version.
-    #[error("{} is damaged or of another version", path.display())]
+    #[error("the file {} is corrupt or was written by an incompatible version", path.display())]
     Damaged { path: PathBuf },
 }
 

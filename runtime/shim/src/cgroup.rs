@@ -30,7 +30,7 @@ pub(crate) enum CgroupError {
     #[error("{file} is not available: the kernel has no {controller} controller here")]
     NoController { file: &'static str, controller: &'static str },
     /// The kernel does not accept the value.
-    #[error("the kernel does not take {value:?} as {file}")]
+    #[error("the kernel rejected the value {value:?} for the cgroup file {file}")]
     Value {
         file: &'static str,
         value: String,

@@ -139,7 +139,7 @@ impl Container {
         let State::Created { pid } = self.state else {
             return Err(failure::new(
                 FailureKind::WrongState,
-                format!("container {} is not waiting to be started", self.id),
+                format!("cannot start container {}: it is not in the created state", self.id),
             ));
         };
         match &mut self.runtime {
@@ -252,7 +252,7 @@ fn signal(pid: i32, number: i32) -> io::Result<()> {
     if !(1..=SIGNAL_LAST).contains(&number) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            format!("{number} is not a signal"),
+            format!("{number} is not a valid signal number"),
         ));
     }
     // SAFETY: kill(2) takes two numbers and touches no memory of ours.

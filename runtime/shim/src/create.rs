@@ -124,7 +124,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     for id in config.cgroup_name.iter().chain([&config.id]) {
         let is_reserved = id.starts_with('.') || id == "shim" || id == external_runtime::SANDBOX;
         if id.is_empty() || id.len() > 64 || !id.bytes().all(named) || is_reserved {
-            return invalid(format!("{id:?} is not a container id"));
+            return invalid(format!("{id:?} is not a valid container ID"));
         }
     }
     if pod.external.is_some()
@@ -147,7 +147,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
         }
     }
     if config.log_path.split('/').any(|part| part.is_empty() || part == "..") {
-        return invalid(format!("{:?} is not a log path", config.log_path));
+        return invalid(format!("{:?} is not a valid container log path", config.log_path));
     }
     if !config.working_dir.is_empty() && !config.working_dir.starts_with('/') {
         return invalid(format!("the working directory {:?} is not absolute", config.working_dir));
@@ -159,7 +159,7 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
         let has_source = mount.source.starts_with('/') || !mount.layers.is_empty();
         if !has_source || !mount.destination.starts_with('/') {
             return invalid(format!(
-                "mount {:?} at {:?}: a path is not absolute",
+                "cannot mount {:?} at {:?}: both paths must be absolute",
                 mount.source, mount.destination
             ));
         }

@@ -24,7 +24,7 @@ pub(crate) enum DeviceError {
     #[error("cannot open the cgroup for the device filter")]
     Group(#[from] io::Error),
     /// The rule cannot be expressed; a bug.
-    #[error("cannot express a device rule")]
+    #[error("cannot convert a device rule for the cgroup device filter")]
     Rule(#[from] oci_spec::OciSpecError),
     /// The source is missing or is not a device.
     #[error("{0:?} is not a block or character device")]

@@ -66,7 +66,8 @@ pub(crate) fn start(
         return Err(failure::new(FailureKind::CannotExecute, "no command specified"));
     }
     if config.terminal.is_none() && stdio.len() != 3 {
-        let message = "exec needs three descriptors or a terminal";
+        let message =
+            "exec needs either a terminal or file descriptors for stdin, stdout and stderr";
         return Err(failure::new(FailureKind::InvalidConfig, message));
     }
     if let Runtime::External(sandboxed) = &container.runtime {
@@ -155,7 +156,7 @@ impl ExecProcess {
         if !reason.is_empty() {
             return Err(reason.into());
         }
-        Ok(pid.ok_or("the process was killed before it began")?.as_raw())
+        Ok(pid.ok_or("the exec process was killed before it started the command")?.as_raw())
     }
 
     /// Gives the helper the container's namespaces and credentials, and closes all files except its standard streams and `kept`.
@@ -177,7 +178,10 @@ impl ExecProcess {
         crate::confined_root::ConfinedRoot::open("/".as_ref())?
             .change_directory(process.cwd())
             .map_err(|error| format!("cannot change to workingDir {:?}: {error}", process.cwd()))?;
-        let capabilities = process.capabilities().as_ref().ok_or("no capabilities are named")?;
+        let capabilities = process
+            .capabilities()
+            .as_ref()
+            .ok_or("the process spec has no capabilities section")?;
         libcontainer::capabilities::drop_privileges(capabilities, &*kernel)?;
         if process.no_new_privileges() == Some(true) {
             nix::sys::prctl::set_no_new_privs()?;

@@ -52,6 +52,9 @@ fn outcome(answer: &[u8]) -> io::Result<()> {
     match (kind, code) {
         (Some(NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(NLMSG_ERROR), Some(code)) => Err(io::Error::from_raw_os_error(-code)),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected answer to RTM_NEWLINK")),
+        _ => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "unexpected netlink response to RTM_NEWLINK",
+        )),
     }
 }

@@ -37,7 +37,7 @@ pub enum SetUpError {
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The agent has not written the pod's configuration.
-    #[error("{} does not exist", .0.display())]
+    #[error("the pod configuration file {} does not exist", .0.display())]
     NoConfig(PathBuf),
     #[error("cannot {action}")]
     Io {
@@ -46,7 +46,7 @@ pub enum SetUpError {
         source: io::Error,
     },
     /// A cgroup could not be created or configured.
-    #[error("cannot prepare the pod's control group: {0}")]
+    #[error("cannot prepare the pod's cgroup: {0}")]
     Cgroup(String),
     /// The sysctl is not confined to the pod's namespaces.
     #[error("sysctl {0:?} is not allowed: it would affect the node, not only the pod")]

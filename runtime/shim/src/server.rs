@@ -250,7 +250,7 @@ impl Server {
             if let Err(error) = record::write(&path, &exit) {
                 let _ = writeln!(
                     io::stderr(),
-                    "podium-shim: will try again: {}",
+                    "podium-shim: cannot record a container's exit; will retry: {}",
                     failure::chain(&error)
                 );
                 continue;

@@ -32,10 +32,10 @@ const LOOKUPS_MAX: usize = 64;
 
 #[derive(Debug, Error)]
 pub(crate) enum StagingError {
-    #[error("the source {0:?} does not exist")]
+    #[error("the mount source {0:?} does not exist")]
     NoSource(String, #[source] io::Error),
     /// A symlink or `..` escapes the volume.
-    #[error("failed to prepare subPath: it leads out of the volume")]
+    #[error("failed to prepare subPath: it points outside the volume")]
     Outside,
     /// The `subPath` does not exist and cannot be created.
     #[error("failed to prepare subPath")]

@@ -24,7 +24,7 @@ pub enum CloseReason {
     #[error("the router violated the BGP protocol (code {}, subcode {})", .0[0], .0[1])]
     Malformed([u8; 2]),
     /// The router's ASN differs from the configured one.
-    #[error("the router's ASN is {0}")]
+    #[error("the router's ASN is {0}, which differs from the ASN in the BGPPeer")]
     BadPeerAs(u32),
     /// The router lacks a required capability.
     #[error("the router does not support {0}")]

@@ -14,7 +14,7 @@ const RECEIVE_BYTES: usize = 64 * 1024;
 /// A failed nf_tables request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NftError {
-    #[error("communicate with nf_tables")]
+    #[error("cannot communicate with nf_tables")]
     Io(#[source] io::Error),
     #[error("nf_tables rejected message {message} of a transaction")]
     Rejected {

@@ -82,7 +82,7 @@ impl Backups {
         };
         ensure!(
             bytes <= source.bytes_max,
-            "{node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
+            "node {node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
         );
         let (mut index, mut patience) = (Index::default(), FRAME_TIMEOUT);
         loop {
@@ -95,11 +95,13 @@ impl Backups {
             match piece.with_context(|| node.clone())? {
                 VolumeChunk::Bytes(at, data) => {
                     let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
-                    ensure!(fits, "{node} sent data beyond the end of the volume");
+                    ensure!(fits, "node {node} sent snapshot data beyond the end of the volume");
                     writer.part(&mut index, at, data).await?;
                 }
                 VolumeChunk::End => break,
-                VolumeChunk::Failed(why) => bail!("{node} cannot read the snapshot: {why:.300}"),
+                VolumeChunk::Failed(why) => {
+                    bail!("node {node} cannot read the volume snapshot: {why:.300}")
+                }
             }
         }
         Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)

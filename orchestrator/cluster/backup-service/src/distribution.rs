@@ -56,12 +56,16 @@ impl Backups {
         let supply = |worker: String| async move {
             let supplied =
                 tokio::time::timeout(WORKER_TIMEOUT, self.supply(&worker, ask, entries)).await;
-            let error = supplied.context("the transfer timed out").and_then(|it| it).err()?;
+            let error = supplied
+                .context("timed out sending the backup to the worker")
+                .and_then(|it| it)
+                .err()?;
             Some(format!("{worker}: {error:#}"))
         };
         let ended = stream::iter(workers).map(supply).buffer_unordered(CONCURRENCY);
         let failed: Vec<String> = ended.filter_map(std::future::ready).collect().await;
-        let message = format!("{} of {count} workers have {name}", count - failed.len());
+        let message =
+            format!("{} of {count} workers have a copy of backup {name}", count - failed.len());
         Ok(match failed.first() {
             None => JobOutcome::Done(message),
             Some(first) => JobOutcome::Partly(format!("{message}; {first}")),

@@ -187,7 +187,7 @@ impl Backups {
         let read = reader.rehearse(&root).await.with_context(|| root.name())?;
         let (name, volumes, mebibytes) = (root.name(), root.volumes.len(), read.bytes >> 20);
         Ok(JobOutcome::Done(format!(
-            "{name} can be restored: {} records, and {mebibytes} MiB of {volumes} volumes",
+            "backup {name} can be restored: it has {} records, and {mebibytes} MiB in {volumes} volumes",
             read.records
         )))
     }
@@ -203,7 +203,9 @@ impl Backups {
         let field = |field: &str| {
             let bytes = secret["data"][field].as_str().and_then(|it| STANDARD.decode(it).ok());
             let text = bytes.map(|it| String::from_utf8_lossy(it.trim_ascii()).into_owned());
-            text.with_context(|| format!("kube-system has no Secret {name} with {field}"))
+            text.with_context(|| {
+                format!("Secret {name} in kube-system does not exist or has no key {field}")
+            })
         };
         let access = (field("AWS_ACCESS_KEY_ID")?, field("AWS_SECRET_ACCESS_KEY")?);
         let trust =
@@ -217,7 +219,7 @@ impl Backups {
 fn summary(root: &BackupManifest, sent_bytes: u64) -> String {
     let (name, volumes, kibibytes) = (root.name(), root.volumes.len(), sent_bytes >> 10);
     let has = format!(
-        "{name} has {} records and {volumes} volumes, uploaded {kibibytes} KiB",
+        "backup {name} has {} records and {volumes} volumes; uploaded {kibibytes} KiB",
         root.records
     );
     match root.failed.first() {

@@ -145,7 +145,7 @@ impl Backups {
             let _ = session.flush().await;
             ensure!(
                 read_response(&mut session, SYNC_TIMEOUT).await? == MachineResponse::Done,
-                "{machine} did not confirm storing the volume"
+                "machine {machine} did not confirm that it stored the restored volume"
             );
         }
         Ok(())
@@ -190,7 +190,7 @@ impl Backups {
 
 fn filling(view: &View, backup: &str) -> anyhow::Result<(RestoreProgress, Guard)> {
     let found = mark(view).filter(|(it, _)| it.backup == backup && it.phase == Phase::Filling);
-    found.with_context(|| format!("{backup} is not being restored"))
+    found.with_context(|| format!("no restore of backup {backup} is in progress"))
 }
 
 fn put(restoring: &RestoreProgress) -> anyhow::Result<Operation> {

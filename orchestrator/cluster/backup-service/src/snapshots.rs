@@ -164,7 +164,7 @@ impl Backups {
                 return Ok(copy.node_name.clone());
             }
         }
-        bail!("no machine with an in-sync replica is reachable")
+        bail!("no machine with an in-sync replica of the volume is reachable")
     }
 
     /// Deletes the snapshots taken by this voter and by former voters. The caller holds [`Backups::snapshots`].

@@ -7,16 +7,16 @@ pub enum BackupError {
     #[error("invalid backup key")]
     NoKey,
     /// An object failed authenticated decryption.
-    #[error("{0} is damaged or was encrypted with a different key")]
+    #[error("backup object {0} is damaged or was encrypted with a different key")]
     Damaged(String),
     /// An object is authentic but has an unknown format.
-    #[error("{0} was written by a later version of Podium")]
+    #[error("backup object {0} was written by a later version of Podium")]
     Unknown(String),
     /// A referenced object does not exist.
-    #[error("{0} is missing")]
+    #[error("backup object {0} is missing")]
     Missing(String),
     /// The storage holds no backup root.
-    #[error("there is no backup for this key")]
+    #[error("no backup was found for this backup key")]
     Empty,
     /// An object is authentic but contradicts the rest of the backup.
     #[error("the backup is inconsistent: {0}")]
@@ -24,15 +24,15 @@ pub enum BackupError {
     /// The file is not an archive or has no end marker.
     #[error("invalid or incomplete backup archive: {0}")]
     NoArchive(String),
-    #[error("cannot read the file")]
+    #[error("cannot read the backup file")]
     File(#[from] io::Error),
     /// Invalid bucket name or endpoint, or an error response.
     #[error("the bucket {0}")]
     Bucket(String),
-    #[error("cannot reach the bucket")]
+    #[error("cannot reach the S3 bucket")]
     Unreachable(#[source] reqwest::Error),
     /// The stream's receiver or the encryption thread has gone away.
-    #[error("the backup was aborted because its receiver has stopped")]
+    #[error("the backup was aborted because its destination stopped accepting data")]
     Abandoned,
 }
 

@@ -99,8 +99,9 @@ impl<'a> Writer<'a> {
     ) -> Result<(), BackupError> {
         let fits = at >= index.end && at.is_multiple_of(CHUNK_BYTES as u64);
         let end = at.checked_add(CHUNK_BYTES as u64).filter(|_| fits && data.len() <= CHUNK_BYTES);
-        index.end =
-            end.ok_or_else(|| BackupError::Inconsistent(format!("invalid chunk at offset {at}")))?;
+        index.end = end.ok_or_else(|| {
+            BackupError::Inconsistent(format!("invalid backup chunk at offset {at}"))
+        })?;
         if data.iter().all(|byte| *byte == 0) {
             return Ok(());
         }

@@ -262,13 +262,13 @@ pub enum RejectReason {
     #[error("only the member with the lowest key may propose the initial members")]
     NotLowest,
     /// A member of the set is unreachable.
-    #[error("this machine cannot reach {0}")]
+    #[error("this machine cannot reach the proposed member {0}")]
     Unseen(String),
     #[error(
         "machine {0} cannot be an initial voter: it is join-only or does not have the voter token (voterToken)"
     )]
     NoFounder(String),
-    #[error("the proposed identity of {0} differs from the one it reports")]
+    #[error("the proposal's identity for machine {0} differs from the one that machine reports")]
     Described(String),
 }
 

@@ -145,7 +145,7 @@ impl Bootstrapper {
     ) -> Fingerprint {
         let limit = self.config.host.sleep(self.config.peer_timeout);
         if let Either::Left((Err(reason), _)) = select(peers.propose(to, set), limit).await {
-            tracing::info!(%to, reason, "bootstrap proposal was not accepted");
+            tracing::info!(%to, reason, "a peer did not accept this machine's proposal to bootstrap a cluster");
         }
         to
     }

@@ -138,7 +138,7 @@ impl StateFiles {
                 .map(Some)
                 .map_err(|error| unreadable(ACCEPTED, error.to_string())),
             Some((version, _)) => {
-                Err(unreadable(ACCEPTED, format!("version {version} is not known")))
+                Err(unreadable(ACCEPTED, format!("format version {version} is not supported")))
             }
             None => Err(unreadable(ACCEPTED, "the file is empty".to_owned())),
         }

@@ -98,7 +98,7 @@ async fn round(
             });
         let reached = join_all(calls).await.into_iter().flatten().collect();
         if let Err(refusal) = record(client, name, &it.claim.key, &reached).await {
-            tracing::debug!(machine = %name, %refusal, "cannot record verified addresses yet");
+            tracing::debug!(machine = %name, %refusal, "cannot record a worker's verified addresses; will retry");
         }
         (it.due, it.wait) =
             (Instant::now().saturating_add(it.wait), BACKOFF_MAX.min(it.wait.saturating_mul(2)));

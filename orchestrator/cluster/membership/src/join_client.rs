@@ -31,7 +31,7 @@ pub async fn enrol(
                 return range;
             }
             Err(EnrolmentError::Refused(refusal)) if refusal.is_transient() => {
-                tracing::debug!(%refusal, "cannot register this machine yet");
+                tracing::debug!(%refusal, "cannot register this machine with the cluster; will retry");
                 RETRY
             }
             Err(error) => {

@@ -66,7 +66,7 @@ fn application(JoiningMachine { machine, address, ticket }: JoiningMachine) -> J
 /// Ensures that the config's bootstrap token expires. Its lifetime starts now, not at first use.
 pub async fn found_token(pipeline: Pipeline) {
     while let Err(status) = pipeline.ensure_founding_token().await {
-        tracing::debug!(%status, "cannot create the founding join token yet");
+        tracing::debug!(%status, "cannot create the cluster's initial join token; will retry");
         tokio::time::sleep(RETRY).await;
     }
 }

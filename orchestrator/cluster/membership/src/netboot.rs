@@ -62,8 +62,11 @@ impl Netboot {
 }
 
 fn copy_image(status: &Status) -> anyhow::Result<File> {
-    let path =
-        status.slots.partition.as_ref().context("this machine was not booted from a disk slot")?;
+    let path = status
+        .slots
+        .partition
+        .as_ref()
+        .context("cannot serve the OS image: this machine was not booted from a disk")?;
     let mut slot = Partition::open(path)?.read(OsImageId::running(status.version.parse()?))?;
     let mut copy = std::io::BufWriter::new(File::create(IMAGE).context(IMAGE)?);
     std::io::copy(&mut slot, &mut copy).context(IMAGE)?;

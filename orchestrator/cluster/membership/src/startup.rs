@@ -239,10 +239,9 @@ impl OpenedMachine {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
                 tokio::spawn(greet(Arc::clone(&former), others));
-                let joined = join_handler
-                    .read_joined()
-                    .await?
-                    .context("this worker's join state is missing")?;
+                let joined = join_handler.read_joined().await?.context(
+                    "cannot start as a worker: the saved result of joining the cluster is missing",
+                )?;
                 voters.replace(joined.voters.clone());
                 // A former voter that missed a quorum recovery may contact this machine first.
                 let told = join_handler.read_seat().await?.list.at.term;

@@ -20,7 +20,7 @@ pub enum FrameError {
         limit: usize,
     },
     /// End of stream, within or between frames.
-    #[error("the other end closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
     /// A read or write timed out.
     #[error("timed out after {0:?}")]

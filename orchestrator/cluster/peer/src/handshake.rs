@@ -99,7 +99,7 @@ enum MeetError {
     Frame(#[from] FrameError),
     #[error("the peer's claimed identity does not match its TLS key")]
     AnotherKey,
-    #[error("unexpected response from the peer")]
+    #[error("unexpected response from the peer during discovery")]
     Mismatch,
     #[error("the cluster is too large for full-mesh discovery")]
     Crowded,
@@ -290,7 +290,7 @@ async fn answer(
                 ReplyV1::Hello(Box::new(shared.hello()))
             }
             _ if trust == TrustLevel::Key => {
-                ReplyV1::Refused("cluster.token is not this cluster's".to_owned())
+                ReplyV1::Refused("cluster.token does not match the cluster's token".to_owned())
             }
             RequestV1::Join(machine) => {
                 admit(shared, from, machine, founding(shared, key, None)).await?
@@ -358,7 +358,9 @@ fn founding(
         (None, Some(_)) => return Err("the contacted voter has no cluster.voterToken"),
         (_, None) => false,
         (Some(token), Some(voucher)) if token.vouches(key, &voucher) => true,
-        (Some(_), Some(_)) => return Err("cluster.voterToken is not this cluster's"),
+        (Some(_), Some(_)) => {
+            return Err("cluster.voterToken does not match the cluster's voter token");
+        }
     };
     Ok(JoinCredential::Founding { may_vote })
 }

@@ -14,7 +14,7 @@ use rustls::sign::CertifiedKey;
 pub enum IdentityError {
     #[error("cannot generate an identity key")]
     Generate,
-    #[error("not a P-256 key in PKCS#8")]
+    #[error("the identity key is not a P-256 key in PKCS#8 format")]
     Read(#[source] rustls::Error),
 }
 

@@ -177,7 +177,7 @@ async fn connection(
     tokio::select! {
         () = serve(shared, stream, known, identified) => {}
         // Nothing is ever sent.
-        _ = displaced => tracing::debug!("evicted an unauthenticated connection"),
+        _ = displaced => tracing::debug!("closed an unauthenticated peer connection to make room for a new one"),
     }
 }
 
@@ -193,8 +193,12 @@ async fn serve(
     let accept = Box::pin(shared.tls.accept(stream, remote));
     let secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
-        Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
-        Err(_) => return tracing::debug!(%remote, "a handshake timed out"),
+        Ok(Err(error)) => {
+            return tracing::debug!(%remote, %error, "the handshake of an inbound peer connection failed");
+        }
+        Err(_) => {
+            return tracing::debug!(%remote, "the handshake of an inbound peer connection timed out");
+        }
     };
     let Some(_share) = known.pool(shared, &secured).take(secured.fingerprint, 1) else {
         let (ip, key) = (remote.ip(), secured.fingerprint);

@@ -132,8 +132,9 @@ fn parse_response(request: &Value) -> Result<SignerResponse, CertificateError> {
     let chain = pem::read(status["certificateChain"].as_str().unwrap_or_default());
     let times = time_of(&status["beginRefreshAt"]).zip(object::creation_timestamp(request));
     let after = times.and_then(|(due, made)| due.duration_since(made).try_into().ok());
-    let refresh_after =
-        after.ok_or_else(|| failed("status.beginRefreshAt: not after the request"))?;
+    let refresh_after = after.ok_or_else(|| {
+        failed("status.beginRefreshAt must be later than the request's creation time")
+    })?;
     Ok(SignerResponse::Issued { chain: pem::write(chain.map_err(failed)?), refresh_after })
 }
 

@@ -43,7 +43,7 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
         Ok(view) if tokens::are_enabled(&view) => return true,
         Ok(view) => view,
         Err(error) => {
-            tracing::debug!(%error, "cannot read the token-signing keys yet");
+            tracing::debug!(%error, "cannot read the token-signing keys; will retry");
             return false;
         }
     };

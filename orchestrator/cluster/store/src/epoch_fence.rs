@@ -97,7 +97,7 @@ impl EpochFence {
             }
             Ordering::Less => SenderEpoch::Behind,
             Ordering::Greater => {
-                tracing::error!(%from, "the cluster was recovered without this member, which stops participating");
+                tracing::error!(%from, "quorum was recovered without this member, so it stops taking part in Raft");
                 self.supersede();
                 SenderEpoch::Ahead
             }

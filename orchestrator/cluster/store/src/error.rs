@@ -13,19 +13,19 @@ use crate::record::Revision;
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// Only the leader accepts writes.
-    #[error("this member is not the leader")]
+    #[error("this store member is not the Raft leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<MemberId>,
     },
     /// The history before `oldest` has been compacted. List again.
-    #[error("the history before revision {oldest} is gone")]
+    #[error("the history before revision {oldest} has been compacted")]
     TooOld {
         /// The oldest available revision.
         oldest: Revision,
     },
     /// The revision has not been applied on this member, and may not exist.
-    #[error("revision {asked} is ahead of {current}")]
+    #[error("revision {asked} is newer than the store's current revision {current}")]
     Future {
         /// The requested revision.
         asked: Revision,
@@ -47,7 +47,7 @@ pub enum StoreError {
     Expired,
     #[error("malformed transaction: {reason}")]
     Invalid { reason: String },
-    #[error("{bytes} bytes exceed the store's limit of {limit}")]
+    #[error("the request has {bytes} bytes, which exceeds the store's limit of {limit}")]
     TooLarge { bytes: usize, limit: usize },
     /// Data on disk is corrupt, and this member cannot be repaired from its peers.
     #[error("the store is damaged: {what}")]
@@ -57,10 +57,10 @@ pub enum StoreError {
     },
     /// The local or cluster state needs a newer version of Podium.
     #[error(
-        "the store requires feature level {required}, but this version supports only {supported}"
+        "the store's data has format (feature level) {required}, but this Podium version supports only up to {supported}"
     )]
     TooNew { required: FeatureLevel, supported: FeatureLevel },
-    #[error("member {member} does not support feature level {level}")]
+    #[error("member {member} does not support store format (feature level) {level}")]
     NotKnownByAll {
         /// The requested level.
         level: FeatureLevel,
@@ -68,7 +68,7 @@ pub enum StoreError {
         member: MemberId,
     },
     /// A membership change is invalid or currently impossible.
-    #[error("the members cannot be changed: {reason}")]
+    #[error("cannot change the Raft membership: {reason}")]
     Membership { reason: String },
     /// A permanent disk failure.
     #[error("the disk failed while {doing}")]
@@ -115,7 +115,7 @@ impl StoreError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
     /// The watcher fell behind the retained history, or a snapshot replaced the history. List again and watch from that revision.
-    #[error("the watch fell behind the history")]
+    #[error("the watch fell behind, and the events that it missed have been compacted")]
     TooOld,
     /// The store has stopped.
     #[error("the store has stopped")]

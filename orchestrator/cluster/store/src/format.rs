@@ -101,7 +101,7 @@ pub(crate) enum FormatError {
     #[error("unsupported record kind {kind}, version {version}")]
     Unknown { kind: u8, version: u8 },
     /// The checksum is valid, but the payload does not match its kind and version.
-    #[error("a record of kind {kind}, version {version} does not decode")]
+    #[error("cannot decode a store record of kind {kind}, version {version}")]
     Malformed { kind: u8, version: u8 },
 }
 

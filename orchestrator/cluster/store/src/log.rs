@@ -238,7 +238,7 @@ impl<R: AsyncRuntime> Log<R> {
     pub(crate) async fn sync(&self) -> std::io::Result<()> {
         let (done, synced) = oneshot::channel();
         self.send(Job::Sync { done })?;
-        synced.await.map_err(|_| std::io::Error::other("the log can no longer be written"))
+        synced.await.map_err(|_| std::io::Error::other("the Raft log can no longer be written"))
     }
 
     /// Starts a new segment. Yields the index at which [`Log::remove_files`] removes all older segments, unless the writer has stopped.

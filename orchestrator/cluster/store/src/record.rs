@@ -178,14 +178,17 @@ impl Transaction {
         let keys = guarded.chain(self.operations.iter().map(Operation::key));
         for key in keys {
             if key.is_empty() || key.len() > KEY_LIMIT_BYTES {
-                return invalid(format!("invalid key length of {} bytes", key.len()));
+                return invalid(format!(
+                    "a store key has an invalid length of {} bytes",
+                    key.len()
+                ));
             }
         }
         let mut seen = std::collections::BTreeSet::new();
         let mut total = 0;
         for operation in &self.operations {
             if !seen.insert(operation.key()) {
-                return invalid(format!("two operations for {}", operation.key()));
+                return invalid(format!("more than one operation on the key {}", operation.key()));
             }
             if let Operation::Put { value, .. } = operation
                 && value.len() > VALUE_LIMIT_BYTES

@@ -127,7 +127,9 @@ pub async fn serve(
                 let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, peer));
                 served.await.map_err(|error| error.to_string())
             }
-            (SessionKind::Calls, None) => Err("this node is not a voter".to_owned()),
+            (SessionKind::Calls, None) => {
+                Err("cannot serve the worker's API calls: this node is not a voter".to_owned())
+            }
         };
         if let Err(error) = ended {
             tracing::debug!(node, ?purpose, error, "a worker's stream ended");

@@ -82,7 +82,7 @@ impl VoterKeyCache {
             return;
         }
         self.joined.voters = self.voters.keys().into_iter().collect();
-        tracing::info!(voters = self.joined.voters.len(), "the voters have changed");
+        tracing::info!(voters = self.joined.voters.len(), "the set of trusted voters has changed");
         // If this fails, a restart uses the previous voters, one of which sends the update again. Blocking is acceptable: this is one
         // rare, small fsync.
         if let Err(error) = block_on(self.files.write_joined(&self.joined)) {

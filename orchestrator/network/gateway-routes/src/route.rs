@@ -98,7 +98,9 @@ fn parent(
         attached.extend(common.map(|host| (*at, host.to_owned())));
     }
     let attached = match (is_there, listeners.is_empty(), attached.is_empty()) {
-        (false, ..) => Err(("NoMatchingParent", "the Gateway has no such listener")),
+        (false, ..) => {
+            Err(("NoMatchingParent", "the Gateway has no listener that matches the parentRef"))
+        }
         (_, true, _) => Err((
             "NotAllowedByListeners",
             "no listener allows routes of this kind from this namespace",

@@ -172,7 +172,7 @@ impl Announcer {
         let is_known = node.metadata.uid.is_some();
         Box::pin(async move {
             if is_known && let Err(refusal) = client.call(step).await {
-                tracing::debug!(%refusal, "cannot record this node's announce capabilities yet");
+                tracing::debug!(%refusal, "cannot report which load balancer addresses this node can announce; will retry");
             }
             tokio::time::sleep(pause).await;
         })

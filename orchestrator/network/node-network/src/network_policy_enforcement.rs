@@ -202,7 +202,8 @@ impl PolicyReconciler {
         ) {
             (Some(last_error), _) => Err(last_error.clone()),
             (None, Some(DenyReason::Unknown)) => {
-                Err("the node does not know the pod's identity".to_owned())
+                Err("the node does not know the pod's labels and namespace for NetworkPolicy yet"
+                    .to_owned())
             }
             (None, Some(DenyReason::Inherited(address))) => {
                 Err(format!("other nodes still attribute its address {address} to a previous pod"))

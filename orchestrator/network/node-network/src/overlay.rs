@@ -239,7 +239,7 @@ pub(crate) async fn caught_up(store: &dyn StoreHandle) {
         }
         match store.read().await {
             Ok(_) | Err(StoreError::Timeout) => return,
-            Err(error) => tracing::debug!(%error, "the store cannot be read yet"),
+            Err(error) => tracing::debug!(%error, "cannot read the cluster state yet"),
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -102,7 +102,9 @@ impl Addresses {
 
 /// Returns the first and last pod address, excluding the network, node and broadcast addresses.
 fn bounds(range: Cidr) -> anyhow::Result<(u32, u32)> {
-    let IpAddr::V4(network) = range.network().address else { bail!("{range} is not IPv4") };
+    let IpAddr::V4(network) = range.network().address else {
+        bail!("pod CIDR {range} is not an IPv4 range")
+    };
     let size =
         1u32.checked_shl(32_u32.saturating_sub(u32::from(range.prefix_length))).unwrap_or(u32::MAX);
     if size < 4 {
@@ -142,7 +144,7 @@ impl Network {
         bounds(range)?;
         let mut addresses = Addresses::read(&file);
         let attached = dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
-        addresses.record_attached(attached.context("list pod network interfaces")?);
+        addresses.record_attached(attached.context("cannot list pod network interfaces")?);
         let addresses = Arc::new(Mutex::new(addresses));
         Ok(Self { dataplane, range, file, addresses, store, progress })
     }
@@ -173,7 +175,7 @@ impl Network {
 
 fn save(addresses: &Addresses, file: &Path) -> anyhow::Result<()> {
     let bytes = serde_json::to_vec_pretty(addresses)?;
-    atomic_file::replace(file, &bytes).with_context(|| format!("write {}", file.display()))
+    atomic_file::replace(file, &bytes).with_context(|| format!("cannot write {}", file.display()))
 }
 
 fn release(

@@ -90,7 +90,7 @@ impl DeviceManager {
             (root.join("pod-resources"), pod_resources::handler(Arc::clone(self), pods)),
         ] {
             if let Err(error) = listen(&directory, handler) {
-                tracing::error!(directory = %directory.display(), %error, "cannot create kubelet.sock");
+                tracing::error!(directory = %directory.display(), %error, "cannot create kubelet.sock for device plugins");
             }
         }
     }

@@ -51,7 +51,7 @@ impl Request {
         let named = action.host.as_deref().filter(|host| !host.is_empty());
         let address = match named {
             Some(host) => host.parse().map_err(|_| format!("host {host} is not an IP address"))?,
-            None => pod_address.ok_or("the pod has no address")?,
+            None => pod_address.ok_or("the pod has no IP address")?,
         };
         let path = action.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
         let address = SocketAddr::new(address, port);

@@ -69,7 +69,7 @@ pub enum StreamError {
     #[error("failed to connect to localhost:{port} inside the pod's network namespace: {reason}", reason = source.kind())]
     Port { port: u16, source: io::Error },
     /// The pod has no address yet.
-    #[error("pod {0} has no address")]
+    #[error("pod {0} has no IP address")]
     NoAddress(String),
     /// Connecting to the pod IP failed. The message uses Kubernetes' wording.
     #[error("{0}")]

@@ -119,7 +119,7 @@ fn log_transitions(before: &[NodeProblem], now: &[NodeProblem]) {
         tracing::warn!("{}: {}", new.condition, new.message);
     }
     for old in before.iter().filter(|old| now.iter().all(|it| it.condition != old.condition)) {
-        tracing::info!("{} is over", old.condition);
+        tracing::info!("node problem {} has cleared", old.condition);
     }
 }
 

@@ -157,8 +157,8 @@ fn gc_failure(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static st
         Ok(None) => None,
         Ok(Some(Shortage { disk, freed_bytes })) => {
             let message = format!(
-                "The disk of images is {}% full, and deleting unused images freed only {freed_bytes} bytes. \
-                 The rest is images in use, logs, volumes or other data.",
+                "The image file system is {}% full, and deleting unused images freed only {freed_bytes} bytes. \
+                 The remaining space is taken by images in use, logs, volumes or other data.",
                 disk.used_percent()
             );
             Some(("FreeDiskSpaceFailed", message))

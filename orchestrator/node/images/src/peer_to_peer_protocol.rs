@@ -56,7 +56,7 @@ where
     match exchange.await.map_err(|error: FrameError| error.to_string())? {
         BlobResponse::Here { bytes } => Ok((bytes, session)),
         BlobResponse::NotHere => {
-            Err("the peer does not have the image or is busy serving other peers".to_owned())
+            Err("the peer does not have the image, or is busy serving other peers".to_owned())
         }
     }
 }

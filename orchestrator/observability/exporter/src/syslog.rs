@@ -80,7 +80,9 @@ async fn send_stream(
         // Also covers a TLS close without close_notify, which is common.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
         Err(error) => Err(error),
-        Ok(_) => Err(io::Error::other("endpoint sent a response, so it is not a syslog receiver")),
+        Ok(_) => Err(io::Error::other(
+            "the endpoint sent a response, which syslog receivers never do; check the address and protocol",
+        )),
     }
 }
 

@@ -202,7 +202,7 @@ impl AllotmentReconciler {
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
         let stored = self.state.local().get(&key.storage_key()).cloned();
         let machine: Machine = serde_json::from_slice(
-            &stored.context("this node's Machine does not exist yet")?.value,
+            &stored.context("this node's Machine object does not exist yet")?.value,
         )?;
         let reported = machine.status.unwrap_or_default().room;
         let room = capacity::to_report(&reported, measured);

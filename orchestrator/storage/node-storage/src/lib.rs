@@ -37,7 +37,10 @@ pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 /// Thaws volumes left frozen by a node process that was killed while copying them. Waits for nothing, not even the store.
 pub fn thaw() {
     if let Err(error) = podium_disks::thaw_all(Path::new(VOLUMES_DIR)) {
-        tracing::error!("cannot thaw volumes; one may still be frozen: {}", driver_error(error));
+        tracing::error!(
+            "cannot unfreeze volume file systems; one may still be frozen: {}",
+            driver_error(error)
+        );
     }
 }
 

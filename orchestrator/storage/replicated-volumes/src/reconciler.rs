@@ -236,10 +236,12 @@ impl VolumeReconciler {
         let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
         match own {
             _ if self.session.self_fence.is_some() => {
-                "the volume is still being fenced from its previous pods"
+                "the volume is still being taken away from the pods that used it before"
             }
             _ if !self.file.last_error.is_empty() => &self.file.last_error,
-            Some((volume, _)) if volume.in_sync().next().is_none() => "no replica is in sync",
+            Some((volume, _)) if volume.in_sync().next().is_none() => {
+                "no replica of the volume is in sync"
+            }
             Some((volume, me)) if !volume.is_in_sync(me) => {
                 "this node's replica is not in sync yet"
             }

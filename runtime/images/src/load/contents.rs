@@ -63,12 +63,14 @@ pub(super) fn list(
         listed = docker(archive)?;
     }
     let Some((_, first)) = listed.first() else {
-        return Err(invalid("the archive lists no image, in index.json or in manifest.json"));
+        return Err(invalid("the archive lists no image in either index.json or manifest.json"));
     };
     if let Some(name) = &offer.name {
         return match listed.iter().all(|(_, entry)| entry == first) {
             true => Ok(BTreeMap::from([(name.clone(), first.clone())])),
-            false => Err(invalid("the archive has several images, which cannot have one name")),
+            false => Err(invalid(
+                "the archive contains several images, so a single name cannot be assigned",
+            )),
         };
     }
     let mut named = BTreeMap::new();
@@ -77,7 +79,7 @@ pub(super) fn list(
         let name: Reference =
             name.parse().map_err(|error: ReferenceError| invalid(format!("{error}")))?;
         if named.insert(name.clone(), entry.clone()).is_some_and(|other| other != entry) {
-            return Err(invalid(format!("the archive has two images that are called {name}")));
+            return Err(invalid(format!("the archive contains two images with the name {name}")));
         }
     }
     match named.len() {
@@ -85,7 +87,7 @@ pub(super) fn list(
             Err(invalid("no image in the archive has a name: save it by its name, or give it one"))
         }
         1..=NAMES_MAX => Ok(named),
-        _ => Err(invalid(format!("the archive has more than {NAMES_MAX} names"))),
+        _ => Err(invalid(format!("the archive has more than {NAMES_MAX} image names"))),
     }
 }
 
@@ -123,13 +125,13 @@ fn docker(archive: &Archive) -> Result<ImageList, LoadError> {
         if layers.len() > LAYERS_MAX {
             let count = layers.len();
             return Err(invalid(format!(
-                "an image has {count} layers; at most {LAYERS_MAX} are possible"
+                "an image has {count} layers, which exceeds the limit of {LAYERS_MAX}"
             )));
         }
         let entry = Entry::Docker { config: config.into(), layers: layers.into() };
         let names = repo_tags.unwrap_or_default();
         if listed.len() + names.len() > NAMES_MAX {
-            return Err(invalid(format!("the archive has more than {NAMES_MAX} names")));
+            return Err(invalid(format!("the archive has more than {NAMES_MAX} image names")));
         }
         if names.is_empty() {
             listed.push((None, entry.clone()));
@@ -224,7 +226,7 @@ fn image(
     let (count, ids) = (layers.len(), rootfs.diff_ids.len());
     if count != ids || count > LAYERS_MAX {
         return Err(invalid(format!(
-            "it has {count} layers and its configuration {ids}; at most {LAYERS_MAX} are possible"
+            "the image has {count} layers and its configuration lists {ids}; they must match and not exceed {LAYERS_MAX}"
         )));
     }
     let layer = |((path, digest), diff_id)| Layer { path, digest, diff_id };

@@ -132,9 +132,9 @@ fn log_faulty(errors: BTreeMap<usize, PullError>) -> Vec<usize> {
     let mut faulty = Vec::new();
     for (index, error) in errors {
         if matches!(error.last_registry_error(), Some(RegistryError::NotFound { .. })) {
-            tracing::info!(%error, "content not found at a registry endpoint; used another");
+            tracing::info!(%error, "content not found at one registry endpoint; pulled it from another");
         } else {
-            tracing::warn!(%error, "a registry endpoint failed; used another");
+            tracing::warn!(%error, "a registry endpoint failed; pulled from another endpoint");
             faulty.push(index);
         }
     }

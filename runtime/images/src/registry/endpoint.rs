@@ -89,7 +89,9 @@ impl Endpoint {
         let bytes = self.transport.read(response, limit, &what).await?;
         // Harbor's portal and captive portals answer any path with status 200.
         if bytes.trim_ascii_start().starts_with(b"<") {
-            return Err(self.transport.unexpected(&what, "a web page, not a manifest".to_owned()));
+            return Err(self
+                .transport
+                .unexpected(&what, "received a web page instead of a manifest".to_owned()));
         }
         Ok(bytes)
     }

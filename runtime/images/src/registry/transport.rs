@@ -123,7 +123,8 @@ impl Transport {
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             if bytes.len() + chunk.len() > limit {
-                return Err(self.unexpected(what, format!("it is longer than {limit} bytes")));
+                return Err(self
+                    .unexpected(what, format!("the response exceeds the limit of {limit} bytes")));
             }
             bytes.extend_from_slice(&chunk);
         }

@@ -133,7 +133,7 @@ impl<R: Read> Archive<R> {
         let skipped = io::copy(&mut (&mut self.inner).take(rest), &mut io::sink());
         match skipped.map_err(|error| read_error(error, 0))? {
             skipped if skipped >= content => Ok(()),
-            _ => Err(damaged("it ends within an entry")),
+            _ => Err(damaged("unexpected end of data in a tar entry")),
         }
     }
 
@@ -150,7 +150,7 @@ impl<R: Read> Archive<R> {
             let rest = header.as_mut_bytes().get_mut(filled..).unwrap_or_default();
             match self.inner.read(rest) {
                 Ok(0) if filled == 0 => return Ok(None),
-                Ok(0) => return Err(damaged("it ends within a header")),
+                Ok(0) => return Err(damaged("unexpected end of data in a tar header")),
                 Ok(length) => filled += length,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(read_error(error, 0)),
@@ -166,7 +166,7 @@ impl<R: Read> Archive<R> {
         let signed = || summed().map(|byte| i32::from(*byte as i8)).sum::<i32>();
         match numeric_field::<i32>(&header.as_old().cksum) {
             Some(expected) if expected == unsigned || expected == signed() => Ok(Some(header)),
-            _ => Err(damaged("a header's checksum is wrong")),
+            _ => Err(damaged("a tar header has an invalid checksum")),
         }
     }
 
@@ -178,14 +178,14 @@ impl<R: Read> Archive<R> {
     fn small(&mut self, size: u64, most: u64) -> Result<Vec<u8>, UnpackError> {
         if size > most {
             return Err(damaged(format!(
-                "{size} bytes about an entry are more than the {most} allowed"
+                "a tar entry has {size} bytes of metadata, which exceeds the limit of {most}"
             )));
         }
         self.begin(size);
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes).map_err(|error| read_error(error, 0))?;
         if bytes.len() as u64 != size {
-            return Err(damaged("it ends within a header"));
+            return Err(damaged("unexpected end of data in a tar header"));
         }
         self.skip_content()?;
         Ok(bytes)

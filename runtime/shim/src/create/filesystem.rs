@@ -107,8 +107,9 @@ fn identify(pod: &Pod, config: &ContainerConfig, root: &Path) -> Result<Identity
     })?;
     let mut ids = identity.groups.iter().chain(std::iter::once(&identity.uid));
     if let Some(id) = ids.find(|id| pod.users.is_some() && **id >= POD_IDS) {
-        let message =
-            format!("a pod with hostUsers: false has user and group ids below {POD_IDS}, not {id}");
+        let message = format!(
+            "a pod with hostUsers: false must use user and group IDs below {POD_IDS}, but uses {id}"
+        );
         return Err(failure::new(FailureKind::InvalidConfig, message));
     }
     Ok(identity)

@@ -53,7 +53,7 @@ impl Server {
         if self.containers.iter().any(|container| container.id == config.id) {
             return Err(failure::new(
                 FailureKind::AlreadyExists,
-                format!("container {:?} exists", config.id),
+                format!("container {:?} already exists", config.id),
             ));
         }
         let processes = self.processes_for(&config)?;
@@ -123,7 +123,7 @@ impl Server {
             return Ok(Reply::Done);
         };
         let State::Exited(_) = self.containers[index].state else {
-            let message = format!("container {id:?} has not ended");
+            let message = format!("container {id:?} has not exited");
             return Err(failure::new(FailureKind::WrongState, message));
         };
         let container = self.containers.remove(index);
@@ -174,7 +174,10 @@ impl Server {
 
     fn shut_down(&mut self) -> Result<Reply, Failure> {
         if self.containers.iter().any(|container| !matches!(container.state, State::Exited(_))) {
-            return Err(failure::new(FailureKind::WrongState, "a container has not ended"));
+            return Err(failure::new(
+                FailureKind::WrongState,
+                "cannot shut down the shim: a container has not exited",
+            ));
         }
         for container in std::mem::take(&mut self.containers) {
             let _ = container.group.remove();
@@ -190,5 +193,5 @@ impl Server {
 }
 
 fn not_found(id: &str) -> Failure {
-    failure::new(FailureKind::NotFound, format!("there is no container {id:?}"))
+    failure::new(FailureKind::NotFound, format!("container {id:?} does not exist"))
 }

@@ -123,7 +123,10 @@ impl Server {
         let fds =
             self.clients.get_mut(&client).map(crate::client::Client::take_fds).unwrap_or_default();
         let Ok([stdin, stdout, stderr]) = <[OwnedFd; 3]>::try_from(fds) else {
-            return Err(failure::new(FailureKind::InvalidConfig, "attach needs three descriptors"));
+            return Err(failure::new(
+                FailureKind::InvalidConfig,
+                "attach needs file descriptors for stdin, stdout and stderr",
+            ));
         };
         let container = self.container(id)?;
         if !matches!(container.state, State::Created { .. } | State::Running { .. }) {

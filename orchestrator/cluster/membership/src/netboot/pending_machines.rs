@@ -111,7 +111,7 @@ impl ApprovalHandler {
             maintenance::ask(session, &MaintenanceRequest::Describe, &[]),
         );
         let MaintenanceResponse::Description(description) = said.await?? else {
-            bail!("the machine did not return its description");
+            bail!("the network-booted machine did not return its description");
         };
         let (name, hardware) = (description.hostname.clone(), hardware(&description));
         let mut seen = PendingMachine {
@@ -126,7 +126,10 @@ impl ApprovalHandler {
             known.as_ref().map(|it| serde_json::from_value(it["spec"].clone())).transpose()?;
         match plan(spec.as_ref(), &seen, || waiting(&self.state.local())) {
             NextAction::Nothing => return Ok(()),
-            NextAction::Note => tracing::info!("{name:?} at {} waits for approval", seen.address),
+            NextAction::Note => tracing::info!(
+                "network-booted machine {name:?} at {} is waiting for approval",
+                seen.address
+            ),
             NextAction::Admit => match self
                 .admit(end, address, known.as_ref().unwrap_or(&Value::Null), &seen.fingerprint)
                 .await?
@@ -184,7 +187,7 @@ impl ApprovalHandler {
                 .await?
             {
                 MaintenanceResponse::Done(said) => {
-                    tracing::info!("{name} is approved, and {}", sanitize(&said));
+                    tracing::info!("machine {name} is approved and responded: {}", sanitize(&said));
                 }
                 MaintenanceResponse::Refused(why) => return Ok(Some(sanitize(&why))),
                 MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => break,

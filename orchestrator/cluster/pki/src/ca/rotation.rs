@@ -159,7 +159,9 @@ impl RotationController {
             }
             // A concurrent rotation request changed the record, which triggers another pass.
             Ok(Outcome::Refused { .. }) => {}
-            Err(error) => tracing::debug!(%key, %error, "cannot advance the key rotation yet"),
+            Err(error) => {
+                tracing::debug!(%key, %error, "cannot advance the key rotation; will retry")
+            }
         }
     }
 
@@ -172,7 +174,10 @@ impl RotationController {
         let Some(step) = published.and_then(|it| it.step(view)) else { return true };
         let made = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
         made.inspect_err(|status| {
-            tracing::debug!(message = status.message, "cannot publish the trust bundle yet");
+            tracing::debug!(
+                message = status.message,
+                "cannot publish the CA trust bundle; will retry"
+            );
         })
         .is_ok()
     }

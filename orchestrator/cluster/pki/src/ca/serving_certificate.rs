@@ -97,7 +97,7 @@ pub struct ServerNames {
 impl ServerNames {
     pub(super) fn dns(&self) -> anyhow::Result<Vec<String>> {
         if self.node.is_empty() {
-            bail!("the machine has no name");
+            bail!("cannot issue a serving certificate: the machine has no name");
         }
         let service = [
             "kubernetes",

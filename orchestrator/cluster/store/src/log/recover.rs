@@ -215,7 +215,10 @@ impl Reader<'_> {
         if frame.is::<v1::Segment>() {
             let segment: v1::Segment = decode(frame)?;
             if segment.member != self.member.0 {
-                let what = format!("the log belongs to member {}", MemberId(segment.member));
+                let what = format!(
+                    "the Raft log on this disk belongs to another member, {}",
+                    MemberId(segment.member)
+                );
                 return Err(StoreError::Damaged { what });
             }
             let previous = segment.previous.map(Position::from);

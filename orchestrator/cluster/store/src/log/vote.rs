@@ -36,7 +36,7 @@ impl VoteFile {
         let (file, newest) =
             two_slot_file::open(disk, NAME, |vote: &v1::Vote| vote.sequence).await?;
         if newest.as_ref().is_some_and(|vote| vote.member != member.0) {
-            let what = "the disk belongs to another member".into();
+            let what = "the store on this disk belongs to another Raft member".into();
             return Err(StoreError::Damaged { what });
         }
         let mut opened = Self { file, member, sequence: 0, bugs };

@@ -381,7 +381,7 @@ impl<R: AsyncRuntime> Writer<R> {
     /// Reports the disk as full and sleeps. Purges run meanwhile, because they may free space; other jobs keep their order.
     async fn wait_for_space(&mut self, error: &io::Error) -> io::Result<()> {
         if !self.shared.space.is_full() {
-            tracing::warn!(%error, "the log cannot grow; retrying");
+            tracing::warn!(%error, "cannot extend the Raft log on disk; retrying");
         }
         self.shared.space.set_full(true);
         R::sleep(DISK_FULL_RETRY).await;

@@ -56,7 +56,7 @@ async fn walk(file: &Arc<dyn DiskFile>, known: Option<&View>) -> Result<(State, 
 }
 
 fn damaged(error: FormatError) -> StoreError {
-    StoreError::Damaged { what: format!("the snapshot: {error}") }
+    StoreError::Damaged { what: format!("cannot decode the snapshot: {error}") }
 }
 
 struct Input<'a> {

@@ -67,7 +67,7 @@ impl<R: AsyncRuntime> Core<R> {
             && follows
             && let Err(fatal) = self.raft.trigger().elect(true).await
         {
-            tracing::debug!(%fatal, "cannot start an election");
+            tracing::debug!(%fatal, "cannot start a Raft election");
         }
     }
 }

@@ -111,7 +111,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
         marks.purged = upto;
         if let Err(fatal) = self.raft.trigger().purge_log(upto).await {
-            tracing::debug!(%fatal, "the log could not be purged");
+            tracing::debug!(%fatal, "cannot purge old Raft log entries");
         }
     }
 
@@ -139,7 +139,7 @@ impl<R: AsyncRuntime> Core<R> {
             && before > self.replica.compacted()
             && let Err(error) = self.propose(Command::Compact { before }, None).await
         {
-            tracing::debug!(%error, "the history could not be compacted");
+            tracing::debug!(%error, "cannot compact the store's history");
         }
     }
 
@@ -153,7 +153,9 @@ impl<R: AsyncRuntime> Core<R> {
         }
         match self.attempt(&Command::Announce { member, knows }).await {
             Ok(_) => marks.announced = true,
-            Err(error) => tracing::debug!(%error, "the feature level could not be announced"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot announce the store format (feature level) that this member supports")
+            }
         }
     }
 
@@ -167,7 +169,7 @@ impl<R: AsyncRuntime> Core<R> {
         let common = state.membership.members.keys().map(knows).min();
         let Some(to) = common.filter(|common| *common > state.level) else { return };
         if let Err(error) = self.propose(Command::Raise { to }, None).await {
-            tracing::debug!(%error, "the feature level could not be raised");
+            tracing::debug!(%error, "cannot raise the cluster's store format (feature level)");
         }
     }
 }

@@ -292,5 +292,5 @@ fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> 
         ..RaftConfig::default()
     }
     .validate()
-    .map_err(|error| StoreError::Invalid { reason: format!("timings: {error}") })
+    .map_err(|error| StoreError::Invalid { reason: format!("invalid Raft timings: {error}") })
 }

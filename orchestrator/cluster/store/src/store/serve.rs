@@ -63,7 +63,7 @@ impl<R: AsyncRuntime> Core<R> {
             MessageKind::ReadIndex => self.serve_read_index(from).await,
             MessageKind::Forward => self.serve_forward(from, &message).await,
             MessageKind::Transfer => self.serve_transfer(from, &message).await,
-            MessageKind::Reply => Err(failed("a reply is not a request")),
+            MessageKind::Reply => Err(failed("expected a request but received a reply")),
         };
         answer.unwrap_or_else(|refusal| refusal)
     }

@@ -62,7 +62,7 @@ impl CacheWriter {
                 tracing::info!(
                     records = records.len(),
                     revision = revision.0,
-                    "this node follows the cluster"
+                    "this node has synced its cache of the cluster state from a voter"
                 );
                 self.mirror.reset(revision, records)
             }

@@ -25,7 +25,8 @@ impl Dial for AnyVoter {
         Box::pin(async move {
             let keys = self.voters.keys();
             let start = self.turn.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
-            let mut last = "no voter is known".to_owned();
+            let mut last =
+                "this node knows no voter (control-plane machine) to connect to".to_owned();
             for key in keys.iter().cycle().skip(start).take(keys.len()) {
                 match self.way.open(key, SessionKind::Calls).await {
                     Ok(session) => return Ok(session),

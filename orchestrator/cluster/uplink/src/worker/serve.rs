@@ -201,7 +201,7 @@ fn certify(
     let AuthenticatedNode { node, key, .. } = peer;
     match authority.certify_node(node, key, request) {
         Ok(certificate) => {
-            tracing::info!(%node, "a node has a new certificate");
+            tracing::info!(%node, "issued a new client certificate to a node");
             VoterResponse::Certified(certificate)
         }
         Err(reason) => refused(Status::bad_request(reason)),

@@ -70,7 +70,8 @@ impl AcmeController {
             {
                 let result =
                     timeout(ATTEMPT_TIMEOUT, Box::pin(self.obtain(issuer, key, request))).await;
-                let result = result.unwrap_or_else(|_| Err(anyhow!("the order timed out")));
+                let result =
+                    result.unwrap_or_else(|_| Err(anyhow!("the ACME certificate order timed out")));
                 self.report(key, request, result).await;
                 continue;
             }
@@ -91,7 +92,7 @@ impl AcmeController {
         let account = self
             .account(issuer)
             .await
-            .with_context(|| format!("cannot use the account at {}", issuer.directory))?;
+            .with_context(|| format!("cannot use the ACME account at {}", issuer.directory))?;
         let thumbprint = account.key_thumbprint();
         for requester in &request.requesters {
             let patch = json!({"metadata": {"uid": requester.uid, "annotations": {THUMBPRINT: thumbprint}}});

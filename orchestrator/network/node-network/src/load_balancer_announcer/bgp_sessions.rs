@@ -99,7 +99,7 @@ fn start(peer: Peer, routes: watch::Receiver<Routes>, notify: Arc<Notify>) -> Sp
     let report = move |failure: Option<String>| {
         if failure_sender.send_replace(failure.clone()) != failure {
             let how = failure.as_deref().unwrap_or("established");
-            tracing::info!(router = %peer.address, "BGP: {how}");
+            tracing::info!(router = %peer.address, "BGP session: {how}");
             notify.notify_one();
         }
     };

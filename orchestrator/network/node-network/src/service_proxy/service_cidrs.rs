@@ -31,7 +31,10 @@ pub fn run(store: Arc<dyn StoreHandle>, dataplane: SharedDataplane) -> BoxFuture
             let ranges = known.values().flat_map(service_cidr::ranges);
             let ranges: BTreeSet<Cidr> =
                 ranges.map(|range| Cidr::new(range.base(), range.prefix())).collect();
-            due = !program(&dataplane, "route services", move |it| it.apply_ranges(&ranges)).await;
+            due = !program(&dataplane, "program the Service CIDRs", move |it| {
+                it.apply_ranges(&ranges)
+            })
+            .await;
         }
     })
 }

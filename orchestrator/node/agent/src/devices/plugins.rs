@@ -216,8 +216,10 @@ impl DeviceManager {
             vec![api::ContainerAllocateRequest { devices_ids, ..Default::default() }];
         let call = api::AllocateRequest { container_requests, ..Default::default() };
         let mut response: api::AllocateResponse = plugin.service.call("Allocate", call).await?;
-        let response =
-            response.container_responses.pop().ok_or("Allocate: container_responses is empty")?;
+        let response = response
+            .container_responses
+            .pop()
+            .ok_or("the device plugin's Allocate response has no container_responses")?;
         self.update(request.pod_uid, |pod| {
             if let Some(reserved) = pod.assignments.last_mut() {
                 (reserved.cdi_names, reserved.edits) = (cdi_names(&response), edits(response));

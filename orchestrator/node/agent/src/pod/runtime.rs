@@ -171,7 +171,7 @@ impl PodRuntime {
             }
             PodCommand::Forget => self.forget().await,
             other => {
-                tracing::error!(pod = %self.name, command = ?other, "no handler for pod command");
+                tracing::error!(pod = %self.name, command = ?other, "internal error: the agent has no handler for a pod command");
             }
         }
     }

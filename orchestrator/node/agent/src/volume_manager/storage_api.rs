@@ -203,7 +203,7 @@ async fn edit(
     change: &(dyn Fn(&mut Value) -> Result<(), StorageError> + Sync),
 ) -> Result<Value, StorageError> {
     for _ in 0..ATTEMPTS {
-        let missing = || StorageError::Unavailable(format!("{} is not registered", key.name));
+        let missing = || StorageError::Unavailable(format!("node {} is not registered", key.name));
         let before = api.read(key).await?.ok_or_else(missing)?;
         let mut after = before.clone();
         change(&mut after)?;

@@ -55,7 +55,10 @@ fn text_of(request: &Request<'_>, item: &DownwardAPIVolumeFile) -> Result<String
         return downward_api::field(request.pod, selector, request.facts);
     }
     let Some(selector) = &item.resource_field_ref else {
-        return Err(format!("item {} has no source", item.path));
+        return Err(format!(
+            "downwardAPI item {} has neither fieldRef nor resourceFieldRef",
+            item.path
+        ));
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
     match spec::containers(request.pod).find(|it| it.name == name) {

@@ -73,7 +73,9 @@ fn check(path: &Path, kind: &str) -> Result<(), VolumeError> {
         "Socket" => found.is_socket(),
         "CharDevice" => found.is_char_device(),
         "BlockDevice" => found.is_block_device(),
-        other => return Err(VolumeError::Invalid(format!("hostPath type {other} is not known"))),
+        other => {
+            return Err(VolumeError::Invalid(format!("hostPath type {other} is not supported")));
+        }
     };
     if fits { Ok(()) } else { Err(VolumeError::Invalid(wrong(format!("is not a {kind}")))) }
 }

@@ -112,7 +112,7 @@ impl SlowDiskDetector {
     fn dying(&self) -> Option<NodeProblem> {
         let NodeProblem { message, .. } = self.reported.as_ref()?;
         let lasts = FAILING_DURATION.saturating_mul(self.factor);
-        let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
+        let words = || format!("{message}, and has not improved for {} s", lasts.as_secs());
         (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
     }
 

@@ -225,7 +225,7 @@ impl Entry {
         if !is_deleted && verdict.is_none() {
             return;
         }
-        let message = "The pod was killed because its reconciliation panicked.".to_owned();
+        let message = "The pod was killed because the node hit an internal error (a panic) while handling it.".to_owned();
         self.lifecycle = PodLifecycle {
             stage: Stage::Teardown(TeardownStep::first()),
             intent: if is_deleted { Intent::Delete } else { Intent::Finish },

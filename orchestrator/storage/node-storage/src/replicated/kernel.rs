@@ -111,8 +111,11 @@ impl Replicator {
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(why) => {
                 let agent = self.agent.get();
-                let agent =
-                    agent.ok_or_else(|| DriverError("the agent has not started".to_owned()))?;
+                let agent = agent.ok_or_else(|| {
+                    DriverError(
+                        "cannot stop the volume's pods: the node agent has not started".to_owned(),
+                    )
+                })?;
                 agent.fence(REPLICATED_DRIVER, handle, why)
             }
         }

@@ -160,7 +160,7 @@ impl ReconcilePass<'_> {
             && self.reconciler.work().is_none()
         {
             let message =
-                "detaching this replica would leave fewer in sync than minInSyncCopies".to_owned();
+                "cannot detach this replica: fewer than minInSyncCopies replicas would remain in sync".to_owned();
             self.reconciler.file.snapshot =
                 Some(CopySnapshot { name, phase: SnapshotPhase::Failed, message });
         }

@@ -36,7 +36,7 @@ pub(super) async fn place(
     while let Some(mut authorization) = authorizations.next().await.transpose()? {
         if authorization.status == AuthorizationStatus::Pending {
             let challenge = authorization.challenge(ChallengeType::Http01);
-            challenge.context("the server offers no HTTP-01 challenge")?.set_ready().await?;
+            challenge.context("the ACME server offers no HTTP-01 challenge")?.set_ready().await?;
         }
     }
     if order.poll_ready(&POLLING).await? != OrderStatus::Ready {
@@ -47,7 +47,7 @@ pub(super) async fn place(
                 bail!("validation of {} failed: {problem}", state.identifier());
             }
         }
-        bail!("the server rejected the order");
+        bail!("the ACME server rejected the certificate order");
     }
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::new(hosts.iter().cloned().collect::<Vec<_>>())?;
@@ -56,7 +56,7 @@ pub(super) async fn place(
     let (chain, key) = (order.poll_certificate(&POLLING).await?, key.serialize_pem());
     let certificate = Certificate { chain: chain.clone().into(), key: key.clone().into() };
     if let Err(why) = certificate.check() {
-        bail!("the server returned an unusable certificate: {why}");
+        bail!("the ACME server returned an unusable certificate: {why}");
     }
     Ok((chain, key))
 }

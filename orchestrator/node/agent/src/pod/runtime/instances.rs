@@ -167,7 +167,9 @@ impl PodRuntime {
                 let shim = self.shim();
                 probes::run(wanted, &self.target(spec, &shim, &instance)).await
             }
-            _ => ProbeOutcome::Unknown("the container has no such probe".to_owned()),
+            _ => {
+                ProbeOutcome::Unknown("the container's spec does not define this probe".to_owned())
+            }
         };
         PodEvent::ProbeFinished { instance, probe, outcome }
     }
