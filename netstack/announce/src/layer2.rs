@@ -85,8 +85,9 @@ impl Responder {
         Ok(Self { netlink: Netlink::open()?, is_port, answered, probed: None, free })
     }
 
-    /// Announces exactly these addresses, as far as the node's contact with the quorum allows. Returns the subnets of the interfaces that
-    /// have a carrier. `now` is monotonic. After an error, the next call completes the work.
+    /// Announces exactly these addresses, unless announcements are paused because the node cannot reach a majority of the voters
+    /// (control-plane machines). Returns the subnets of the interfaces that have a carrier. `now` is monotonic. After an error, the next
+    /// call completes the work.
     pub fn reconcile(
         &mut self,
         announced: &AnnouncedAddresses,

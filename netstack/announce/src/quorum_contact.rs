@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-/// The state of a node's contact with a majority of voters.
+/// Whether a node can reach a majority of the voters (control-plane machines), which decides whether it may announce addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumContact {
     /// The node's cached assignments are current.

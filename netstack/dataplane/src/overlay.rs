@@ -111,7 +111,7 @@ pub struct OverlayPeer {
     pub roams: bool,
 }
 
-/// Properties of the underlay network that the local interface does not reveal.
+/// Properties of the network between the nodes (the underlay) that cannot be read from the local interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Underlay {
     /// The smallest path MTU between machines, if one was discovered.

@@ -82,7 +82,7 @@ impl FromIterator<Endpoint> for ServiceRow {
     }
 }
 
-/// All services, of both families.
+/// The forwarding entries of all Services, in both IP families.
 pub type ServiceTable = BTreeMap<ServiceAddress, ServiceRow>;
 
 /// Updated Service entries; `None` deletes one. Unlisted entries are unchanged.

@@ -230,7 +230,8 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// The patterns that match a host or wildcard, most specific first: itself, enclosing wildcards, and the empty default.
+/// Returns the host patterns that match a host or wildcard, most specific first: the name itself, the wildcards that include it, and the
+/// empty catch-all pattern.
 pub fn covering(host: &str) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
     let name = host.strip_prefix("*.").unwrap_or(host);
     let wildcards = name.match_indices('.').map(|(dot, _)| format!("*{}", &name[dot..]).into());

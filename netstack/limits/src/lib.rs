@@ -31,7 +31,8 @@ pub struct QuotaLimits {
     pub each: usize,
 }
 
-/// The address under which a client is counted. An IPv6 /64 counts as one, because a host can use any address in it (RFC 4291, 2.5.4).
+/// Returns the address that identifies a client for per-client limits. An IPv6 /64 counts as one client, because a host can use any address
+/// in it (RFC 4291, 2.5.4).
 #[must_use]
 pub fn source(address: IpAddr) -> IpAddr {
     const HOST: u128 = (1 << 64) - 1;

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::{QuotaLimits, source};
 
-/// A pool that evicts a connection by dropping its `Closer`. Clones share state.
+/// A bounded pool of unauthenticated connections. It closes a connection by dropping that connection's `Closer`. Clones share state.
 #[derive(Debug)]
 pub struct UnauthenticatedPool<Closer>(Arc<Mutex<Table<Closer>>>);
 
@@ -57,7 +57,7 @@ impl<Closer> UnauthenticatedPool<Closer> {
         ConnectionSlot { pool: self.clone(), source, number }
     }
 
-    /// Evicts the next candidate. Returns `false` if the pool is empty.
+    /// Closes the connection that would be evicted next. Returns `false` if the pool is empty.
     pub fn close_one(&self) -> bool {
         let closed = self.lock().remove_oldest_of_fullest();
         closed.is_some()

@@ -62,7 +62,7 @@ impl Proxy {
         host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
     }
 
-    /// These settings for a client that is not built by [`crate::http_client`].
+    /// Converts these proxy settings for a reqwest client that is not built by [`crate::http_client`].
     #[must_use]
     pub fn for_reqwest(&self) -> reqwest::Proxy {
         let proxy = self.clone();

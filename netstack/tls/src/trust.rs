@@ -57,7 +57,7 @@ impl TrustStore {
         if trust.certificates.is_empty() { Err(NoCertificate) } else { Ok(trust) }
     }
 
-    /// Any certificate. The connection is encrypted, but the server is not authenticated.
+    /// Accepts any server certificate. The connection is encrypted, but the server is not authenticated.
     #[must_use]
     pub fn skip_verify() -> Self {
         Self { skip_verify: true, ..Self::default() }
@@ -77,13 +77,13 @@ impl TrustStore {
         Self { subject_alt_names, ..self }
     }
 
-    /// A configuration without a client certificate.
+    /// Builds a TLS client configuration without a client certificate.
     #[must_use]
     pub fn client_config(self) -> ClientConfig {
         self.builder().with_no_client_auth()
     }
 
-    /// A configuration to which the caller adds a client certificate.
+    /// Starts a TLS client configuration to which the caller adds a client certificate.
     #[must_use]
     pub fn builder(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
         let provider = Arc::new(ring::default_provider());

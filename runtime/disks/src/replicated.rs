@@ -80,7 +80,7 @@ pub enum ReplicaLocation {
     },
 }
 
-/// The extent of the resync of a joining replica.
+/// How much data is copied to a replica that joins the array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resync {
     /// Only chunks that are dirty on either side. The replica must have been in sync, with its slot kept empty ever since.
@@ -100,7 +100,7 @@ pub struct ObservedVolume {
     pub open: Option<OpenVolume>,
 }
 
-/// The state of a volume on its primary.
+/// The state of a replicated volume on its primary, the node that writes to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenVolume {
     /// The number of RAID slots.
@@ -112,7 +112,7 @@ pub struct OpenVolume {
     pub legs: BTreeMap<u32, RaidMember>,
 }
 
-/// The path from the array to one replica.
+/// One replica as a member of the RAID array, with the devices and connection that lead to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
     /// The export that the member last connected to; `None` for the local replica.
@@ -160,7 +160,7 @@ impl Disks {
 
 /// Operations on a machine with a replica.
 impl MirroredVolume<'_> {
-    /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica are fenced first. The
+    /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica are removed first. The
     /// name must be new and consist of at most 64 letters, digits and hyphens.
     ///
     /// Returns [`DiskError::InUse`] while the replica is a member of a local array.
@@ -215,7 +215,8 @@ impl MirroredVolume<'_> {
 
 /// Operations on the primary.
 impl MirroredVolume<'_> {
-    /// Fences the local replica and starts an array of `width` slots with that replica as member `own`. Does nothing if the volume is open.
+    /// Removes any export of the local replica and starts an array of `width` slots with that replica as member `own`. Does nothing if the
+    /// volume is open.
     ///
     /// Returns [`DiskError::Missing`] if there is no local replica.
     pub fn open(&self, own: u32, width: u32) -> Result<(), DiskError> {

@@ -9,7 +9,7 @@ use crate::reference::{Digest, Reference};
 use crate::store::{StoreError, StoredImage};
 use crate::{GcResult, Images};
 
-/// The result of a collection that could not free enough space.
+/// The result of an image garbage collection that could not free enough space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
     /// The disk space before the collection.
@@ -40,7 +40,8 @@ impl Collector {
         Self { images, in_use: Box::new(in_use), thresholds, usage, layer_bytes }
     }
 
-    /// Runs one pass. `now` is monotonic. Call it regularly even when there is free space, because it records when images were last used.
+    /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because it records when
+    /// images were last used.
     pub async fn look(
         &mut self,
         space: impl Fn() -> Result<DiskSpace, StoreError>,

@@ -75,7 +75,7 @@ pub struct ContainerImage {
     pub size_bytes: u64,
 }
 
-/// The images of this machine. Cheap to clone.
+/// The image store of this machine. Cheap to clone.
 #[derive(Clone)]
 pub struct Images {
     inner: Arc<Inner>,

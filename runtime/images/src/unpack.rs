@@ -89,7 +89,7 @@ pub(crate) fn unpack(
         let reason = if allowed == limits.layer_bytes {
             "a layer may have"
         } else {
-            "its compressed size makes plausible"
+            "its compressed size makes believable"
         };
         return Err(UnpackError::TooLarge(format!(
             "the layer unpacks to more than the {allowed} bytes that {reason}"
@@ -163,7 +163,7 @@ fn write_content(
             let piece = &mut buffer[..extent.end.saturating_sub(offset).min(BUFFER_BYTES) as usize];
             content.read_exact(piece).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => {
-                    UnpackError::Archive(format!("unexpected end of data in {path:?}"))
+                    UnpackError::Archive(format!("it ends within {path:?}"))
                 }
                 _ => stream::read_error(error, 0),
             })?;

@@ -15,7 +15,7 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// The group at `cgroup`, absolute below the cgroup2 mount, as in [`crate::PodConfig::cgroup`].
+    /// Returns a handle to `cgroup`, an absolute path within the cgroup2 mount, as in [`crate::PodConfig::cgroup`].
     #[must_use]
     pub fn at(cgroup: &str) -> Self {
         Self { path: Path::new(ROOT).join(cgroup.trim_start_matches('/')) }

@@ -220,8 +220,8 @@ pub enum Seccomp {
     Unconfined,
 }
 
-/// The cgroup settings of a container or pod. `None` sets nothing. A value without its controller fails the request, except on native
-/// machines.
+/// The cgroup settings of a container or pod. A field that is `None` is not set. Setting a value whose cgroup controller is unavailable
+/// fails the request, except on machines that share the host's kernel (the native provider).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     /// `cpu.weight`, 1 to 10,000; see [`cpu_weight`].
@@ -282,8 +282,7 @@ pub struct TerminalSize {
     pub rows: u16,
 }
 
-/// A process to run inside a container that runs already. It has the container's user, groups, capabilities, filter, limits
-/// and environment.
+/// A process to run inside a running container. It gets the container's user, groups, capabilities, seccomp filter, limits and environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecConfig {
     /// The container's ID.

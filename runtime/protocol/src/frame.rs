@@ -98,7 +98,7 @@ impl Decoder {
         Ok(Some(message))
     }
 
-    /// The oldest descriptor that arrived and was not taken yet.
+    /// Takes the oldest received file descriptor that has not been taken yet.
     pub fn take_fd(&mut self) -> Option<OwnedFd> {
         self.fds.pop_front()
     }

@@ -1,5 +1,4 @@
-//! The protocol between the node agent (kubelet) and a shim (the process that supervises one pod's containers), and the files that they
-//! share. It takes the place of the CRI.
+//! The protocol between the node's agent and a pod's shim, and the files that they share. It takes the place of the CRI.
 //!
 //! Each pod has one shim. The agent writes [`PodConfig`] to [`paths::pod_config`], runs `shim --dir <dir>` and waits for it to exit. Status
 //! 0 means that the shim has daemonized (a child of PID 1, in its own session) and that [`paths::socket`] accepts connections. Otherwise

@@ -164,7 +164,7 @@ impl SandboxedContainer {
     }
 }
 
-/// Runs the root container of a sandbox, which only has to exist.
+/// Runs as the root (pause) container of a sandbox, which does nothing but keep the sandbox alive.
 pub fn pause() -> ! {
     // With `shareProcessNamespace`, this process inherits the orphans of all containers.
     let children = nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGCHLD);

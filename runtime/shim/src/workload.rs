@@ -68,9 +68,7 @@ impl Executor for Workload {
         }
         Invocation::of(spec).map_err(refused)?;
         if let Some(filter) = &self.filter {
-            filter
-                .load()
-                .map_err(|error| refused(format!("cannot load the seccomp filter: {error}")))?;
+            filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
         drop_temporary_capability()
             .map_err(|error| refused(format!("cannot drop a capability: {error}")))
@@ -104,8 +102,7 @@ struct Invocation {
 
 impl Invocation {
     fn of(spec: &Spec) -> Result<Self, String> {
-        let process =
-            spec.process().as_ref().ok_or("the container spec defines no process to run")?;
+        let process = spec.process().as_ref().ok_or("there is no process to run")?;
         let [args, env] =
             [process.args(), process.env()].map(|list| list.as_deref().unwrap_or_default());
         let program = args.first().map_or("", String::as_str);
@@ -149,7 +146,7 @@ fn drop_temporary_capability() -> std::io::Result<()> {
 /// execvp(3)'s search, made beforehand so that a missing program fails the request instead of the container.
 fn find(program: &str, path: &str) -> Result<PathBuf, String> {
     if program.is_empty() {
-        return Err("the command is empty".to_owned());
+        return Err("no program is named".to_owned());
     }
     if program.contains('/') {
         return check(Path::new(program))

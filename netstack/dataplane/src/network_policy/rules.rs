@@ -54,7 +54,7 @@ pub struct PodRules {
 /// A list of rules that allows a connection if any rule matches.
 pub type AllowList = Arc<BTreeSet<AllowRule>>;
 
-/// A class of allowed connections.
+/// One firewall rule: the connections that it allows.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AllowRule {
     /// Connections with these peers to these server ports. `None` allows any protocol and port.
@@ -83,7 +83,7 @@ pub struct Ports {
     pub last: u16,
 }
 
-/// The caller-assigned ID of a set of pods.
+/// The ID of a set of pods that firewall rules refer to. The caller assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Group(pub u64);
 

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 /// The length of both keys.
 const KEY_BYTES: usize = 32;
 
-/// A secret scalar. Its `Debug` form does not show it.
+/// A WireGuard private key. Its `Debug` output omits the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey([u8; KEY_BYTES]);
 

@@ -43,7 +43,7 @@ pub struct WorkerCopyStore {
 }
 
 impl WorkerCopyStore {
-    /// Opens the directory and serves the copy in it, if there is one.
+    /// Opens the directory that holds this worker's copy of the state backup, and serves the copy for download if there is one.
     pub fn open(directory: PathBuf, port: u16) -> Arc<Self> {
         let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
         let spare = Arc::new(Self { directory, port, is_offered, changing });

@@ -56,7 +56,7 @@ impl Key {
         hex(&self.derive("fingerprint", &[])[..8])
     }
 
-    /// Returns the access token for downloading a worker's copy. The token cannot decrypt anything.
+    /// Returns the access token for downloading the backup copy that a worker holds. The token cannot decrypt anything.
     #[must_use]
     pub fn ticket(&self) -> [u8; 32] {
         self.derive("ticket", &[])

@@ -23,7 +23,7 @@ pub struct Reader<'a> {
     pub storage: &'a dyn ObjectSource,
 }
 
-/// Amount of data verified by a restore rehearsal.
+/// The amount of data that a dry-run restore (rehearsal) has verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// Number of state records.
@@ -41,7 +41,7 @@ impl<'a> Reader<'a> {
         Ok(sorted.into_iter().map(|(_, name)| name.to_owned()).collect())
     }
 
-    /// Reads the root of the named backup, or of the latest if no name is given.
+    /// Reads the root (top-level object) of the named backup, or of the latest backup if no name is given.
     pub async fn root(&self, name: Option<&str>) -> Result<BackupManifest, BackupError> {
         let name = match name {
             Some(name) => format!("{ROOTS}{name}"),

@@ -22,8 +22,8 @@ use crate::format::BackupManifest;
 /// Revisions skipped on restore: eleven days' worth at 1,000 writes per second.
 const GAP: u64 = 1_000_000_000;
 
-/// Returns the revision at which to resume. It exceeds any that the original cluster, or an earlier restore of this backup, may have
-/// issued.
+/// Returns the store revision at which the restored cluster starts. It exceeds any revision that the original cluster, or an earlier
+/// restore of this backup, may have issued.
 #[must_use]
 pub fn next_revision(root: &BackupManifest, now: jiff::Timestamp) -> u64 {
     let seconds = u64::try_from(now.as_second().saturating_sub(root.taken)).unwrap_or_default();

@@ -18,7 +18,7 @@ const SKEW: SignedDuration = SignedDuration::from_hours(1);
 /// Maximum length of a condition message, in characters.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// The jobs of a plan, in the order of [`CONDITIONS`].
+/// The scheduled jobs of a BackupPlan, in the order of [`CONDITIONS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Job {
     /// Upload a backup to the bucket and prune old ones.

@@ -59,7 +59,7 @@ impl Digest {
     }
 }
 
-/// A request from a voter to a machine.
+/// A backup or restore request from a voter (control-plane machine) to another machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineRequest {
     /// Read a snapshot. The machine sends [`MachineResponse::Size`] and then the [`VolumeChunk`]s.

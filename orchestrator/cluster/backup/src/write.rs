@@ -139,7 +139,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes the root, which commits the backup.
+    /// Writes the root (the backup's top-level object), which commits the backup.
     pub async fn finish(&mut self, root: &BackupManifest) -> Result<(), BackupError> {
         let (name, contents) =
             (format!("{ROOTS}{}", root.name()), encode(&VersionedManifest::First(root.clone())));

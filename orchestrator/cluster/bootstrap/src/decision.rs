@@ -178,7 +178,7 @@ pub struct JoinResponse {
     pub voters: Vec<Vec<u8>>,
 }
 
-/// The latest hello received from a peer.
+/// The latest status message (hello) received from a peer.
 #[derive(Clone, Debug)]
 pub struct ReceivedHello {
     pub hello: Hello,

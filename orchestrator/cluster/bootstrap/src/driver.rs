@@ -74,7 +74,7 @@ impl Bootstrapper {
         &self.config
     }
 
-    /// Returns the hello to publish before any peer is known.
+    /// Returns the status message (hello) to publish before any peer is known.
     #[must_use]
     pub fn first_hello(&self) -> Hello {
         let standing = self.config.standing.clone();
@@ -165,7 +165,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Resolves at the next hello after this call.
+    /// Completes when the next hello (a peer's status message) arrives after this call.
     pub fn news(&self) -> BoxFuture<'static, ()> {
         match self.hello_source.get() {
             Some(hello_source) => hello_source.changed(),

@@ -39,7 +39,7 @@ pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, bootstrap_singl
 pub use membership::{ListedMember, LogPosition, MemberList, MembershipAction, MembershipState};
 pub use state_files::StateFiles;
 
-/// The latest hello from each peer, by key.
+/// The latest status message (hello) from each peer, by the peer's key.
 pub type Hellos = BTreeMap<Fingerprint, ReceivedHello>;
 
 /// Injected dependencies: clock, randomness and store.

@@ -48,7 +48,7 @@ struct PendingCheck {
     wait: Duration,
 }
 
-/// Runs address verification for the lifetime of the node.
+/// Verifies the addresses that workers report, for as long as the node runs.
 pub fn prove(
     state: Arc<dyn StoreHandle>,
     client: SharedClient,

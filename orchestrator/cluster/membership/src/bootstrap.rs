@@ -26,7 +26,7 @@ use tokio::sync::watch;
 /// How long a read keeps trying without a known leader, because an election may just have finished.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// Node-to-node services other than the store; see `podium_peer::Services`.
+/// Handlers for the machine-to-machine protocols other than Raft; see `podium_peer::Services`.
 pub trait NodeSessions: Send + Sync {
     /// Whether this key belongs to a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
@@ -177,7 +177,7 @@ impl NodeBootstrap {
         self.members.subscribe()
     }
 
-    /// Returns the start and cause of the current leaderless period, if any.
+    /// If the cluster has no leader, returns since when and why.
     pub fn silence(&self) -> Option<Leaderless> {
         self.silence.borrow().clone()
     }
@@ -211,8 +211,8 @@ impl NodeBootstrap {
         });
     }
 
-    /// Pins the members' keys for the transport. If corruption has erased the membership, pins the initial members (`first`) so that they
-    /// can repair the store.
+    /// Tells the peer transport which keys belong to Raft members. If corruption has erased the membership, uses the initial members
+    /// (`first`), so that they can repair the store.
     pub fn pin(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
         let members = self.store.status().membership.members;
         let pins = match members.is_empty() {

@@ -13,7 +13,7 @@ pub(crate) fn record_sync(time: Duration) {
     SYNCS.lock().unwrap_or_else(PoisonError::into_inner).observe(time, 1);
 }
 
-/// All syncs since the process started.
+/// Returns the latencies of all log syncs since the process started.
 pub fn histogram() -> Histogram {
     *SYNCS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Carries out this machine's promotion and demotion.
+/// Carries out this machine's promotion to Raft member and its demotion to worker.
 pub struct MembershipContext {
     /// This machine's public identity key.
     pub key: Vec<u8>,
@@ -54,7 +54,7 @@ pub struct MembershipContext {
 }
 
 impl MembershipContext {
-    /// Waits for promotion on a machine without a replica. Returns the reason when the process must restart.
+    /// On a worker, waits for promotion to Raft member. Returns when the process must restart, with the reason.
     pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
         let (mut seat, received) = (self.read().await, lists.clone());
         loop {
@@ -86,8 +86,8 @@ impl MembershipContext {
         }
     }
 
-    /// Waits for demotion on a machine with a replica, and returns once the worker state is persisted. `place` holds the settings it needs
-    /// as a worker.
+    /// On a Raft member, waits for demotion to worker, and returns once the worker state is persisted. `place` holds the settings that the
+    /// machine needs as a worker.
     pub async fn await_demotion(
         &self,
         store: &RaftStore,
@@ -115,7 +115,7 @@ impl MembershipContext {
         }
     }
 
-    /// Whether the list removes this member. If so, persists the worker state first.
+    /// Whether this machine is no longer in the member list. If so, persists its worker state before returning.
     pub async fn has_left(
         &self,
         store: &RaftStore,

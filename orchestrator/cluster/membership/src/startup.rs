@@ -125,7 +125,7 @@ pub struct Cluster {
     pub shutdown_hook: Arc<ShutdownHook>,
 }
 
-/// A late-bound transport, because the store is opened before the peer transport starts.
+/// A Raft transport that is connected later, because the store is opened before the peer transport starts.
 #[derive(Debug, Default)]
 pub struct DeferredTransport(OnceLock<Arc<dyn Transport>>);
 

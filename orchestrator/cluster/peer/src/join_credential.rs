@@ -10,7 +10,7 @@ use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-/// A machine that requests to join and has proven its key.
+/// A machine that requests to join the cluster and has authenticated with its identity key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningMachine {
     /// Self-reported identity.
@@ -21,7 +21,7 @@ pub struct JoiningMachine {
     pub ticket: JoinCredential,
 }
 
-/// The token that a machine has proven.
+/// The token with which a joining machine has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinCredential {
     /// The cluster token from the config.

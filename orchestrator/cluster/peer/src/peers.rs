@@ -241,7 +241,7 @@ impl Peers {
         })
     }
 
-    /// Sets the published hello, and sends it immediately if it has changed.
+    /// Sets the status message (hello) that this machine sends to its peers, and sends it immediately if it has changed.
     pub fn publish_hello(&self, hello: Hello) {
         self.shared.published.send_if_modified(|published| {
             let changed = published.hello != hello;
@@ -252,7 +252,7 @@ impl Peers {
         });
     }
 
-    /// Subscribes to the latest hello from each peer that has had a session.
+    /// Subscribes to the latest status message (hello) of each peer that has had a session with this machine.
     #[must_use]
     pub fn heard(&self) -> watch::Receiver<BTreeMap<Fingerprint, ReceivedHello>> {
         self.shared.heard.subscribe()
@@ -310,7 +310,7 @@ impl Peers {
         Arc::new(PeerTransport(Arc::clone(&self.shared)))
     }
 
-    /// Sets the pinned keys of the Raft members.
+    /// Sets the public keys from which Raft connections are accepted.
     pub fn pin(&self, pinned: PinnedKeys) {
         self.shared.pinned.send_if_modified(|known| {
             let changed = *known != pinned;
@@ -321,7 +321,7 @@ impl Peers {
         });
     }
 
-    /// Enables large-cluster mode with these machines, or disables it.
+    /// Enables large-cluster mode, in which only Raft members take part in discovery, with these machines. Also used to disable the mode.
     pub fn set_crowd(&self, crowd: Option<LargeCluster>) {
         self.shared.crowd.send_replace(crowd);
     }

@@ -17,7 +17,8 @@ pub struct CaDiscoveryHandler {
 }
 
 impl CaDiscoveryHandler {
-    /// `token` keys the proof. `authority_pem` returns the roots, and `server` returns this node's serving certificate.
+    /// Creates the handler. `token` is the key with which responses are authenticated. `authority_pem` returns the CA roots, and `server`
+    /// returns this node's serving certificate.
     pub fn new(
         token: &[u8],
         authority_pem: impl Fn() -> String + Send + Sync + 'static,

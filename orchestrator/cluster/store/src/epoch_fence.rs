@@ -26,7 +26,7 @@ const ELECTION_BITS: u32 = 32;
 /// get different epochs, so one yields when they reconnect.
 const STEPS: u64 = 1 << 16;
 
-/// Returns a term's recovery epoch. Later recoveries have higher epochs.
+/// Returns the recovery epoch of a Raft term. Each quorum recovery starts a higher epoch.
 #[must_use]
 pub fn era(term: u64) -> u64 {
     term >> ELECTION_BITS

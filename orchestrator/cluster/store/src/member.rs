@@ -32,7 +32,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Whether this member votes in any of the sets.
+    /// Whether this member is a voter in any voter set. Raft has two such sets during a membership change.
     #[must_use]
     pub fn is_voter(&self, id: MemberId) -> bool {
         self.voters.iter().any(|set| set.contains(&id))
@@ -45,8 +45,8 @@ impl Membership {
     }
 }
 
-/// A version of the store's records and commands. The cluster's level is replicated state and rises only when every member has announced
-/// it.
+/// A format version of the store's records and commands. The cluster's level is replicated state and rises only when every member has
+/// announced it.
 ///
 /// A release reads [`FeatureLevel::SUPPORTED`] and announces [`FeatureLevel::OFFERED`], which the two previous releases also read. Each
 /// member can therefore roll back two releases after a level is in use.

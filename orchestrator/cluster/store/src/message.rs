@@ -39,8 +39,8 @@ impl Message {
         Some(Self { kind, bytes })
     }
 
-    /// Builds the rejection for a non-member that acts as a member. If it has missed a quorum recovery, the reply carries the current term,
-    /// which stops it.
+    /// Builds the reply that rejects a Raft message from a sender that is not a member. If the sender has missed a quorum recovery, the
+    /// reply carries the current term, which makes the sender stop.
     #[must_use]
     pub fn reject_non_member(&self, term: u64) -> Self {
         let theirs = match self.kind {

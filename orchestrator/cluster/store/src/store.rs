@@ -152,8 +152,8 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.probe_peers().await
     }
 
-    /// Returns, for each other reachable voter, whether it is a leader just confirmed by a quorum. This distinguishes a stuck member from a
-    /// leaderless cluster.
+    /// Returns, for each other reachable voter, whether it is the leader and a quorum has just confirmed that. The caller can thus tell
+    /// whether only this member is stuck, or the cluster has no leader.
     pub async fn led(&self) -> BTreeMap<MemberId, bool> {
         self.core.led().await
     }
@@ -181,7 +181,7 @@ impl<R: AsyncRuntime> Store<R> {
         (state.membership_position.unwrap_or_default(), state.membership)
     }
 
-    /// Raises the feature level, on the leader, if every member has announced that it knows it.
+    /// Raises the cluster's store format version (feature level) if every member has announced support for it. Call it on the leader.
     ///
     /// # Errors
     /// [`StoreError::NotKnownByAll`], and those of a write.

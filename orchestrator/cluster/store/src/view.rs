@@ -49,7 +49,7 @@ impl View {
         self.bytes
     }
 
-    /// Whether [`Guard::Bytes`](crate::Guard::Bytes) with this limit lets these operations pass.
+    /// Whether these operations would pass a [`Guard::Bytes`](crate::Guard::Bytes) precondition with this size limit.
     #[must_use]
     pub fn has_room_for(&self, operations: &[Operation], limit: u64) -> bool {
         let after = operations.iter().fold(self.bytes, |bytes, operation| {

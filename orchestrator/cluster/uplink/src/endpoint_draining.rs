@@ -30,7 +30,7 @@ use crate::machine_directory::MachineDirectory;
 /// three nodes barely wait. Larger clusters report only with heartbeats.
 const PAUSE_EACH: Duration = Duration::from_micros(30);
 
-/// A node's progress report. The order of fields is part of the format.
+/// A node's report of the revision up to which its Service rules are programmed. The order of fields is part of the format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStatus {
     /// The store revision programmed into the node's service table.
@@ -39,7 +39,7 @@ pub struct DrainStatus {
     pub waiting: u32,
 }
 
-/// Local and cluster-wide service table progress.
+/// Tracks up to which revision the Service rules are programmed, on this node and on all nodes.
 pub struct DrainProgress {
     name: String,
     machines: watch::Receiver<MachineDirectory>,
@@ -64,7 +64,7 @@ impl DrainProgress {
         })
     }
 
-    /// Records the revision programmed into this node's service table.
+    /// Records the revision up to which this node's Service rules are programmed.
     pub fn programmed(&self, revision: u64) {
         self.advance(|[services, _]| *services = revision);
     }
@@ -85,13 +85,13 @@ impl DrainProgress {
         });
     }
 
-    /// Returns when the service table has been programmed once.
+    /// Waits until this node's Service rules have been programmed for the first time.
     pub async fn first_programmed(&self) {
         // Cannot fail, because `self` owns the sender.
         let _ = self.parts.subscribe().wait_for(|[services, _]| *services > 0).await;
     }
 
-    /// Returns the revision of this node's service table.
+    /// Returns the revision up to which this node's Service rules are programmed.
     pub fn own(&self) -> u64 {
         self.parts.borrow()[0]
     }

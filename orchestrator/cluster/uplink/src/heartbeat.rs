@@ -52,14 +52,14 @@ const BEATING_MAX: usize = 3000;
 /// At least every third heartbeat is sent, so that a 2 s stall neither times out nor makes a node release its addresses.
 const BEATS_APART_MAX: u32 = 3;
 
-/// Returns n such that a worker sends every nth heartbeat at this cluster size. Above 1, service table progress is sent only with
-/// heartbeats.
+/// Returns n such that, at this cluster size, a worker sends only every nth heartbeat. If n is above 1, the revision of its Service rules
+/// is reported only with heartbeats.
 #[must_use]
 pub fn beats_apart(machines: usize) -> u32 {
     u32::try_from(machines.div_ceil(BEATING_MAX)).unwrap_or(u32::MAX).clamp(1, BEATS_APART_MAX)
 }
 
-/// A message from a node, which the session identifies. The order of variants and fields is part of the format.
+/// A heartbeat session message from a node. The session identifies the sender. The order of variants and fields is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatMessage {
     /// A heartbeat.

@@ -123,7 +123,7 @@ pub fn member(value: &[u8]) -> Option<Machine> {
     serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.is_pending())
 }
 
-/// Builds a directory entry. An expelled machine gets no key, so it cannot authenticate.
+/// Builds a directory entry. An expelled (permanently banned) machine gets no key, so it cannot authenticate.
 pub fn entry(machine: &Machine) -> Entry {
     let belongs = machine.spec.voting != Some(VoterEligibility::Expelled);
     let key = machine.spec.identity_key.as_deref().filter(|_| belongs).unwrap_or_default();

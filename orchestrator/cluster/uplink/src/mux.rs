@@ -107,7 +107,8 @@ impl Drop for MuxConnection {
     }
 }
 
-/// Serves an authenticated worker's connection until it ends. Without a `desk`, only heartbeats are accepted.
+/// Serves an authenticated worker's connection until it ends. `desk` handles API calls and watches; without it, only heartbeats are
+/// accepted.
 pub async fn serve(
     session: impl Session,
     peer: &AuthenticatedNode,

@@ -72,8 +72,9 @@ struct VoterConnection {
 }
 
 impl MuxTransport {
-    /// A connection that is unresponsive for `silence` is replaced if a new dial succeeds, which avoids TCP backoff after a partition. It
-    /// is kept if it responds first, so that a briefly stalled voter does not have to resend every worker's list.
+    /// Creates the transport. A connection that is unresponsive for `silence` is replaced if a new dial succeeds, which avoids TCP backoff
+    /// after a partition. The old connection is kept if it responds first, so that a briefly stalled voter does not have to resend every
+    /// worker's list.
     #[must_use]
     pub fn new(connect: Arc<dyn Connect>, silence: Duration) -> Self {
         Self { connect, silence, voters: Mutex::default() }

@@ -57,7 +57,7 @@ impl Voters {
     }
 }
 
-/// The keys that a membership pins for its voters.
+/// Returns the public keys of the voters in a Raft membership.
 pub fn pinned(membership: &Membership) -> impl Iterator<Item = Vec<u8>> {
     let members = membership.members.values();
     members.filter(|it| membership.is_voter(it.id)).map(|it| it.public_key.clone())

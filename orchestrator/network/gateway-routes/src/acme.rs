@@ -38,7 +38,7 @@ pub struct Issuer {
     pub ca_bundle: String,
 }
 
-/// The certificate wanted in one Secret.
+/// A request for an ACME certificate to be stored in one Secret.
 #[derive(Debug, Clone, Default)]
 pub struct CertificateRequest {
     pub hosts: BTreeSet<String>,

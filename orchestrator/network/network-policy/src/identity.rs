@@ -90,13 +90,14 @@ impl Identity {
         }
     }
 
-    /// The identity that ingress rules see for a node's gateway.
+    /// The pod identity (namespace and labels) that NetworkPolicy ingress rules match for traffic from a node's gateway proxy.
     #[must_use]
     pub fn gateway() -> Self {
         Self::system_pod("app.kubernetes.io/name", "podium-gateway")
     }
 
-    /// The identity that egress rules see at the cluster DNS address: that of kube-dns (CoreDNS) pods in a standard cluster.
+    /// The pod identity that NetworkPolicy egress rules match for traffic to the cluster DNS address. It equals that of the kube-dns
+    /// (CoreDNS) pods in a standard cluster.
     #[must_use]
     pub fn names() -> Self {
         let port = |name: &str, protocol| NamedPort { name: name.to_owned(), protocol, port: 53 };

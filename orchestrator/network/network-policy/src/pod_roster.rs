@@ -30,7 +30,7 @@ pub struct PodRoster {
     pub identities: Vec<IdentityGroup>,
 }
 
-/// Pods that no policy can distinguish.
+/// Pods that no NetworkPolicy can tell apart, because they have the same identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityGroup {
     #[serde(flatten)]

@@ -16,7 +16,7 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Ranges of both families, those of IPv4 first.
+/// The cluster's address ranges in both IP families, IPv4 first.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterCidrs {
     pub cluster_pods: Vec<Cidr>,

@@ -243,7 +243,7 @@ impl Kernel {
     }
 }
 
-/// Watches the pool addresses that are assigned to the API server.
+/// Watches the load balancer addresses that are assigned to the API server from an AddressPool.
 pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     let mut follower = Informer::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));

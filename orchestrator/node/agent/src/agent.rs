@@ -165,9 +165,9 @@ impl Agent {
         still_running.len()
     }
 
-    /// Fences a volume: permanently terminates all pods that use it and releases it from them. On success, all their processes have been
-    /// sent SIGKILL, and no new process starts on the volume as it is currently opened. Blocks, but never on the API or on the volume. Must
-    /// be called in the async runtime's context.
+    /// Cuts this node's pods off from a volume (fencing): permanently terminates all pods that use the volume, and releases it. On success,
+    /// all their processes have been sent SIGKILL, and no new process starts on the volume as it is currently opened. Blocks, but never on
+    /// the API or on the volume. Must be called in the async runtime's context.
     ///
     /// # Errors
     /// Fails if the kernel returns an error.

@@ -15,7 +15,7 @@ use podium_types::k8s::api::core::v1::{
 };
 use thiserror::Error;
 
-/// A future that a trait object can return.
+/// A boxed future, for the methods of trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The identity of a pod.

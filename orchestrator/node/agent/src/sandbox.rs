@@ -33,7 +33,7 @@ pub struct ProcessLauncher {
 }
 
 impl ProcessLauncher {
-    /// A launcher for this executable.
+    /// Creates a launcher that runs this shim executable.
     #[must_use]
     pub fn new(program: PathBuf) -> Self {
         Self { program }

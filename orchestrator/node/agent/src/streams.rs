@@ -103,8 +103,8 @@ pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 /// An output of a process in a container.
 pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 
-/// A process in a container and the client's ends of its streams. Dropping [`ExecSession::exit`] kills what was run by
-/// exec, and ends an attachment.
+/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills the process of an exec session, and
+/// only detaches from that of an attach session.
 pub struct ExecSession {
     /// Standard input, if requested.
     pub stdin: Option<Input>,

@@ -31,14 +31,14 @@ pub fn log(component: &str, panic: &Panic, message: &str) {
     tracing::error!(component, "contained a {panic}: {message:.1000}");
 }
 
-/// Does the work for one object, or for a whole kind if the key has no name. `None` if it panics.
+/// Runs `work` for one object, or for a whole kind if the key has no name. If `work` panics, quarantines the object and returns `None`.
 pub fn attempt<T>(component: &'static str, key: ObjectKey, work: impl FnOnce() -> T) -> Option<T> {
     let result = contain(component, work);
     set(component, key, result.as_ref().err().cloned());
     result.ok()
 }
 
-/// Begins or ends the quarantine of an object.
+/// Begins or ends the quarantine of an object, during which it is skipped because it has caused a panic.
 pub fn set(component: &'static str, key: ObjectKey, panic: Option<Panic>) {
     let has_changed = match panic {
         Some(panic) => {
@@ -51,7 +51,7 @@ pub fn set(component: &'static str, key: ObjectKey, panic: Option<Panic>) {
     }
 }
 
-/// Records an Event when a quarantine begins or ends, and repeats it while the quarantine lasts.
+/// Records an Event when an object is quarantined after a panic and when it is released, and repeats the Event while the quarantine lasts.
 pub async fn report(
     node: String,
     state: Arc<dyn StoreHandle>,

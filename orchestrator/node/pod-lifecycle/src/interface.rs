@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use super::admission::Rejection;
 use super::record::PodRecord;
 
-/// One run of a container: the attempt counts from 0 and never goes back, so it is also the restart count.
+/// One run of a container. The attempt number counts from 0 and never decreases, so it is also the restart count.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Instance {
     /// The container's name in the pod's spec.
@@ -35,8 +35,8 @@ impl Instance {
         digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
     }
 
-    /// The name of this instance in its pod's shim: unique within the pod, readable in a directory listing, and at most
-    /// 64 bytes, for which the longest container names are cut and told apart by a hash.
+    /// The ID of this instance in its pod's shim. It is unique within the pod, readable in a directory listing, and at most 64 bytes long.
+    /// Long container names are truncated and get a hash to keep them distinct.
     #[must_use]
     pub fn id(&self) -> String {
         let attempt = self.attempt;

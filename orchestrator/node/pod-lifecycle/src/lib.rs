@@ -394,7 +394,7 @@ impl PodLifecycle {
         matches!(self.stage, Stage::Gone)
     }
 
-    /// Whether the pod holds nothing that node shutdown must wait for.
+    /// Whether the pod has stopped far enough that a node shutdown need not wait for it.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         match &self.stage {

@@ -33,7 +33,7 @@ use quarantine::{COMPONENT, Quarantine};
 use queue::CommandQueue;
 pub use queue::Dispatch;
 
-/// A pod's state from an earlier process or boot: its record and its sandbox (`None` after a reboot).
+/// What an earlier node process or boot left of a pod: its on-disk record and its sandbox (`None` after a reboot).
 pub type RecoveredState = (PodRecord, Option<Sandbox>);
 
 /// A command to start now.
@@ -141,8 +141,8 @@ impl NodePods {
         self.begin(now, pod, None, out);
     }
 
-    /// Takes the pods that were torn down because of a stale list but still exist, which the caller must add again. After a power loss, a
-    /// member can start from slightly stale state.
+    /// Takes the pods that were torn down because a stale pod list omitted them, although they still exist. The caller must add them again.
+    /// Such a list can occur after a power loss, when a store member starts from slightly stale state.
     pub fn returned(&mut self) -> Vec<Arc<Pod>> {
         std::mem::take(&mut self.returned)
     }

@@ -35,7 +35,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// The phase that a status shows; an empty one is pending.
+    /// Parses the phase of a pod status. An empty phase means Pending.
     #[must_use]
     pub fn of(status: Option<&PodStatus>) -> Self {
         match status.and_then(|status| status.phase.as_deref()) {
@@ -46,7 +46,7 @@ impl Phase {
         }
     }
 
-    /// The pod's containers will not run again.
+    /// Whether the pod's containers will never run again.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         match self {
@@ -73,8 +73,8 @@ pub fn container_id(pod_uid: &str, instance: &Instance) -> String {
     format!("podium://{}", instance.runtime_id(pod_uid))
 }
 
-/// Merges the node-owned fields in `ours` into the current status. Preserves other writers' fields and conditions, and a Ready condition
-/// that marks the pod as lost and replaced.
+/// Merges the node-owned fields in `ours` into the current status. Preserves the fields and conditions of other writers, including a Ready
+/// condition by which the control plane has marked the pod as lost and replaced.
 #[must_use]
 pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
     let known = || current.conditions.iter().flatten();

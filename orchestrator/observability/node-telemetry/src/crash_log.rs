@@ -74,8 +74,8 @@ enum LogAck {
     Refused { why: String },
 }
 
-/// Returns the candidates to store a machine's log; the first two that can are used. They follow the machine in name order, wrapping
-/// around, which spreads the load evenly.
+/// Returns the machines that may store a machine's crash log; the first two that are able to are used. The candidates follow that machine
+/// in name order, wrapping around, which spreads the load evenly.
 pub fn replica_candidates<'a>(
     of: &'a str,
     machines: &'a MachineDirectory,

@@ -11,7 +11,8 @@ pub const OTHER: &str = "other";
 /// Maximum number of series. A cluster has far fewer webhooks or priority levels, but their names change and series are never removed.
 const SERIES_MAX: usize = 200;
 
-/// One value per set of `N` labels. New sets beyond the limit share one value, whose labels are all [`OTHER`].
+/// A metric with one value for each combination of `N` label values. Once the limit on combinations is reached, all new ones share one
+/// value, whose labels are all [`OTHER`].
 #[derive(Debug)]
 pub struct Series<const N: usize, Value> {
     names: [&'static str; N],

@@ -40,7 +40,7 @@ const STARTUP_RETRY: Duration = Duration::from_secs(1);
 /// do not delay empty volumes.
 const CONCURRENCY: usize = 4;
 
-/// Reconciles the Allotments assigned to this node.
+/// Creates, expands and erases volumes as requested by the Allotments (storage requests) that are assigned to this node.
 pub struct AllotmentReconciler {
     pub node: String,
     pub state: Arc<dyn StoreHandle>,

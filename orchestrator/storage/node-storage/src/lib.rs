@@ -34,7 +34,8 @@ pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 /// The directory for volume files on the STATE partition, and for the mount points of all volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
-/// Thaws volumes left frozen by a node process that was killed while copying them. Waits for nothing, not even the store.
+/// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does not wait for the
+/// store or any other component.
 pub fn thaw() {
     if let Err(error) = podium_disks::thaw_all(Path::new(VOLUMES_DIR)) {
         tracing::error!(

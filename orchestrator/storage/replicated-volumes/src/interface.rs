@@ -72,7 +72,7 @@ impl Timings {
     }
 }
 
-/// A stored version of a ReplicatedVolume.
+/// One revision of a ReplicatedVolume object, as read from the store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
     /// The revision of the last change.
@@ -92,7 +92,7 @@ pub struct ObservedVolume {
     pub open: Option<OpenVolume>,
 }
 
-/// The state of an open volume on its primary.
+/// The state of an open volume on its primary, the node that writes to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenVolume {
     /// The number of RAID slots.
@@ -136,7 +136,7 @@ pub enum RaidMemberState {
     Failed,
 }
 
-/// The node's failure detectors. Either may be wrong.
+/// This node's view of which nodes are down and whether it is itself partitioned. Either may be wrong.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
     /// Returns whether this node has lost contact with a majority of voters for so long that they would declare it dead and reschedule its
@@ -146,7 +146,7 @@ pub struct ClusterView<'a> {
     pub is_down: &'a dyn Fn(&str) -> bool,
 }
 
-/// A request on behalf of the node's pods.
+/// A request to mount or unmount the volume for this node's pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MountRequest {
     /// Mount the volume here, taking it over from any other node.
@@ -176,7 +176,7 @@ pub enum StoreCall {
     Commit(Record, ReplicatedVolumeStatus),
 }
 
-/// An idempotent operation that may be slow or block on held I/O.
+/// An idempotent disk operation. It may be slow, or block while I/O is queued for a failed replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskOperation {
     /// Create the replica file.
@@ -239,7 +239,7 @@ pub enum DiskOperation {
     Close,
 }
 
-/// An idempotent operation that never blocks on held I/O.
+/// An idempotent operation that never blocks, even while I/O is queued (held) for a failed replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IoHoldOperation {
     /// Reconnect a held member to a new export of its replica.

@@ -143,7 +143,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Replaces [`Timings::patience`], which depends on the cluster's eviction delay.
+    /// Replaces [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an unreachable node.
     pub fn set_patience(&mut self, patience: Duration) {
         self.timings.patience = patience;
     }

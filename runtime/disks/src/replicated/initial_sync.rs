@@ -24,8 +24,8 @@ use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
 const ZEROING_BYTES: u64 = 32 << 20;
 
 impl MirroredVolume<'_> {
-    /// Seeds a member for about `budget`, and adds it to the array when seeding is complete. Does nothing for a member that is not being
-    /// seeded. On an I/O error the member is dropped.
+    /// Copies the volume's initial data to a new member (seeding) for about `budget`, and adds the member to the array when the copy is
+    /// complete. Does nothing for a member that is not being seeded. On an I/O error the member is dropped.
     pub fn seed(&self, leg: u32, budget: Duration) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;

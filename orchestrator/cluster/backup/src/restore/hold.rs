@@ -12,7 +12,8 @@ pub fn needs_hold((key, value): &(String, Bytes)) -> bool {
     parse(key, value).is_some_and(|(key, object)| restore_hold::is_external(&key.resource, &object))
 }
 
-/// Returns the record with the hold applied, or with it removed: the backup may be of a cluster that was on hold.
+/// Returns the record with the restore hold applied or removed. The hold keeps an object from using the original cluster's storage or
+/// addresses. Removal is needed because the backup may come from a cluster that was itself on hold.
 #[must_use]
 pub fn set_hold((key, value): (String, Bytes), is_held: bool) -> (String, Bytes) {
     let Some((ObjectKey { resource, name, .. }, original)) = parse(&key, &value) else {

@@ -29,7 +29,7 @@ pub struct ObjectRewriter<'a> {
 }
 
 impl<'a> ObjectRewriter<'a> {
-    /// `places` is the result of [`place`](super::place).
+    /// Creates a rewriter. `places` maps old machines to target machines, as returned by [`place`](super::place).
     #[must_use]
     pub fn new(root: &'a BackupManifest, places: &'a BTreeMap<String, String>) -> Self {
         let placed =

@@ -12,7 +12,7 @@ use super::{Fingerprint, Hello, ReceivedHello};
 /// Maximum number of tracked peers. The least recently seen is evicted.
 const PEERS_MAX: usize = 256;
 
-/// The sequence number of a hello.
+/// The sequence number of a hello (a machine's periodic status message), used to detect reordering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloSequence {
     /// Random per process start.

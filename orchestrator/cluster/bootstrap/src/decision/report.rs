@@ -48,7 +48,7 @@ pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Finger
     }
 }
 
-/// Reports two clusters sharing one token, which cannot be resolved automatically.
+/// Describes the conflict if two clusters share one token. Such a conflict cannot be resolved automatically.
 #[must_use]
 pub fn conflict(situation: &DecisionInputs<'_>) -> Option<String> {
     let mine = situation.standing.cluster()?;

@@ -44,7 +44,8 @@ pub struct RotationController {
 }
 
 impl RotationController {
-    /// `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy of the keys.
+    /// Creates the controller. `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy
+    /// of the keys.
     pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
         let period = by_itself.then_some(TOKEN_KEY_SECONDS);
         Self { pipeline, period, spread: PROPAGATION_DELAY, published_at: BTreeMap::new() }

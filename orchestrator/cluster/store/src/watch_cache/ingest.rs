@@ -24,7 +24,7 @@ pub enum CacheUpdate {
     },
 }
 
-/// An error that ends the session and leaves the cache unchanged.
+/// An invalid update from a voter. It ends the session and leaves the cache unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NewsError {
     /// Changes arrived before the list, or a second list arrived.

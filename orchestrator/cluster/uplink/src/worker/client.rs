@@ -30,7 +30,7 @@ pub struct RemoteClient {
 }
 
 impl RemoteClient {
-    /// Calls whichever voter `dial` finds.
+    /// Creates a client that sends its calls to whichever voter `dial` connects to.
     pub fn new(dial: Arc<dyn Dial>) -> Self {
         Self { dial, idle: Mutex::default(), queue: Arc::default() }
     }

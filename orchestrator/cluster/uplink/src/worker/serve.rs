@@ -49,7 +49,7 @@ pub trait NodeCertifier: Send + Sync {
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String>;
 }
 
-/// A voter's service for nodes.
+/// Serves the watches and API calls of nodes, on a voter (control-plane machine).
 #[derive(Clone)]
 pub struct NodeService {
     /// The API pipeline that serves watches and calls.

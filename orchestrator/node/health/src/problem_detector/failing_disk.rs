@@ -25,7 +25,7 @@ const HOLD_TIME: Duration = Duration::from_secs(3600);
 const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";
 
-/// The problem for an I/O error seen by the store.
+/// Returns the node problem to report for an I/O error of the store.
 pub fn of_error(error: &str) -> NodeProblem {
     let message = format!("the store cannot write to the node's disk: {error}");
     NodeProblem { condition: CONDITION, reason: ERRORS, message }
@@ -72,7 +72,7 @@ impl DiskFailureState {
     }
 }
 
-/// Adds the condition to a Node if missing. Used by a voter that cannot rely on its own store.
+/// Adds the disk failure condition to a Node if it is missing. Used by a control-plane machine that cannot rely on its own store.
 pub async fn add_condition(
     client: &dyn Client,
     node: &str,
