@@ -1,4 +1,5 @@
-//! Detached mounts (fsopen(2)). A mount is attached in a second step, so one that has timed out never occupies the mount point.
+//! Mounts file systems in two steps with fsopen(2): first creates a detached mount, then attaches it. A mount that has timed out therefore
+//! never occupies the mount point.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -37,7 +38,9 @@ pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Resu
             Some((key, value)) => fsconfig_set_string(&context, key, value),
             None => fsconfig_set_flag(&context, option),
         };
-        set.map_err(|error| io::Error::other(format!("the option {option}: {error}")))?;
+        set.map_err(|error| {
+            io::Error::other(format!("cannot set the mount option {option}: {error}"))
+        })?;
     }
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)

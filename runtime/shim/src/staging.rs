@@ -1,4 +1,4 @@
-//! Staging of bind mount sources, including `subPath`.
+//! Resolves the source of each volume mount safely, including `subPath`, and binds it to a private path before the container is created.
 //!
 //! Running containers can replace a directory in a volume with a symlink to the node's files at any time (CVE-2021-25741). So each source
 //! is resolved once, with `RESOLVE_BENEATH` (openat2(2)), and bound by descriptor (open_tree(2)) into the shim's private directory.
@@ -32,10 +32,10 @@ const LOOKUPS_MAX: usize = 64;
 
 #[derive(Debug, Error)]
 pub(crate) enum StagingError {
-    #[error("the source {0:?} does not exist")]
+    #[error("the mount source {0:?} does not exist")]
     NoSource(String, #[source] io::Error),
     /// A symlink or `..` escapes the volume.
-    #[error("failed to prepare subPath: it leads out of the volume")]
+    #[error("failed to prepare subPath: it points outside the volume")]
     Outside,
     /// The `subPath` does not exist and cannot be created.
     #[error("failed to prepare subPath")]

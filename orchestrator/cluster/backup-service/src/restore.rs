@@ -1,4 +1,5 @@
-//! Server side of a restore, run by the cluster being overwritten. The CLI reads the backup and plans; this module validates and writes.
+//! Server side of a restore from backup, run by the cluster that is being overwritten. The CLI reads the backup and plans the restore; this
+//! module validates the requests and writes the data.
 //!
 //! ```text
 //!   (no marker) ──► Clearing ──► Filling ──► Done          the marker is one store key and guards every step
@@ -144,7 +145,7 @@ impl Backups {
             let _ = session.flush().await;
             ensure!(
                 read_response(&mut session, SYNC_TIMEOUT).await? == MachineResponse::Done,
-                "{machine} did not confirm storing the volume"
+                "machine {machine} did not confirm that it stored the restored volume"
             );
         }
         Ok(())
@@ -189,7 +190,7 @@ impl Backups {
 
 fn filling(view: &View, backup: &str) -> anyhow::Result<(RestoreProgress, Guard)> {
     let found = mark(view).filter(|(it, _)| it.backup == backup && it.phase == Phase::Filling);
-    found.with_context(|| format!("{backup} is not being restored"))
+    found.with_context(|| format!("no restore of backup {backup} is in progress"))
 }
 
 fn put(restoring: &RestoreProgress) -> anyhow::Result<Operation> {

@@ -1,6 +1,6 @@
 //! Incremental backup writer. It encrypts and sends only the chunks that the destination lacks.
 //!
-//! Chunk and page boundaries are content-defined, so adding a record changes one chunk and one index page.
+//! The boundaries of chunks and index pages depend on the content, not on offsets, so adding a record changes one chunk and one index page.
 
 use std::collections::BTreeSet;
 
@@ -99,8 +99,9 @@ impl<'a> Writer<'a> {
     ) -> Result<(), BackupError> {
         let fits = at >= index.end && at.is_multiple_of(CHUNK_BYTES as u64);
         let end = at.checked_add(CHUNK_BYTES as u64).filter(|_| fits && data.len() <= CHUNK_BYTES);
-        index.end =
-            end.ok_or_else(|| BackupError::Inconsistent(format!("invalid chunk at offset {at}")))?;
+        index.end = end.ok_or_else(|| {
+            BackupError::Inconsistent(format!("invalid backup chunk at offset {at}"))
+        })?;
         if data.iter().all(|byte| *byte == 0) {
             return Ok(());
         }
@@ -138,7 +139,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes the root, which commits the backup.
+    /// Writes the root (the backup's top-level object), which commits the backup.
     pub async fn finish(&mut self, root: &BackupManifest) -> Result<(), BackupError> {
         let (name, contents) =
             (format!("{ROOTS}{}", root.name()), encode(&VersionedManifest::First(root.clone())));

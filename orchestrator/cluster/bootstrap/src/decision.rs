@@ -1,5 +1,5 @@
-//! Cluster bootstrap protocol (the counterpart of etcd's discovery bootstrap). Machines that share only a token agree on the initial
-//! members, each deciding locally.
+//! Cluster bootstrap protocol (the counterpart of etcd's discovery bootstrap). Machines that share only a token agree on the set of initial
+//! Raft members. There is no coordinator: each machine decides from the messages of the others.
 //!
 //! ```text
 //!            all members choose the set and this machine has the lowest key: Accept
@@ -178,7 +178,7 @@ pub struct JoinResponse {
     pub voters: Vec<Vec<u8>>,
 }
 
-/// The latest hello received from a peer.
+/// The latest status message (hello) received from a peer.
 #[derive(Clone, Debug)]
 pub struct ReceivedHello {
     pub hello: Hello,
@@ -262,13 +262,13 @@ pub enum RejectReason {
     #[error("only the member with the lowest key may propose the initial members")]
     NotLowest,
     /// A member of the set is unreachable.
-    #[error("this machine cannot reach {0}")]
+    #[error("this machine cannot reach the proposed member {0}")]
     Unseen(String),
     #[error(
         "machine {0} cannot be an initial voter: it is join-only or does not have the voter token (voterToken)"
     )]
     NoFounder(String),
-    #[error("the proposed identity of {0} differs from the one it reports")]
+    #[error("the proposal's identity for machine {0} differs from the one that machine reports")]
     Described(String),
 }
 

@@ -1,4 +1,5 @@
-//! Promotion and demotion of this machine as a Raft member, following the voters' member list.
+//! Promotes this machine from worker to Raft member (a machine with a replica of the store), or demotes it, when the cluster's member list
+//! changes.
 //!
 //! ```text
 //!  worker   is listed ──► opens a store and catches up while it keeps working ──► restarts as a member
@@ -7,8 +8,8 @@
 //!
 //! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
 //!
-//! Nearly every node component depends on whether there is a replica, so the process restarts; pods keep running. A worker keeps working
-//! until it has the whole log, so its downtime is that of an ordinary restart.
+//! Nearly every node component depends on whether the machine has a replica, so the process restarts; pods keep running. A worker keeps
+//! working until it has the whole log, so its downtime is that of an ordinary restart.
 //!
 //! [`podium_bootstrap::MembershipState`] decides the local transition. The leader chooses the members.
 
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Carries out this machine's promotion and demotion.
+/// Carries out this machine's promotion to Raft member and its demotion to worker.
 pub struct MembershipContext {
     /// This machine's public identity key.
     pub key: Vec<u8>,
@@ -53,7 +54,7 @@ pub struct MembershipContext {
 }
 
 impl MembershipContext {
-    /// Waits for promotion on a machine without a replica. Returns the reason when the process must restart.
+    /// On a worker, waits for promotion to Raft member. Returns when the process must restart, with the reason.
     pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
         let (mut seat, received) = (self.read().await, lists.clone());
         loop {
@@ -85,8 +86,8 @@ impl MembershipContext {
         }
     }
 
-    /// Waits for demotion on a machine with a replica, and returns once the worker state is persisted. `place` holds the settings it needs
-    /// as a worker.
+    /// On a Raft member, waits for demotion to worker, and returns once the worker state is persisted. `place` holds the settings that the
+    /// machine needs as a worker.
     pub async fn await_demotion(
         &self,
         store: &RaftStore,
@@ -114,7 +115,7 @@ impl MembershipContext {
         }
     }
 
-    /// Whether the list removes this member. If so, persists the worker state first.
+    /// Whether this machine is no longer in the member list. If so, persists its worker state before returning.
     pub async fn has_left(
         &self,
         store: &RaftStore,

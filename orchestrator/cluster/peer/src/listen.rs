@@ -1,7 +1,8 @@
 //! Peer listener, with connection and time limits for unauthenticated clients.
 //!
-//! A client is unauthenticated until it proves the token or the key of a cluster machine. Such clients must never lock out a returning
-//! machine: a new connection evicts the oldest one from the address with the most, and known cluster addresses have a separate pool.
+//! A client is unauthenticated until it proves the token or the key of a cluster machine. Unauthenticated clients must never lock out a
+//! cluster machine that reconnects. At the limit, the listener therefore closes the oldest connection of the address with the most
+//! connections, and the addresses of known machines have a separate limit.
 
 use std::convert::Infallible;
 use std::io;
@@ -176,7 +177,7 @@ async fn connection(
     tokio::select! {
         () = serve(shared, stream, known, identified) => {}
         // Nothing is ever sent.
-        _ = displaced => tracing::debug!("evicted an unauthenticated connection"),
+        _ = displaced => tracing::debug!("closed an unauthenticated peer connection to make room for a new one"),
     }
 }
 
@@ -192,8 +193,12 @@ async fn serve(
     let accept = Box::pin(shared.tls.accept(stream, remote));
     let secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
-        Ok(Err(error)) => return tracing::debug!(%remote, %error, "a handshake failed"),
-        Err(_) => return tracing::debug!(%remote, "a handshake timed out"),
+        Ok(Err(error)) => {
+            return tracing::debug!(%remote, %error, "the handshake of an inbound peer connection failed");
+        }
+        Err(_) => {
+            return tracing::debug!(%remote, "the handshake of an inbound peer connection timed out");
+        }
     };
     let Some(_share) = known.pool(shared, &secured).take(secured.fingerprint, 1) else {
         let (ip, key) = (remote.ip(), secured.fingerprint);

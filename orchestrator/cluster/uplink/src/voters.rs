@@ -1,9 +1,9 @@
-//! Trusted voter keys: the machines that may act for the cluster.
+//! The public keys that this node trusts as voters (control-plane machines).
 //!
 //! Voters have full access, so a compromised node must not be able to claim that role. Nothing that a node writes is trusted, least of all
-//! its Machine's `status.voter`. A machine with a replica uses the keys in the Raft membership. A worker starts with the keys in its join
-//! response and accepts updates only from a trusted voter ([`crate::worker`]). It stores them on the STATE partition, so that it trusts no
-//! others after a restart.
+//! its Machine's `status.voter`. A machine with a replica of the store uses the keys in the Raft membership. A worker starts with the keys
+//! in its join response and accepts updates only from a trusted voter ([`crate::worker`]). It stores them on the STATE partition, so that
+//! it trusts no others after a restart.
 //!
 //! A machine that stays offline until all voters it knew have been replaced must be wiped and joined again.
 
@@ -57,7 +57,7 @@ impl Voters {
     }
 }
 
-/// The keys that a membership pins for its voters.
+/// Returns the public keys of the voters in a Raft membership.
 pub fn pinned(membership: &Membership) -> impl Iterator<Item = Vec<u8>> {
     let members = membership.members.values();
     members.filter(|it| membership.is_voter(it.id)).map(|it| it.public_key.clone())
@@ -82,7 +82,7 @@ impl VoterKeyCache {
             return;
         }
         self.joined.voters = self.voters.keys().into_iter().collect();
-        tracing::info!(voters = self.joined.voters.len(), "the voters have changed");
+        tracing::info!(voters = self.joined.voters.len(), "the set of trusted voters has changed");
         // If this fails, a restart uses the previous voters, one of which sends the update again. Blocking is acceptable: this is one
         // rare, small fsync.
         if let Err(error) = block_on(self.files.write_joined(&self.joined)) {

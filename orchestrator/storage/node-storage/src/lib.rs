@@ -1,5 +1,5 @@
-//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): reconciles Allotments, reports capacity, and mounts
-//! volumes for the agent.
+//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): provisions the storage that Allotment objects request,
+//! reports capacity, and mounts volumes for the agent.
 //!
 //! ```text
 //! this node's Allotments ──► reconciler ──► files and directories ◄── local, nfs ◄── agent
@@ -34,10 +34,14 @@ pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 /// The directory for volume files on the STATE partition, and for the mount points of all volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
-/// Thaws volumes left frozen by a node process that was killed while copying them. Waits for nothing, not even the store.
+/// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does not wait for the
+/// store or any other component.
 pub fn thaw() {
     if let Err(error) = podium_disks::thaw_all(Path::new(VOLUMES_DIR)) {
-        tracing::error!("cannot thaw volumes; one may still be frozen: {}", driver_error(error));
+        tracing::error!(
+            "cannot unfreeze volume file systems; one may still be frozen: {}",
+            driver_error(error)
+        );
     }
 }
 

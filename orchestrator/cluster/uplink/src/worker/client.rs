@@ -1,4 +1,4 @@
-//! Worker API client, which sends calls to a voter.
+//! The API client of a worker node. It sends each call to a voter (control-plane machine).
 //!
 //! After a voter reports overload, the node sends its calls one at a time, in order, until none is waiting. An overloaded voter thus queues
 //! one call per node instead of one per pod, and does not spend its time rejecting retries.
@@ -30,7 +30,7 @@ pub struct RemoteClient {
 }
 
 impl RemoteClient {
-    /// Calls whichever voter `dial` finds.
+    /// Creates a client that sends its calls to whichever voter `dial` connects to.
     pub fn new(dial: Arc<dyn Dial>) -> Self {
         Self { dial, idle: Mutex::default(), queue: Arc::default() }
     }

@@ -1,4 +1,4 @@
-//! Container instance operations: start, probe, stop and cleanup.
+//! Starts, probes, stops and cleans up container instances. An instance is one run of a container; each restart creates a new one.
 
 use std::fs;
 use std::sync::Arc;
@@ -167,7 +167,9 @@ impl PodRuntime {
                 let shim = self.shim();
                 probes::run(wanted, &self.target(spec, &shim, &instance)).await
             }
-            _ => ProbeOutcome::Unknown("the container has no such probe".to_owned()),
+            _ => {
+                ProbeOutcome::Unknown("the container's spec does not define this probe".to_owned())
+            }
         };
         PodEvent::ProbeFinished { instance, probe, outcome }
     }
