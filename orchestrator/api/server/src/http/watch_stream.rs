@@ -93,7 +93,7 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
         match socket.await {
             Ok(socket) => websocket::send_all(socket, events.filter_map(message)).await,
             Err(error) => {
-                tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol")
+                tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
             }
         }
     });

@@ -161,7 +161,7 @@ impl RotationController {
             // A concurrent rotation request changed the record, which triggers another pass.
             Ok(Outcome::Refused { .. }) => {}
             Err(error) => {
-                tracing::debug!(%key, %error, "cannot advance the key rotation; will retry")
+                tracing::debug!(%key, %error, "cannot advance the key rotation; will retry");
             }
         }
     }

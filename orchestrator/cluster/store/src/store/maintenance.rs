@@ -154,7 +154,7 @@ impl<R: AsyncRuntime> Core<R> {
         match self.attempt(&Command::Announce { member, knows }).await {
             Ok(_) => marks.announced = true,
             Err(error) => {
-                tracing::debug!(%error, "cannot announce the store format (feature level) that this member supports")
+                tracing::debug!(%error, "cannot announce the store format (feature level) that this member supports");
             }
         }
     }

@@ -67,7 +67,7 @@ async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: Membe
         match question.await {
             Ok(_) => return,
             Err(error) => {
-                tracing::debug!(%other, %error, "cannot query a Raft member's term and log position")
+                tracing::debug!(%other, %error, "cannot query a Raft member's term and log position");
             }
         }
         R::sleep(pause).await;

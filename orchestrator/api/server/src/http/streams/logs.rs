@@ -57,7 +57,7 @@ impl Server {
                 match socket.await {
                     Ok(socket) => websocket::send_all(socket, pieces).await,
                     Err(error) => {
-                        tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol")
+                        tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
                     }
                 }
             });
