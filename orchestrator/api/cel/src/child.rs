@@ -13,7 +13,7 @@ use crate::sandbox::{CpuTimer, confine};
 use crate::validation_rules::{self, Node};
 use crate::wire::{self, EvaluationResult, Request};
 
-/// The parser and the evaluator are recursive. Only stack pages that are touched use memory.
+/// Stack size of the evaluator thread. It is large because the parser and the evaluator are recursive; untouched pages use no memory.
 const STACK_BYTES: usize = 32 << 20;
 
 /// Entry point of a CEL worker process. Standard input is a socket that carries both requests and responses.

@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 
 /// A CEL evaluator.
 pub trait CelEngine: Send + Sync {
-    /// Compiles each expression with the given variables declared, and returns its error, if any. A declared name may also be a
-    /// `variables.NAME` or a constructible type (`Object`, `JSONPatch`).
+    /// Compiles each expression with the given variables declared, and returns each expression's compile error, if any. A declared name may
+    /// also be a `variables.NAME` or a constructible type (`Object`, `JSONPatch`).
     fn check<'a>(
         &'a self,
         expressions: &'a [String],
@@ -20,8 +20,8 @@ pub trait CelEngine: Send + Sync {
         self.check_typed(expressions, variables, &[])
     }
 
-    /// Compiles like [`Self::check`]. Unless `results` is empty, also checks types, with all variables as `dyn`, and requires one of these
-    /// result types.
+    /// Compiles like [`Self::check`]. If `results` is not empty, also type-checks each expression (treating all variables as `dyn`) and
+    /// requires its type to be one of `results`.
     fn check_typed<'a>(
         &'a self,
         expressions: &'a [String],

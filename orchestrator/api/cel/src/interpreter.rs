@@ -36,12 +36,12 @@ pub(crate) use scope::Scope;
 /// A CEL value or an evaluation error.
 pub(crate) type Outcome = Result<Value, String>;
 
-/// Kubernetes has the same limit, but counts characters.
+/// Maximum length of an expression. Kubernetes uses the same number, but counts characters instead of bytes.
 const EXPRESSION_BYTES_MAX: usize = 100_000;
-/// Size of the program cache, which exceeds the number of CRD rules in a large cluster. A full cache is cleared.
+/// Maximum number of cached programs; more than the number of CRD rules in a large cluster. A full cache is cleared.
 const PROGRAMS_MAX: usize = 4096;
 const PATTERNS_MAX: usize = 256;
-/// Errors are truncated because they may quote an entire object.
+/// Length at which error messages are truncated, because they may quote an entire object.
 const ERROR_CHARACTERS_MAX: usize = 1000;
 const NO_OVERLOAD: &str = "no such overload";
 

@@ -35,7 +35,7 @@ pub const ROLE: &str = "cel";
 pub struct Limits {
     /// CPU time per request. Load from other processes does not count.
     pub processor_time: Duration,
-    /// Timeout for waiting in the queue, and again for the response.
+    /// Timeout that applies separately to waiting for a free worker and to waiting for its response.
     pub patience: Duration,
     /// Memory limit per worker.
     pub memory_bytes: u64,
@@ -47,7 +47,7 @@ impl Limits {
     /// Returns limits for a machine that can spare `memory_bytes` per worker.
     #[must_use]
     pub fn within(memory_bytes: u64) -> Self {
-        /// Enough for the worker's stack and an object of one megabyte.
+        /// The lowest memory limit: enough for the worker's stack and an object of one megabyte.
         const MIN_BYTES: u64 = 96 << 20;
         let defaults = Self::default();
         Self { memory_bytes: memory_bytes.clamp(MIN_BYTES, defaults.memory_bytes), ..defaults }

@@ -23,7 +23,7 @@ use crate::wire::{self, EvaluationResult, Request, RuleViolation};
 use fair_queue::{FairQueue, FlowKey};
 use process::{Process, WorkerFailure};
 
-/// Expressions compiled per request. A CRD may have a thousand, and the CPU time limit applies per request.
+/// Maximum expressions compiled per worker request. A CRD may have a thousand, and the CPU time limit applies per request.
 const CHECK_BATCH_SIZE: usize = 16;
 /// Maximum authorization checks per evaluation. Kubernetes' cost budget allows 28.
 const AUTHORIZER_CHECKS_MAX: usize = 32;

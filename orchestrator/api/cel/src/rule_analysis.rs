@@ -12,10 +12,10 @@ use serde_json::Value;
 use crate::interpreter::Interpreter;
 use crate::interpreter::types::{REQUEST_BYTES, Type, min_bytes};
 
-/// Kubernetes' budgets for one expression and for all expressions of a schema.
+/// Kubernetes' CEL cost limits: for one expression, and (next constant) for all expressions of a schema.
 const EXPRESSION_BUDGET: u64 = 10_000_000;
 const SCHEMA_BUDGET: u64 = 100_000_000;
-/// The number of expensive rules that are named when a schema exceeds its budget.
+/// Maximum number of expensive rules listed in the error when a schema exceeds its cost budget.
 const CONTRIBUTORS_MAX: usize = 4;
 
 /// A `rule` or a `messageExpression`.
@@ -76,7 +76,7 @@ fn expressions(rules: &[Value], path: &str, occurrences: u64) -> Vec<Expression>
     all
 }
 
-/// Type-checks expressions whose `self` has this schema.
+/// Type-checks expressions, using this schema as the type of `self`.
 pub(crate) fn analyze(
     interpreter: &Interpreter,
     schema: &Value,

@@ -39,12 +39,12 @@ pub(crate) fn judge(
     judge.violations
 }
 
-/// A value and its correlated old value.
+/// A value of the new object, and the corresponding value of the old object (`oldSelf`).
 #[derive(Clone, Copy)]
 struct Change<'a> {
     new: &'a Value,
     old: Option<&'a Value>,
-    /// The new and old value of the nearest enclosing list whose items cannot be correlated.
+    /// The new and old value of the nearest enclosing list whose new items cannot be matched to its old items.
     enclosing: Option<(&'a Value, &'a Value)>,
 }
 

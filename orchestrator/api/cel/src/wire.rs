@@ -14,9 +14,9 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 6 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request<'a> {
-    /// The response is a `Vec<Option<String>>`.
+    /// Compiles expressions. The response is a `Vec<Option<String>>` with each expression's error.
     Check { expressions: Cow<'a, [String]>, variables: Vec<String>, results: Vec<String> },
-    /// The response is an [`EvaluationResult`].
+    /// Evaluates expressions. The response is an [`EvaluationResult`].
     Evaluate {
         bindings: Cow<'a, Map<String, Value>>,
         variables: Cow<'a, [(String, String)]>,
@@ -24,11 +24,11 @@ pub(crate) enum Request<'a> {
         /// The authorization checks decided so far, with their results. `None` if there is no authorizer.
         decisions: Option<Cow<'a, [(Value, Value)]>>,
     },
-    /// The response is a `Vec<Analysis>`.
+    /// Type-checks a schema's rules and estimates their cost. The response is a `Vec<Analysis>`.
     Analyze { schema: Cow<'a, Value>, expressions: Cow<'a, [Expression]> },
     /// Caches a schema under `number`. With `alone`, clears the cache first. The response is `()`.
     Learn { number: usize, schema: Cow<'a, Value>, alone: bool },
-    /// The response is a `Vec<Objection>`.
+    /// Validates an object against the rules of a cached schema. The response is a `Vec<RuleViolation>`.
     Judge { schema: usize, object: Cow<'a, Value>, old: Option<Cow<'a, Value>> },
 }
 

@@ -28,7 +28,7 @@ pub(super) const METHODS: [&str; 14] = [
     "error",
 ];
 
-/// The authorization decisions received so far, and the checks that still need one.
+/// State of the CEL `authorizer` variable: the decisions received so far, and the checks that still need a decision.
 pub(super) struct Authorizer<'a> {
     decisions: &'a [(Json, Json)],
     pub(super) questions: Vec<Json>,

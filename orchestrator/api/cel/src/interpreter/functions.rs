@@ -9,7 +9,7 @@ use super::macros::Macro;
 use super::operators::is_operator;
 use super::{Interpreter, Outcome, Scope, authorizer, no_overload, values};
 
-/// Functions that the library does not provide.
+/// Functions that the interpreter implements itself, because the CEL library does not provide them.
 const EXTRA_FUNCTIONS: [&str; 5] = ["type", "dyn", "bool", "optional.unwrap", "unwrapOpt"];
 
 impl Interpreter {

@@ -117,7 +117,8 @@ impl Scope<'_> {
         otherwise
     }
 
-    /// Evaluates the macro body for one item, or returns `None` if the filter excludes it. A single variable binds to the value.
+    /// Evaluates the macro body for one item, or returns `None` if the filter excludes it. If the macro declares only one variable, it is
+    /// bound to the item's value.
     fn body(
         &mut self,
         it: &Macro<'_>,

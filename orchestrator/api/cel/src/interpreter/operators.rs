@@ -8,7 +8,7 @@ use kube_cel::cel::{IdedExpr, Value};
 
 use super::{Outcome, Scope, error_message, no_overload, values};
 
-/// The parser gives operators names that are not valid function identifiers.
+/// Whether a function name denotes an operator. The parser gives operators names that are not valid identifiers.
 pub(super) fn is_operator(name: &str) -> bool {
     name.contains(|it: char| !it.is_ascii_alphanumeric() && it != '_')
 }
@@ -51,7 +51,8 @@ impl Scope<'_> {
         }
     }
 
-    /// Moves a macro's accumulator out of its variable so that it can grow in place. The sum replaces it afterwards.
+    /// Moves a macro's accumulator out of its variable, so that `+` can append to it without copying. The result of `+` becomes the new
+    /// accumulator.
     fn take_accumulator(&mut self, name: &str) -> Outcome {
         let local = self.locals.iter_mut().rfind(|(local, _)| local == name);
         local.map_or_else(no_overload, |(_, it)| std::mem::replace(it, Ok(Value::Null)))

@@ -74,7 +74,7 @@ fn declared_result(function: &str, arguments: &[Type]) -> Option<Type> {
     })
 }
 
-/// Returns the cost of a call without that of its arguments, in Kubernetes' units. Scanning ten bytes costs 1.
+/// Returns the cost of a call, excluding the cost of evaluating its arguments, in Kubernetes' CEL cost units. Scanning ten bytes costs 1.
 pub(super) fn cost(function: &str, arguments: &[Type]) -> u64 {
     let scan = |it: &Type| it.size().div_ceil(10);
     match (function, arguments) {

@@ -3,7 +3,7 @@
 //! The parser mishandles raw strings, triple-quoted strings, and an escaped `"` in a single-quoted string or vice versa. It also parses
 //! `!!x` as `!x` and `--x` as `-x`.
 
-/// Returns an equivalent expression that the library parses correctly.
+/// Rewrites an expression into an equivalent one that the CEL library parses correctly.
 pub(super) fn plain(mut rest: &str) -> String {
     let mut plain = String::with_capacity(rest.len());
     while let Some(first) = rest.chars().next() {

@@ -25,7 +25,7 @@ pub(crate) struct Scope<'a> {
     variables: &'a [(String, String)],
     computed: HashMap<usize, Outcome>,
     pub(super) authorizer: Option<Authorizer<'a>>,
-    /// Addresses of the lists whose order is insignificant. The caller keeps the lists alive for the lifetime of the scope.
+    /// Memory addresses of the lists that are compared regardless of order. The caller keeps the lists alive as long as the scope.
     pub(crate) unordered: HashSet<*const Vec<Value>>,
 }
 
@@ -130,7 +130,7 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Evaluates a composited variable lazily. Only earlier variables are visible to it.
+    /// Evaluates `variables.NAME` on first use. Its expression can refer only to variables declared before it.
     fn variable(&mut self, name: &str) -> Outcome {
         let all = self.variables;
         let at = all.iter().position(|(it, _)| it == name);

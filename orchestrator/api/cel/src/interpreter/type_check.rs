@@ -23,7 +23,7 @@ const LIST_COST: Cost = Saturating(10);
 const MAP_COST: Cost = Saturating(30);
 
 impl Interpreter {
-    /// Checks that an expression over `dyn` variables can have one of these types. Checks nothing if there are none.
+    /// Checks that an expression can have one of the types in `results`, treating its variables as `dyn`. Passes if `results` is empty.
     pub(crate) fn check_result(&self, expression: &str, results: &[String]) -> Result<(), String> {
         if results.is_empty() {
             return Ok(());
@@ -105,7 +105,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns the common type of a literal's elements. The flag marks an optional element.
+    /// Returns the common type of a literal's elements. The `bool` of each element is true if the element is optional (`?x`).
     fn elements(&mut self, elements: impl Iterator<Item = (&'a IdedExpr, bool)>) -> Checked {
         let (mut common, mut total) = (None::<Type>, FREE);
         for (element, is_optional) in elements {
@@ -215,7 +215,7 @@ fn field(operand: &Type, name: &str) -> Result<Type, String> {
     }
 }
 
-/// Returns the types of a range's indexes or keys, and of its values.
+/// Returns the key (or index) type and the value type of the list or map that a macro iterates over.
 fn iteration_types(range: &Type) -> Result<[Type; 2], String> {
     let key = match range {
         Type::List(..) => Type::INT,

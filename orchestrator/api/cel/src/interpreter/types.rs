@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
-/// The size of the largest request, without its outer brackets. It bounds every value that the schema does not.
+/// The size of the largest API request, without its outer brackets. Used as the maximum size of values that the schema does not limit.
 pub(crate) const REQUEST_BYTES: u64 = (3 << 20) - 2;
 
 /// The type of an expression. A size of 0 stands for an unknown size.
@@ -28,7 +28,8 @@ impl Type {
     pub(super) const INT: Self = Self::Scalar("int", 1);
     pub(super) const STRING: Self = Self::Scalar("string", 0);
 
-    /// Returns the type of a schema's values, or `None` if rules cannot access them. A resource also has a kind, a version and a name.
+    /// Returns the type of a schema's values, or `None` if rules cannot access them. With `is_resource`, the type also has kind, API
+    /// version and name fields.
     pub(crate) fn of(schema: &Value, is_resource: bool) -> Option<Self> {
         if schema["x-kubernetes-int-or-string"] == true {
             return Some(Self::Dyn);
@@ -124,7 +125,7 @@ impl Type {
         }
     }
 
-    /// Returns the type that covers both, or `None` if they are incompatible.
+    /// Returns the common type of `self` and `other`, or `None` if they are incompatible.
     pub(super) fn unify(&self, other: &Self) -> Option<Self> {
         let size = self.size().max(other.size());
         let element = || Some(Rc::new(self.element().unify(&other.element())?.with_size(0)));

@@ -113,7 +113,7 @@ pub(crate) fn from_json(json: &Json) -> Value {
 }
 
 pub(crate) fn to_json(value: &Value) -> Result<Json, String> {
-    /// Slightly below the recursion limit of the parent's JSON parser.
+    /// Maximum nesting depth of a result: slightly below the recursion limit of the JSON parser in the parent process.
     const DEPTH_MAX: usize = 120;
     json_within(value, DEPTH_MAX)
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Number of worker slots. Each may use a process, its memory and a CPU.
+/// Maximum number of concurrent CEL workers. Each is a process that uses memory and may occupy a CPU.
 const SLOTS: usize = 4;
 const SUSPECTED_FOR: Duration = Duration::from_secs(600);
-/// Maximum number of tracked suspects, and the number of queues at which empty queues are pruned.
+/// Maximum number of tracked suspects (expressions that killed a worker). Also the number of queues at which empty queues are pruned.
 const TRACKED_MAX: usize = 1024;
 
 /// Queuing key: a set of expressions and the namespace that they are evaluated for.
@@ -51,7 +51,7 @@ pub(super) struct FairQueue(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     queues: HashMap<QueueKey, Weak<Semaphore>>,
-    /// The time at which each suspect was marked.
+    /// The flows whose expressions killed a worker, each with the time at which it was marked as a suspect.
     suspects: HashMap<FlowKey, Instant>,
 }
 
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn same_expressions_get_one_slot_per_namespace_and_two_in_total() {
+    fn identical_expressions_get_at_most_one_worker_per_namespace_and_two_in_total() {
         let turns = FairQueue::default();
         let wanted =
             [("a", "1"), ("a", "1"), ("a", "2"), ("a", "3"), ("b", "1"), ("c", "1"), ("d", "1")];

@@ -25,13 +25,13 @@ use crate::wire::{self, RESPONSE_BYTES_MAX, Request};
 const SCHEMA_BYTES_MAX: usize = 16 << 20;
 /// A worker that retains more memory than this between requests is replaced. The allocator releases little, and the parser keeps caches.
 const RETAINED_BYTES_MAX: u64 = 64 << 20;
-/// Busy time between checks of a worker's memory use. A single large request exceeds it.
+/// Time that a worker spends on requests between checks of its memory use. One large request is enough to trigger a check.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reason a request to a worker failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkerFailure {
-    /// Clients recognize this error by Kubernetes' wording.
+    /// The worker exceeded its CPU time limit. The message copies Kubernetes' wording, which clients recognize.
     #[error("operation cancelled: actual cost limit exceeded (too much CPU time)")]
     CpuLimit,
     #[error("operation cancelled: the expression took too much memory or could not be parsed")]
@@ -57,13 +57,13 @@ impl From<WorkerFailure> for EvaluationAborted {
 pub(super) struct Process {
     child: Child,
     socket: BufReader<UnixStream>,
-    /// The schemas cached by the worker. The weak reference keeps another schema from reusing the address.
+    /// The schemas cached by the worker, keyed by memory address. The weak reference keeps another schema from reusing the address.
     schemas: HashMap<usize, Weak<Value>>,
     schema_bytes: usize,
     busy_since_check: Duration,
 }
 
-/// Returns a schema's cache key, which is its address.
+/// Returns a schema's cache key, which is its memory address.
 pub(super) fn number_of(schema: &Arc<Value>) -> usize {
     Arc::as_ptr(schema).addr()
 }

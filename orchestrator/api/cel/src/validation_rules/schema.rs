@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 use super::child;
 use crate::interpreter::values;
 
-/// A schema or subschema.
+/// A CRD schema or one of its subschemas.
 #[derive(Debug)]
 pub(crate) struct Node {
     /// The schema's `type`.
