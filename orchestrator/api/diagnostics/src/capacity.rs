@@ -15,7 +15,7 @@ use crate::trouble::{Finding, ObjectRef, Trouble, quote};
 pub(crate) const CONTROLLERS: &str = "controllers";
 pub(crate) const POD_NETWORK: &str = "pod-network";
 
-/// The pod network is nearly full when at most one in this many pod CIDRs is free.
+/// The pod network counts as nearly full when free pod CIDRs are at most the total divided by this number.
 const NEARLY_FULL_DIVISOR: usize = 10;
 
 /// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog, but its size would

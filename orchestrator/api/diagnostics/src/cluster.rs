@@ -14,8 +14,8 @@ use crate::{Reason, capacity, node};
 const VOTERS: &str = "voters";
 const STORE: &str = "store";
 
-/// Returns the problems that affect every namespace and that the API already reveals to any client that writes. They are listed in
-/// namespace `home`.
+/// Returns the problems that affect every namespace. Any client that writes can already observe them, so they need no cluster-wide access.
+/// They are listed in namespace `home`.
 pub(crate) fn cluster_wide(inquiry: &ObjectCache<'_>, home: &str) -> Vec<Trouble> {
     let all = no_quorum(inquiry).into_iter().chain(store_full(inquiry));
     let all = all.chain(Some(capacity::controllers(inquiry)).filter(Trouble::is_wrong));
@@ -115,7 +115,7 @@ pub(crate) fn upgrade(inquiry: &ObjectCache<'_>) -> Trouble {
         .told(&about, &format!("The upgrade to {version} {what}"))
 }
 
-/// Classifies one entry of `status.waitsFor`.
+/// Converts one entry of a ClusterUpgrade's `status.waitsFor` into a finding.
 fn awaited(line: &str) -> Finding {
     let (message, has) = (quote(line), |words: &str| line.contains(words));
     if has(" refuses it: ") {

@@ -16,7 +16,7 @@ use crate::summary::text;
 use crate::trouble::{Finding, Trouble, quote};
 use crate::{LISTED_MAX, Reason, service};
 
-/// Related objects are usually applied together, in any order.
+/// Time after an object's creation before its problems count as warnings, because related objects are applied together, in any order.
 const GRACE_SECONDS: i64 = 5;
 
 type Check = fn(&NamespaceView<'_>, &Value) -> Option<Finding>;
@@ -109,7 +109,7 @@ fn check_secret(place: &NamespaceView<'_>, name: &str) -> Option<Finding> {
     Some(Finding::new(Reason::ConfigMissing, format!("TLS Secret {} {problem}", quote(name)), next))
 }
 
-/// `port` is a number or a name.
+/// Checks that a backend Service exists, has the port (a number or a name) and has a ready endpoint.
 fn check_backend(place: &NamespaceView<'_>, name: &str, port: &Value) -> Option<Finding> {
     let Some(backend) = place.get(SERVICES, name) else {
         let because = format!("Service {} does not exist", quote(name));

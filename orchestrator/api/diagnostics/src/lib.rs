@@ -68,7 +68,7 @@ pub struct DiagnosisContext<'a> {
     pub now: Timestamp,
     /// Whether the user may see machines and all namespaces.
     pub sees_all: bool,
-    /// If there is no leader: since when, and which voters are missing. The state is then the last known one.
+    /// Set if the store has no Raft leader: since when, and which voters are missing. The cluster state is then the last known one.
     pub leaderless: Option<(Timestamp, &'a str)>,
     /// Whether the store rejects new objects.
     pub store_is_full: bool,

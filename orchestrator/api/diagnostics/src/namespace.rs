@@ -15,15 +15,15 @@ use crate::summary::{ObjectSummary, mentions, text, true_condition};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{DiagnosisContext, Reason, ingress, pod, pvc, service, workload};
 
-/// Maximum scans of all nodes or all pods per run. Scans only add detail; a diagnosis is correct without them.
+/// Maximum scans of all nodes or all pods per diagnostic run. Scans only add detail; a diagnosis is correct without them.
 const SEARCHES_MAX: u32 = 32;
-/// Per-namespace parse budget of one run, for objects that may be read repeatedly.
+/// Maximum bytes of JSON that one diagnostic run parses per namespace (the parse budget). Covers objects that may be read repeatedly.
 const PARSED_BYTES_MAX: usize = 32 << 20;
-/// A substring search through this many bytes is charged as parsing one byte.
+/// Cost of a substring search: this many searched bytes count as one byte of the parse budget.
 const SEARCHED_PER_PARSED: usize = 8;
 /// Maximum Events read per object. A ReplicaSet has one for each pod that it created in the last hour.
 const EVENTS_MAX: usize = 4096;
-/// Length of the prefix of an object's name that is guaranteed to appear in its Events' names.
+/// Number of leading bytes of an object's name that are guaranteed to appear in the names of its Events.
 const EVENT_NAME_BYTES: usize = 200;
 /// Time within which a deletion normally completes unless it is blocked.
 pub(crate) const DELETION_GRACE_SECONDS: i64 = 30;
@@ -39,7 +39,7 @@ pub(crate) struct ObjectCache<'a> {
     pub(crate) nodes: OnceCell<Vec<pod::NodeLabelsAndTaints>>,
 }
 
-/// Objects by the kind and name of their controller. Objects without one are under two empty strings.
+/// Objects by the kind and name of their controller. Objects without a controller have the key `("", "")`.
 pub(crate) type OwnerIndex<'a> = BTreeMap<(String, String), Vec<ObjectSummary<'a>>>;
 
 /// The state of a diagnostic run for one namespace.
@@ -105,12 +105,12 @@ impl<'a> ObjectCache<'a> {
             .filter_map(|it| serde_json::from_slice(it).ok())
     }
 
-    /// Whether the namespace's parse budget is exhausted. Later findings there may be wrong and are not reported.
+    /// Whether the namespace's parse budget is exhausted. Later findings in that namespace may be wrong and are not reported.
     pub(crate) fn is_over_budget(&self, namespace: &str) -> bool {
         self.parsed.borrow().get(namespace).is_some_and(|it| *it > PARSED_BYTES_MAX)
     }
 
-    /// Takes one scan from the search budget. Returns false if none is left.
+    /// Counts one scan of all nodes or pods against the per-run limit. Returns false if the limit is reached.
     pub(crate) fn may_search(&self) -> bool {
         self.searches.replace(self.searches.get().saturating_add(1)) < SEARCHES_MAX
     }
@@ -138,17 +138,17 @@ impl<'a> NamespaceView<'a> {
         self.read(&ObjectKey::new(resource, self.name, name).storage_key())
     }
 
-    /// Reads a pod's node, charged to the budget of the pod's namespace.
+    /// Reads a Node, and charges its size to this namespace's parse budget.
     pub(crate) fn node(&self, name: &str) -> Option<Value> {
         self.get_cluster_scoped(resources::NODES, name)
     }
 
-    /// Reads a cluster-scoped object, such as a volume or a class, charged to this namespace's budget.
+    /// Reads a cluster-scoped object, such as a PersistentVolume or a StorageClass, and charges its size to this namespace's parse budget.
     pub(crate) fn get_cluster_scoped(&self, resource: GroupResource, name: &str) -> Option<Value> {
         self.read(&ObjectKey::new(resource, "", name).storage_key())
     }
 
-    /// Parses the full object, unless the budget is exhausted.
+    /// Parses the full object, or returns `None` if the namespace's parse budget is exhausted.
     pub(crate) fn whole(&self, glance: &ObjectSummary<'_>) -> Option<Value> {
         self.try_charge(glance.size()).then(|| glance.parse_full())
     }
@@ -158,7 +158,7 @@ impl<'a> NamespaceView<'a> {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Charges `bytes` to the budget. Once this returns false, it always does.
+    /// Charges `bytes` to the namespace's parse budget. Returns false, now and on every later call, if the budget is exhausted.
     fn try_charge(&self, bytes: usize) -> bool {
         let mut all = self.inquiry.parsed.borrow_mut();
         let parsed = all.entry(self.name.to_owned()).or_default();
@@ -166,7 +166,7 @@ impl<'a> NamespaceView<'a> {
         *parsed <= PARSED_BYTES_MAX
     }
 
-    /// See [`ObjectCache::is_over_budget`].
+    /// Whether this namespace's parse budget is exhausted. See [`ObjectCache::is_over_budget`].
     pub(crate) fn is_spent(&self) -> bool {
         self.inquiry.is_over_budget(self.name)
     }

@@ -14,11 +14,11 @@ use crate::summary::{ObjectSummary, condition, text, transition_time, true_condi
 use crate::trouble::Severity::{Critical, Waiting, Warning};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
-/// Minimum number of nodes with the same cause that are merged into one diagnosis.
+/// Minimum number of nodes that must have the same problem for their diagnoses to be merged.
 const MERGE_THRESHOLD: usize = 3;
 /// Number of nodes that a merged diagnosis names in addition to the first.
 const NAMED_MAX: usize = 4;
-/// Time within which a machine returns after rebooting for an upgrade.
+/// Time that a machine may take to come back after rebooting for an upgrade.
 const BOOTS_WITHIN_SECONDS: i64 = 300;
 /// Maximum PodDisruptionBudgets per namespace that are matched against pods.
 const BUDGETS_MAX: usize = 64;
@@ -96,7 +96,7 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 10] = [
     ),
 ];
 
-/// The finding that blocks each node's drain, by node name.
+/// For each node name, the finding that explains why the node's drain is blocked.
 type DrainBlockers = BTreeMap<String, Finding>;
 
 /// Diagnoses all nodes, and machines that are waiting to join.

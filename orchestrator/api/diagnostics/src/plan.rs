@@ -16,7 +16,7 @@ pub const FAULT_TOLERANCE_PATH: &str = "/podium/v1/fault-tolerance";
 pub enum PlanRequest {
     /// Cordons a node and evicts its pods, except those of DaemonSets.
     Drain { machine: String },
-    /// The named machines, and all machines in the zone, fail permanently.
+    /// Simulates the permanent failure of the named machines and of all machines in the zone.
     Lose {
         #[serde(default)]
         machines: Vec<String>,
@@ -70,11 +70,11 @@ pub struct Finding {
 pub struct PodChange {
     /// The pod's top-level owner, as `Kind namespace/name`.
     pub workload: String,
-    /// The name of the existing pod. An additional pod has none, because its name is generated later.
+    /// The name of the existing pod. `None` for a pod that the action adds, because its name is generated later.
     pub pod: Option<String>,
     /// The node of the existing pod.
     pub from: Option<String>,
-    /// The node of the new pod. There is none if the pod stays unscheduled or is not replaced.
+    /// The node of the new pod. `None` if the pod stays unscheduled or is not replaced.
     pub to: Option<String>,
     /// Whether the new pod stays Pending.
     pub pending: bool,

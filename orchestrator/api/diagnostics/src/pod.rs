@@ -17,7 +17,7 @@ use crate::{Reason, pvc};
 
 pub(crate) use scheduling::NodeLabelsAndTaints;
 
-/// A pod that takes longer to start with no reported cause gets a warning. Even large images are pulled in less time.
+/// Time after which a pod that is still starting, with no reported cause, gets a warning. Even large images are pulled in less time.
 const STARTS_WITHIN_SECONDS: i64 = 300;
 
 /// The remedy for a volume that is attached to another node.
@@ -38,7 +38,7 @@ const TERMINATING: PodActivity = ["is still terminating", "are still terminating
 /// A pod's problem: its state and the cause.
 pub(crate) type PodProblem = (PodActivity, Finding);
 
-/// A pod and its namespace context.
+/// The pod being diagnosed, with the view of its namespace.
 #[derive(Clone, Copy)]
 struct Pod<'p, 'a> {
     place: &'p NamespaceView<'a>,
@@ -110,7 +110,7 @@ impl<'p> Pod<'p, '_> {
         self.containers().find(|it| it["name"] == status["name"]).unwrap_or(&Value::Null)
     }
 
-    /// The remedy for a node problem, depending on the user's permissions.
+    /// The remedy for a problem with the pod's node. It depends on whether the user may see machines.
     fn node_remedy(self) -> String {
         match self.place.inquiry.look.sees_all {
             true => format!("Run `podium why node/{}` for details", shell_safe(self.node_name())),

@@ -351,7 +351,7 @@ impl Claim<'_, '_> {
         Finding::new(reason, because, next).with(severity)
     }
 
-    /// Returns the pods that refer to the PVC, or `None` if the search budget is exhausted.
+    /// Returns the pods that refer to the PVC, or `None` if this run has reached its scan limit.
     fn pods(self) -> Option<Vec<Value>> {
         let (inquiry, name) =
             (Some(self.place.inquiry).filter(|it| it.may_search())?, object::name(self.object));

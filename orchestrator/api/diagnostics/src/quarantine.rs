@@ -16,11 +16,11 @@ use crate::namespace::{NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
 use crate::summary::text;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
-/// With [`EVENT_BYTES_MAX`], this bounds what Events written by a tenant can cost.
+/// Maximum number of Events read. Together with [`EVENT_BYTES_MAX`], it limits the work that a tenant can cause by writing Events.
 const EVENTS_MAX: usize = 2 * crate::LISTED_MAX;
 const EVENT_BYTES_MAX: usize = 8 << 10;
 
-/// The quarantined objects of a namespace, or the cluster-scoped ones if it is empty.
+/// Diagnoses the objects of a namespace whose reconciliation is suspended after a panic. An empty `namespace` selects cluster-scoped ones.
 pub(crate) fn all(inquiry: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
     let home = if namespace.is_empty() { DEFAULT } else { namespace };
     let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + EVENT_PREFIX;
@@ -49,7 +49,7 @@ pub(crate) fn all(inquiry: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
     troubles
 }
 
-/// The quarantine of one object. `kind` is in lower case.
+/// Diagnoses one object if its reconciliation is suspended after a panic. `kind` is in lower case.
 pub(crate) fn one(
     inquiry: &ObjectCache<'_>,
     namespace: &str,
@@ -66,7 +66,7 @@ fn involved<'a>(event: &'a Value, field: &str) -> &'a str {
     text(event, &["involvedObject", field])
 }
 
-/// Whether the Event's object still exists. Custom resources are assumed to.
+/// Whether the Event's object still exists. Always true for custom resources.
 fn exists(place: &NamespaceView<'_>, event: &Value) -> bool {
     let [api, kind, name, uid] =
         ["apiVersion", "kind", "name", "uid"].map(|it| involved(event, it));

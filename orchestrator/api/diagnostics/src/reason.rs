@@ -154,7 +154,7 @@ reasons! {
     RehearsalFailed,
     /// Finalizers block a deletion.
     FinalizerWaits,
-    /// A namespace exceeds the read budget of one request and was only partly examined.
+    /// A namespace was only partly examined, because it holds more data than one request may read.
     Incomplete,
     /// A node is cordoned.
     Cordoned,

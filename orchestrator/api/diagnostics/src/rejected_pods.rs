@@ -8,7 +8,7 @@ use crate::summary::{text, transition_time, true_condition};
 use crate::trouble::{Finding, between, quote, shell_safe};
 use crate::{Reason, cluster, extension};
 
-/// Reports why a controller cannot create the missing objects of `owner`, if creation is failing.
+/// Reports why a controller fails to create the objects that `owner` should have, such as a ReplicaSet's pods. `None` if it does not fail.
 pub(crate) fn of(place: &NamespaceView<'_>, owner: &Value) -> Option<Finding> {
     let report = place.latest_event(owner, "FailedCreate", |_| true);
     let report = report.filter(|it| place.inquiry.is_within(REPEATED_WITHIN_SECONDS, it.last));

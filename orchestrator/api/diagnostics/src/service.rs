@@ -18,9 +18,9 @@ use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 const EXAMINED_PODS_MAX: usize = 16;
 /// Maximum number of label suggestions for a selector that matches no pod.
 const SUGGESTIONS_MAX: usize = 4;
-/// Grace period, because a Service and its pods are created together, in any order.
+/// Grace period before a Service without pods is a warning, because a Service and its pods are created together, in any order.
 const PODS_GRACE_SECONDS: i64 = 5;
-/// These Services are served by the nodes themselves.
+/// Namespace and name of the Services that the nodes serve themselves, without pods.
 const BUILT_IN: [(&str, &str); 2] = [(DEFAULT, "kubernetes"), (SYSTEM, "kube-dns")];
 
 /// The labels in a workload's pod template.
@@ -46,7 +46,8 @@ struct EndpointSummary {
     ports: BTreeSet<String>,
 }
 
-/// Diagnoses all Services in a namespace. Each one without endpoints costs a scan of the pods, so no more are examined than can be listed.
+/// Diagnoses the Services in a namespace. Each Service without endpoints costs a scan of the pods, so at most as many are examined as a
+/// report can list.
 pub(crate) fn all(place: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut walks = 0;
     let services = place.inquiry.objects(&resources::SERVICES, Some(place.name));
@@ -71,7 +72,7 @@ pub(crate) fn troubles(place: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
     serving(place, &service).map_or_else(|| without_endpoints(place, &service), |it| vec![it])
 }
 
-/// A pending LoadBalancer address is a separate problem: endpoints will not fix it.
+/// Diagnoses a Service without endpoints. A pending LoadBalancer address is reported as well, because endpoints will not fix it.
 fn without_endpoints(place: &NamespaceView<'_>, service: &Value) -> Vec<Trouble> {
     let pending = load_balancer::of(place, service).filter(|it| it.reason == Reason::NoAddress);
     rank_and_name(pending.into_iter().chain([empty(place, service)]).collect())
@@ -82,7 +83,7 @@ pub(crate) fn has_endpoint(place: &NamespaceView<'_>, name: &str) -> bool {
     summary(place, name, |it| it.ready.is_some())
 }
 
-/// Diagnoses a Service that has ready endpoints or needs none. Returns `None` for any other.
+/// Diagnoses a Service that has ready endpoints or needs none. Returns `None` otherwise.
 fn serving(place: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
     let name = object::name(service);
     let about = place.about("Service", name);
@@ -260,7 +261,7 @@ fn matching_workload(place: &NamespaceView<'_>, selector: &LabelSelector) -> Opt
     workload::one(place, template.kind, &template.name).into_iter().next()
 }
 
-/// Diagnoses a selector that matches no pod. Lists the pods' values for the same keys, to reveal a typo.
+/// Diagnoses a selector that matches no pod. Lists the values that existing pods have for the selector's label keys, to reveal a typo.
 fn unmatched(place: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
     let mut offered = BTreeSet::new();
     for pod in place.pods().values().flatten().filter(|it| it.is_active()) {

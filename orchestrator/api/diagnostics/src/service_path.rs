@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 
 use crate::summary::text;
 
-/// The input objects of a trace. Objects that the user may not read are omitted, and the trace reports what it could not check.
+/// The objects needed to trace a connection from a pod to a Service. Objects that the user may not read are omitted, and the trace reports
+/// what it could not check.
 #[derive(Debug, Clone, Default)]
 pub struct PathInputs {
     /// The client pod.
@@ -44,7 +45,7 @@ pub struct PathInputs {
     pub names: Option<IpAddr>,
 }
 
-/// A stage on a connection's path.
+/// A stage that a connection from a pod to a Service passes through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Stage {
     /// The client pod.
@@ -76,7 +77,7 @@ pub enum Outcome {
     Ends,
 }
 
-/// One result of a trace.
+/// The result of checking one stage of a connection's path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
     pub stage: Stage,
@@ -134,14 +135,14 @@ impl<'a> PathTrace<'a> {
         self.facts.nodes.iter().flatten().find(|node| object::name(node) == name)
     }
 
-    /// The address of the client's node within its pod CIDR.
+    /// The address that the client's node has in its own pod CIDR.
     fn client_node_address(&self, ipv6: bool) -> Option<IpAddr> {
         let parts = list_at(self.node(self.client_node())?, &["spec", "podCIDRs"]).iter();
         let mut parts = parts.filter_map(|part| part.as_str()?.parse::<Cidr>().ok());
         parts.find(|part| part.is_ipv6() == ipv6).map(Cidr::first)
     }
 
-    /// Returns a Namespace. If it is not readable, returns a stub with only the label that every namespace has.
+    /// Returns a Namespace. If it is not readable, returns a stub with only the name label, which every namespace has.
     fn namespace(&self, name: &str) -> Value {
         let read = self.facts.namespaces.iter().find(|it| object::name(it) == name).cloned();
         read.unwrap_or_else(

@@ -144,7 +144,7 @@ impl<'a> ObjectSummary<'a> {
         self.is_active() && self.is("Ready")
     }
 
-    /// Whether the pod is certainly healthy.
+    /// Whether the summary alone shows that the pod is healthy.
     pub(crate) fn is_healthy(&self) -> bool {
         let Status { phase, container_statuses, init_container_statuses, .. } = &self.status;
         let mut containers = container_statuses.iter().chain(init_container_statuses);
@@ -153,7 +153,7 @@ impl<'a> ObjectSummary<'a> {
     }
 }
 
-/// Substring search in a stored object. This is the cheapest filter, used to skip most objects.
+/// Whether a stored object's JSON contains `text`. This is the cheapest filter, used to skip most objects.
 pub(crate) fn mentions(bytes: &[u8], text: &str) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|all| all.contains(text))
 }

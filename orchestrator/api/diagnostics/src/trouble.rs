@@ -28,9 +28,9 @@ pub enum Severity {
 /// A reference to the diagnosed object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectRef {
-    /// For example `Deployment`.
+    /// The object's kind, such as `Deployment`.
     pub kind: String,
-    /// Empty for cluster-scoped objects.
+    /// The object's namespace. Empty for cluster-scoped objects.
     pub namespace: String,
     pub name: String,
 }
@@ -38,7 +38,7 @@ pub struct ObjectRef {
 /// The diagnosis of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
-    /// For example `deployment.web`. Additional diagnoses of the same object append a colon and their reason.
+    /// The name of the Trouble object, such as `deployment.web`. Additional diagnoses of the same object append a colon and their reason.
     pub name: String,
     /// The namespace in which the diagnosis is listed.
     pub namespace: String,
@@ -64,7 +64,7 @@ pub struct Trouble {
 pub(crate) struct Finding {
     pub(crate) severity: Severity,
     pub(crate) reason: Reason,
-    /// A self-contained clause that fits one pod or many: `the registry has no image x`.
+    /// The cause, as a self-contained clause that is true of one pod or many: `the registry has no image x`.
     pub(crate) because: String,
     pub(crate) next: String,
     pub(crate) since: Option<Timestamp>,
@@ -95,7 +95,7 @@ impl Finding {
         Self { severity: Severity::Warning, reason, because, next, since: None }
     }
 
-    /// Creates a finding that resolves by itself.
+    /// Creates a finding for a state that resolves without user action.
     pub(crate) fn waiting(reason: Reason, because: impl Into<String>) -> Self {
         Self::new(reason, because, "Wait").with(Severity::Waiting)
     }
@@ -157,7 +157,7 @@ impl Trouble {
         (self.severity, self.follows, self.reason)
     }
 
-    /// Converts the diagnosis into the cause of another one.
+    /// Converts the diagnosis into a finding, so that it can serve as the cause in another diagnosis.
     pub(crate) fn into_finding(self) -> Finding {
         let Self { severity, reason, cause, next, since, .. } = self;
         Finding { severity, reason, because: cause, next, since }

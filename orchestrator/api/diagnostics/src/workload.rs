@@ -13,7 +13,7 @@ use crate::summary::{ObjectSummary, condition, text, transition_time, true_condi
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, rejected_pods};
 
-/// Time for which a failed and replaced pod is reported. The Pod object may remain for days.
+/// How long a failed pod is still reported after it has been replaced. The Pod object may remain for days.
 const FAILED_REPORTED_SECONDS: i64 = 600;
 
 pub(crate) const KINDS: [(&str, GroupResource); 7] = [
@@ -97,7 +97,7 @@ pub(crate) fn groups<'g>(
     groups
 }
 
-/// Returns at least one diagnosis of a workload, most severe first.
+/// Diagnoses a workload. The result is never empty, and the most severe diagnosis comes first.
 pub(crate) fn examine(place: &NamespaceView<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
     let about = place.about(kind, object::name(object));
     let found = match kind {
@@ -115,7 +115,7 @@ fn settled(mut found: Vec<Trouble>) -> Vec<Trouble> {
     trouble::rank_and_name(found)
 }
 
-/// Diagnoses an owner of an unknown kind from its pods alone.
+/// Diagnoses a pod owner whose kind is not a known workload, using only its pods.
 fn unknown_owner(place: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
     let (about, pods) = (place.about(kind, name), of(place.pods(), kind, name));
     let found = of_pods(place, &about, &pods.iter().collect::<Vec<_>>());

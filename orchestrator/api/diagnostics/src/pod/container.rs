@@ -12,9 +12,9 @@ use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// A container that has run this long since its last exit counts as recovered. The node uses the same threshold.
 const RECOVERED_AFTER_SECONDS: i64 = 60;
-/// Probe failures are expected for this long after a container starts.
+/// Time after a container starts during which probe failures are expected.
 const WARMS_UP_SECONDS: i64 = 30;
-/// Termination reasons that are caused by the machine.
+/// Container termination reasons that indicate a fault of the machine, not of the container.
 const NODE_CAUSED_REASONS: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
 
 /// Returns the most severe container problem of a pod that has not terminated.

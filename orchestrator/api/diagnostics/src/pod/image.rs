@@ -17,7 +17,7 @@ const CORRECT_NAME: &str =
     "Correct the name or the tag of the image (`kubectl set image`), or push it";
 const OFFLINE: &str = "A cluster started with `podium up --offline` has no internet access: add the image with `podium load`, or start it without --offline";
 
-/// The cause of one endpoint's failure.
+/// The reason why a pull from one endpoint (the registry or a mirror) failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     NotFound,
@@ -35,7 +35,7 @@ enum Cause {
     Connection,
 }
 
-/// The first match wins.
+/// Substrings of pull error messages, and the cause that each indicates. The first match wins.
 const PATTERNS: &[(&str, Cause)] = &[
     (": 401: ", Cause::Unauthorized),
     (": 403: ", Cause::Unauthorized),
@@ -55,7 +55,7 @@ const PATTERNS: &[(&str, Cause)] = &[
     (": blob ", Cause::Connection),
 ];
 
-/// One endpoint's failure.
+/// A failed pull from one endpoint (the registry or a mirror).
 #[derive(Clone, Copy)]
 struct Failure<'a> {
     cause: Cause,
@@ -148,8 +148,8 @@ fn failures<'a>(message: &'a str, host: &str) -> Vec<Failure<'a>> {
     message.split("; ").filter(|it| !it.contains("digest mismatch")).filter_map(parse).collect()
 }
 
-/// Picks the failure to act on. Only the registry itself can establish that an image does not exist, so a mirror's 404 counts last.
-/// If the registry is unreachable, a broken mirror comes first: it may be the only intended route.
+/// Picks the failure to report. Only the registry itself can establish that an image does not exist, so a mirror's 404 has the lowest
+/// priority. If the registry is unreachable, a broken mirror has the highest: the mirror may be the only intended source.
 fn decisive<'a>(failures: &[Failure<'a>]) -> Option<Failure<'a>> {
     failures.iter().rev().copied().min_by_key(|failure| match (failure.is_mirror, failure.cause) {
         (false, Cause::NotFound | Cause::Unauthorized | Cause::RateLimit) => 0,
@@ -184,7 +184,7 @@ fn explain(failure: Failure<'_>, all: &[Failure<'_>], image: &str) -> Finding {
     }
 }
 
-/// The reason, the problem and the next step.
+/// Returns the reason, the problem description and the remedy for a failed pull.
 fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
     let unreachable = |problem, next| (Reason::RegistryUnreachable, problem, next);
     let failed = |problem, next| (Reason::PullFailed, problem, next);
@@ -245,7 +245,7 @@ fn advice(failure: Failure<'_>) -> (Reason, &'static str, &'static str) {
     }
 }
 
-/// The registry itself returned 401 or 403.
+/// Diagnoses a pull that the registry itself, not a mirror, rejected with 401 or 403.
 fn unauthorized(pod: Pod<'_, '_>, image: &str) -> Finding {
     let named = list_at(pod.object, &["spec", "imagePullSecrets"]).iter().take(SECRETS_MAX);
     let named: Vec<String> = named.map(|it| shell_safe(text(it, &["name"]))).collect();

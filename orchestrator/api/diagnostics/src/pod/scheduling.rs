@@ -14,7 +14,7 @@ use crate::Reason;
 use crate::summary::{ObjectSummary, condition, mentions, text, transition_time};
 use crate::trouble::{Finding, between, quote, shell_safe};
 
-/// Time within which a running scheduler reports a result.
+/// Time within which a running scheduler binds a pod or marks it as unschedulable.
 const SCHEDULING_GRACE_SECONDS: i64 = 10;
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -291,7 +291,7 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
     }
 }
 
-/// Returns the nodes that match a pod's selector and affinity, or `None` if the search budget is exhausted.
+/// Returns the nodes that match a pod's selector and affinity, or `None` if this run has reached its scan limit.
 fn wanted<'a>(pod: Pod<'_, 'a>) -> Option<Vec<&'a NodeLabelsAndTaints>> {
     let inquiry = Some(pod.place.inquiry).filter(|it| it.may_search())?;
     let nodes = inquiry
@@ -335,7 +335,7 @@ fn marks(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     NodeLabelsAndTaints { name: node.name().to_owned(), labels: labels.collect(), taints }
 }
 
-/// Describes a hostPort conflict at `somewhere`, and names the conflicting pod if the user may see it.
+/// Describes a hostPort conflict on the node described by `somewhere`, and names the conflicting pod if the user may see it.
 pub(super) fn port_taken(pod: Pod<'_, '_>, somewhere: &str) -> String {
     let message = text(pod.object, &["status", "message"]);
     if message.contains("the machine's own") {

@@ -301,7 +301,7 @@ impl<'a> PathTrace<'a> {
         }
     }
 
-    /// Returns a node's network problem, if any: whether it blocks all traffic, and a description.
+    /// Returns a node's network problem, if any, as a flag (true if all traffic is blocked) and a description.
     fn fault(&self, name: &str) -> Option<(bool, String)> {
         let Some(node) = self.node(name) else {
             return Some((true, format!("there is no node {name}")));

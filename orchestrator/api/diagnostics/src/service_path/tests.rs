@@ -11,7 +11,7 @@ fn node(name: &str, part: u8) -> Value {
         "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-/// A client on n1, and a Service whose port 80 targets port 8080 of `a` on n2 and `b` on n3.
+/// Test inputs: a client pod on node n1, and a Service whose port 80 targets port 8080 of pod `a` on n2 and pod `b` on n3.
 fn facts() -> PathInputs {
     let endpoints = json!([{"addresses": ["10.244.2.2"], "nodeName": "n2"}, {"addresses": ["10.244.3.2"], "nodeName": "n3"}]);
     PathInputs {
@@ -96,7 +96,7 @@ fn trace_reports_unreachable_source_and_destination_nodes() {
 }
 
 #[test]
-fn trace_reports_unknown_for_unreadable_policies_and_nodes() {
+fn trace_outcome_is_unknown_when_policies_and_nodes_are_unreadable() {
     let blind = remarks(|it| (it.policies, it.nodes) = (None, None));
     assert_eq!(
         blind,

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::fixture::Fixture;
 
 #[test]
-fn leader_backlog_is_public_but_its_size_needs_cluster_access() {
+fn controller_backlog_is_shown_to_all_users_but_its_size_only_with_cluster_access() {
     let mut world = Fixture::new(0);
     let lease = json!({"metadata": {"annotations": {BEHIND: "by 7 s"}}});
     world.put(resources::LEASES, "kube-system/podium-leader", lease);

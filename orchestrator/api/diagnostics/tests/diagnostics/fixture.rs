@@ -69,7 +69,7 @@ pub(crate) fn unpulled(answer: &str) -> Value {
 pub(crate) const NO_TAG: &str = "docker.io: manifest library/shop:1 not found: manifest unknown";
 
 impl Fixture {
-    /// Three voters, and the Deployment `web` in `shop` with `replicas` desired pods and no actual ones.
+    /// Creates a cluster with three voters and the Deployment `web` in namespace `shop`, which wants `replicas` pods and has none.
     pub(crate) fn new(replicas: usize) -> Self {
         let mut world = Self::default();
         for name in ["n1", "n2", "n3"] {
@@ -116,7 +116,7 @@ impl Fixture {
         self.put(resources::NODES, name, node);
     }
 
-    /// Adds an Event about an object in `shop`, and about its container if it has one.
+    /// Adds an Event about an object in namespace `shop`. The Event's field path names the container `main`.
     pub(crate) fn event(&mut self, about: &str, reason: &str, message: &str, seconds: i64) {
         let event = json!({
             "involvedObject": {"uid": about, "fieldPath": "spec.containers{main}"}, "reason": reason, "message": message,

@@ -13,7 +13,7 @@ fn put_service(world: &mut Fixture, port: u16) {
 }
 
 #[test]
-fn ingress_reports_its_class_secret_and_backend_in_turn() {
+fn ingress_diagnosis_checks_class_then_tls_secret_then_backend() {
     let mut world = Fixture::with(unpulled(NO_TAG));
     let path = json!({"backend": {"service": {"name": "web", "port": {"number": 80}}}});
     let spec = json!({"ingressClassName": "podium", "tls": [{"secretName": "tls"}], "rules": [{"http": {"paths": [path]}}]});
@@ -45,7 +45,7 @@ fn ingress_reports_its_class_secret_and_backend_in_turn() {
 }
 
 #[test]
-fn route_reports_its_conditions_and_backends_in_its_own_namespace() {
+fn route_diagnosis_checks_conditions_and_only_backends_in_the_same_namespace() {
     let mut world = Fixture::with(unpulled(NO_TAG));
     put_service(&mut world, 80);
     let mut route = |namespace, parents| {

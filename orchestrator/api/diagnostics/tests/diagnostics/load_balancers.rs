@@ -42,7 +42,7 @@ fn load_balancer_reports_missing_or_unannounced_address() {
 }
 
 #[test]
-fn pending_load_balancer_is_reported_without_endpoints() {
+fn missing_load_balancer_address_is_reported_even_if_the_service_has_no_endpoints() {
     let mut world = Fixture::with(ready());
     world.put(resources::SERVICES, "shop/web", json!({"spec": {"type": "LoadBalancer"}}));
     let reasons: Vec<_> = world.listed().iter().map(|it| world.at(&it.0).reason).collect();

@@ -104,7 +104,7 @@ fn pull_failure_is_still_reported_during_a_retry() {
 }
 
 #[test]
-fn pull_secret_is_reported_as_missing_then_new_then_rejected() {
+fn pull_secret_diagnosis_distinguishes_missing_not_yet_tried_and_rejected_secrets() {
     let mut pod = unpulled("r: manifest shop:1: 401: authentication required");
     pod["spec"]["imagePullSecrets"] = json!([{"name": "login"}]);
     let mut world = Fixture::with(pod);
@@ -194,7 +194,7 @@ fn container_exit_is_classified_as_crash_oom_or_probe_failure() {
 }
 
 #[test]
-fn pod_ready_between_crashes_is_reported_until_stable() {
+fn ready_pod_that_crashed_recently_is_reported_as_crash_looping() {
     for (reason, seconds, expected) in [
         ("Error", 10, Reason::CrashLoop),
         ("Error", 90, Reason::Fine),
@@ -222,7 +222,7 @@ fn probe_failure_during_warm_up_is_not_a_warning() {
 }
 
 #[test]
-fn unschedulable_cause_comes_from_the_closest_fitting_nodes() {
+fn unschedulable_pod_diagnosis_names_the_constraint_that_fails_on_eligible_nodes() {
     let mut large = unscheduled("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu");
     large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "8"}});
     says(

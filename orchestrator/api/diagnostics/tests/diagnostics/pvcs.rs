@@ -13,7 +13,8 @@ fn claim(class: &str, phase: &str) -> Value {
     json!({"spec": spec, "status": {"phase": phase}})
 }
 
-/// Pod `a` uses the PVC `data` and has the given scheduler message. The StorageClass `late` waits for the first consumer.
+/// Creates a cluster in which the unscheduled pod `a` uses the PVC `data` and has the scheduler message `said`. The StorageClass `late`
+/// uses `WaitForFirstConsumer`.
 fn unplaced(said: &str) -> Fixture {
     let mut pod = waiting("", "");
     pod["spec"]["nodeName"] = json!("");
