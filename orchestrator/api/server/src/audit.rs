@@ -46,9 +46,10 @@ use queue::{Queue, Sink};
 
 pub(crate) use context::{AuditContext, Origin};
 
-/// One unauthenticated request is audited per interval. At this rate the default log files hold several days.
+/// Rate limit for auditing unauthenticated requests: one per interval. At this rate the default log files hold several days of events.
 const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
-/// Burst of audited unauthenticated requests. A client with an expired token still requests every discovery document.
+/// Burst size for auditing unauthenticated requests. It is large because a client with an expired token still requests every discovery
+/// document.
 const UNAUTHENTICATED_BURST: u32 = 200;
 
 /// The audit backend of one API server.
@@ -59,7 +60,7 @@ pub(crate) struct Auditor {
     key: String,
     setup: DecodeCache<Option<Arc<AuditConfig>>>,
     folder: OnceLock<PathBuf>,
-    /// Indexed by [`Sink::queue_index`].
+    /// One event queue per type of sink, indexed by [`Sink::queue_index`].
     queues: [Mutex<Queue>; 3],
     /// Number of queues being drained.
     busy: watch::Sender<usize>,
@@ -76,7 +77,7 @@ struct AuditConfig {
 /// Rate limiter for audit events of unauthenticated clients.
 #[derive(Default)]
 struct UnauthenticatedBudget {
-    /// Monotonic time until which the allowance is spent.
+    /// Rate limiter state: the monotonic time at which the full burst is available again.
     spent_until: Duration,
     omitted: u64,
 }
@@ -151,7 +152,7 @@ impl AuditConfig {
 }
 
 impl UnauthenticatedBudget {
-    /// If the rate limit allows another event, returns how many were omitted before it.
+    /// Returns `None` if the rate limit is exceeded. Otherwise returns the number of events omitted since the last allowed one.
     fn try_admit(&mut self, now: Duration) -> Option<u64> {
         let spent_until = self.spent_until.max(now).saturating_add(UNAUTHENTICATED_INTERVAL);
         if spent_until

@@ -20,7 +20,7 @@ pub(crate) use rules::is_superuser;
 #[derive(Debug, Clone, Copy)]
 pub struct Attributes<'a> {
     pub user: &'a User,
-    /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`.
+    /// The verb: `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`.
     pub verb: &'a str,
     pub subject: Subject<'a>,
     /// Field selector of a collection request (`spec.nodeName=n1`). Empty selects everything.
@@ -33,11 +33,11 @@ pub enum Subject<'a> {
     /// A resource request.
     Object {
         resource: &'a Resource,
-        /// `status`; empty for the objects themselves.
+        /// The subresource, such as `status`. Empty for the main resource.
         subresource: &'a str,
-        /// Empty for the cluster scope, and for all namespaces.
+        /// The namespace. Empty for cluster-scoped resources and for requests across all namespaces.
         namespace: &'a str,
-        /// Empty for collections.
+        /// The object's name. Empty for collections.
         name: &'a str,
     },
     /// A non-resource URL, such as `/version`.

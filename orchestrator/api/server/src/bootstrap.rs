@@ -21,7 +21,8 @@ use crate::step_executor;
 
 const SERVICE: &str = "kubernetes";
 const DNS_SERVICE: &str = "kube-dns";
-/// RBAC reconcile passes: delete a binding with the wrong role, recreate it, and retry once after concurrent changes.
+/// Number of passes over the default RBAC objects: one deletes a binding with the wrong role, one recreates it, and one is a retry after
+/// concurrent changes.
 const ROLE_ROUNDS: usize = 3;
 
 /// Creates missing objects and sets the API endpoints to exactly `servers`. Idempotent.

@@ -19,15 +19,15 @@ use crate::patch::IMAGE_MANAGER;
 use crate::pipeline::{Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
-/// Lists of CustomResourceDefinitions, in JSON; a file for each group.
+/// The CRDs bundled with Podium: one JSON list per API group.
 const DEFINITIONS: &[&str] = &[
     include_str!("builtin_objects/gateway.networking.k8s.io.json"),
     include_str!("builtin_objects/snapshot.storage.k8s.io.json"),
 ];
 
-/// Annotation with the bundled CRD's edition number.
+/// Annotation with the edition number of a bundled CRD, used to detect an outdated one.
 const NUMBER: &str = "podium.dev/shipped";
-/// Annotation with the CRD's generation when an image last wrote it.
+/// Annotation with the CRD's `metadata.generation` at the time Podium last wrote it.
 const GENERATION: &str = "podium.dev/shipped-generation";
 
 /// Returns true if creating the object may require a bundled CRD.
@@ -90,7 +90,7 @@ fn due(mut shipped: Value, present: Option<Value>) -> Option<Value> {
     Some(present)
 }
 
-/// The IngressClass is the default, unless the cluster has one.
+/// Returns the built-in IngressClass and GatewayClass. The IngressClass is marked as default unless the cluster already has a default.
 fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
     let others = state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok());

@@ -26,7 +26,7 @@ pub trait Client: Send + Sync {
     /// Returns the current object with its `metadata.resourceVersion`, or `None` if it does not exist.
     fn get<'a>(&'a self, key: &'a ObjectKey) -> BoxFuture<'a, Result<Option<Value>, ApiError>>;
 
-    /// Executes one step and returns the revision at which it took effect.
+    /// Executes one API write and returns the store revision at which it took effect.
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>>;
 
     /// Submits a TokenRequest for this ServiceAccount and returns the response.
@@ -36,8 +36,8 @@ pub trait Client: Send + Sync {
         request: Value,
     ) -> BoxFuture<'a, Result<Value, ApiError>>;
 
-    /// Asks a voter for peers that have the image ([`crate::node_watch::lenders`]). Empty if no voter responds, and on a voter, which looks
-    /// them up locally.
+    /// Asks a control-plane machine which peers have the image ([`crate::node_watch::lenders`]). The result is empty if none responds. It
+    /// is also empty on a control-plane machine, which looks up the peers locally.
     fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -49,7 +49,7 @@ pub trait Client: Send + Sync {
 pub struct ApiError {
     /// The HTTP status.
     pub code: u16,
-    /// `NotFound`, `Conflict`, ….
+    /// The Status reason, such as `NotFound` or `Conflict`.
     pub reason: String,
     /// Human-readable description.
     pub message: String,

@@ -20,9 +20,9 @@ use crate::webhook_client::{CallLimits, WebhookClient, WebhookTarget};
 
 /// Conversion webhook timeout, as in Kubernetes.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Batch size for one ConversionReview. The object that crosses the limit is included.
+/// Target size of one ConversionReview. Objects are added until this size is reached, so the last one may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
-/// A response may be four times the request's size plus this allowance.
+/// The size limit of a conversion response is four times the request's size plus this many bytes.
 const RESPONSE_SLACK_BYTES: usize = 1 << 20;
 
 /// Converts a CRD's objects to one version. Cheap to clone.
@@ -43,7 +43,7 @@ pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
 }
 
 impl Converter {
-    /// Replaces each record with its served form.
+    /// Replaces each stored record with one converted to the requested version.
     pub(crate) async fn records(&self, records: &mut [Arc<Record>]) -> Result<(), Status> {
         let old = records.iter_mut().filter(|record| !is_current(&self.into, record));
         let mut old = old.collect::<Vec<_>>().into_iter();
@@ -204,7 +204,7 @@ fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), St
     Ok(())
 }
 
-/// Carries field ownership over to the same paths in another version.
+/// Rewrites managed fields for another API version, keeping the same field paths.
 fn relabel(mut owners: Value, api_version: &str) -> Value {
     let entries = owners.as_array_mut().into_iter().flatten();
     entries.filter_map(|entry| entry.get_mut("apiVersion")).for_each(|it| *it = api_version.into());

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use podium_store::Record;
 
-/// Maximum cache keys, more than any cluster that fits in the store uses. Exceeding it clears the cache.
+/// Maximum number of cache entries; exceeding it clears the cache. No cluster that fits in the store needs this many.
 const ENTRIES_MAX: usize = 4096;
 
 #[derive(Debug)]

@@ -14,7 +14,7 @@ pub trait Clock: Send + Sync {
 
 /// A source of unpredictable, unique numbers for UIDs, name suffixes and transaction IDs.
 pub trait IdSource: Send + Sync {
-    /// 128 random bits.
+    /// Returns 128 random bits.
     fn random(&self) -> u128;
 }
 
@@ -71,7 +71,7 @@ impl IdSource for SystemIds {
     }
 }
 
-/// A version 4 UUID of 128 random bits.
+/// Formats 128 random bits as a version 4 UUID.
 pub(crate) fn uid(random: u128) -> String {
     const VERSION: u128 = 0xf << 76;
     const VARIANT: u128 = 0b11 << 62;
@@ -80,7 +80,7 @@ pub(crate) fn uid(random: u128) -> String {
     format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }
 
-/// The five characters that `generateName` gets: no vowels, so that they spell nothing.
+/// Returns the five-character suffix for `generateName`. It has no vowels, so that it cannot spell a word.
 #[allow(clippy::arithmetic_side_effects, reason = "the radix is a constant")]
 pub(crate) fn suffix(random: u128) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
@@ -95,7 +95,7 @@ pub(crate) fn suffix(random: u128) -> String {
         .collect()
 }
 
-/// Yields once, on any executor.
+/// Yields to the async executor once. Works on any executor.
 pub async fn yield_now() {
     let mut has_left = false;
     let leave = |context: &mut std::task::Context<'_>| {

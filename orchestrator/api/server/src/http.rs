@@ -88,7 +88,7 @@ pub struct Server {
     providers: Arc<OidcProviders>,
     auditor: Arc<Auditor>,
     streams: Arc<dyn PodStreams>,
-    /// An unauthenticated endpoint supplied by the embedding program.
+    /// An unauthenticated endpoint supplied by the binary that runs this server.
     open_path: Option<OpenPath>,
     recovery: OnceLock<Arc<dyn Recovery>>,
     rotation: OnceLock<Arc<dyn Rotation>>,
@@ -101,7 +101,7 @@ pub struct Server {
     meter: Arc<RequestMetrics>,
     clients: Clients,
     turns: FlowController,
-    /// Set to true to close all streams.
+    /// Set to true to close all watches and log streams.
     closing: watch::Sender<bool>,
 }
 
@@ -110,7 +110,7 @@ pub type QueryHandler = dyn Fn(&str) -> Option<serde_json::Value> + Send + Sync;
 
 /// An unauthenticated GET endpoint outside the API. It proves this server's identity to a client that does not trust it yet.
 pub struct OpenPath {
-    /// `/podium/v1/authority`.
+    /// The endpoint's path, such as `/podium/v1/authority`.
     pub path: &'static str,
     /// The name of the query parameter.
     pub parameter: &'static str,
@@ -118,7 +118,7 @@ pub struct OpenPath {
     pub answer: Box<QueryHandler>,
 }
 
-/// One request, apart from its body.
+/// Everything that a handler needs to know about a request, except its body.
 struct RequestContext<'a> {
     user: &'a User,
     method: &'a Method,
@@ -128,7 +128,7 @@ struct RequestContext<'a> {
     headers: &'a HeaderMap,
     /// Memory budget for the request body.
     memory: &'a MemoryPermit,
-    /// The resources served when the request arrived.
+    /// The API resources that the server served when the request arrived.
     resources: &'a Resources,
 }
 
@@ -367,7 +367,8 @@ impl Server {
         reply
     }
 
-    /// Routes a path. An unknown resource may belong to a CRD just created through another server.
+    /// Resolves a path to its route. If the resource is unknown, retries on the latest store state, because its CRD may just have been
+    /// created through another API server.
     async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
         let by_now = || {
             let resources = self.pipeline.resources();

@@ -13,30 +13,30 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum keys in a ring, since clients receive all of them. Automatic token key rotation needs six.
 const KEYS_MAX: usize = 16;
-/// Notice period for automatic rotation, because external verifiers cache the keys.
+/// Time between announcing a new key and signing with it in automatic rotation. External verifiers cache the keys.
 const NOTICE_SECONDS: i64 = 24 * 3600;
 
-/// A key's rotation phase.
+/// A key's phase in key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum KeyPhase {
     /// Trusted, but not signing yet.
     Announced {
-        /// Announcement time.
+        /// When the key was announced, in Unix seconds.
         since: i64,
-        /// Minimum seconds before promotion.
+        /// Minimum seconds between the announcement and the key's promotion to signing key.
         notice: i64,
         /// Seconds for which the previous key stays trusted after promotion.
         overlap: i64,
     },
     /// The active signing key.
     Signs {
-        /// Promotion time. Unknown for a cluster's first key.
+        /// When the key became the signing key, in Unix seconds. Unknown for a cluster's first key.
         since: Option<i64>,
     },
     /// Still trusted, but no longer signing.
     Retired {
-        /// Expiry time.
+        /// When the key stops being trusted, in Unix seconds.
         until: i64,
     },
 }
@@ -47,7 +47,7 @@ impl Default for KeyPhase {
     }
 }
 
-/// Stored form of a key: JSON that may gain fields.
+/// Stored form of a key. It is JSON, so later releases can add fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry<Key> {
     #[serde(flatten)]
@@ -62,7 +62,7 @@ pub struct RotationRing<Key> {
     /// The signing key. Flattened, so that releases without rotation can still read it.
     #[serde(flatten)]
     pub signer: Entry<Key>,
-    /// The newest first.
+    /// The keys that are trusted but do not sign, newest first.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<Entry<Key>>,
 }
@@ -70,7 +70,7 @@ pub struct RotationRing<Key> {
 /// Inputs of rotation planning, besides the ring.
 #[derive(Debug, Clone, Copy)]
 pub struct RotationInputs {
-    /// Wall-clock time, which may be wrong.
+    /// Wall-clock time in Unix seconds. The clock may be wrong.
     pub now: i64,
     /// Whether the current ring has had time to propagate, by the monotonic clock.
     pub has_propagated: bool,
@@ -183,7 +183,7 @@ impl<Key> RotationRing<Key> {
             KeyPhase::Retired { until: now.max(since).saturating_add(overlap) };
     }
 
-    /// Returns the announced key's index and stage fields.
+    /// Returns the announced key's index, followed by its `since`, `notice` and `overlap`.
     fn announced(&self) -> Option<(usize, i64, i64, i64)> {
         self.others.iter().enumerate().find_map(|(index, it)| match it.stage {
             KeyPhase::Announced { since, notice, overlap } => Some((index, since, notice, overlap)),
@@ -211,7 +211,7 @@ mod tests {
     const DAY: i64 = 24 * 3600;
     const YEAR: i64 = 365 * DAY;
 
-    /// Performs all due steps. As in production, a fresh change has not propagated.
+    /// Performs all rotation steps that are due. As in production, each change counts as not yet propagated.
     fn settle(ring: &mut RotationRing<u32>, mut sight: RotationInputs) {
         while let Some(turn) = ring.plan(sight) {
             let Ok(()) = ring.take(turn, (sight.now, YEAR), |it| Ok::<_, Infallible>(it + 1));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn key_propagates_before_signing_and_is_trusted_for_its_overlap() {
+    fn new_key_signs_only_after_propagating_and_old_key_stays_trusted_for_the_overlap() {
         let mut ring = RotationRing::alone(0, None);
         let mut at = |now, has_propagated, asked: Option<u32>| {
             asked.into_iter().for_each(|key| ring.announce(key, now, DAY).expect("room"));
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn years_of_rotation_expire_nothing_early_and_keep_few_keys() {
+    fn automatic_rotation_never_drops_a_key_early_and_keeps_at_most_seven() {
         for step in [DAY / 4, 7 * DAY, 100 * DAY, 2 * YEAR] {
             let (mut ring, mut signed) = (RotationRing::alone(0, None), Vec::new());
             for now in (0..20 * YEAR).step_by(step as usize) {

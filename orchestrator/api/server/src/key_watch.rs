@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use futures::future::select_all;
 use podium_store::{Revision, StoreHandle, WatchError};
 
-/// Delay after a failed watch. The store does not recover any faster.
+/// Delay before retrying a failed watch. The store does not recover any faster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Completes when a key under one of the prefixes has or may have changed after revision `since`. Callers must not hold a store snapshot

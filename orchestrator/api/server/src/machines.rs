@@ -105,25 +105,25 @@ pub enum MetricsEndpoint {
 /// An administrator's command to a machine. Variant and field order is part of the wire format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineCommand {
-    /// Return the config, including secrets, and what the machine cannot reach with it.
+    /// Return the machine config, including secrets, and a list of what the machine cannot reach under that config.
     ShowConfig,
-    /// Apply a config on trial. The response lists the changed fields.
+    /// Apply a machine config provisionally; it is rolled back unless confirmed. The response lists the changed fields.
     TryConfig {
-        /// YAML.
+        /// The machine config, as YAML.
         text: String,
         /// Time until rollback, unless the config is confirmed.
         seconds: u32,
         /// Validate without applying.
         dry_run: bool,
     },
-    /// Confirm the config on trial.
+    /// Confirm the provisionally applied config, so that it is not rolled back.
     KeepConfig {
         /// The digest returned by [`MachineCommand::TryConfig`].
         digest: String,
     },
     /// Wipe data and reboot.
     Reset {
-        /// `images`, `state` or `all`.
+        /// The data to wipe: `images`, `state` or `all`.
         what: String,
     },
     /// List the loaded container images.
@@ -184,6 +184,6 @@ pub struct BootLog {
     pub boot: i32,
     /// Stream new lines.
     pub follow: bool,
-    /// Only this many lines from the end.
+    /// Return only this many lines from the end of the log.
     pub tail_lines: Option<u64>,
 }

@@ -42,7 +42,7 @@ pub use batch::{BatchPart, SharedChanges, WatchBatch};
 pub use image_peers::lenders;
 pub use stream::{FeedError, HEARTBEAT_INTERVAL, NodeWatch, NodeWatches, RETRY, STREAM_TIMEOUT};
 
-/// Storage keys.
+/// A set of store keys.
 type Keys = BTreeSet<Arc<str>>;
 
 /// The level of detail that a node receives about other nodes.
@@ -50,7 +50,7 @@ type Keys = BTreeSet<Arc<str>>;
 pub enum NodeDetail {
     /// Only the fields needed to reach them.
     Digests,
-    /// Full Nodes and Machines, in which workers of the previous release look up images.
+    /// Full Nodes and Machines. Workers that run the previous release need them to find peers that have an image.
     Whole,
 }
 

@@ -26,7 +26,7 @@ pub use strategic::apply as apply_strategic;
 pub(crate) use compare::differ;
 pub(crate) use merge::{added, duplicate, restore_nulls};
 
-/// The field manager of objects bundled with the image. It yields its fields without a conflict.
+/// The field manager of objects bundled with the OS image. Other managers can take over its fields without a conflict.
 pub(crate) const IMAGE_MANAGER: &str = "podium-image";
 
 /// A parsed patch.

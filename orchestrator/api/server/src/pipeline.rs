@@ -87,7 +87,7 @@ pub use read::Listing;
 pub use served_object::ServedObject;
 pub use watch::{WatchEvent, WatchKind, Watcher};
 
-/// Maximum attempts of a conflicting write, well above normal contention.
+/// Maximum attempts of a write that keeps conflicting with other writes. Normal contention needs far fewer.
 const ATTEMPTS_MAX: usize = 64;
 
 /// Static cluster configuration.
@@ -99,13 +99,14 @@ pub struct Config {
     pub reserved: Vec<Ipv4Addr>,
     /// The range for node pod CIDRs. If `None`, nodes specify their own.
     pub pods: Option<PodRange>,
-    /// Storage quota for user objects in bytes. The cluster's own updates may use 25% more. `None` derives it from the voters' memory.
+    /// Storage quota for user objects in bytes. Updates by the cluster's own components may use 25% more. If `None`, the quota is derived
+    /// from the memory of the control-plane machines.
     pub store_bytes: Option<u64>,
     /// The default Pod Security level.
     pub pod_security: Level,
     /// The token issuer URL, where verifiers find the public keys.
     pub issuer: String,
-    /// Injected bugs. Empty in production.
+    /// Bugs injected to check that tests detect them. Empty in production.
     pub bugs: Bugs,
 }
 
@@ -218,7 +219,7 @@ impl Default for ExternalServices {
     }
 }
 
-/// Executes API verbs. Cheap to clone.
+/// The request pipeline, which executes API verbs: authorization, admission, validation and the store write. Cheap to clone.
 #[derive(Clone)]
 pub struct Pipeline {
     store: Arc<dyn StoreHandle>,
@@ -282,7 +283,7 @@ impl Pipeline {
         self
     }
 
-    /// Sets the source of node heartbeats, which node Leases report.
+    /// Sets the source of node heartbeats, from which the renew time of node Leases is served.
     #[must_use]
     pub fn with_heartbeats(mut self, heartbeats: Arc<dyn HeartbeatSource>) -> Self {
         self.heartbeats = Some(heartbeats);
@@ -389,7 +390,7 @@ impl Pipeline {
         !self.alarm.is_full()
     }
 
-    /// Returns the injected bugs.
+    /// Returns the bugs injected for testing. There are none in production.
     pub(crate) fn bugs(&self) -> Bugs {
         self.config.bugs
     }
@@ -409,7 +410,7 @@ impl Pipeline {
         self.clock.now()
     }
 
-    /// Authorizes a request. Verbs do this themselves; callers use it for other operations.
+    /// Authorizes a request. The methods that execute verbs call this themselves; use it for other operations.
     ///
     /// # Errors
     /// 401 for unauthenticated users, otherwise 403 with a description of the request.

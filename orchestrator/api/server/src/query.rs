@@ -2,7 +2,7 @@
 
 use crate::status::Status;
 
-/// Names and values in the order they came; names may repeat.
+/// The parameters of a URL query, as names and values in their original order. Names may repeat.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Query {
     pairs: Vec<(String, String)>,
@@ -17,13 +17,13 @@ impl Query {
         Self { pairs: pairs.collect() }
     }
 
-    /// The first value of a name; empty values count as absent.
+    /// Returns the first value of a parameter. An empty value counts as absent.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let found = self.pairs.iter().find(|(found, _)| found == name);
         found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// Every value of a name.
+    /// Returns all values of a parameter.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.pairs.iter().filter(move |(found, _)| found == name).map(|(_, value)| value.as_str())
     }

@@ -25,16 +25,16 @@ pub struct Resources {
     all: Vec<Arc<Resource>>,
     /// Custom resources by CRD store key.
     custom: BTreeMap<Arc<str>, Arc<RegisteredCrd>>,
-    /// See [`Resources::documents`].
+    /// The cached index of OpenAPI documents. See [`Resources::documents`].
     documents: OnceLock<Vec<Document>>,
 }
 
 /// The OpenAPI document of a group-version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
-    /// Empty for core.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// `v1`
+    /// The API version, such as `v1`.
     pub version: String,
     /// Content hash.
     pub hash: String,

@@ -35,11 +35,11 @@ pub(crate) struct Object {
     pub(crate) name: String,
 }
 
-/// The server that handles a request. Parsing must match that server's.
+/// The server that handles a request. The request must be parsed the way that server parses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServedBy {
     This,
-    /// An aggregated API server. Ambiguous requests are interpreted as the broader one.
+    /// An aggregated API server. An ambiguous request is interpreted as the one that needs broader permissions.
     Aggregated,
 }
 
@@ -112,7 +112,7 @@ fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
     })
 }
 
-/// Returns the verb. A list or watch that selects one name targets that object.
+/// Returns the request's verb. If a list or watch selects a single name, also sets that name in `object`.
 fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: ServedBy) -> Option<&'static str> {
     let is_one = !object.name.is_empty();
     match *method {
@@ -149,7 +149,7 @@ fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// `verb group|resource|subresource|namespace|name`
+    /// Parses a request and formats the result as `verb group|resource|subresource|namespace|name`.
     fn asked(request: &str, reader: ServedBy) -> String {
         let (method, uri) = request.split_once(' ').expect("two words");
         let (method, uri) = (method.parse().expect("a method"), uri.parse().expect("a URI"));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn aggregated_requests_are_parsed_like_their_server_does() {
+    fn aggregated_api_requests_are_parsed_as_the_aggregated_server_parses_them() {
         for (request, expected) in [
             ("GET /", "get"),
             ("GET /fish", "list g|fish|||"),

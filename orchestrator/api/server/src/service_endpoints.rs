@@ -25,7 +25,7 @@ pub(crate) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a st
     Ok(str_at(port, &["name"]).unwrap_or_default())
 }
 
-/// The ready endpoints at a port that are pods of the namespace.
+/// Returns the ready endpoints for a port that are pods in `namespace`.
 pub(crate) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec<Endpoint<'a>> {
     let mut ready = Vec::new();
     for slice in slices {

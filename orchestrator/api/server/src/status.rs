@@ -32,7 +32,7 @@ pub struct Status {
     /// Human-readable description.
     pub message: String,
     pub details: Box<Details>,
-    /// With `Expired`: a token for continuing the list.
+    /// For the reason `Expired`: a token for continuing the list.
     pub continue_token: Option<String>,
     /// True if the write may have been applied, or may still be.
     pub outcome_unknown: bool,
@@ -49,7 +49,7 @@ pub struct Details {
     pub kind: String,
     /// The object's UID.
     pub uid: String,
-    /// `(reason, message, field)` each; an empty field is left out.
+    /// The causes, each as `(reason, message, field)`. An empty field is omitted from the JSON.
     pub causes: Vec<(String, String, String)>,
     /// Suggested retry delay.
     pub retry_after_seconds: Option<u64>,
@@ -403,7 +403,7 @@ impl Status {
         Self::new(503, "ServiceUnavailable", message)
     }
 
-    /// 503: there is no leader, so writes and linearizable reads fail.
+    /// 503: the store has no Raft leader, so writes and linearizable reads fail.
     #[must_use]
     pub fn leaderless(silence: &Leaderless) -> Self {
         let known = format!("no leader since {}: {}", print_time(silence.since), silence.why);
@@ -419,7 +419,7 @@ impl Status {
         self.leaderless_since().is_some()
     }
 
-    /// For a leaderless error, returns the description of its start time and cause.
+    /// If this error reports that there is no Raft leader, returns its description of since when and why.
     pub(crate) fn leaderless_since(&self) -> Option<&str> {
         let cause = self.details.causes.iter().find(|(reason, ..)| reason == LEADERLESS);
         cause.map(|(_, known, _)| known.as_str())

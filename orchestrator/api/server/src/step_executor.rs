@@ -16,10 +16,10 @@ use crate::patch::Patch;
 use crate::pipeline::{DeleteOptions, Input, Pipeline, Target, WriteOptions};
 use crate::status::Status;
 
-/// Maximum concurrent calls: one store commit batch, and a small fraction of the store's queue.
+/// Maximum concurrent API calls: enough to fill one store commit batch, and a small fraction of the store's queue.
 const CONCURRENCY: usize = 64;
 
-/// Executes independent steps and returns their results in order. Creations in the same namespace share transactions.
+/// Executes independent API writes (steps) and returns their results in order. Creations in the same namespace share transactions.
 pub async fn make_all(
     pipeline: &Pipeline,
     user: &User,
@@ -82,12 +82,12 @@ pub async fn make_all_contained(
 /// Objects of one resource to create in one namespace.
 #[derive(Default)]
 struct CreateBatch {
-    /// Indices of the corresponding steps.
+    /// For each object, the index of its step in the caller's list.
     indices: Vec<usize>,
     objects: Vec<Value>,
 }
 
-/// Executes one step and returns the revision at which it took effect.
+/// Executes one API write (step) and returns the store revision at which it took effect.
 ///
 /// # Errors
 /// Returns the pipeline's error. For a Bind, this is the first rejected pod's; other pods may have been bound.

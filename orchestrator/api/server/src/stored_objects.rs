@@ -4,7 +4,7 @@ use podium_store::View;
 use podium_types::ObjectKey;
 use serde_json::Value;
 
-/// Finds the objects of a view.
+/// Returns a function that looks up and parses objects in a store view.
 pub(crate) fn lookup(view: &View) -> impl Fn(&ObjectKey) -> Option<Value> {
     |key| serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()
 }

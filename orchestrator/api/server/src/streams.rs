@@ -21,8 +21,8 @@ pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
 /// Access to pods' streams. Unimplemented methods return an error.
 pub trait PodStreams: Send + Sync {
-    /// Streams a container's log. With `follow`, the stream ends when the container is gone. Dropping it cancels the read, and an error
-    /// ends the response.
+    /// Streams a container's log. With `follow`, the stream ends when the container is gone. Dropping the stream cancels the read, and an
+    /// error ends the response.
     ///
     /// `pod` is the full object. Without a UID it means the last deleted pod of that name on its node: the log is empty if there was none,
     /// and the container name is optional if it had only one.
@@ -61,7 +61,8 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Connects to a port on the pod's IP. Cannot reach loopback-only listeners, or anything outside the pod regardless of the Pod object.
+    /// Connects to a port on the pod's IP. Cannot reach listeners bound only to loopback. Whatever the Pod object says, never connects to
+    /// anything outside the pod.
     fn reach<'a>(
         &'a self,
         _pod: &'a Value,
@@ -82,21 +83,21 @@ pub struct Connection {
 /// Log options (PodLogOptions).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// The container; always set.
+    /// The container's name. Never empty.
     pub container: String,
     /// Stream new lines.
     pub follow: bool,
-    /// The instance before the last restart.
+    /// Return the log of the container instance before the last restart.
     pub previous: bool,
-    /// Only lines from this time on.
+    /// Return only lines from this time on.
     pub since: Option<Timestamp>,
-    /// Only this many lines from the end (counted before `since`).
+    /// Return only this many lines from the end. Applied before `since`.
     pub tail_lines: Option<u64>,
-    /// Put the time in front of each line: RFC 3339 with nanoseconds and a space.
+    /// Prefix each line with its time (RFC 3339 with nanoseconds) and a space.
     pub timestamps: bool,
     /// End after this many bytes.
     pub limit_bytes: Option<u64>,
-    /// Only this output stream. `None` means both.
+    /// Return only this output stream. `None` means both stdout and stderr.
     pub output: Option<LogOutput>,
 }
 
@@ -112,7 +113,7 @@ pub enum LogOutput {
 /// An exec or attach request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecRequest {
-    /// The container; always set.
+    /// The container's name. Never empty.
     pub container: String,
     /// The command and its arguments. Empty only for attach.
     pub command: Vec<String>,
@@ -129,16 +130,16 @@ pub struct ExecRequest {
 /// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// In characters.
+    /// The width, in characters.
     pub columns: u16,
-    /// In characters.
+    /// The height, in lines.
     pub rows: u16,
 }
 
 /// A running process. Streams that were not requested are `None`.
 pub struct ExecSession {
     pub stdin: Option<Writer>,
-    /// With a terminal, this includes stderr.
+    /// The process's standard output. With a terminal, it includes stderr.
     pub stdout: Option<Reader>,
     pub stderr: Option<Reader>,
     /// Receives terminal resizes.

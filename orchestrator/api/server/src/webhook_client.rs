@@ -64,11 +64,11 @@ pub struct WebhookRequest {
     pub method: Method,
     /// Headers that extend or override the default JSON headers.
     pub headers: HeaderMap,
-    /// May be empty.
+    /// The request body, which may be empty.
     pub body: Bytes,
     /// TLS options for the connection.
     pub tls_options: TlsOptions,
-    /// Follow redirects to `https` URLs, repeating the same request. Only for requests without credentials.
+    /// Whether to follow redirects to `https` URLs by repeating the same request. Set this only for requests without credentials.
     pub follow_redirects: bool,
 }
 
@@ -93,7 +93,7 @@ pub struct TlsOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookTarget {
     pub place: ServerLocation,
-    /// CA bundle in PEM. Empty selects the public CAs.
+    /// CA bundle in PEM. If empty, the public CAs are trusted.
     pub authorities: Vec<u8>,
 }
 
@@ -128,7 +128,7 @@ pub enum CallError {
     /// The connection or server verification failed.
     #[error("failed to call webhook: {0}")]
     Unreachable(String),
-    /// Timeout. Clients recognize it by Go's wording.
+    /// The call timed out. The message copies Go's wording, which clients recognize.
     #[error("failed to call webhook: context deadline exceeded (no answer within {0:?})")]
     TooSlow(Duration),
     /// The response exceeds [`CallLimits::response_bytes_max`].

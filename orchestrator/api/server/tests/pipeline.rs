@@ -84,7 +84,7 @@ fn deployment(name: &str) -> Value {
     }})
 }
 
-/// Code, reason and message, for comparing.
+/// Returns an error's code, reason and message, for use in assertions.
 fn error_of<T: std::fmt::Debug>(answer: Result<T, Status>) -> (u16, &'static str, String) {
     let status = answer.expect_err("refused");
     (status.code, status.reason, status.message)
@@ -275,7 +275,7 @@ fn spec_and_status_are_written_separately() {
 }
 
 #[test]
-fn unconditional_update_depends_on_the_kind() {
+fn update_without_resource_version_is_allowed_only_for_some_kinds() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::CONFIG_MAPS, config_map("c")).await.expect("created");
@@ -325,7 +325,7 @@ fn dry_run_responds_without_writing() {
 }
 
 #[test]
-fn patches_meet_their_preconditions_or_change_nothing() {
+fn patch_with_a_failed_precondition_changes_nothing() {
     block_on(async {
         let world = Fixture::new().await;
         let made =
@@ -352,7 +352,7 @@ fn patches_meet_their_preconditions_or_change_nothing() {
 }
 
 #[test]
-fn scale_is_a_view_of_the_replicas() {
+fn scale_subresource_reads_and_updates_the_replica_count() {
     block_on(async {
         let world = Fixture::new().await;
         world.create(resources::DEPLOYMENTS, deployment("d")).await.expect("created");
@@ -441,7 +441,7 @@ fn list_honours_resource_version_options() {
 }
 
 #[test]
-fn selectors_choose_by_labels_and_fields() {
+fn list_is_filtered_by_label_and_field_selectors() {
     block_on(async {
         let world = Fixture::new().await;
         for (name, label) in [("a", "1"), ("b", "2"), ("c", "1")] {

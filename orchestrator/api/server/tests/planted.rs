@@ -25,7 +25,7 @@ fn named(name: &str) -> Value {
     json!({"metadata": {"name": name, "namespace": "default"}})
 }
 
-/// Whether the property that the bug breaks holds.
+/// Runs the scenario for an injected bug, and returns whether the property that the bug would break still holds.
 async fn holds(bug: Bug, world: &Fixture) -> bool {
     match bug {
         Bug::AddressReused => {

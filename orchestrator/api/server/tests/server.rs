@@ -307,7 +307,7 @@ async fn table_output_has_display_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn warnings_travel_in_headers() {
+async fn unknown_field_warnings_are_returned_in_warning_headers() {
     let server = server().await;
     let odd = r#"{"metadata": {"name": "c"}, "dta": {}}"#;
     let (code, headers, _) = server.call("POST", CONFIG_MAPS, &[], odd).await;
@@ -400,7 +400,7 @@ async fn watch_streams_until_its_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_table_is_watched_row_by_row() {
+async fn table_watch_sends_column_definitions_only_in_its_first_event() {
     let server = server().await;
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
     let mut lines = Lines::of(

@@ -56,7 +56,7 @@ fn check_pool(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     overlap("spec.addresses", &of_pool(pool), &others).or_else(|| check_api(review, pool))
 }
 
-/// Rejects an API address that a Service or node already uses.
+/// Rejects a pool whose address for the API server is already used by a Service or node.
 fn check_api(review: AdmissionRequest<'_>, pool: &Value) -> Option<Cause> {
     let address = from_value::<AddressPool>(pool).ok()?.spec.api_address?;
     let given = review.state.get(&Announcement::key(address).storage_key());

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// Expressions checked per evaluator call. The largest CRDs have hundreds.
+/// Expressions checked per call to the CEL evaluator. The largest CRDs have hundreds.
 const BATCH_SIZE: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
@@ -100,7 +100,7 @@ fn schema_of(version: &Value) -> &Value {
     &version["schema"]["openAPIV3Schema"]
 }
 
-/// Returns the type errors and exceeded budgets of a CRD, except those that its stored version also has.
+/// Returns a CRD's CEL type errors and exceeded cost budgets, except those that the stored CRD already has.
 async fn check_types_and_costs(
     review: AdmissionRequest<'_>,
     definition: &Value,

@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// Event timestamps with second precision.
+/// Names of the Event timestamp fields with second precision.
 const TIMES: [&str; 2] = ["firstTimestamp", "lastTimestamp"];
-/// Event timestamps with microsecond precision.
+/// Paths of the Event timestamp fields with microsecond precision.
 const MICRO_TIMES: [&[&str]; 2] = [&["eventTime"], &["series", "lastObservedTime"]];
 
 #[derive(Debug)]

@@ -24,7 +24,7 @@ pub use versioned_request::{CONDITION_VARIABLES, VersionedRequest, convert};
 /// Parsed match rules and selectors.
 #[derive(Debug, Clone)]
 pub struct MatchCriteria {
-    /// `None` matches everything.
+    /// The rules, of which one must match. `None` matches every request.
     rules: Option<Vec<Rule>>,
     excluded: Vec<Rule>,
     namespaces: LabelSelector,

@@ -18,18 +18,18 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::status::Status;
 
-/// An Event holds a message of at most 1 KiB and an object reference.
+/// Size limit for an Event written by a node. It holds a message of at most 1 KiB and an object reference.
 const EVENT_BYTES: usize = 8 * 1024;
-/// A Lease holds only a name and a timestamp.
+/// Size limit for a Lease written by a node. It holds only a name and a timestamp.
 const LEASE_BYTES: usize = 4 * 1024;
 /// Status size limit: enough for 50 containers with 1 KiB messages, or 50 images with their names. For a Node or Machine it covers the
 /// entire object.
 const STATUS_BYTES: usize = 64 * 1024;
 
-/// Rate limit for all writes. Starting 250 pods at once causes 3,000 writes within seconds; ten writes per second sustain one pod start per
-/// second.
+/// Rate limit for all writes of one node. Starting 250 pods at once causes 3,000 writes within seconds; ten writes per second sustain one
+/// pod start per second.
 const WRITES: Rate = Rate { burst: 4000, interval: Duration::from_millis(100) };
-/// Rate limit for creating Events. Repeats increment an existing Event and do not count.
+/// Rate limit for a node's new Events. Repeats increment an existing Event and do not count.
 const NEW_EVENTS: Rate = Rate { burst: 1500, interval: Duration::from_secs(1) };
 
 #[derive(Debug, Default)]

@@ -34,7 +34,7 @@ use crate::status::Status;
 
 /// Label domains reserved for administrators, because they affect scheduling.
 const RESERVED_DOMAINS: [&str; 2] = ["kubernetes.io", "k8s.io"];
-/// Reserved labels that a node may still set, as the kubelet does.
+/// Labels in reserved domains that a node may still set on its Node, as the kubelet does.
 const OWN_LABELS: [&str; 6] = [
     "kubernetes.io/hostname",
     "kubernetes.io/os",
@@ -86,7 +86,7 @@ impl ValidatingPlugin for NodeRestriction {
     }
 }
 
-/// A node may only update the status of its own pods or delete them.
+/// Checks a node's write to a pod. A node may only delete its own pods or update their status.
 fn check_pod(node: &str, review: AdmissionRequest<'_>) -> Result<(), String> {
     let mine =
         review.old.is_some_and(|pod| object::str_at(pod, &["spec", "nodeName"]) == Some(node));
@@ -103,7 +103,8 @@ fn check_pod(node: &str, review: AdmissionRequest<'_>) -> Result<(), String> {
     }
 }
 
-/// A node may request only the tokens that its own pods declare, so a compromised node gains no more than those pods' privileges.
+/// Checks a node's TokenRequest. A node may request only the tokens that its own pods declare, so a compromised node gains no more than
+/// those pods' privileges.
 fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Result<(), String> {
     let bound = |field| object::str_at(request, &["spec", "boundObjectRef", field]);
     let (name, uid) = (bound("name").unwrap_or_default(), bound("uid").unwrap_or_default());
@@ -188,7 +189,7 @@ fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), S
     fixed.into_iter().try_for_each(|field| unchanged(old, new, &["metadata", field], field))
 }
 
-/// Allows only the transitions that the volume replication protocol permits for this node.
+/// Checks a node's write to a ReplicatedVolume. Allows only the changes that the replication protocol permits this node to make.
 fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     let Some(old) = old else { return Err("can not create replicated volumes".into()) };
     for field in ["finalizers", "ownerReferences"] {
@@ -240,7 +241,7 @@ fn unchanged(old: &Value, new: &Value, path: &[&str], what: &str) -> Result<(), 
     Err(format!("is not allowed to modify {what}"))
 }
 
-/// Protects the fields that determine routing: the tunnel key and the addresses.
+/// Rejects a node's attempt to claim another Machine's tunnel key or addresses, which determine routing.
 fn check_addresses_and_key(
     node: &str,
     user: &User,

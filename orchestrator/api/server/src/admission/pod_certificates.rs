@@ -62,7 +62,7 @@ impl ValidatingPlugin for PodCertificates {
     }
 }
 
-/// Verifies the requesting node and its pod. Nodes on voters are not exempt.
+/// Verifies the requesting node and its pod. This also applies to control-plane nodes.
 fn check_requester(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), String> {
     let spec_field = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());

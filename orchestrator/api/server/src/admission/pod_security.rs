@@ -88,7 +88,7 @@ impl PodSecurity {
         }
     }
 
-    /// Checks a pod or pod template. Templates are never rejected.
+    /// Checks a pod or pod template against its namespace's Pod Security levels. Templates are never rejected.
     fn check_pod(
         &self,
         review: AdmissionRequest<'_>,

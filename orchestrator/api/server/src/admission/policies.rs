@@ -28,7 +28,7 @@ use crate::status::Status;
 
 pub use policy_validation::PolicyValidator;
 
-/// The resources of policies and of their bindings.
+/// The API resource of a policy kind, and that of its bindings.
 type Kinds = (GroupResource, GroupResource);
 const MUTATING: Kinds =
     (resources::MUTATING_ADMISSION_POLICIES, resources::MUTATING_ADMISSION_POLICY_BINDINGS);
@@ -38,7 +38,7 @@ const VALIDATING: Kinds =
 #[derive(Debug, Default)]
 pub struct Policies(DecodeCache<Vec<BoundPolicy>>);
 
-/// A policy or a binding.
+/// A stored admission policy or policy binding.
 #[derive(Debug)]
 struct PolicyObject {
     name: String,
@@ -128,7 +128,7 @@ impl PolicyObject {
 }
 
 impl BoundPolicy {
-    /// Returns the version that the policy matches, if both policy and binding match the request.
+    /// Returns the API version in which the policy matches the request, or `None` unless both the policy and its binding match.
     fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = self.policy.criteria.matches(review, object)?;
         self.binding.criteria.matches(review, object).map(|_| version)

@@ -15,7 +15,7 @@ use crate::authorization::rbac::RbacAuthorizer;
 use crate::authorization::{Attributes, Decision, Subject, is_superuser};
 use crate::status::Status;
 
-/// About 25,000 permissions. The `admin` role has a few hundred.
+/// Size limit when comparing a role's permissions with the user's: about 25,000 permissions. The `admin` role has a few hundred.
 const COMPARED_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use crate::status::Status;
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Name prefix that identifies an existing API access volume, as in a copied pod.
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// The volume name is fixed so that pods from one template stay identical.
+/// Name of the injected API access volume. It has no random suffix, so that pods from one template stay identical.
 const VOLUME: &str = "kube-api-access-token";
 
 #[derive(Debug)]
@@ -111,7 +111,7 @@ fn push(map: &mut Map<String, Value>, field: &str, item: Value) {
     }
 }
 
-/// Returns the volume with all defaults filled in, because defaulting has already run.
+/// Returns the API access volume with all defaults filled in, because defaulting runs before this plugin.
 fn volume() -> Value {
     let namespace = json!({"apiVersion": "v1", "fieldPath": "metadata.namespace"});
     json!({

@@ -13,9 +13,10 @@ use crate::decode_cache::DecodeCache;
 use crate::status::Status;
 use crate::stored_objects::lookup;
 
-/// Operators create these from stored templates. Rejecting them would keep drained pods from being replaced during an upgrade.
+/// Resources whose controller-owned objects get only a warning from the version check. Operators create them from stored templates, and
+/// rejecting them would keep drained pods from being replaced during an upgrade.
 const TEMPLATED: [GroupResource; 3] = [resources::PODS, resources::REPLICA_SETS, resources::JOBS];
-/// Keeps the message readable in a large cluster.
+/// Maximum number of machines named in the error message, to keep it readable in a large cluster.
 const NAMED_MACHINES_MAX: usize = 5;
 
 #[derive(Debug, Default)]

@@ -40,7 +40,7 @@ pub struct Webhooks(DecodeCache<Vec<Webhook>>);
 #[derive(Debug)]
 struct Webhook {
     name: String,
-    /// Unique name, qualified by the configuration's.
+    /// The webhook's name, made unique by including the name of its configuration.
     full_name: String,
     criteria: MatchCriteria,
     conditions: Vec<Value>,

@@ -41,7 +41,7 @@ pub(crate) struct AuditAnnotations {
     pub(super) is_allowed: bool,
     /// Reason for the most recent authorization denial.
     pub(super) denial: Option<String>,
-    /// Reason and message.
+    /// The reason and message of the error returned to the client.
     pub(super) refusal: Option<(&'static str, String)>,
     /// The impersonated user.
     pub(crate) impersonated: Option<Value>,

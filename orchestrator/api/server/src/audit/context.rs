@@ -33,10 +33,10 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// The client of a request.
 pub(crate) struct Origin<'a> {
-    /// `None` if authentication failed.
+    /// The authenticated user. `None` if authentication failed.
     pub(crate) user: Option<&'a User>,
     pub(crate) address: Option<IpAddr>,
-    /// Path and query.
+    /// The request's path and query.
     pub(crate) uri: &'a str,
     pub(crate) agent: &'a str,
 }
@@ -44,15 +44,16 @@ pub(crate) struct Origin<'a> {
 /// Tracks one request and emits its audit events.
 pub(crate) struct AuditContext {
     auditor: Arc<Auditor>,
-    /// The configuration when the request arrived. A request that changes it is audited under the old one.
+    /// The audit configuration at the time the request arrived. A request that changes the configuration is audited under the old one.
     setup: Arc<AuditConfig>,
     verdict: AuditDecision,
     id: String,
-    /// Fields shared by all of the request's events. Serialized JSON takes a fifth of the memory.
+    /// The fields shared by all of the request's audit events, kept as serialized JSON, which takes a fifth of the memory of a parsed
+    /// value.
     event: Bytes,
     notes: Arc<Mutex<AuditAnnotations>>,
     goes_on: bool,
-    /// Whether even an error message could quote a secret.
+    /// Whether the request is so sensitive that even its error message could quote a secret.
     is_secret: bool,
     code: Option<u16>,
     /// The buffered response body, if the audit level needs it and it is within the size limit.
@@ -135,7 +136,7 @@ impl AuditContext {
         annotations::gather(&self.notes, work).await
     }
 
-    /// Records the response status. Returns true if the body must be tracked too.
+    /// Records the response status. Returns true if the response body must also be observed.
     pub(crate) fn response_started(&mut self, code: u16) -> bool {
         self.code = Some(code);
         if self.goes_on {

@@ -139,7 +139,7 @@ impl Auditor {
     }
 }
 
-/// An EventList.
+/// Wraps a batch of serialized events in an audit EventList.
 fn list(batch: &[Bytes]) -> Bytes {
     let head = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
     [&head[..], &batch.join(&b','), b"]}"].concat().into()

@@ -5,12 +5,12 @@ use serde_json::Value;
 use super::policy::AuditDecision;
 use crate::request_info::Object;
 
-/// Larger objects are omitted, because a few of them would fill a queue.
+/// Size limit for an object in an audit event. Larger objects are omitted, because a few of them would fill a queue.
 pub(super) const OBJECT_BYTES: usize = 256 * 1024;
 /// Placeholder for a redacted token.
 const REDACTED: &str = "[redacted]";
 
-/// Options for recording the objects of one request.
+/// Redaction options for the request and response bodies in one request's audit events.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ObjectRedaction {
     have_tokens: bool,
@@ -44,7 +44,7 @@ pub(super) fn is_secret(object: &Object) -> bool {
     is_config(object) || have_tokens(object) || matches!(names(object), ("", "secrets", _))
 }
 
-/// Machine configs contain the cluster's secrets.
+/// Whether the request is for a machine config, which contains the cluster's secrets.
 fn is_config(object: &Object) -> bool {
     names(object) == ("podium.dev", "machines", "config")
 }

@@ -16,10 +16,10 @@ pub(super) enum Level {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
     RequestReceived,
-    /// Emitted only for long-running requests.
+    /// The response headers were sent. Emitted only for long-running requests.
     ResponseStarted,
     ResponseComplete,
-    /// Never emitted: a panic terminates the server.
+    /// Kubernetes' stage for a panic in a request handler. Never emitted by this server.
     Panic,
 }
 
@@ -114,7 +114,7 @@ impl Resources {
     }
 }
 
-/// An empty list matches everything.
+/// Returns true if the list is empty or any item satisfies `fits`.
 fn any<Item>(list: &[Item], fits: impl Fn(&Item) -> bool) -> bool {
     list.is_empty() || list.iter().any(fits)
 }

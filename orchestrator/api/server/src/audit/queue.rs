@@ -87,7 +87,7 @@ impl Queue {
         !std::mem::replace(&mut self.is_draining, true)
     }
 
-    /// Takes the next batch for a single sink. On `None`, the drain task must exit.
+    /// Takes the next batch, whose events all go to the same sink. On `None`, the task that drains the queue must exit.
     pub(super) fn take(&mut self) -> Option<(Arc<Sink>, Vec<Bytes>)> {
         let Some((sink, first)) = self.waiting.pop_front() else {
             (self.is_draining, self.waiting) = (false, VecDeque::new());

@@ -18,14 +18,14 @@ use super::identity;
 
 /// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/administrators";
-/// Maximum number of added keys. Interrupted rotations leave more than one.
+/// Maximum number of admin keys added through the API. There can be several, because an interrupted rotation leaves its key behind.
 const ADMITTED_MAX: usize = 8;
 
-/// The stored admin keys, as JSON that may gain fields. Keys are identified by fingerprint ([`identity`]).
+/// The stored set of admin keys, identified by fingerprint ([`identity`]). Stored as JSON, so later releases can add fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Administrators {
-    /// The oldest first.
+    /// Fingerprints of the added keys, oldest first.
     admitted: Vec<String>,
     revoked: BTreeSet<String>,
 }
@@ -33,7 +33,7 @@ pub struct Administrators {
 /// Error from changing the admin keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminKeyError {
-    /// A revoked key may be compromised.
+    /// The key was revoked. It cannot be added again, because it may be compromised.
     #[error("this key was revoked and cannot be used again")]
     Revoked,
     /// Another administrator revoked the caller's key first.
@@ -48,7 +48,7 @@ impl Administrators {
         state.get(KEY).map(|record| Self::read(&record.value)).unwrap_or_default()
     }
 
-    /// Parses the record. If it is corrupt, the configured key stays valid so that an administrator can repair it.
+    /// Parses the stored record. If it is corrupt, the admin key in the machine config stays valid, so that an administrator can repair it.
     #[must_use]
     pub fn read(record: &[u8]) -> Self {
         serde_json::from_slice(record).unwrap_or_default()
@@ -73,7 +73,7 @@ impl Administrators {
         all.filter(|it| !self.revoked.contains(it)).collect()
     }
 
-    /// Returns an epoch that changes with each revocation, or `None` before the first.
+    /// Returns a value that changes whenever a key is revoked, or `None` if none has been revoked.
     #[must_use]
     pub fn revocation_epoch(&self) -> Option<String> {
         (!self.revoked.is_empty()).then(|| self.revoked.len().to_string())

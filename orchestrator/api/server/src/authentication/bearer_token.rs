@@ -5,10 +5,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 
-/// Browsers cannot set headers of a WebSocket, so the token comes as one of its protocols.
+/// Prefix of the WebSocket subprotocol that carries a bearer token. Browsers cannot set headers on a WebSocket request.
 pub(crate) const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// The token of a request.
+/// Returns the request's bearer token, if any.
 pub(crate) fn bearer(headers: &HeaderMap) -> Option<String> {
     let text = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = text.and_then(|text| text.trim().split_once(' ')).and_then(|(scheme, token)| {

@@ -11,7 +11,7 @@ use x509_parser::x509::X509Name;
 /// The signer name for API client certificates.
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 
-/// A CSR with verified proof of possession. All fields are DER.
+/// A certificate signing request (CSR) whose signature has been verified against its own key. All fields are DER.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateRequest {
     /// The requested subject.
@@ -31,7 +31,7 @@ pub enum RequestError {
     /// The content is not PKCS#10.
     #[error("cannot parse the certificate request as PKCS#10")]
     Unreadable,
-    /// Signed with a different key or an unknown algorithm.
+    /// The CSR is not signed with its own key, or uses an unknown algorithm.
     #[error("the certificate request's signature does not match its public key")]
     Signature,
 }

@@ -5,7 +5,8 @@ use crate::status::Status;
 
 /// Issues client certificates for users.
 pub trait ClientCertSigner: Send + Sync {
-    /// Issues a PEM client certificate for the Person with this name and UID, using the key of a CSR (PKCS#10 in DER).
+    /// Issues a PEM client certificate for the Person (a Podium user object) with this name and UID, using the key of a CSR (PKCS#10 in
+    /// DER).
     ///
     /// # Errors
     /// 400 if the CSR is malformed or not signed with its own key.

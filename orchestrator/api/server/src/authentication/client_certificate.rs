@@ -62,7 +62,7 @@ impl AdminKey {
         Some(Self(request.certification_request_info.subject_pki.raw.to_vec()))
     }
 
-    /// Whether a certificate is for this key.
+    /// Whether the certificate's public key is this admin key.
     #[must_use]
     pub fn is_of(&self, certificate: &CertificateDer<'_>) -> bool {
         Self::of(certificate).as_ref() == Some(self)
@@ -133,7 +133,7 @@ pub struct ClientVerifier {
 enum Trust {
     /// A single fixed CA.
     Fixed(Arc<dyn ClientCertVerifier>),
-    /// The CA and admin keys in the store at handshake time.
+    /// The CA and admin keys are read from the store at each handshake.
     Stored(Arc<dyn StoreHandle>),
 }
 
@@ -144,7 +144,7 @@ impl std::fmt::Debug for Trust {
 }
 
 impl ClientVerifier {
-    /// Creates a verifier for one CA (a DER certificate) and one pinned key.
+    /// Creates a verifier for one CA (a DER certificate) and one admin key.
     ///
     /// # Errors
     /// Fails if the certificate is not usable as a trust anchor.
@@ -157,7 +157,7 @@ impl ClientVerifier {
         Ok(Arc::new(Self { trust, admin, provider }))
     }
 
-    /// Creates a verifier that trusts the store's CA and admin keys, plus one pinned key unless it is revoked.
+    /// Creates a verifier that trusts the CA and admin keys in the store, and also the given admin key unless it is revoked.
     #[must_use]
     pub fn on_record(
         store: Arc<dyn StoreHandle>,

@@ -14,12 +14,12 @@ use crate::authentication::tokens::{KeyError, Keys};
 
 /// Default session lifetime.
 pub(crate) const DEFAULT_SECONDS: u32 = 3600;
-/// Maximum session lifetime: one on-call night.
+/// Maximum session lifetime: long enough for an overnight on-call shift.
 pub(crate) const SECONDS_MAX: u32 = 12 * 3600;
 
 /// Explicit JWT type, which prevents confusion with other tokens (RFC 8725, 3.11).
 const TOKEN_TYPE: &str = "podium-pass+jwt";
-/// User extra that holds the session's expiry. It appears in the audit log.
+/// Key in the user's `extra` attributes that holds the session's expiry. It appears in the audit log.
 const EXPIRY_EXTRA: &str = "podium.dev/pass-ends";
 
 /// Group, resource and subresource of everything that the dashboard shows.

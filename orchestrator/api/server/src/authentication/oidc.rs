@@ -54,7 +54,7 @@ pub(crate) enum SignInError {
     Reserved(String),
 }
 
-/// A token rejection based on the currently cached keys.
+/// The rejection of a token, based on the provider keys that are currently cached.
 pub(crate) struct UnverifiedToken {
     pub(crate) error: SignInError,
     /// A pending key refresh that may still validate the token.
@@ -75,11 +75,11 @@ pub(crate) struct OidcProviders {
     environment: Environment,
     /// The issuer of service account tokens, which no provider may claim.
     cluster_issuer: String,
-    /// Runtime for key fetches, which run off the thread for unauthenticated clients and survive client disconnects.
+    /// Runtime for key fetches. They run outside the thread that serves unauthenticated clients, and continue if the client disconnects.
     runtime: Handle,
     prefix: String,
     read: DecodeCache<Vec<Arc<CachedProvider>>>,
-    /// Key caches survive IdentityProvider updates, because the provider may be down at that time.
+    /// The providers' key caches. They are kept when an IdentityProvider is updated, because the provider may be down at that time.
     caches: Mutex<Vec<Arc<KeyCache>>>,
 }
 
@@ -183,7 +183,8 @@ impl OidcProviders {
     }
 }
 
-/// Returns true if a Person has this name. Roles bound to the name are meant for the holder of that Person's certificate.
+/// Returns true if a Person (a Podium user object) has this user's name. Roles bound to the name are meant for the holder of that Person's
+/// certificate.
 fn is_a_person(user: &User, state: &View) -> bool {
     state.get(&person::storage_key(&user.name)).is_some()
 }

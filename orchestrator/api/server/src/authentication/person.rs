@@ -15,7 +15,8 @@ use super::{MASTERS, User, dashboard_session};
 /// The group of all Persons, set as the organization in their certificates.
 pub const PEOPLE: &str = "podium:people";
 
-/// Returns false if the user's Person was deleted, or an admin session predates a key revocation. All other users are always valid.
+/// Returns false if the user's Person object was deleted, or if the user is an admin whose session began before a key revocation. Returns
+/// true for all other users.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
     if has_admin_session(user) {
@@ -30,7 +31,7 @@ pub fn is_on_record(user: &User, state: &View) -> bool {
     uid == Some(object::uid(&person)) && object::deletion_timestamp(&person).is_none()
 }
 
-/// Returns the store key of the record that can revoke this user, if any.
+/// Returns the key of the store record whose change or deletion revokes this user's access, if there is one.
 pub(crate) fn record_of(user: &User) -> Option<String> {
     if has_admin_session(user) {
         return Some(admin_keys::KEY.to_owned());
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn user_is_valid_until_its_person_is_deleted_or_recreated() {
+    fn user_is_valid_until_the_person_object_is_deleted_or_recreated() {
         let store = EphemeralStore::default();
         let put = |name: &str, metadata: Value| Operation::Put {
             key: storage_key(name).into(),

@@ -22,7 +22,7 @@ pub(crate) enum ConnectionCredential {
     Key(AdminKey),
     /// A certificate issued by the cluster CA.
     Certificate(CertificateDer<'static>),
-    /// No certificate. Holds the ID of the token-signing key at the time the connection opened.
+    /// No client certificate, so requests use tokens. Holds the ID of the token-signing key at the time the connection opened.
     Tokens(Option<String>),
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct RevocationWatcher {
 }
 
 impl RevocationWatcher {
-    /// `configured` is the admin key in the machine config.
+    /// Creates a watcher. `configured` is the admin key in the machine config.
     pub(crate) fn new(store: Arc<dyn StoreHandle>, configured: AdminKey) -> Arc<Self> {
         Arc::new(Self {
             store,
@@ -45,7 +45,7 @@ impl RevocationWatcher {
         })
     }
 
-    /// Notifies all connections of key changes, so that they share one store watch. Never returns.
+    /// Watches the keys in the store and notifies all connections of changes, so that they need only one store watch. Never returns.
     pub(crate) async fn watch_keys(self: Arc<Self>) {
         let store = &self.store;
         loop {

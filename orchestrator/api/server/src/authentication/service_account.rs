@@ -25,12 +25,12 @@ pub enum TokenError {
     Expired,
     #[error("token audiences {0:?} is invalid for the target audiences {1:?}")]
     Audience(Vec<String>, Vec<String>),
-    /// The bound object was deleted or has not been observed yet.
+    /// The object that the token is bound to was deleted, or has not reached this server yet.
     #[error("{0} {1:?} does not exist or has a different UID")]
     Absent(GroupResource, String),
 }
 
-/// Partial decoding of an object. Objects are large, and every request does this.
+/// The few fields of an object that token validation needs. Decoding entire objects on every request would be slow.
 #[derive(Deserialize)]
 struct PartialObject {
     metadata: Metadata,

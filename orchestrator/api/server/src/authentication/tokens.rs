@@ -31,7 +31,7 @@ pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// Lifetime requested for the default pod token, in seconds. The unusual value distinguishes it from a user-chosen one.
 pub(crate) const POD_SECONDS: i64 = 3607;
 
-/// Maximum token lifetime in seconds. It is bounded so that keys can be rotated.
+/// Maximum token lifetime in seconds. The limit allows old signing keys to be retired.
 pub const SECONDS_MAX: i64 = 365 * 24 * 3600;
 
 /// Returns true if the cluster has signing keys. Only clusters that predate token support lack them.

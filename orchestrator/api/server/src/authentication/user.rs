@@ -25,7 +25,7 @@ pub const NODES: &str = "system:nodes";
 pub const INTERNAL: &str = "podium:internal";
 /// Username prefix of nodes, followed by the node name.
 pub const NODE_PREFIX: &str = "system:node:";
-/// Kubernetes' attribute of a certificate's subject for [`User::uid`].
+/// The OID of the certificate subject attribute in which Kubernetes stores [`User::uid`].
 pub const UID_ATTRIBUTE: [u64; 8] = [1, 3, 6, 1, 4, 1, 57683, 2];
 
 /// The identity behind a request.
@@ -35,12 +35,12 @@ pub struct User {
     pub name: String,
     /// Groups in certificate order, followed by the authenticated or unauthenticated group.
     pub groups: Vec<String>,
-    /// Distinguishes successive holders of the name. `None` if the credential has no UID. For a node, the fingerprint of the machine's key;
-    /// see [`identity`].
+    /// The UID, which distinguishes successive users with the same name. `None` if the credential has no UID. For a node, the fingerprint
+    /// of the machine's key; see [`identity`].
     pub uid: Option<String>,
     /// Authenticator-specific attributes, such as a token's bound pod.
     pub extra: BTreeMap<String, Vec<String>>,
-    /// Source address. Set only for a machine on a connection authenticated by its own key.
+    /// The client's IP address. Set only for a machine on a connection authenticated by its own key.
     pub address: Option<IpAddr>,
 }
 

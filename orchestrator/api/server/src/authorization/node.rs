@@ -37,13 +37,13 @@ pub(super) struct NodeRequest<'a> {
     pub(super) resource: &'a Resource,
     pub(super) subresource: &'a str,
     pub(super) namespace: &'a str,
-    /// Empty for collections.
+    /// The object's name. Empty for collections.
     pub(super) name: &'a str,
     /// Field selector of a collection request.
     pub(super) fields: &'a str,
 }
 
-/// Checks that the machine with this UID still owns the node name. Passes if the credential has no UID.
+/// Checks that the machine with this UID still owns the node name. Succeeds if the credential has no UID.
 pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<(), String> {
     let Some(uid) = uid else { return Ok(()) };
     let key = ObjectKey::new(resources::MACHINES, "", node);
@@ -160,7 +160,8 @@ fn read_reference(
     }
 }
 
-/// Allows reading a ResourceClaim that a pod on the node names or owns. A node writes pod statuses, so those prove nothing.
+/// Allows reading a ResourceClaim that a pod on the node names or owns. References in a pod's status are ignored, because the node can
+/// write them.
 fn read_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::RESOURCE_CLAIMS, request.namespace, request.name);
     let claim = lookup(state)(&key).unwrap_or_default();
@@ -216,7 +217,8 @@ fn is_on(node: &str, stored: &[u8]) -> bool {
     name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|it| it == node)
 }
 
-/// Allows reading Events about the node or its pods. This includes deleted pods, whose Events on the node came from the node itself.
+/// Allows reading Events about the node or its pods. Also allows Events about deleted pods, since those that concern this node came from
+/// the node itself.
 fn read_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
     let key = ObjectKey::new(resources::EVENTS, request.namespace, request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
@@ -256,8 +258,8 @@ mod tests {
 
     use super::*;
 
-    /// With the pods `p` on n1, which refers to the ConfigMap `seen` and the Secret `key`, and `q` on n2; and events about both, about a
-    /// pod that is gone, and about the Nodes n1 and n2.
+    /// Test state: pod `p` on n1, which refers to the ConfigMap `seen` and the Secret `key`; pod `q` on n2; and Events about both pods,
+    /// about a deleted pod, and about the Nodes n1 and n2.
     fn state() -> View {
         let store = EphemeralStore::default();
         let pod = json!({"spec": {"nodeName": "n1", "volumes": [{"name": "v", "configMap": {"name": "seen"}}],
@@ -293,7 +295,7 @@ mod tests {
         store.local()
     }
 
-    /// The resource of a kind: `Pod`, `events.k8s.io/Event`.
+    /// Looks up the resource of a kind written as `Pod` or `events.k8s.io/Event`.
     fn of(kind: &str) -> &'static Resource {
         let (group, kind) = kind.split_once('/').unwrap_or(("", kind));
         let is = |it: &&std::sync::Arc<Resource>| {
@@ -302,7 +304,7 @@ mod tests {
         kinds::served().iter().find(is).expect("served")
     }
 
-    /// `secrets/key`, `pods/p/status`, `pods?spec.nodeName=n1`
+    /// Authorizes a node's request. `path` has a form such as `secrets/key`, `pods/p/status` or `pods?spec.nodeName=n1`.
     fn asks(node: &str, verb: &str, kind: &str, path: &str) -> Result<(), String> {
         let (path, fields) = path.split_once('?').unwrap_or((path, ""));
         let (name, subresource) = path.split_once('/').unwrap_or((path, ""));
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn node_name_belongs_to_the_current_machine() {
+    fn only_the_machine_with_the_registered_key_can_act_as_its_node() {
         let store = EphemeralStore::default();
         let put = |name: &str, spec: Value| Operation::Put {
             key: ObjectKey::new(resources::MACHINES, "", name).storage_key().into(),
@@ -410,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn node_increments_its_own_events() {
+    fn node_can_create_and_patch_events_but_read_only_those_about_itself_or_its_pods() {
         for kind in ["Event", "events.k8s.io/Event"] {
             assert!(ask("create", kind, "") && ask("patch", kind, "Pod-p"));
             for about in ["Pod-p", "Pod-gone", "Node-n1", "none"] {
@@ -448,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn node_updates_only_objects_with_its_name() {
+    fn node_can_update_only_its_own_node_machine_and_lease() {
         for kind in ["Node", "Machine"] {
             for path in ["n1", "n1/status"] {
                 assert!(ask("patch", kind, path) && ask("update", kind, path));

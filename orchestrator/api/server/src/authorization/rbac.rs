@@ -55,7 +55,7 @@ enum BindingSubject {
 /// A role's name and store key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RoleKey {
-    /// `clusterrole`
+    /// The role's kind in lower case, such as `clusterrole`.
     kind: &'static str,
     name: String,
     stored: String,
@@ -77,7 +77,7 @@ struct StoredBinding {
     subjects: Option<Vec<Grantee>>,
 }
 
-/// A view with only the default roles, used until a leader has created them.
+/// A store view that holds only the default roles. Used until the leader has created them in the real store.
 static BOOTSTRAP_VIEW: LazyLock<View> = LazyLock::new(|| {
     let put = |(key, object): (ObjectKey, Value)| Operation::Put {
         key: key.storage_key().into(),

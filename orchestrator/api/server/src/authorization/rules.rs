@@ -82,7 +82,7 @@ impl ClusterAuthorizer {
 /// The Node authorizer's result.
 enum Verdict {
     Allowed,
-    /// Not allowed as a node, but RBAC may still allow it.
+    /// The Node authorizer does not allow the request, but RBAC still may.
     Refused(String),
     /// The client is not the machine that owns the node name.
     Unknown(String),

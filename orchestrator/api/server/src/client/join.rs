@@ -23,8 +23,8 @@ pub struct JoinRequest {
     pub key: Vec<u8>,
     /// Whether the machine is a voter.
     pub voter: bool,
-    /// Initial voter eligibility: the machine is an initial member or proved more than cluster membership. After registration,
-    /// administrators control it.
+    /// Whether the machine is initially eligible to become a voter: it is an initial member, or its join credential allows voting. After
+    /// registration, administrators control eligibility.
     pub may_vote: bool,
     /// Whether a cloud-controller-manager initializes the Node.
     pub in_cloud: bool,
@@ -127,7 +127,7 @@ impl JoinRequest {
         Ok(range)
     }
 
-    /// Claims a Machine that has no key, overriding any unauthenticated join request for the name.
+    /// Takes over a Machine object that has no key yet, overriding any unauthenticated join request for the name.
     fn take(&self, machine: &mut Value) {
         set_spec(machine, "identityKey", self.identity().into());
         let newcomer = machine.pointer("/spec/newcomer");

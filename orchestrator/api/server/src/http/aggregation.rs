@@ -46,7 +46,7 @@ pub const FRONT_PROXY: &str = "front-proxy-client";
 /// Store key of the front-proxy CA.
 pub const FRONT_PROXY_AUTHORITY: &str = "/podium/front-proxy";
 
-/// Delay after a failed write. The store does not recover any faster.
+/// Delay before retrying a failed write. The store does not recover any faster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Front-proxy credentials, which make aggregated servers trust this server's identity headers.
@@ -68,7 +68,7 @@ pub struct Aggregator {
     /// Cached discovery data, by APIService name.
     catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
-    /// Per-namespace limit on autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
+    /// Per-namespace limit on concurrent autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
     metric_queries: KeyedSemaphore<8>,
 }
 
@@ -133,7 +133,8 @@ impl Aggregator {
 }
 
 impl Registration {
-    /// Returns true if requests go to this server. Podium's built-in implementation serves until the server is available.
+    /// Returns true if requests are proxied to this aggregated server. For `metrics.k8s.io`, Podium's built-in implementation serves them
+    /// until the aggregated server is available.
     fn is_active(&self) -> bool {
         self.is_available || self.group != REPLACEABLE
     }

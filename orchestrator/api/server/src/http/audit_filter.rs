@@ -22,7 +22,7 @@ use super::content::body;
 use super::response::{Body, Reply};
 use crate::request_info::RequestInfo;
 
-/// Starts auditing a request if the policy selects it. There is no user if authentication failed.
+/// Starts auditing a request if the policy selects it. The user is `None` if authentication failed.
 pub(super) fn begin<Content>(
     server: &Server,
     request: &Request<Content>,
@@ -40,7 +40,7 @@ pub(super) fn begin<Content>(
     server.auditor.witness(&origin, asked)
 }
 
-/// Attaches the audit context to the response for as long as it is needed.
+/// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection ends.
 pub(super) fn end(
     mut witness: Box<AuditContext>,
     mut reply: Reply,

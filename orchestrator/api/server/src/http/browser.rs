@@ -69,7 +69,7 @@ impl Server {
         }
     }
 
-    /// Returns `None` if the request should go on to the API.
+    /// Handles or rejects browser-specific requests. Returns `None` if the API should handle the request.
     fn intercept(&self, request: &Request<Incoming>, caller: Requester<'_>) -> Option<Reply> {
         if let Some(file) = dashboard::answer(request) {
             return Some(file);

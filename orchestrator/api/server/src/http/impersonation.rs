@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_parse_into_a_complete_user() {
+    fn impersonation_headers_set_the_users_name_groups_uid_and_extra() {
         let user = parse(&[
             ("impersonate-user", "bob"),
             ("impersonate-group", "a"),

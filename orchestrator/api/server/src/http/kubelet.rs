@@ -19,10 +19,11 @@ use tokio::net::TcpStream;
 
 /// The port that nodes listen on and advertise.
 pub const PORT: u16 = 10250;
-/// The interval at which an idle connection is closed. A scraper connects once per node and job, which would exhaust its connection limit.
+/// How often kubelet API connections are checked and closed if idle. A scraper connects once per node and job, and would otherwise exhaust
+/// its connection limit.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The start of a preamble. Its first byte is not a TLS record type.
+/// The start of the line that precedes a forwarded kubelet API connection. Its first byte cannot be mistaken for the start of a TLS record.
 const PREFIX: &str = "podium-kubelet/1 ";
 const PREAMBLE_BYTES_MAX: usize = PREFIX.len() + 253;
 

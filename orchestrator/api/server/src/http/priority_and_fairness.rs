@@ -61,7 +61,7 @@ pub(super) struct FlowController {
     desk: Arc<SeatAllocator>,
 }
 
-/// Shared seat allocator.
+/// The allocator of API Priority and Fairness seats, shared by all requests.
 struct SeatAllocator {
     seating: SeatLimits,
     origin: Instant,
@@ -83,7 +83,7 @@ struct AllocatorState {
 pub(super) struct Classification {
     /// The UIDs of the FlowSchema and the priority level.
     uids: [Option<HeaderValue>; 2],
-    /// `None` if the request is exempt.
+    /// The request's seats. `None` if it is exempt from flow control.
     seat: Option<Seat>,
 }
 
@@ -161,7 +161,7 @@ impl FlowController {
 }
 
 impl SeatAllocator {
-    /// Runs a closure under the lock, then wakes newly seated requests.
+    /// Runs a closure under the lock, then wakes the requests that have been given seats.
     fn with<Done>(&self, action: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
         let mut books = self.books.lock().unwrap_or_else(PoisonError::into_inner);
         let done = action(&mut books, self.origin.elapsed());
@@ -195,7 +195,7 @@ impl Classification {
         Err(Status::retry_after(message, Duration::ZERO))
     }
 
-    /// Runs the request's future, holding seats for each poll.
+    /// Runs the request's future. The request must hold its seats whenever the future is polled.
     pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
         let Some(seat) = &self.seat else { return work.await };
         loop {
@@ -211,7 +211,7 @@ impl Classification {
         }
     }
 
-    /// Adds the flow control headers and applies flow control to the remaining body.
+    /// Adds the flow control headers to a response, and keeps its body under flow control while it is being produced.
     pub(super) fn end(self, mut reply: Reply) -> Reply {
         for (name, uid) in [SCHEMA_HEADER, LEVEL_HEADER].into_iter().zip(self.uids) {
             if let Some(uid) = uid {
@@ -284,7 +284,7 @@ type BodyFrame = Option<io::Result<Frame<Bytes>>>;
 /// A response body that is still being produced.
 struct SeatedBody {
     body: Body,
-    /// `None` once the initial content has been produced.
+    /// The request's seats. `None` once the initial content has been produced.
     seat: Option<Seat>,
     produced: VecDeque<BodyFrame>,
 }

@@ -48,7 +48,7 @@ pub(super) struct RequestTimer {
     span: Option<Box<Span>>,
 }
 
-/// Starts measuring a request. There is no user if authentication failed.
+/// Starts measuring a request. The user is `None` if authentication failed.
 pub(super) fn begin<Content>(
     server: &Server,
     request: &Request<Content>,

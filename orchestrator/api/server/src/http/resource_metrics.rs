@@ -24,7 +24,7 @@ pub(super) mod text;
 
 /// Machines queried concurrently per request. Each takes a connection.
 const CONCURRENCY: usize = 32;
-/// Maximum unresponsive machines to report. Each takes a header.
+/// Maximum number of unresponsive machines to report. Each adds a `Warning` header.
 const REPORTED_FAILURES_MAX: usize = 8;
 
 impl Server {

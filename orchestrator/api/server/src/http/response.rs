@@ -39,17 +39,17 @@ fn new(code: u16, content_type: HeaderValue, body: Body) -> Reply {
     reply
 }
 
-/// JSON with 200.
+/// Builds a JSON response with status 200.
 pub(super) fn json(value: &Value) -> Reply {
     new(200, JSON, whole(value.to_string()))
 }
 
-/// Bytes with a custom content type.
+/// Builds a response from bytes and a content type.
 pub(super) fn bytes(content_type: HeaderValue, bytes: impl Into<Bytes>) -> Reply {
     new(200, content_type, whole(bytes))
 }
 
-/// A value in the encoding that the client wants.
+/// Builds a response with the value in the negotiated encoding.
 pub(super) fn value(code: u16, encoding: Encoding, value: &Value) -> Reply {
     match encoding {
         Encoding::Json => new(code, JSON, whole(value.to_string())),
@@ -60,22 +60,22 @@ pub(super) fn value(code: u16, encoding: Encoding, value: &Value) -> Reply {
     }
 }
 
-/// Already serialized JSON.
+/// Builds a response from already serialized JSON.
 pub(super) fn json_bytes(code: u16, bytes: Bytes) -> Reply {
     new(code, JSON, whole(bytes))
 }
 
-/// Streamed JSON.
+/// Builds a streamed JSON response.
 pub(super) fn json_stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Reply {
     new(200, JSON, streamed(futures::StreamExt::map(pieces, Ok)))
 }
 
-/// Streamed text. An error aborts the connection.
+/// Builds a streamed text response. An error in the stream aborts the connection.
 pub(super) fn text_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
     new(200, TEXT, streamed(pieces))
 }
 
-/// Streamed bytes. An error aborts the connection.
+/// Builds a streamed binary response. An error in the stream aborts the connection.
 pub(super) fn byte_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
     new(200, HeaderValue::from_static("application/octet-stream"), streamed(pieces))
 }
@@ -144,7 +144,7 @@ pub(super) fn matches_etag(headers: &HeaderMap, tag: &HeaderValue) -> bool {
 
 /// Adds `Warning` headers.
 pub(super) fn warn(reply: &mut Reply, warnings: &[String]) {
-    /// Some clients reject headers larger than twice this size.
+    /// Limit on the total size of `Warning` headers. Some clients reject headers larger than twice this size.
     const WARNING_BYTES_MAX: usize = 32 * 1024;
     let mut bytes = 0;
     for warning in warnings {

@@ -18,7 +18,7 @@ pub(super) enum Route {
     Api,
     Apis,
     Group(String),
-    /// Group (empty: core) and version.
+    /// An API group (empty for the core group) and a version.
     GroupVersion(String, String),
     Resource(ResourcePath),
     OpenApi,
@@ -33,7 +33,7 @@ pub(super) enum Route {
     /// The JWKS for verifying tokens.
     TokenKeys,
     Version,
-    /// For Prometheus.
+    /// The Prometheus metrics endpoint.
     Metrics,
     /// A health endpoint such as `livez`, with the rest of the path.
     Health(String),
@@ -42,7 +42,7 @@ pub(super) enum Route {
     NotFound,
 }
 
-/// A path of a resource.
+/// A parsed resource URL path.
 #[derive(Debug)]
 pub(super) struct ResourcePath {
     pub(super) resource: Arc<Resource>,
@@ -98,7 +98,7 @@ impl ResourcePath {
         (front, rest)
     }
 
-    /// Returns true if the machine itself serves the request, instead of its API object.
+    /// Returns true if the request is forwarded to the machine itself, instead of being served from its Machine object.
     pub(super) fn is_machine_request(&self) -> bool {
         let action = self.subresource.as_ref().map(|part| part.action);
         matches!(
@@ -126,7 +126,7 @@ impl ResourcePath {
         self.resource.definition.question == Some(ReviewKind::Trouble)
     }
 
-    /// Returns true for a Person's certificate subresource.
+    /// Returns true for the subresource that issues a certificate for a Person (a Podium user object).
     pub(super) fn certifies(&self) -> bool {
         self.subresource.as_ref().is_some_and(|part| part.action == Action::PersonCertificate)
     }

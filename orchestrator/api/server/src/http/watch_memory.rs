@@ -15,16 +15,16 @@ use super::connection::limits::{BODY_WEIGHT, WATCH_BYTES};
 
 /// Memory overhead of an event besides its object.
 const EVENT_BYTES: usize = 256;
-/// Initial backoff while an event waits for memory. It doubles, for ten seconds in total. Meanwhile the event pins an object that may have
-/// been compacted.
+/// Initial backoff while an event waits for memory. The backoff doubles until ten seconds have passed in total. Meanwhile the event keeps
+/// an object in memory that the store may have compacted.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const PAUSES: u32 = 11;
 
 /// The memory reservations of one watch.
 pub(super) struct WatchMemory {
-    /// The reservation in the client's pool. Empty after the move.
+    /// The reservation in the client's memory pool. Empty once the watch has moved to the pool for idle watches.
     own: MemoryPermit,
-    /// The idle pool and the size to reserve there, until the move is attempted.
+    /// The pool for idle watches and the bytes to reserve in it. `None` once the watch has tried to move there.
     wanted: Option<(Quota<String>, usize)>,
     place: Option<MemoryPermit>,
 }
@@ -42,7 +42,7 @@ impl AsRef<[u8]> for AccountedLine {
 }
 
 impl WatchMemory {
-    /// Takes over a request's reservation. `selector_bytes` is the size of its selectors.
+    /// Creates a watch's memory accounting from its request's reservation. `selector_bytes` is the size of the request's selectors.
     pub(super) fn new(
         request: &MemoryPermit,
         watches: &Quota<String>,
@@ -52,12 +52,12 @@ impl WatchMemory {
         Self { own: request.transfer(), wanted, place: None }
     }
 
-    /// Returns true if the move has not been attempted yet.
+    /// Returns true if the watch has not yet tried to move to the memory pool for idle watches.
     pub(super) fn is_new(&self) -> bool {
         self.wanted.is_some()
     }
 
-    /// Moves the watch to the idle pool, if possible.
+    /// Moves the watch's reservation to the memory pool for idle watches, if that pool has room.
     pub(super) fn mark_idle(&mut self) {
         let Some((watches, bytes)) = self.wanted.take() else { return };
         self.place = watches.take(self.own.owner().clone(), bytes);

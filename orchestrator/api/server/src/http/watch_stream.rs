@@ -38,7 +38,7 @@ struct WatchStream {
     resource: Arc<Resource>,
     clock: Arc<dyn Clock>,
     first: bool,
-    /// Set if the client allows bookmarks.
+    /// When the next bookmark is due. `None` unless the client allows bookmarks.
     next_bookmark: Option<Instant>,
     deadline: Instant,
     closing: watch::Receiver<bool>,
@@ -146,7 +146,8 @@ impl WatchStream {
         }
     }
 
-    /// Encodes an event once memory is reserved. Otherwise the watch closes before the event, and the client resumes there.
+    /// Reserves memory for an event and encodes it. Returns `None` if no memory is available; the watch then closes, and the client resumes
+    /// before this event.
     async fn counted(&mut self, event: &WatchEvent) -> Option<Bytes> {
         let count = self.memory.reserve(event.object.stored_bytes()).await?;
         Some(count(self.line(event)))

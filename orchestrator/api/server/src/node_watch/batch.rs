@@ -8,10 +8,11 @@ use podium_store::{CacheChange, CacheUpdate, Record, Revision};
 
 use super::{Keys, projection};
 
-/// Size of a snapshot part in key and value bytes. A quarter of the frame limit, so that one more large object fits.
+/// Size of a snapshot part, counting keys and values. It is a quarter of the frame limit, so that a part that ends with a large object
+/// still fits.
 const PART_BYTES: usize = 1024 * 1024;
 
-/// An update that brings a node to a revision. It takes effect only once complete.
+/// An update that advances a node's watch cache to a store revision. The node applies it only after receiving all of it.
 #[derive(Debug, Clone)]
 pub struct WatchBatch {
     /// The node's revision after the update.
@@ -36,7 +37,7 @@ pub enum BatchPart {
 pub struct SharedChanges {
     changes: Vec<CacheChange>,
     bytes: usize,
-    /// The keys of the trimmed objects in the batch.
+    /// The keys of the Nodes and Machines that the batch holds in trimmed form (with only some fields).
     digests: Keys,
     packed: OnceLock<Bytes>,
 }

@@ -12,22 +12,23 @@ use podium_store::{CacheChange, Record};
 
 use super::batch::{SharedChanges, key_of, size};
 
-/// Batch size in key and value bytes: twice the deflate window, and compressible in a millisecond or two.
+/// Size of a shared batch, counting keys and values: twice the deflate window, and small enough to compress in a millisecond or two.
 const PARCEL_BYTES: usize = 64 * 1024;
-/// Log size limit, or the snapshot size if that is larger. For a node further behind, a resync is cheaper.
+/// Size limit of the log of recent changes; the snapshot's size is used if it is larger. For a node further behind, a resync is cheaper.
 const LOG_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) struct BroadcastLog {
-    /// Records in key order. Each page is indexed by its lower bound, and the first by the empty key.
+    /// The records that every node receives, in key order and split into pages. A page's map key is its lower bound; the first page's is
+    /// empty.
     pages: BTreeMap<Arc<str>, Arc<SharedChanges>>,
     pages_bytes: usize,
-    /// Sealed batches, each with the number of its first change.
+    /// Completed (sealed) batches, each with the sequence number of its first change.
     log: VecDeque<(u64, Arc<SharedChanges>)>,
     log_bytes: usize,
-    /// Changes that are not sealed yet.
+    /// Changes that have not been moved into a log batch yet.
     open: SharedChanges,
-    /// The number that the next change gets.
+    /// The sequence number of the next change.
     end: u64,
 }
 
@@ -51,7 +52,7 @@ impl BroadcastLog {
         self.pages.values()
     }
 
-    /// Returns the common record for a key.
+    /// Returns the record with this key from the state that all nodes receive.
     pub(super) fn get(&self, key: &str) -> Option<&Arc<Record>> {
         let (_, page) = self.pages.range::<str, _>((Unbounded, Included(key))).next_back()?;
         match &page.changes()[place(page, key).ok()?] {
@@ -60,7 +61,7 @@ impl BroadcastLog {
         }
     }
 
-    /// Sets or deletes a common record.
+    /// Sets or deletes a record in the state that all nodes receive.
     pub(super) fn set(&mut self, key: &Arc<str>, record: Option<Arc<Record>>) {
         if self.get(key).map(|it| it.mod_revision) == record.as_ref().map(|it| it.mod_revision) {
             return;
@@ -96,7 +97,7 @@ impl BroadcastLog {
         }
     }
 
-    /// Seals the open changes into a log batch.
+    /// Moves the pending changes into a new, immutable log batch.
     pub(super) fn seal(&mut self) {
         if self.open.changes().is_empty() {
             return;
@@ -109,7 +110,7 @@ impl BroadcastLog {
         }
     }
 
-    /// Trims log batches before change `number`.
+    /// Drops the log batches that precede the change with sequence number `number`.
     pub(super) fn trim_before(&mut self, number: u64) {
         while self.log.front().is_some_and(|(first, parcel)| end_of(*first, parcel) <= number) {
             self.drop_oldest();
@@ -120,7 +121,7 @@ impl BroadcastLog {
         self.log_bytes -= self.log.pop_front().map_or(0, |(_, parcel)| parcel.bytes());
     }
 
-    /// Returns true if the log still covers change `number` onwards.
+    /// Returns true if the log still holds all changes from sequence number `number` onwards.
     pub(super) fn reaches(&self, number: u64) -> bool {
         number >= self.log.front().map_or(self.first_open(), |(first, _)| *first)
     }
@@ -136,7 +137,7 @@ impl BroadcastLog {
         parcels.map(move |(first, parcel)| (parcel, from.saturating_sub(*first) as usize))
     }
 
-    /// Returns the unsealed changes from `from` onwards.
+    /// Returns the changes from sequence number `from` onwards that are not in a log batch yet.
     pub(super) fn unsealed(&self, from: u64) -> &[CacheChange] {
         &self.open.changes()[from.saturating_sub(self.first_open()) as usize..]
     }
@@ -146,7 +147,8 @@ impl BroadcastLog {
     }
 }
 
-/// Splits pages until each fits or holds one record. Several large objects in one page could exceed a node's frame limit.
+/// Splits pages until each is within the size limit or holds one record. Several large objects in one page could exceed a node's frame
+/// limit.
 fn divide(
     least: Arc<str>,
     changes: &[CacheChange],

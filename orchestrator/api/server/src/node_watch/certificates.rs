@@ -35,12 +35,12 @@ impl Certificates {
         all
     }
 
-    /// Returns the keys of all distributed Secrets.
+    /// Returns the keys of all TLS Secrets that are sent to every node.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.named.iter().filter(|(_, counts)| **counts).map(|(key, _)| key)
     }
 
-    /// Returns true if this Secret is distributed.
+    /// Returns true if this Secret is sent to every node.
     pub(super) fn include(&self, key: &str) -> bool {
         self.named.get(key) == Some(&true)
     }

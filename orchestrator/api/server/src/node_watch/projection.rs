@@ -16,17 +16,17 @@ use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 static NODES: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::NODES, None));
 static MACHINES: LazyLock<String> = LazyLock::new(|| ObjectKey::prefix(&resources::MACHINES, None));
 
-/// Returns the store key prefixes of trimmed kinds.
+/// Returns the store key prefixes of the kinds that nodes receive with only some fields: Nodes and Machines.
 pub(super) fn prefixes() -> [&'static str; 2] {
     [&NODES, &MACHINES]
 }
 
-/// Returns true if the object at this key is sent trimmed.
+/// Returns true if nodes receive the object at this key with only some of its fields.
 pub(super) fn is_trimmed(key: &str) -> bool {
     prefixes().iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Trims a Node or Machine.
+/// Reduces a Node or Machine to the fields that other nodes need.
 pub(super) fn of(record: &Record) -> Record {
     let whole = str::from_utf8(&record.value).unwrap_or_default();
     let parts = pick(whole, ["metadata", "spec", "status"]).map(Option::unwrap_or_default);
@@ -47,7 +47,7 @@ fn node([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     ]
 }
 
-/// Keeps the OS slots, which show which peers have an OS image.
+/// Reduces a Machine to the fields that other nodes need. These include the OS slots, which show which peers have an OS image.
 fn machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     [
         with_part(metadata, &["name"], ("annotations", &[PROVEN_ADDRESSES])),

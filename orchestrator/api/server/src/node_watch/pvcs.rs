@@ -22,12 +22,12 @@ pub(super) fn holder(key: &str, view: &View) -> Option<Arc<str>> {
     Some(claim.storage_key().into())
 }
 
-/// The dependent objects of each of the node's PVCs, by store key.
+/// For each PVC of the node's pods, the store keys of the objects that the node needs in order to use the PVC.
 #[derive(Debug, Default)]
 pub(super) struct PvcDependencies(BTreeMap<Arc<str>, Keys>);
 
 impl PvcDependencies {
-    /// Returns the dependent objects of all PVCs.
+    /// Returns the keys of the objects that the tracked PVCs depend on.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.0.values().flatten()
     }

@@ -33,10 +33,10 @@ pub(super) type FollowerId = u64;
 pub(super) struct Router {
     view: View,
     common: BroadcastLog,
-    /// The next change number and the revision at the last broadcast.
+    /// The next change's sequence number and the store revision, as of the last broadcast.
     announced: (u64, Revision),
     certificates: Certificates,
-    /// Nodes that are subscribed or have objects assigned, by name.
+    /// The state of each node that is subscribed or has objects assigned to it, by node name.
     nodes: BTreeMap<String, NodeSubscription>,
     followers: BTreeMap<FollowerId, Follower>,
     /// Subscribers of each individually watched key.
@@ -56,9 +56,9 @@ struct NodeSubscription {
 #[derive(Debug)]
 struct Follower {
     share: NodeScope,
-    /// The next common change to send. `None` before the initial sync.
+    /// The sequence number of the next change to send from the log shared by all nodes. `None` before the initial sync.
     cursor: Option<u64>,
-    /// Whether the node's own scope may have changed since its last update.
+    /// Whether the objects specific to this node may have changed since its last update.
     is_touched: bool,
     waker: Option<Waker>,
 }
@@ -93,7 +93,7 @@ impl Router {
         std::mem::take(&mut self.woken)
     }
 
-    /// Advances to the store's applied revision and returns it. `skipped` is for an injected bug.
+    /// Advances to the store's applied revision and returns it. `skipped` is nonzero only in tests that inject a bug.
     ///
     /// If the history was compacted, diffs the two views so that no node has to resync.
     pub(super) fn catch_up(&mut self, store: &dyn StoreHandle, skipped: u64) -> Revision {
@@ -138,7 +138,7 @@ impl Router {
         }
     }
 
-    /// Updates the distributed TLS Secrets after a change to `key`.
+    /// Updates the set of TLS Secrets that are sent to every node, after a change to `key`.
     fn certify(&mut self, key: &Arc<str>) {
         for secret in self.certificates.observe(key, &self.view) {
             if self.certificates.include(&secret) {
@@ -208,12 +208,12 @@ impl Router {
         self.tidy(share.node());
     }
 
-    /// Returns true if there are common changes since the last broadcast.
+    /// Returns true if objects that all nodes receive have changed since the last broadcast.
     pub(super) fn has_pending_changes(&self) -> bool {
         self.common.end() > self.announced.0
     }
 
-    /// Broadcasts the common changes by waking all subscribers.
+    /// Wakes all subscribers, so that they receive the changes that are common to all nodes.
     pub(super) fn announce(&mut self) {
         self.common.seal();
         self.announced = (self.common.end(), self.view.revision());
@@ -326,7 +326,7 @@ fn written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<
     Some(keys)
 }
 
-/// The keys under which two views differ.
+/// Returns the keys whose records differ between two store views.
 fn differences(before: &View, now: &View) -> Keys {
     let (mut old, mut keys) = (before.range(ROOT).peekable(), Keys::new());
     for record in now.range(ROOT) {

@@ -31,7 +31,7 @@ pub(super) struct NodeScope {
     named: Keys,
     /// The revision last sent for each key.
     held: BTreeMap<Arc<str>, Revision>,
-    /// Dirty keys.
+    /// Keys whose objects may have changed since the last update to the node.
     stale: Keys,
 }
 
@@ -42,7 +42,7 @@ struct Pod {
     names: Vec<Arc<str>>,
 }
 
-/// Inputs for computing a node's scope.
+/// Inputs for computing a node's scope: the set of objects that the node receives individually.
 #[derive(Clone, Copy)]
 pub(super) struct Sources<'a> {
     pub(super) view: &'a View,
@@ -75,7 +75,7 @@ impl NodeScope {
         &self.named
     }
 
-    /// Marks the entire scope as dirty.
+    /// Marks every key in the node's scope as possibly changed.
     pub(super) fn begin(&mut self, sources: Sources<'_>) {
         self.stale.clone_from(sources.addressed);
         if self.detail == NodeDetail::Whole {
@@ -85,12 +85,12 @@ impl NodeScope {
         }
     }
 
-    /// Marks a key as dirty.
+    /// Marks a key as possibly changed, so that the next update checks it.
     pub(super) fn touch(&mut self, key: &Arc<str>) {
         self.stale.insert(Arc::clone(key));
     }
 
-    /// Removes an object from the scope. If it was never sent, nothing is queued.
+    /// Removes an object from the node's scope. No deletion is queued if the node never received the object.
     pub(super) fn withdraw(&mut self, key: &Arc<str>) {
         match self.held.contains_key(key) {
             true => self.touch(key),
@@ -98,7 +98,7 @@ impl NodeScope {
         }
     }
 
-    /// Resends a key that left the common state but is still in this node's scope.
+    /// Resends an object that is no longer broadcast to all nodes, but that this node still needs.
     pub(super) fn lose(&mut self, key: &Arc<str>) {
         self.held.remove(key);
         self.touch(key);
@@ -116,7 +116,7 @@ impl NodeScope {
         }
     }
 
-    /// Filters out trimmed versions of fully held objects from unsealed changes.
+    /// Returns the changes without the trimmed versions of objects that the node holds in full.
     pub(super) fn sift(&self, changes: &[CacheChange]) -> BatchPart {
         BatchPart::Own(changes.iter().filter(|it| !self.holds_whole(key_of(it))).cloned().collect())
     }
@@ -128,7 +128,7 @@ impl NodeScope {
         }
     }
 
-    /// Returns the dirty keys' changes, to send after the common ones, and the keys that started or stopped being watched.
+    /// Returns the node-specific changes, to send after those common to all nodes, and the keys that started or stopped being watched.
     pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
         let mut stale = std::mem::take(&mut self.stale);
         let mut names_others = self.named.is_empty();
@@ -172,7 +172,7 @@ impl NodeScope {
         true
     }
 
-    /// Recomputes the watched keys and returns the difference.
+    /// Recomputes the set of keys watched by name, and returns the keys that were added or removed.
     fn name(&mut self, view: &View) -> Keys {
         let of_pods = || self.pods.values().flat_map(|pod| &pod.names);
         self.brought.follow(of_pods(), &self.node, view);

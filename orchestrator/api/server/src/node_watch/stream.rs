@@ -27,12 +27,12 @@ pub const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a worker reconnects. Another control-plane machine is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
-/// Pause per subscriber after a broadcast, several times the cost of one update. With 10,000 nodes, common changes go out at most twice a
-/// second; with few, immediately.
+/// Pause after a broadcast, per subscribed node; several times the cost of one update. With 10,000 nodes, broadcasts happen at most twice a
+/// second; with few nodes, there is almost no delay.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
 /// Delay between store polls, which batches bursts and lets other tasks run.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// Records indexed between yields when the first node subscribes: a few milliseconds.
+/// Number of records indexed between yields to the executor when the first node subscribes. A batch takes a few milliseconds.
 const SCAN_BATCH: usize = 512;
 
 /// The reason why a node's watch stream closed. The node may try another control-plane machine.
@@ -52,13 +52,13 @@ pub struct NodeWatches(Arc<Shared>);
 
 struct Shared {
     store: Arc<dyn StoreHandle>,
-    /// `None` without subscribers.
+    /// Routes store changes to the subscribed nodes. `None` while there are no subscribers.
     router: Mutex<Option<Router>>,
     /// Held while building the router.
     opening: futures::lock::Mutex<()>,
     reader: AtomicWaker,
     next_id: AtomicU64,
-    /// Revisions to skip, for an injected bug.
+    /// Number of revisions to skip. Nonzero only in tests that inject a bug.
     skipped: u64,
 }
 
@@ -129,7 +129,7 @@ impl NodeWatches {
         }
     }
 
-    /// Broadcasts common changes, immediately if the stream was idle. Never returns.
+    /// Broadcasts the changes that all nodes receive, without delay if the stream was idle. Never returns.
     async fn announce<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
             self.until(Router::has_pending_changes).await;
@@ -175,7 +175,7 @@ impl NodeWatches {
         .await;
     }
 
-    /// Advances the router and returns its revision.
+    /// Advances the router to the store's current revision, and returns that revision.
     fn catch_up(&self) -> Revision {
         let store = &*self.0.store;
         let reached = self.with(|router| router.catch_up(store, self.0.skipped));

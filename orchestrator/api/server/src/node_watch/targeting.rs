@@ -23,9 +23,9 @@ static PREFIXES: LazyLock<[(String, NodeTarget); 3]> = LazyLock::new(|| {
 /// The field that assigns an object to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeTarget {
-    /// One node, in `spec.nodeName`.
+    /// The object is assigned to the one node in `spec.nodeName`.
     NodeName,
-    /// One node per replica in `spec.copies`.
+    /// The object is assigned to the node of each volume replica in `spec.copies`.
     Copies,
 }
 
@@ -35,12 +35,12 @@ impl NodeTarget {
         PREFIXES.iter().find(|(prefix, _)| key.starts_with(prefix)).map(|(_, address)| *address)
     }
 
-    /// Returns the store key prefixes of all node-assigned kinds.
+    /// Returns the store key prefixes of all kinds whose objects are assigned to nodes.
     pub(super) fn prefixes() -> impl Iterator<Item = &'static str> {
         PREFIXES.iter().map(|(prefix, _)| prefix.as_str())
     }
 
-    /// Returns an object's nodes. Avoids decoding pods, since this runs on every pod change.
+    /// Returns the nodes that an object is assigned to. Avoids decoding pods, since this runs on every pod change.
     pub(super) fn nodes(self, record: &Record) -> Vec<String> {
         let spec = spec(record);
         match self {

@@ -37,9 +37,9 @@ pub struct ApplyRequest<'a> {
 /// A field that another manager owns with a different value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflict {
-    /// `"m1"`, `"m1" using v1`.
+    /// The owning manager, formatted for the error message: `"m1"` or `"m1" using v1`.
     pub manager: String,
-    /// `.data.k`
+    /// The field's path, such as `.data.k`.
     pub field: String,
 }
 
@@ -88,7 +88,7 @@ pub fn owner_of_new(
     Managers(vec![entry].into_iter().filter(|entry| !entry.fields.is_empty()).collect())
 }
 
-/// Assigns all fields of an untracked object to a placeholder manager.
+/// Assigns all fields of an object without `managedFields` to a placeholder manager.
 fn before_first(
     definition: &ResourceDefinition,
     live: &Value,

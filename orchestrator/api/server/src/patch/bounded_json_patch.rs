@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// Maximum number of operations, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
-/// Limit on copied and moved bytes. Larger than a full object as counted by [`measure`].
+/// Limit on the bytes that a patch copies or moves. It exceeds the size of the largest object, as counted by [`measure`].
 const CARRIED_BYTES: usize = 8 * 1024 * 1024;
 /// Depth limit. Stored objects must stay within the parser's 128 levels, even inside a list.
 const DEPTH_MAX: usize = 100;
@@ -15,7 +15,7 @@ const DEPTH_MAX: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailedTest {
     IsAnError,
-    /// Skips the patch, as admission policies do.
+    /// A failed `test` leaves the object unchanged without an error, as in admission policies.
     ChangesNothing,
 }
 
@@ -59,8 +59,8 @@ pub(crate) fn apply(
     Ok(object)
 }
 
-/// Treats a missing field as null, as Kubernetes does. Webhooks rely on replacing one, and `kube` tests one before adding the first
-/// finalizer. Returns `None` if the operation is already satisfied.
+/// Adapts an operation to treat a missing field as null, as Kubernetes does. Webhooks rely on `replace` for missing fields, and the `kube`
+/// crate uses `test` on one before adding the first finalizer. Returns `None` if the operation is already satisfied.
 fn lenient(step: PatchOperation, object: &Value) -> Option<PatchOperation> {
     let is_absent = |path: &str| {
         let above = path.rsplit_once('/').and_then(|(above, _)| object.pointer(above));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn test_treats_a_missing_field_as_null() {
+    fn json_patch_test_operation_treats_a_missing_field_as_null() {
         let holds = |path: &str, value| {
             patched(vec![json!({"op": "test", "path": path, "value": value})]).is_ok()
         };

@@ -18,12 +18,12 @@ use super::field_set::FieldSet;
 use super::field_set::serialize::{ManagerOperation, SerializedFields, tell};
 use super::managers::{Entry, FieldManager, Managers};
 
-/// Prefix of a serialized compact list. Full entries start with their API version.
+/// Prefix that identifies serialized `managedFields` in compact form. Full entries start with their API version instead.
 pub(crate) const COMPACT_PREFIX: &[u8] = br#"[{"manager":"#;
 
 const STATUS: &str = "status";
 
-/// A compact entry, which owns all fields of its subresource.
+/// A `managedFields` entry in compact form: it lists no fields, and its manager owns all fields of its subresource.
 #[derive(Deserialize)]
 struct CompactEntry<'a> {
     #[serde(borrow)]
@@ -34,21 +34,21 @@ struct CompactEntry<'a> {
     time: Cow<'a, str>,
 }
 
-/// Returns the compact entries of an object with a single manager.
+/// Returns the compact `managedFields` of an object with a single manager.
 #[must_use]
 pub(crate) fn made_by(manager: &str) -> Value {
     json!([{"manager": manager}])
 }
 
-/// Returns true if the entries are compact.
+/// Returns true if `managedFields` is in compact form, without field lists.
 fn is_compact(entries: &Value) -> bool {
     entries
         .get(0)
         .is_some_and(|entry| entry.get("manager").is_some() && entry.get("operation").is_none())
 }
 
-/// Fast path for an update by the current or first owner of a subresource, which covers the cluster's own writes. Returns the new entries,
-/// or `None` if a full comparison is needed.
+/// Updates compact `managedFields` without comparing objects, if the writer already owns the subresource or is its first owner. This covers
+/// the cluster's own writes. Returns `None` if a full comparison is needed.
 pub(crate) fn touched(
     entries: &Value,
     author: &FieldManager<'_>,
@@ -95,7 +95,7 @@ pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers 
     Managers(entries.as_array().into_iter().flatten().filter_map(entry).collect())
 }
 
-/// Returns the `metadata.managedFields` to store, compact if that is lossless.
+/// Returns the `metadata.managedFields` to store, in compact form if that loses no information.
 #[must_use]
 pub(crate) fn to_stored(
     definition: &ResourceDefinition,
@@ -134,7 +134,7 @@ pub(crate) fn to_stored(
     Some(entries.into_iter().map(brief).collect())
 }
 
-/// Returns the entries of a new object. `asked` is the submitted object and `object` the server's result.
+/// Returns the `managedFields` to store for a new object. `asked` is the submitted object and `object` the server's result.
 #[must_use]
 pub(crate) fn stored_for_new(
     definition: &ResourceDefinition,

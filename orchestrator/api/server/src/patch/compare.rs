@@ -11,7 +11,7 @@ use super::field_set::FieldSet;
 use super::field_set::path_element;
 use super::field_set::serialize::UNOWNED_METADATA;
 
-/// The differences of two objects of a kind.
+/// The fields that differ between two versions of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Changes {
     /// Added or modified fields.
@@ -20,7 +20,7 @@ pub(super) struct Changes {
     pub(super) removed: FieldSet,
 }
 
-/// Returns true if two objects differ in any ownable field.
+/// Returns true if two objects differ in any field that a field manager can own.
 pub(crate) fn differ(old: &Value, new: &Value) -> bool {
     let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old != new };
     let same = |old: &Map<String, Value>, new: &Map<String, Value>, except: &[&str]| {

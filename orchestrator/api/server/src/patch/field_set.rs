@@ -17,9 +17,9 @@ use serde_json::{Map, Value};
 /// A set of field paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
-    /// Whether this node is a member.
+    /// Whether the path of this tree node is itself in the set.
     is_member: bool,
-    /// Children by path element. None is empty.
+    /// The subsets below this tree node, by path element. Empty subsets are not stored.
     children: BTreeMap<String, FieldSet>,
 }
 
@@ -27,7 +27,7 @@ pub struct FieldSet {
 pub(super) static NONE: FieldSet = FieldSet { is_member: false, children: BTreeMap::new() };
 
 impl FieldSet {
-    /// Returns the set that contains only this node.
+    /// Returns the set that contains only the path of this tree node.
     pub(super) fn this() -> Self {
         Self { is_member: true, children: BTreeMap::new() }
     }
@@ -37,7 +37,7 @@ impl FieldSet {
         !self.is_member && self.children.is_empty()
     }
 
-    /// Returns true if this node is a member.
+    /// Returns true if the path of this tree node is itself in the set.
     pub(super) fn has_this(&self) -> bool {
         self.is_member
     }
@@ -152,7 +152,7 @@ impl FieldSet {
         told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
-    /// The root is never a member, so a top-level `{}` is the empty set.
+    /// Converts the set into that of a top-level object. The root path is never in the set, so a top-level `{}` is the empty set.
     fn of_root(self) -> Self {
         Self { is_member: false, ..self }
     }
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!(set.to_json(), json!({"f:a": {"f:d": {}}, "f:e": {}}));
     }
 
-    /// Generates sets over few paths, so that they overlap.
+    /// Generates random field sets from a small number of paths, so that the sets overlap.
     fn some() -> impl Strategy<Value = FieldSet> {
         let places = prop::collection::vec(prop::collection::vec("[ab]", 1..4), 0..6);
         places.prop_map(|places| {
@@ -254,7 +254,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sets_behave_like_sets_of_paths(a in some(), b in some()) {
+        fn field_set_operations_match_those_on_sets_of_paths(a in some(), b in some()) {
             use std::collections::BTreeSet;
             let paths = |set: &FieldSet| set.paths().into_iter().collect::<BTreeSet<_>>();
             let (mut both, mut rest) = (a.clone(), a.clone());

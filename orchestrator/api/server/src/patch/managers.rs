@@ -13,7 +13,7 @@ use super::field_set::FieldSet;
 
 /// Maximum number of Update entries; the oldest are merged into one. Apply entries are never merged.
 const UPDATE_ENTRIES_MAX: usize = 10;
-/// The manager name of the merged entry.
+/// The manager name of the entry into which the oldest Update entries are merged.
 const ANCIENT: &str = "ancient-changes";
 const APPLY: &str = "Apply";
 const UPDATE: &str = "Update";
@@ -25,7 +25,7 @@ pub struct FieldManager<'a> {
     pub name: &'a str,
     /// The subresource, such as `status`. Empty for the main resource.
     pub part: &'a str,
-    /// Timestamp in metadata format.
+    /// The time of the write, formatted like other metadata timestamps.
     pub time: &'a str,
 }
 
@@ -143,7 +143,7 @@ impl Managers {
         changed
     }
 
-    /// Makes the author the sole owner of the written fields.
+    /// Makes `author` the sole owner of the written fields.
     fn write(&mut self, author: &FieldManager<'_>, changes: Changes) {
         self.take(&changes);
         if !changes.written.is_empty() {
@@ -167,7 +167,7 @@ impl Managers {
         self.0.retain(|entry| !entry.fields.is_empty());
     }
 
-    /// Removes and returns the author's Apply entry.
+    /// Removes and returns the Apply entry of the manager `author`.
     pub(super) fn applied_by(&mut self, author: &FieldManager<'_>) -> Option<Entry> {
         let place = self.0.iter().position(|entry| entry.is_of(author, true))?;
         Some(self.0.remove(place))

@@ -83,7 +83,8 @@ pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value
     }
 }
 
-/// Merges an admission policy's ApplyConfiguration. Policies know too little about an object to replace atomic lists or maps.
+/// Merges an admission policy's ApplyConfiguration into an object. It may not replace atomic lists or maps, because a policy knows too
+/// little about the object.
 pub(crate) fn added(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
     let root = Cursor::root(&kind.schema);
     if let Some(path) = find_replaced(root, live, applied) {
@@ -116,7 +117,8 @@ fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<St
     }
 }
 
-/// Merges two lists. Applied items keep their order. Each other item stays before the next shared item that it preceded.
+/// Merges an applied list into a live one. Applied items keep their order. An item that is only in the live list stays before the next item
+/// that is in both.
 fn merge_lists(
     live: &[Value],
     applied: &[Value],

@@ -206,7 +206,7 @@ fn merge_lists(
     Ok(in_order(merged, order.unwrap_or(&by_patch), live, Some(key)))
 }
 
-/// Returns true if two items have the same identity.
+/// Returns true if two list items have the same merge key or, without a merge key, are equal.
 fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
     match key {
         Some(key) => a.get(key).is_some() && a.get(key) == b.get(key),
@@ -214,8 +214,8 @@ fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
     }
 }
 
-/// Sorts items listed in `order` by it and the rest by their live position. Each unlisted item stays before the first listed item that it
-/// preceded.
+/// Sorts the items that appear in `order` by their position there, and the others by their position in `live`. An item that is not in
+/// `order` stays before the next one that is.
 fn in_order(list: Vec<Value>, order: &[Value], live: &[Value], key: Option<&str>) -> Vec<Value> {
     let at = |among: &[Value], item: &Value| among.iter().position(|other| same(other, item, key));
     let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =

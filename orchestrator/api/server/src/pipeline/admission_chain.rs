@@ -65,11 +65,11 @@ pub struct AdmissionRequest<'a> {
     pub user: &'a User,
     pub operation: Operation,
     pub resource: &'a Resource,
-    /// Empty for the main resource.
+    /// The subresource. Empty for the main resource.
     pub subresource: &'a str,
-    /// Empty for the cluster scope.
+    /// The namespace. Empty for cluster-scoped resources.
     pub namespace: &'a str,
-    /// Empty for a new object with a generated name.
+    /// The object's name. Empty for a new object with a generated name.
     pub name: &'a str,
     pub options: Options<'a>,
     /// The existing object in storage version. `None` on create.
@@ -78,7 +78,7 @@ pub struct AdmissionRequest<'a> {
     pub state: &'a View,
     /// This server's time.
     pub now: Now,
-    /// If set, plugins must have no side effects.
+    /// Whether this is a dry run, in which plugins must have no side effects.
     pub dry_run: bool,
     /// Warnings for the client.
     pub warnings: &'a Warnings,
@@ -96,7 +96,7 @@ impl Warnings {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(warning);
     }
 
-    /// Drains the warnings in order.
+    /// Removes and returns the warnings, in the order they were added.
     #[must_use]
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
@@ -179,10 +179,10 @@ pub trait DynamicPlugin: Send + Sync {
 /// The admission chains.
 #[derive(Clone)]
 pub struct AdmissionChain {
-    /// Run in order, each on the previous result.
+    /// The built-in mutating plugins. They run in order, each on the result of the previous one.
     pub mutating: Vec<Arc<dyn MutatingPlugin>>,
-    /// Run in order until the first rejection.
+    /// The built-in validating plugins. They run in order until the first rejection.
     pub validating: Vec<Arc<dyn ValidatingPlugin>>,
-    /// Run in order after each built-in chain.
+    /// Webhooks and admission policies. They run in order after the built-in plugins of each phase.
     pub configured: Vec<Arc<dyn DynamicPlugin>>,
 }

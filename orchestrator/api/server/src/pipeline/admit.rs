@@ -82,8 +82,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Runs webhooks and policies for an object that is not stored: a Binding or Eviction (with options), or a connection (without).
-    /// Returns the warnings, or the denial as an error.
+    /// Runs webhooks and policies for an object that is not stored: a Binding, an Eviction or a connection. Only a connection has no
+    /// options. Returns the warnings, or the denial as an error.
     pub(crate) async fn admit_action(
         &self,
         user: &User,

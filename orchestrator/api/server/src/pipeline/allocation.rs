@@ -21,7 +21,8 @@ use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// Returns the claim keys that an object holds. [`cluster_ips`] handles claims held by an IPAddress.
+/// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`] handles the
+/// reservations of an IPAddress.
 pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
@@ -41,7 +42,7 @@ pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     addresses.chain(node_ports::of(spec).map(node_ports::key)).collect()
 }
 
-/// Allocates unspecified values and validates specified ones.
+/// Allocates the addresses, ports and CIDRs that an object leaves unspecified, and validates those that it specifies.
 pub(super) fn fill(
     resource: &Resource,
     object: &mut Value,
@@ -87,7 +88,7 @@ fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128)
     causes
 }
 
-/// The stored object of that name; null if there is none.
+/// Returns the stored object with the same name as `object`, or null if there is none.
 pub(super) fn stored(resource: GroupResource, object: &Value, view: &View) -> Value {
     let record = view.get(&object::key_of(resource, object).storage_key());
     record.map(|record| super::served_object::parse(record)).unwrap_or_default()
@@ -103,7 +104,7 @@ pub(super) fn invalid(field: &str, value: &Value, why: &str) -> Cause {
 }
 
 impl Pipeline {
-    /// Adds operations that claim the allocations of `new` for `owner` and release those only in `old`.
+    /// Adds store operations that reserve the allocations of `new` for `owner`, and release those that only `old` has.
     pub(super) fn settle_claims(
         &self,
         resource: &GroupResource,

@@ -49,7 +49,7 @@ impl Pipeline {
         Ok(answers)
     }
 
-    /// Binds as many leading pods as fit in one transaction and returns their results.
+    /// Binds as many pods from the start of the list as fit in one transaction, and returns their results.
     async fn bind_some(&self, bindings: &[Binding]) -> Vec<Result<u64, Status>> {
         for _ in 0..ATTEMPTS_MAX {
             let view = match self.view().await {

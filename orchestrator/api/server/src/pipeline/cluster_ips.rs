@@ -38,17 +38,17 @@ const CLAIMS: &str = "/claims/cluster-ip/";
 const STATIC_BAND_MAX: u32 = 256;
 /// Minimum size of the static band. Between the bounds, it is a sixteenth of the range.
 const STATIC_BAND_MIN: u32 = 16;
-/// Random probes before a linear scan. One succeeds unless the range is nearly full.
+/// Number of random addresses to try before a linear scan. One of them is free unless the range is nearly full.
 const RANDOM_PROBES: usize = 16;
 /// Multiplier for deriving further random numbers: odd, with about half of its bits set.
 const MIX_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// Returns the claim key of an address.
+/// Returns the store key that reserves an address.
 pub(super) fn claim(address: &str) -> String {
     format!("{CLAIMS}{address}")
 }
 
-/// Returns the address of a claim key.
+/// Returns the address that a reservation's store key refers to.
 pub(super) fn address_of(claim: &str) -> Option<&str> {
     claim.strip_prefix(CLAIMS)
 }
@@ -58,7 +58,7 @@ pub(super) fn record_key(address: &str) -> Arc<str> {
     ObjectKey::new(resources::IP_ADDRESSES, "", address).storage_key().into()
 }
 
-/// Returns the size of a range's static band.
+/// Returns the size of a range's static band: its first addresses, which are preferred for explicit requests.
 fn static_count(range: Cidr) -> u32 {
     let size = range.last_offset();
     (size / 16).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX).min(size / 2)
@@ -91,7 +91,7 @@ pub(super) struct Allocator<'a> {
     config: &'a Config,
     view: &'a View,
     random: u128,
-    /// The claims that the Service has already.
+    /// The store keys of the reservations that the Service already holds.
     owned: &'a BTreeSet<String>,
     ranges: Vec<Cidr>,
 }
@@ -182,7 +182,7 @@ impl<'a> Allocator<'a> {
             && self.view.get(&claim(&address.to_string())).is_none()
     }
 
-    /// Returns true if the key is free or held by this Service.
+    /// Returns true if the reservation with this store key does not exist or belongs to this Service.
     pub(super) fn is_unclaimed(&self, key: &str) -> bool {
         self.owned.contains(key) || self.view.get(key).is_none()
     }
@@ -209,7 +209,7 @@ impl<'a> Allocator<'a> {
 }
 
 impl Pipeline {
-    /// Adds the IPAddress of a newly allocated address, and a guard on its ServiceCIDR.
+    /// Adds an IPAddress for a newly allocated address to the transaction, with a precondition on its ServiceCIDR.
     pub(super) fn announce(
         &self,
         address: &str,
@@ -245,7 +245,7 @@ pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Optio
     Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))
 }
 
-/// An IPAddress must be unallocated or belong to the Service that it references.
+/// Checks that an IPAddress's address is unallocated or belongs to the Service that the IPAddress references.
 pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     let name = object::name(object);
     let Some(holder) = view.get(&claim(name)) else { return Ok(()) };
@@ -260,7 +260,7 @@ pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     Err(Status::already_exists(&resources::IP_ADDRESSES, name))
 }
 
-/// Claims the address when an IPAddress is created, unless a Service holds it, and releases it on deletion.
+/// Reserves the address when an IPAddress is created, unless a Service already holds it. Releases it when the IPAddress is deleted.
 pub(super) fn settle_holder(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),

@@ -11,9 +11,9 @@ const VERSION: &str = "meta.k8s.io/v1";
 /// A decoded continue token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ContinueToken {
-    /// The revision of all pages. `None` continues at the latest state, after the original revision was compacted.
+    /// The revision at which all pages are read. `None` means the latest state, and is used after the original revision was compacted.
     pub(super) revision: Option<u64>,
-    /// The last key of the page before, without the prefix of the list.
+    /// The last store key of the previous page, without the list's key prefix.
     pub(super) after: String,
 }
 
@@ -21,7 +21,7 @@ pub(super) struct ContinueToken {
 struct EncodedToken {
     v: String,
     rv: i64,
-    /// The last key followed by a NUL byte, which is the smallest greater key.
+    /// The last key of the previous page followed by a NUL byte, which is the smallest key that sorts after it.
     start: String,
 }
 

@@ -27,7 +27,7 @@ use crate::pipeline::admission_chain::{
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// Maximum `generateName` prefix that leaves space for the suffix.
+/// Maximum length of a `generateName` prefix that leaves room for the random suffix.
 const LONGEST_PREFIX: usize = 253 - 5;
 /// Initial and maximum number of objects admitted concurrently when admission may block.
 const ADMISSION_BATCH_MIN: usize = 4;
@@ -47,7 +47,7 @@ pub(super) const SERVER_FIELDS: [&str; 6] = [
 /// A new object that passed admission and validation.
 struct AdmittedObject<'a> {
     object: Value,
-    /// The Namespace record to guard on.
+    /// The Namespace's store record, used as a precondition of the write.
     namespace: Option<&'a Arc<Record>>,
     warnings: Vec<String>,
 }
@@ -146,7 +146,7 @@ impl Pipeline {
         answers
     }
 
-    /// Creates as many leading objects as fit in one transaction and returns their results.
+    /// Creates as many objects from the start of the list as fit in one transaction, and returns their results.
     async fn create_first(
         &self,
         user: &User,
@@ -204,7 +204,8 @@ impl Pipeline {
         answers
     }
 
-    /// Admits a group of objects before charging any, so that the quota lock is not held during webhook calls.
+    /// Runs admission for a group of objects before charging any to a ResourceQuota, so that the quota lock is not held during webhook
+    /// calls.
     async fn add_admitted_batch(
         &self,
         user: &User,
@@ -282,7 +283,7 @@ impl Pipeline {
         self.enter_new(user, target, admitted, view, write).await
     }
 
-    /// Runs the per-object phase of creation, which may block on external calls.
+    /// Runs the first phase of creating an object, including admission. It may block on external calls.
     async fn admit_new<'a>(
         &self,
         user: &User,
@@ -343,7 +344,7 @@ impl Pipeline {
         Ok(AdmittedObject { object, namespace, warnings: warnings.take() })
     }
 
-    /// Runs the final phase, which holds the namespace's quota lock and waits only for the store.
+    /// Runs the final phase of creating an object. It holds the namespace's quota lock and waits only for the store.
     async fn enter_new(
         &self,
         user: &User,
@@ -458,7 +459,8 @@ pub(super) fn complete(user: &User, target: &Target<'_>, object: &mut Value) -> 
     Ok(())
 }
 
-/// Drops zero values and applies defaults. Controllers keep their zero values, because a ReplicaSet must match the stored template.
+/// Drops zero values and applies defaults. Zero values written by the cluster's own components are kept, because a ReplicaSet must match
+/// the stored template.
 pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value, stored: &Value) {
     if !user.is_cluster() {
         schema::omit_empty(&resource.definition.forms[0].kind.schema, object, stored);

@@ -45,8 +45,8 @@ impl Pipeline {
         Ok(record)
     }
 
-    /// Returns an object's stored version, which internal components use because they need only metadata. This lets a namespace be emptied
-    /// after its conversion webhook is gone.
+    /// Returns the API version in which an object is stored. Internal components use it because they need only metadata, so a namespace can
+    /// be emptied even after a conversion webhook is gone.
     pub(super) fn version_of(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
         let resources = self.resources();
         let kind = resources.custom(&key.resource)?;
@@ -91,7 +91,7 @@ impl Pipeline {
         Ok(canonical::encode(&object))
     }
 
-    /// Accepts a CRD's free names during the write, so that it is usable from the next request.
+    /// Accepts a CRD's non-conflicting names as part of its write, so that the CRD is usable from the next request.
     pub(super) fn establish(&self, target: &Target<'_>, object: &mut Value) {
         if *target.resource.stored_as() != CUSTOM_RESOURCE_DEFINITIONS
             || target.subresource.is_some()

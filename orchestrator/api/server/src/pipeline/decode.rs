@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::status::Status;
 
-/// The object of a request.
+/// The object in a request body, before decoding.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Raw JSON from the wire.
@@ -23,7 +23,7 @@ impl From<Value> for Input {
     }
 }
 
-/// TypeMeta. Missing fields default from the request path.
+/// An object's `apiVersion` and `kind`. Missing values are taken from the request path.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Header {

@@ -142,8 +142,8 @@ impl Pipeline {
         self.delete_disrupting(user, target, options, None).await
     }
 
-    /// Deletes an object together with the writes of `disrupt`. If `disrupt` is given, this is an eviction that webhooks and policies have
-    /// already admitted.
+    /// Deletes an object, in one transaction with the writes that `disrupt` adds. If `disrupt` is given, this is an eviction that webhooks
+    /// and policies have already admitted.
     pub(super) async fn delete_disrupting(
         &self,
         user: &User,
@@ -411,8 +411,8 @@ fn grace_seconds(resource: &Resource, object: &Value, options: &DeleteOptions) -
     if seconds < 0 { 1 } else { seconds }
 }
 
-/// When the deletion was first requested; `None` if the grace period reaches past the end of the calendar, so that the stored
-/// deadline is not the time of the request plus the grace period.
+/// Returns when the deletion was first requested: the stored deadline minus the grace period. `None` if the grace period extends past the
+/// latest representable time, because the deadline is then not that sum.
 fn requested_at(
     stored: &Value,
     deadline: jiff::Timestamp,

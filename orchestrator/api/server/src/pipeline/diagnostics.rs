@@ -19,7 +19,7 @@ use crate::authorization::{Attributes, Decision, Subject};
 use crate::host_traits::Leaderless;
 use crate::status::Status;
 
-/// An authorized, deferred diagnosis. It may be slow, so the caller chooses the thread.
+/// A diagnosis that is authorized but has not run yet. It may be slow, so the caller chooses the thread.
 pub(crate) type PendingDiagnosis<T> = Box<dyn FnOnce() -> Result<T, Status> + Send>;
 
 /// The inputs of a diagnosis.

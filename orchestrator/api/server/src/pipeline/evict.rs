@@ -70,7 +70,7 @@ fn mark_disruption_target(pod: &mut Value, now: &str) {
     pod["status"]["conditions"] = conditions.into();
 }
 
-/// Charges a pod's eviction to its PDB.
+/// Counts a pod's eviction against its PodDisruptionBudget.
 fn disrupt(view: &View, pod: &Value, now: &str, write: &mut PendingWrite) -> Result<(), Status> {
     let phase = object::str_at(pod, &["status", "phase"]);
     let runs = phase == Some("Running") && object::deletion_timestamp(pod).is_none();
@@ -113,7 +113,7 @@ fn is_ready(pod: &Value) -> bool {
     conditions.iter().any(|it| it["type"] == "Ready" && it["status"] == "True")
 }
 
-/// Takes one disruption from a budget.
+/// Uses up one of a PodDisruptionBudget's allowed disruptions.
 fn spend(
     record: &Record,
     mut budget: Value,

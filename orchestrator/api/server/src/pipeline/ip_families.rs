@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::allocation::invalid;
 use super::served_object::parse;
 
-/// Held by the ServiceCIDR that has [`POD_CIDR`].
+/// Store key of the reservation held by the ServiceCIDR that has the [`POD_CIDR`] annotation.
 pub(super) const CLAIM: &str = "/claims/family/ipv6";
 pub(super) const IPV4: &str = "IPv4";
 pub(super) const IPV6: &str = "IPv6";
@@ -22,7 +22,7 @@ const POLICY: &str = "ipFamilyPolicy";
 const SINGLE: &str = "SingleStack";
 const PREFER: &str = "PreferDualStack";
 const REQUIRE: &str = "RequireDualStack";
-/// Per-family list fields, with their singular and plural names for messages.
+/// The Service fields that have one entry per IP family, with their singular and plural names for messages.
 const LISTS: [(&str, &str, &str); 2] =
     [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
 
@@ -36,7 +36,7 @@ fn all_ranges(view: &View) -> Vec<Value> {
     view.range(&prefix).map(|record| parse(record)).collect()
 }
 
-/// An IPv6 ServiceCIDR requires an IPv6 pod CIDR and must not overlap it.
+/// Checks that the cluster has an IPv6 pod CIDR if a ServiceCIDR has an IPv6 range, and that the two do not overlap.
 pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
     let all = all_ranges(view);
     if all.iter().any(|it| object::name(it) == object::name(object)) {
@@ -121,7 +121,7 @@ fn inherit(spec: &mut Value, old: &Value) {
     }
 }
 
-/// Releases the secondary family if and only if the policy is single-stack.
+/// Removes a Service's secondary IP family, which is allowed and required only if `ipFamilyPolicy` is `SingleStack`.
 fn release(spec: &mut Value, old: &Value, policy: &str) -> Result<(), Cause> {
     let refuse = |why: String| Err(invalid("spec.ipFamilyPolicy", &json!(policy), &why));
     for (field, one, many) in LISTS {

@@ -31,14 +31,14 @@ use crate::status::Status;
 /// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It is long enough to
 /// build a cluster, and short enough that the token on a forgotten USB drive expires.
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Marker that the founding token was created, so that it is not recreated after deletion.
+/// Store key that records that the JoinToken for the machine config's token was created, so that it is not recreated after deletion.
 const FOUNDED: &str = "/joining/founded";
 /// Store key prefix for the identity keys of removed machines.
 const REMOVED: &str = "/joining/removed/";
 /// Maximum Machines pending approval, so that a token holder cannot fill the store.
 pub const WAITING_MAX: usize = 64;
 
-/// A join request. Everything but the name is authenticated.
+/// A machine's request to join the cluster. Every field except the name is authenticated.
 #[derive(Clone, Debug)]
 pub struct JoinAttempt {
     /// The requested machine name.
@@ -49,7 +49,7 @@ pub struct JoinAttempt {
     pub fingerprint: String,
     /// The source address.
     pub address: IpAddr,
-    /// The join token's public key, or `None` for the config's token.
+    /// The join token's public key, or `None` for the token in the machine config.
     pub token: Option<Vec<u8>>,
     /// Whether the machine is eligible as a voter if its token allows that.
     pub may_vote: bool,
@@ -58,16 +58,16 @@ pub struct JoinAttempt {
 /// The reason for rejecting a join, shown on the machine's console.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The machine's key is barred.
+    /// The machine was removed from the cluster, and its key may not rejoin.
     #[error("this machine was removed from the cluster and cannot rejoin until its disk is wiped")]
     Removed,
     /// Another machine has the same name.
     #[error("the name {0} belongs to another machine of this cluster; rename one of them")]
     Taken(String),
-    /// The token does not exist.
+    /// The join token does not exist.
     #[error("this cluster has no such token; create one with `podium token create`")]
     Unknown,
-    /// The token is no longer valid.
+    /// The join token is no longer valid.
     #[error("the token {name} {why}; create a new one with `podium token create`")]
     Closed {
         /// The token's name.
@@ -90,13 +90,13 @@ pub enum JoinError {
     Refused(#[from] Status),
 }
 
-/// The action for an acceptable join request.
+/// The action to take for a join request that is not rejected.
 enum Step {
     /// The machine has already joined; the earlier response was lost.
     Nothing,
-    /// Write this Machine, which waits for approval.
+    /// Store this Machine, which then waits for an administrator's approval.
     Note(Value),
-    /// Write this Machine and use this token.
+    /// Store this Machine as a member, and count one use of this JoinToken.
     Admit(Value, Arc<Record>),
 }
 
@@ -164,7 +164,7 @@ impl Pipeline {
     }
 }
 
-/// `present` is the existing Machine with the requested name.
+/// Decides how to handle a join request. `present` is the existing Machine with the requested name.
 fn decide(
     application: &JoinAttempt,
     present: Option<Value>,
@@ -233,7 +233,7 @@ fn find_token(application: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Va
     tokens.find(|(_, token)| str_at(token, &["spec", "publicKey"]) == Some(&key))
 }
 
-/// Counts one use of a token. Unlimited tokens are not written, so thousands of machines can join concurrently.
+/// Counts one use of a join token. Tokens with unlimited uses are not updated, so that thousands of machines can join concurrently.
 fn spend(record: &Record, write: &mut PendingWrite) {
     write.guard_unchanged(record);
     let mut token = parse(record);
@@ -291,7 +291,7 @@ pub fn waiting(view: &View) -> usize {
     likely.map(|record| parse(record)).filter(waits).count()
 }
 
-/// Substring prefilter, much cheaper than parsing thousands of records.
+/// Whether a record's JSON contains `words`. As a prefilter, this is much cheaper than parsing thousands of records.
 fn mentions(record: &Record, words: &str) -> bool {
     str::from_utf8(&record.value).is_ok_and(|text| text.contains(words))
 }
@@ -321,7 +321,7 @@ fn token_key(name: &str) -> Arc<str> {
     ObjectKey::new(resources::JOIN_TOKENS, "", name).storage_key().into()
 }
 
-/// `key` is base64, as in a Machine.
+/// Returns the store key that marks a machine's identity key as removed. `key` is base64, as in a Machine.
 fn removed_key(key: &str) -> Arc<str> {
     format!("{REMOVED}{key}").into()
 }

@@ -16,14 +16,15 @@ const FIELD: &str = "managedFields";
 
 /// Field ownership of an object being written.
 pub(super) enum Owners {
-    /// Entries that are ready to store.
+    /// `managedFields` entries that are ready to store.
     Noted(Option<Value>),
-    /// Entries to store in the most compact lossless form.
+    /// Parsed `managedFields` entries, to be stored in the most compact lossless form.
     Known(Managers),
 }
 
 impl Owners {
-    /// Expands compact entries after an admission mutation, since they would claim the added fields.
+    /// Expands compact `managedFields` after an admission plugin mutated the object. Compact entries would also own the fields that the
+    /// plugin added.
     pub(super) fn of_mutated(
         self,
         user: &User,
@@ -58,13 +59,14 @@ pub(super) fn take(object: &mut Value) -> Option<Value> {
     object::metadata_mut(object).remove(FIELD)
 }
 
-/// Sets the full managed fields of `stored` on its client view.
+/// Sets the expanded `managedFields` of `stored` on `present`, the object as clients see it.
 pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, present: &mut Value) {
     let managers = compact_managers::managers_of(definition, stored);
     note(present, managers.to_json(definition.forms[0].kind.api_version()));
 }
 
-/// Restores the stored entries if only their times differ, as when an applied value is dropped or defaulted again.
+/// Restores the stored `managedFields` if only their timestamps changed. This happens when an applied value is dropped or replaced by the
+/// default again.
 pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
     let untimed = |object: &Value| {
         let mut entries = object::list_at(object, &["metadata", FIELD]).to_vec();
@@ -98,7 +100,7 @@ pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
 }
 
 impl Pipeline {
-    /// Keeps the valid entries that a client sent with a new object, apart from the fields that the creation writes.
+    /// Keeps the valid `managedFields` entries that a client sent with a new object, without the fields that this create request writes.
     pub(super) fn adopt_managers(
         &self,
         user: &User,
@@ -196,7 +198,7 @@ fn is_reset(sent: &Value) -> bool {
     }
 }
 
-/// Returns an object's growth in bytes, excluding managed fields.
+/// Returns by how many bytes an object grows, excluding managed fields.
 pub(super) fn growth(encoded: &[u8], before: &[u8], draft: &Value, stored: &Value) -> usize {
     let more = encoded.len().saturating_sub(before.len());
     let notes = |object| noted(object).map_or(0, |noted| noted.to_string().len());

@@ -14,7 +14,7 @@ use super::allocation::invalid;
 
 const FIRST: u16 = 30_000;
 const LAST: u16 = 32_767;
-/// Start of the dynamic band. Lower ports are kept for explicit requests and allocated last.
+/// First node port that is preferred for automatic allocation. Lower ports are kept for explicit requests, and allocated last.
 const FIRST_DYNAMIC: u16 = 30_086;
 
 const HEALTH_PORT: &str = "healthCheckNodePort";
@@ -26,7 +26,7 @@ pub(super) fn key(port: u64) -> String {
     format!("{PORTS}{port}")
 }
 
-/// Whether a Service of this type may have ports on nodes.
+/// Whether the Service's type allows node ports.
 fn may_have(spec: &Value) -> bool {
     matches!(object::str_at(spec, &["type"]), Some("NodePort" | "LoadBalancer"))
 }
@@ -110,7 +110,7 @@ fn own_port(port: &Value) -> u64 {
     port.get("port").and_then(Value::as_u64).unwrap_or_default()
 }
 
-/// Returns all ports in allocation order.
+/// Returns all node port numbers in the order in which allocation tries them.
 #[allow(clippy::arithmetic_side_effects, reason = "the offset is within the constant range")]
 fn numbers(random: u128) -> impl Iterator<Item = u16> {
     let start = FIRST_DYNAMIC + (random % u128::from(LAST - FIRST_DYNAMIC + 1)) as u16;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn protocols_of_one_port_share_a_number() {
+    fn tcp_and_udp_entries_of_one_service_port_share_a_node_port() {
         let ports = json!([{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP", "nodePort": 30_053}]);
         let mut spec = service("NodePort", ports);
         assert!(fill(&mut spec, 0, |_| true).is_empty());
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn local_load_balancer_gets_a_separate_health_check_port() {
+    fn load_balancer_with_local_traffic_policy_gets_its_own_health_check_node_port() {
         let mut spec = service("LoadBalancer", json!([{"port": 80}]));
         spec["externalTrafficPolicy"] = json!("Local");
         for _ in 0..2 {

@@ -9,7 +9,7 @@ pub use podium_types::schema::FieldValidation;
 /// Options of create, update and patch.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
-    /// Do everything but write.
+    /// Process the request without storing anything.
     pub dry_run: bool,
     /// Handling of unknown fields.
     pub field_validation: FieldValidation,
@@ -29,37 +29,37 @@ pub enum ResourceVersionMatch {
 /// Options of get.
 #[derive(Debug, Clone, Default)]
 pub struct ReadOptions {
-    /// Absent: the latest state. 0: this server's local state. Otherwise: at least that revision.
+    /// The revision to read. `None` means the latest state, 0 this server's local state, and any other value at least that revision.
     pub resource_version: Option<u64>,
 }
 
 /// Options of list.
 #[derive(Debug, Clone, Default)]
 pub struct ListOptions {
-    /// `app in (a, b)`
+    /// The label selector, such as `app in (a, b)`.
     pub label_selector: String,
-    /// `spec.nodeName=n1`
+    /// The field selector, such as `spec.nodeName=n1`.
     pub field_selector: String,
-    /// Page size. The response includes a continue token.
+    /// Page size. If more items remain, the response includes a continue token.
     pub limit: Option<usize>,
     /// The token from the previous page.
     pub continue_token: Option<String>,
-    /// Absent: the latest state. 0: this server's local state.
+    /// The revision to read. `None` means the latest state, and 0 this server's local state.
     pub resource_version: Option<u64>,
-    /// Defaults to `NotOlderThan`.
+    /// How `resource_version` is interpreted. Defaults to `NotOlderThan`.
     pub resource_version_match: Option<ResourceVersionMatch>,
 }
 
 /// Options of watch.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// As for a list.
+    /// The label selector, such as `app in (a, b)`.
     pub label_selector: String,
-    /// As for a list.
+    /// The field selector, such as `spec.nodeName=n1`.
     pub field_selector: String,
     /// Start after this revision. Absent or 0: start with an event for each existing object.
     pub resource_version: Option<u64>,
-    /// Has to be `NotOlderThan` with `send_initial_events`, and absent without.
+    /// Must be `NotOlderThan` if `send_initial_events` is set, and `None` otherwise.
     pub resource_version_match: Option<ResourceVersionMatch>,
     /// Start with an event for each object, followed by an end marker if bookmarks are allowed.
     pub send_initial_events: Option<bool>,
@@ -90,7 +90,7 @@ impl WatchOptions {
 /// Options of delete.
 #[derive(Debug, Clone, Default)]
 pub struct DeleteOptions {
-    /// Do everything but write.
+    /// Process the request without deleting anything.
     pub dry_run: bool,
     /// Overrides the pod's termination grace period.
     pub grace_period_seconds: Option<i64>,
@@ -98,6 +98,6 @@ pub struct DeleteOptions {
     pub uid: Option<String>,
     /// resourceVersion precondition.
     pub resource_version: Option<String>,
-    /// Defaults to the policy in the object's finalizers, or else background.
+    /// The propagation policy. Defaults to the one that the object's finalizers imply, or else to background deletion.
     pub propagation: Option<Propagation>,
 }

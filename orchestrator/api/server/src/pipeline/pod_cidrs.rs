@@ -22,9 +22,9 @@ use super::ip_families;
 use super::write::PendingWrite;
 
 const CLAIMS: &str = "/claims/pod-cidr/";
-/// Holds the last node that was allocated a subnet outside the configured network.
+/// Store key that records the last node to be allocated a pod CIDR outside the configured cluster CIDR.
 const LAST_BEYOND: &str = "/claims/pod-network";
-/// Below this many nodes, allocation picks the lowest free subnet. It is the capacity of the default network.
+/// Number of nodes below which allocation picks the lowest free pod CIDR. It equals the capacity of the default pod network.
 const FEW: usize = 256;
 
 /// The cluster CIDR, and how it is divided into per-node pod CIDRs.
@@ -56,7 +56,7 @@ impl PodRange {
         places.map(move |place| Cidr::new(network.at(place as u32 * size), self.node_prefix))
     }
 
-    /// Returns subnets in probe order. `taken` is the number allocated, capped at [`FEW`].
+    /// Returns node subnets in the order in which allocation tries them. `taken` is the number already allocated, capped at [`FEW`].
     fn candidates(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
         let (first, from) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
         self.subnets(self.cidr, 0).take(first).chain(self.subnets(network, from))
@@ -74,7 +74,7 @@ impl PodRange {
     }
 }
 
-/// Returns the claim key of a subnet.
+/// Returns the store key that reserves a node subnet.
 pub(super) fn claim(part: &str) -> String {
     format!("{CLAIMS}{part}")
 }
@@ -88,7 +88,7 @@ fn part_of(claim: &str) -> Option<Cidr> {
     claim.strip_prefix(CLAIMS)?.parse().ok().filter(|part: &Cidr| !part.is_ipv6())
 }
 
-/// Allocates a Node's pod CIDR, or checks that a specified one is free or its own. The IPv6 CIDR is derived from the IPv4 one.
+/// Allocates a Node's pod CIDR, or checks that no other Node has the specified one. The IPv6 CIDR is derived from the IPv4 one.
 pub(super) fn fill(
     node: &mut Value,
     pods: PodRange,
@@ -131,7 +131,7 @@ fn twin(part: &Value, view: &View) -> Option<String> {
     Some(ip_families::ipv6_pods(view)?.embed_ipv4(part.as_str()?.parse().ok()?)?.to_string())
 }
 
-/// Adds guards that serialize PodNetwork changes with allocations outside the configured network.
+/// Adds transaction preconditions, so that a PodNetwork change cannot race with an allocation outside the configured cluster CIDR.
 pub(super) fn settle<'a>(
     pods: PodRange,
     (resource, owner): (&GroupResource, &Arc<str>),

@@ -24,11 +24,11 @@ use crate::status::Status;
 /// A list result.
 #[derive(Debug, Clone)]
 pub struct Listing {
-    /// Sorted by namespace and name.
+    /// The objects, sorted by namespace and name.
     pub items: Vec<ServedObject>,
     /// The revision of the list.
     pub revision: u64,
-    /// `None` on the last page.
+    /// The token for the next page. `None` on the last page.
     pub continue_token: Option<String>,
     /// The number of remaining items, if known.
     pub remaining: Option<u64>,
@@ -70,7 +70,7 @@ impl Selection {
         self.evaluate(record, true)
     }
 
-    /// Returns true if a record may match, as far as is known before conversion.
+    /// Returns true if a record may match, judging only by what does not depend on its conversion to the served version.
     pub(super) fn may_match(&self, record: &Arc<Record>) -> bool {
         self.evaluate(record, is_current(&self.resource, record))
     }
@@ -254,7 +254,7 @@ impl Pipeline {
         }
     }
 
-    /// The state at exactly a revision; this member may have to catch up first.
+    /// Returns the store's state at exactly this revision. This server may have to catch up first.
     async fn view_of_revision(&self, revision: u64) -> Result<View, Status> {
         let answer = match self.store.view_at(Revision(revision)) {
             Err(StoreError::Future { .. }) => {
@@ -309,7 +309,7 @@ fn page(
     page
 }
 
-/// Builds the 410 for a compacted page, with a token for continuing inconsistently.
+/// Builds the 410 response for a continue token whose revision was compacted. It includes a token that continues at the latest state.
 fn expired_page(continuation: &ContinueToken) -> Status {
     let mut status = Status::expired(
         "The provided continue parameter is too old to display a consistent list result. You can start a new list \

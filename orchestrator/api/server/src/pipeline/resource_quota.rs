@@ -24,8 +24,8 @@ use super::{ATTEMPTS_MAX, Pipeline, Target};
 use crate::planted_bugs::Bug;
 use crate::status::Status;
 
-/// Per-namespace locks that serialize writes under a quota, which would otherwise conflict. A lock is held only while waiting for the
-/// store, because admission may write other objects.
+/// Per-namespace locks that serialize writes in namespaces with a ResourceQuota, which would otherwise conflict. A lock is never held
+/// during admission, which may write other objects, but only while waiting for the store.
 #[derive(Debug, Clone, Default)]
 pub(super) struct QuotaLocks(Arc<StdMutex<HashMap<String, Arc<Mutex<()>>>>>);
 
@@ -47,7 +47,7 @@ impl QuotaLocks {
     }
 }
 
-/// A quota, with what one transaction changes in it.
+/// A ResourceQuota, together with the changes that one transaction makes to its usage.
 struct Quota {
     object: Value,
     used: ResourceAmounts,
@@ -110,7 +110,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Computes usage for a namespace's uncounted quotas. On failure, the next write in the namespace does it.
+    /// Computes the usage of a namespace's ResourceQuotas that have none yet. If this fails, the next write in the namespace computes it.
     pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
         for _ in 0..ATTEMPTS_MAX {
             let mut write = PendingWrite::default();
@@ -165,8 +165,8 @@ impl Pipeline {
     }
 }
 
-/// Keeps a quota's status if its spec is unchanged, and otherwise clears it for recounting. Limits set by a status write (`is_status`) stay
-/// until the next count.
+/// Keeps a ResourceQuota's status if its spec is unchanged, and otherwise clears it so that usage is recomputed. Limits set by a status
+/// write (`is_status`) stay until the next recomputation.
 pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
     let limits = object::at(new, &["status", "hard"]).clone();
     let mut status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };
@@ -189,7 +189,7 @@ impl Quota {
         canonical::encode(&self.object)
     }
 
-    /// Accounts for the creation, update or deletion of an object.
+    /// Updates quota usage for the creation, update or deletion of an object.
     fn change(
         &mut self,
         resource: &GroupResource,

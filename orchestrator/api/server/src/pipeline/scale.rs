@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::status::Status;
 
-/// The Scale of a stored object with its resourceVersion.
+/// Builds the Scale of a stored object, including the object's resourceVersion.
 pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
@@ -42,7 +42,7 @@ pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<V
     }
 }
 
-/// Returns the object with a Scale's replica count.
+/// Returns the stored object with its replica count set to that of `scale`.
 pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();

@@ -26,14 +26,14 @@ enum Form {
 }
 
 impl ServedObject {
-    /// Wraps a record at its own revision.
+    /// Wraps a store record, reporting its own revision as the resourceVersion.
     #[must_use]
     pub(super) fn record(resource: Arc<Resource>, record: Arc<Record>) -> Self {
         let revision = record.mod_revision;
         Self { resource, form: Form::Stored(record, revision) }
     }
 
-    /// Wraps the last state of a record that was deleted or left a selection at `revision`.
+    /// Wraps the last state of a record that was deleted, or stopped matching a watch's selectors, at `revision`.
     pub(super) fn at(resource: Arc<Resource>, record: Arc<Record>, revision: Revision) -> Self {
         Self { resource, form: Form::Stored(record, revision) }
     }
@@ -58,7 +58,7 @@ impl ServedObject {
         }
     }
 
-    /// Parses the object for internal use; managed fields may be compact. Empty if the store is corrupt and the bytes are not JSON.
+    /// Parses the object for internal use; its managed fields may be in compact form. The result is empty if the stored bytes are not JSON.
     #[must_use]
     pub fn value(&self) -> Value {
         match &self.form {
@@ -74,7 +74,7 @@ impl ServedObject {
         }
     }
 
-    /// Serializes the object for nodes; managed fields may be compact.
+    /// Serializes the object for nodes. Its managed fields may be in compact form, without field lists.
     #[must_use]
     pub fn brief_json(&self) -> Bytes {
         if let (Form::Stored(record, revision), None) = (&self.form, self.resource.conversion())

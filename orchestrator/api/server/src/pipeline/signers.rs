@@ -12,7 +12,7 @@ use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Rejects an approve, sign or attest without permission on the signer. Other writes pass.
+    /// Rejects a write that approves, signs or attests if the user lacks that verb on the signer. Other writes are allowed.
     pub(super) async fn authorize_signer(
         &self,
         user: &User,

@@ -57,8 +57,8 @@ pub(super) fn metadata(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(start..start + length(&bytes[start..])?)
 }
 
-/// Returns the offset after `field` in the object whose brace precedes `start`. `field` is the quoted name, the colon and any known start
-/// of the value.
+/// Returns the offset just after `field` in the JSON object whose opening brace precedes `start`. `field` consists of the quoted name, the
+/// colon and optionally the start of the value.
 fn offset_after(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     let mut depth = 0_usize;
     let mut at = start;
@@ -81,7 +81,7 @@ fn offset_after(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     None
 }
 
-/// Returns the length of the leading object or list.
+/// Returns the length in bytes of the JSON object or array at the start of `bytes`.
 fn length(bytes: &[u8]) -> Option<usize> {
     let (mut depth, mut at) = (0_usize, 0);
     loop {
@@ -177,7 +177,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn splicing_equals_parsing_and_setting(
+        fn splicing_in_the_resource_version_equals_parsing_and_setting_it(
             key in "[a-z\"\\\\{},:\\[\\]]{0,12}", text in "[a-z\"\\\\{},:\\[\\]]{0,24}", list in prop::collection::vec("[m\"{}]{0,4}", 0..4),
         ) {
             let object = json!({"a": {key.clone(): text.clone()}, "kind": text, "l": list, "metadata": {"labels": {key.clone(): text}}, "z": [{"metadata": {}}]});

@@ -17,7 +17,7 @@ use podium_types::kind::resources;
 use crate::authentication::User;
 use crate::status::{Status, mebibytes};
 
-/// Growth allowed beyond the quota, as for scaling or a finalizer removal that increments the generation.
+/// Growth of an object that is allowed even above the storage quota, so that scaling or removing a finalizer still works.
 const SMALL_BYTES: usize = 256;
 
 /// The size change caused by a write.
@@ -29,7 +29,7 @@ pub(super) enum Growth {
     By(usize),
 }
 
-/// Returns the maximum store size after such a write, or `None` if it is always allowed.
+/// Returns the maximum store size allowed after a write with this growth, or `None` if the write is always allowed.
 pub(super) fn limit(
     quota: u64,
     user: &User,
@@ -59,14 +59,14 @@ pub(super) fn limit(
     }
 }
 
-/// The reported fill level.
+/// How full the store is, as reported by the storage quota alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 enum Level {
     #[default]
     Ample,
-    /// Nine tenths of the quota are used.
+    /// At least 90% of the storage quota is used.
     Scarce,
-    /// Writes are or would be rejected.
+    /// The storage quota is reached, so users' writes are rejected.
     Full,
 }
 
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_updates_use_the_reserve_when_the_quota_is_full() {
+    fn updates_by_cluster_components_may_exceed_the_storage_quota() {
         let (admin, controller) = (User::admin(), User::system("controller:replicaset"));
         let node = User::node("n1", None);
         for (user, resource, growth, expected) in [

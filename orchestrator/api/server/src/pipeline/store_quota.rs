@@ -11,15 +11,16 @@ use serde_json::Value;
 
 use super::Pipeline;
 
-/// Fits a voter with 512 MiB, which has 430 MiB free.
+/// The smallest default storage quota. It suits a control-plane machine with 512 MiB of memory, of which 430 MiB are free.
 const MIN_BYTES: u64 = 48 << 20;
-/// The largest value of `cluster.storeMiB`.
+/// The largest storage quota, equal to the maximum of `cluster.storeMiB`.
 const MAX_BYTES: u64 = 4096 << 20;
-/// An object costs up to seven times its stored size, with history and controller caches. A full store then takes under half of the memory.
+/// The default storage quota is a machine's memory divided by this number. With history and controller caches, an object uses up to seven
+/// times its stored size, so a full store takes under half of the memory.
 const MEMORY_DIVISOR: u64 = 16;
-/// Computing the default scans all Nodes, which is too slow for each write.
+/// How long the default quota is cached. Computing it scans all Nodes, which is too slow for each write.
 const CACHE_TIME: Duration = Duration::from_secs(10);
-/// The leader keeps this label on the voters' Nodes. A node cannot set it.
+/// The label that the leader maintains on the Nodes of control-plane machines. A node cannot set it itself.
 const VOTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// The default quota and the monotonic time of its computation. Clones share it.
@@ -42,7 +43,7 @@ impl Pipeline {
     }
 }
 
-/// `None` while there is no Node, as on a new voter that is still receiving the state.
+/// Computes the default storage quota. `None` while there is no Node, as on a new control-plane machine that is still receiving the state.
 fn default_quota(view: &View) -> Option<u64> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     view.range(&prefix).next()?;

@@ -86,7 +86,7 @@ impl Pipeline {
         Ok(WriteResult { object: request, revision: 0, warnings })
     }
 
-    /// Defaults and validates a TokenRequest, including against its path.
+    /// Defaults and validates a TokenRequest, and checks that it matches the request path.
     fn settle_request(&self, target: &Target<'_>, request: &mut Value) -> Result<(), Status> {
         for (field, wanted) in [("name", target.name), ("namespace", target.namespace)] {
             let given = object::str_at(request, &["metadata", field]).unwrap_or_default();

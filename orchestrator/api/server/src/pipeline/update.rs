@@ -44,18 +44,18 @@ const CREATED_ON_UPDATE: [GroupResource; 10] = [
 
 /// The desired state of an object.
 pub(super) struct UpdatedObject {
-    /// In the served version, or in storage version if `managers` is set.
+    /// The new object: in the requested API version, or in the storage version if `managers` is set.
     pub(super) object: Value,
     pub(super) warnings: Vec<String>,
     /// Field ownership, if already computed.
     pub(super) managers: Option<Managers>,
 }
 
-/// Computes the desired state from the stored object and its client view.
+/// A function that computes an object's desired state from its stored form and from the form that clients see.
 pub(super) type UpdateFn<'a> =
     dyn Fn(&Value, &Value) -> Result<UpdatedObject, Status> + Send + Sync + 'a;
 
-/// Returns the requested object before decoding, given the present one.
+/// A function that returns the requested object before decoding, given the current object.
 pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
 
 impl Pipeline {
@@ -366,7 +366,7 @@ fn part_of(target: &Target<'_>) -> Option<&'static str> {
     part.map(|part| part.name)
 }
 
-/// Returns the client view of a stored object.
+/// Returns a stored object as clients of this target see it.
 fn present<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
     match target.resource.conversion() {
         _ if is_scale(target) => Cow::Owned(scale::of(&target.resource.definition, stored)),

@@ -11,19 +11,20 @@ use serde_json::Value;
 use super::Target;
 use crate::authentication::User;
 
-/// The release of a writer relative to this server's.
+/// How the Podium release of the writing client compares with this server's.
 #[derive(Clone, Copy)]
 pub(super) enum Skew {
-    /// The stored object's unknown fields stay.
+    /// No skew is known or relevant. The stored object's unknown fields are kept.
     None,
-    /// So do the fields that were introduced after this version.
+    /// The node runs this older release. The stored object's unknown fields are kept, and so are the fields introduced after that release.
     Older(Version),
-    /// The node writes a status, and its request decides the fields that this server does not know.
+    /// The node runs a newer release and writes a status. Fields unknown to this server are taken from its request.
     Newer,
 }
 
 impl Skew {
-    /// Only nodes report a release, and the table dates all fields only for `podium.dev` kinds.
+    /// Determines the writer's version skew. Only nodes report their release, and only `podium.dev` kinds have a recorded release for every
+    /// field.
     pub(super) fn of(user: &User, target: &Target<'_>, state: &View) -> Self {
         let version = user
             .as_node()
@@ -41,7 +42,7 @@ impl Skew {
         }
     }
 
-    /// Restores the fields that a decoded object has lost. `requested` returns the object before decoding.
+    /// Restores the fields that were dropped in decoding or that the writer does not know. `requested` returns the object before decoding.
     pub(super) fn preserve(
         self,
         target: &Target<'_>,

@@ -21,7 +21,7 @@ use custom_resources::CustomResourceWatch;
 /// Annotation of the bookmark that ends the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-/// A watch event type, relative to the selectors.
+/// The type of a watch event. An object that starts or stops matching the selectors counts as added or deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchKind {
     /// The object was created or started matching.
@@ -61,7 +61,7 @@ pub struct Watcher {
     is_over: bool,
 }
 
-/// Initial objects, then store changes that may match the selection.
+/// The source of a watch's events: first the initial objects, then the store changes that may match the selectors.
 struct Changes {
     selection: Selection,
     initial: VecDeque<Arc<Record>>,
@@ -72,7 +72,7 @@ struct Changes {
     watch: Result<Watch, Status>,
 }
 
-/// An object before and after a revision. A side is `None` if it does not match.
+/// An object's state before and after a revision. Each is `None` if the object does not match the watch's selectors in that state.
 struct Change {
     before: Option<Arc<Record>>,
     after: Option<Arc<Record>>,
@@ -80,7 +80,7 @@ struct Change {
 }
 
 impl Pipeline {
-    /// Starts a watch. A compacted revision is reported as the first event, where clients expect it.
+    /// Starts a watch. If the start revision was compacted, the error is reported as the first event, where clients expect it.
     ///
     /// # Errors
     /// 400 or 422 for invalid options, authorization errors and store errors.
@@ -196,7 +196,7 @@ impl Changes {
         self.initial.is_empty() && self.announce.is_some()
     }
 
-    /// Safe to cancel.
+    /// Returns the next change. Cancel-safe.
     async fn next(&mut self) -> Result<Change, Status> {
         if let Some(record) = self.initial.pop_front() {
             return Ok(Change { before: None, revision: record.mod_revision, after: Some(record) });

@@ -8,7 +8,7 @@ use podium_store::{Guard, Operation, Record, TRANSACTION_LIMIT_BYTES};
 use super::resource_quota::QuotaGuard;
 use crate::pipeline::admission_chain::Warnings;
 
-/// Half of the store's limit, to keep the latency of a batch's first write low.
+/// Maximum operations per transaction: half of the store's limit, to keep the latency of a batch's first write low.
 const OPERATIONS_MAX: usize = 512;
 /// Size at which a transaction is full. One more object of any size still fits.
 const FULL_BYTES: usize = TRANSACTION_LIMIT_BYTES / 2;
@@ -17,7 +17,7 @@ const FULL_BYTES: usize = TRANSACTION_LIMIT_BYTES / 2;
 pub(super) struct PendingWrite {
     pub(super) guards: Vec<Guard>,
     pub(super) operations: Vec<Operation>,
-    /// The quota lock, held until commit.
+    /// The namespace's ResourceQuota lock, held until the transaction commits.
     pub(super) turn: QuotaGuard,
     /// Maximum store size after the transaction.
     pub(super) limit: Option<u64>,

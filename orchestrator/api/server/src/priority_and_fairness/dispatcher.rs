@@ -26,11 +26,11 @@ use super::priority_level::{LevelConfig, PriorityLevel, QueuePosition};
 #[cfg(test)]
 mod tests;
 
-/// Request ID, increasing in arrival order.
+/// The ID of a request. IDs increase in order of arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestId(pub(crate) u64);
 
-/// A request for seats.
+/// A request for API Priority and Fairness seats (units of concurrency).
 #[derive(Debug, Clone)]
 pub(crate) struct SeatRequest {
     pub(crate) ticket: RequestId,
@@ -45,12 +45,12 @@ pub(crate) struct SeatRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DispatchResult {
     Seated,
-    /// Queued until [`Dispatcher::take_dispatched`] returns it.
+    /// The request is queued until [`Dispatcher::take_dispatched`] returns it.
     Waiting,
     Refused,
 }
 
-/// The seat dispatcher.
+/// Assigns API Priority and Fairness seats (units of concurrency) to requests.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     seats: u64,
@@ -153,12 +153,13 @@ impl Dispatcher {
         self.levels.iter().map(|(name, level)| (Arc::clone(name), numbers(level))).collect()
     }
 
-    /// Drains the requests that were seated since the last call.
+    /// Removes and returns the requests that were given seats since the last call.
     pub(crate) fn take_dispatched(&mut self) -> impl Iterator<Item = RequestId> {
         self.take_dispatched.drain(..)
     }
 
-    /// Dispatches all requests that fit. While any are queued, call this whenever a minimum hold time may have elapsed.
+    /// Gives seats to all queued requests that fit. While requests are queued, call this whenever a running request may have passed its
+    /// minimum hold time.
     pub(crate) fn dispatch(&mut self, now: Duration) {
         self.fill(now);
         if self.waiting.is_empty() {

@@ -48,7 +48,7 @@ pub(crate) struct RequestDigest<'a> {
 /// The target of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestTarget<'a> {
-    /// `part` and `namespace` may be empty.
+    /// A resource request. `part` (the subresource) and `namespace` may be empty.
     Objects {
         group: &'a str,
         resource: &'a str,
@@ -59,7 +59,7 @@ pub(crate) enum RequestTarget<'a> {
 }
 
 impl Policy {
-    /// Parses the records of both kinds. The mandatory objects apply even if they are missing.
+    /// Parses the stored FlowSchemas and PriorityLevelConfigurations. The mandatory objects apply even if they are not stored.
     pub(crate) fn read(records: &[Arc<Record>]) -> Self {
         let stored = records.iter().filter_map(|record| {
             Some((ObjectKey::parse(&record.key)?, serde_json::from_slice(&record.value).ok()?))

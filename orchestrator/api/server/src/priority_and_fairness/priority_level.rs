@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use super::dispatcher::RequestId;
 
-/// Estimated request duration until the real one is known. It only needs to distinguish narrow from wide requests.
+/// Assumed duration of a request until the real one is known. It only needs to distinguish requests with few seats from those with many.
 const GUESS_MICROS: u64 = 1000;
 
 /// A level's configuration. A level of type Reject has one zero-length queue.
@@ -17,7 +17,7 @@ const GUESS_MICROS: u64 = 1000;
 pub(super) struct LevelConfig {
     pub(super) shares: u64,
     pub(super) lendable_percent: u64,
-    /// `None` means no borrowing limit.
+    /// The level's borrowing limit, as a percentage of its nominal seats. `None` means no limit.
     pub(super) borrowing_percent: Option<u64>,
     pub(super) queues: u64,
     pub(super) hand: u64,
@@ -29,19 +29,19 @@ pub(super) struct PriorityLevel {
     pub(super) terms: LevelConfig,
     /// Nominal seats. At least one, so that admitted requests can finish.
     pub(super) nominal: u64,
-    /// Seats used by all requests, and by multi-seat requests.
+    /// Seats in use by all requests. The next field counts only requests that use several seats.
     pub(super) used: u64,
     pub(super) used_widely: u64,
     pub(super) waiting: usize,
-    /// Queues that are active or ahead of the virtual time.
+    /// The queues that have requests, or whose accumulated service is ahead of the virtual time.
     queues: BTreeMap<u64, Queue>,
-    /// Virtual time: the service count of the last dispatched queue.
+    /// Virtual time for fair queuing: the accumulated service of the queue from which the last request was dispatched.
     clock: u64,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Queued requests and their widths. A resuming request precedes later arrivals.
+    /// Queued requests and the seats that each needs. A request that resumes keeps its place ahead of later arrivals.
     waiting: BTreeMap<RequestId, u64>,
     seated: usize,
     served: u64,
@@ -72,8 +72,8 @@ impl PriorityLevel {
         self.nominal.saturating_add(most.min(offered))
     }
 
-    /// Adds a request to its flow's shortest queue. Width is capped at just over half the level, so two maximal requests never run together
-    /// and one leaves seats free.
+    /// Adds a request to its flow's shortest queue. A request gets at most just over half of the level's seats, so that two of the widest
+    /// requests never run together and one always leaves seats free.
     pub(super) fn push(&mut self, ticket: RequestId, flow: u64, width: u64) -> QueuePosition {
         let load = |index: &u64| {
             let load = |it: &Queue| (it.waiting.len(), it.served.max(self.clock));
@@ -123,7 +123,7 @@ impl PriorityLevel {
         heads.min_by_key(|(end, place)| (*end, place.ticket)).map(|(_, place)| place)
     }
 
-    /// Seats a queued request.
+    /// Removes a request from its queue and gives it its seats.
     pub(super) fn seat(&mut self, place: QueuePosition) {
         let Some(queue) = self.queues.get_mut(&place.queue) else { return };
         queue.waiting.remove(&place.ticket);

@@ -11,18 +11,18 @@ use sha2::{Digest as _, Sha256};
 #[derive(Debug)]
 pub struct RegisteredCrd {
     pub(super) record: Arc<Record>,
-    /// Names and status.
+    /// The CRD's names and status, without its schemas.
     pub outline: CrdSummary,
     /// Whether the CRD is terminating.
     pub is_terminating: bool,
-    /// Hash of everything that the versions derive from.
+    /// Hash of the parts of the CRD from which `versions` is built.
     digest: [u8; 32],
     /// Served and unserved versions. Empty until the CRD is established.
     versions: Vec<Arc<Resource>>,
 }
 
 impl RegisteredCrd {
-    /// Parses a CRD. If it defines the same as `before`, the versions are reused so that their watches continue.
+    /// Parses a CRD. If its definition equals that of `before`, reuses the existing versions, so that their watches continue.
     pub(super) fn read(record: &Arc<Record>, before: Option<&Self>) -> Self {
         let mut definition: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let outline = CrdSummary::read(&definition);

@@ -39,7 +39,7 @@ use super::{
 };
 use crate::streams::{Connection, PodStreams};
 
-/// Concurrent calls per server; further calls queue. At 50 ms latency this exceeds the store's commit rate.
+/// Maximum concurrent calls per server; further calls queue. At 50 ms latency, this allows more calls per second than the store can commit.
 const CALLS_PER_SERVER: usize = 64;
 /// Connections to the pods of one node: half of a machine's per-peer limit, leaving the rest for the store and `kubectl exec`.
 const CONNECTIONS_PER_NODE: usize = 128;
@@ -47,9 +47,9 @@ const CONNECTIONS_PER_NODE: usize = 128;
 const DIALS_PER_NODE: usize = 8;
 /// Delay before also dialling the next pod, since the first pod's machine may have failed undetected.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// When a direct connection is tried beside a proxy that has not responded; well within the 5 s of an OIDC request.
+/// Delay before also trying a direct connection if the proxy has not responded. Well within the 5 s timeout of an OIDC request.
 const PROXY_HEAD_START: Duration = Duration::from_secs(2);
-/// The limit of Go's HTTP client.
+/// Maximum number of redirects to follow, as in Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;
 /// How many pods of a Service are tried for one call.
 const ENDPOINTS_TRIED_MAX: usize = 8;
@@ -80,7 +80,7 @@ enum Reply {
 }
 
 impl HttpsClient {
-    /// Creates a client that resolves Services from this store. They are unreachable until [`HttpsClient::set_pod_dialer`] is called.
+    /// Creates a client that resolves Services from this store. Services are unreachable until [`HttpsClient::set_pod_dialer`] is called.
     #[must_use]
     pub fn new(store: Arc<dyn StoreHandle>) -> Self {
         Self {
@@ -108,7 +108,7 @@ impl HttpsClient {
         Self { proxy, ..self }
     }
 
-    /// Sets the pod dialer, once. The dialer depends on the pipeline, so it is created later.
+    /// Sets the backend that connects to pods. Call once. It depends on the request pipeline, so it is created after this client.
     pub fn set_pod_dialer(&self, streams: Arc<dyn PodStreams>) {
         let _ = self.streams.set(streams);
     }
@@ -288,7 +288,7 @@ impl WebhookClient for HttpsClient {
     }
 }
 
-/// Resolves a reference against the server's URL; `None` for a Service.
+/// Resolves a relative URL against the server's URL. Returns `None` if the server is a Service.
 fn join_url(place: &ServerLocation, reference: &str) -> Option<Url> {
     let ServerLocation::Url(url) = place else { return None };
     Url::parse(url).ok()?.join(reference).ok()

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use super::resolver::{Address, Destination};
 use super::{TlsOptions, WebhookTarget};
 
-/// Pool size. Each connection takes about 50 kB. The longest-idle one is evicted first.
+/// Maximum number of idle connections. Each takes about 50 kB. The one that has been idle longest is evicted first.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Idle timeout, shorter than that of most servers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,7 +46,7 @@ impl Drop for PooledConnection {
     }
 }
 
-/// Pool key: a hash of both sides' TLS identity settings. Calls with other settings never reuse the connection.
+/// Pool key: a hash of the TLS settings that identify the client and the server. Calls with other settings never reuse the connection.
 #[derive(PartialEq, Eq)]
 pub(super) struct PoolKey([u8; 32]);
 

@@ -8,12 +8,13 @@ use hyper::body::{Body as _, Incoming};
 
 use super::{CallError, unreachable};
 
-/// Bytes per response that bypass the shared budget, so that one webhook cannot starve well-behaved ones.
+/// Bytes of each response that do not count against the shared memory budget, so that one webhook cannot starve well-behaved ones.
 const OWN_BYTES: usize = 64 * 1024;
-/// Shared budget for the rest, unless a single response's limit is higher. A voter must run in 512 MiB.
+/// Memory budget that all responses share for bytes beyond their own allowance. It is raised if one response's size limit is higher. It is
+/// small because a control-plane machine must run in 512 MiB.
 const SHARED_BYTES: usize = 32 * 1024 * 1024;
 
-/// Bytes in use of the shared budget.
+/// The number of bytes in use in the memory budget that all responses share.
 #[derive(Default)]
 pub(super) struct ResponseBudget(AtomicUsize);
 

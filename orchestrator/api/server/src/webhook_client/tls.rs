@@ -10,7 +10,7 @@ use tokio_rustls::{TlsConnector, rustls};
 use super::{CallError, TlsOptions, unreachable};
 use crate::streams::Connection;
 
-/// Trusts `authorities` or, if that is empty, the system's CAs and `own`. Both are PEM bundles.
+/// Builds a TLS connector that trusts `authorities` or, if that is empty, the system's CAs and `own`. Both are PEM bundles.
 pub(crate) fn connector(
     authorities: &[u8],
     own: &str,

@@ -155,7 +155,7 @@ fn service_cidrs_are_validated() {
     });
 }
 
-/// The previous release wrote only claim keys.
+/// The previous release stored only an internal reservation key for each address, and no IPAddress object.
 #[test]
 fn allocations_of_an_older_release_are_kept() {
     block_on(async {
@@ -196,7 +196,7 @@ fn with(name: &str, spec: &Value) -> Value {
     service
 }
 
-/// Returns `4`, `6`, `46` or `64`, and asserts that the cluster IPs match.
+/// Returns a Service's IP families in order (`4`, `6`, `46` or `64`), and asserts that its cluster IPs match them.
 fn families(service: &Value) -> String {
     let of = |field, is_ipv6: fn(&str) -> bool| -> String {
         let all = object::list_at(service, &["spec", field]).iter().filter_map(Value::as_str);
@@ -209,7 +209,7 @@ fn families(service: &Value) -> String {
 }
 
 #[test]
-fn ipv6_is_enabled_once_and_permanently() {
+fn ipv6_pod_cidr_can_be_set_only_once_and_never_removed() {
     block_on(async {
         let world = Fixture::new().await;
         let refused = async |range| error_of(world.create(resources::SERVICE_CIDRS, range).await).2;
@@ -275,7 +275,7 @@ fn service_gets_requested_families_that_the_cluster_supports() {
 }
 
 #[test]
-fn secondary_family_follows_policy_and_primary_is_fixed() {
+fn service_secondary_ip_family_follows_the_policy_and_primary_is_immutable() {
     block_on(async {
         let world = Fixture::new().await;
         add_ipv6(&world).await;

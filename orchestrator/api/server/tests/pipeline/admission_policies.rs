@@ -67,7 +67,7 @@ fn why(outcome: Result<WriteResult, Status>) -> String {
 }
 
 #[tokio::test]
-async fn policy_denies_only_where_and_while_bound() {
+async fn policy_denies_only_requests_that_an_existing_binding_matches() {
     let validations = json!({"validations": [
         {"expression": "object.spec.replicas > 1", "messageExpression": "'wants more than %d'.format([object.spec.replicas])"},
         {"expression": "namespaceObject.metadata.name == request.namespace && object.spec.replicas < 9", "reason": "Forbidden"},

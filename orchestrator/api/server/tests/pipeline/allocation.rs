@@ -43,7 +43,7 @@ fn cluster_ips_are_never_allocated_twice() {
 }
 
 #[test]
-fn addresses_follow_the_type_of_a_service() {
+fn cluster_ip_is_released_when_the_service_becomes_external_name() {
     block_on(async {
         let world = Fixture::new().await;
         let mut first = service("a");
@@ -231,7 +231,7 @@ fn bootstrap_objects_are_created_once() {
 }
 
 #[test]
-fn pods_get_an_account_and_a_priority() {
+fn new_pod_gets_the_default_service_account_and_priority() {
     block_on(async {
         let world = Fixture::new().await;
         let made = world.create(resources::PODS, pod("p")).await.expect("created").object;
@@ -310,7 +310,7 @@ proptest! {
         });
     }
 
-    /// Pages of any size, put together, are the list.
+    /// For any page size, the concatenated pages equal the unpaginated list.
     #[test]
     fn pages_add_up_to_the_list(names in prop::collection::btree_set("[a-z][a-z0-9]{0,6}", 0..24), limit in 1..9_usize) {
         block_on(async {

@@ -257,7 +257,7 @@ fn invalid_apply_is_rejected() {
     });
 }
 
-/// The four patches that `kubectl apply --server-side` sends for an object that was applied from the client's side.
+/// Replays the four patches that `kubectl apply --server-side` sends for an object that was created with client-side apply.
 #[test]
 fn kubectl_migrates_an_object_to_server_side_apply() {
     const LAST: &str = "kubectl.kubernetes.io/last-applied-configuration";

@@ -138,7 +138,7 @@ fn empty_data_key_is_rejected() {
 }
 
 #[test]
-fn runtime_class_is_applied_whatever_its_handler() {
+fn pod_gets_its_runtime_class_settings_regardless_of_the_handler() {
     block_on(async {
         let world = Fixture::new().await;
         let scheduling = json!({"nodeSelector": {"a": "b"}, "tolerations": [{"key": "k", "operator": "Exists"}]});

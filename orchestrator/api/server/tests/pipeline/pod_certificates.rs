@@ -13,13 +13,13 @@ use super::*;
 
 const REQUESTS: GroupResource = resources::POD_CERTIFICATE_REQUESTS;
 
-/// The pod `p` on n1, which names two signers, and `q` on n2.
+/// A cluster with pod `p` on n1, which requests certificates from two signers, and pod `q` on n2.
 struct Scenario {
     world: Fixture,
     key: KeyPair,
     /// The spec of a valid request for `p`.
     spec: Value,
-    /// The uids of `q` and of the account `other`.
+    /// The UIDs of pod `q` and of the ServiceAccount `other`.
     others: [String; 2],
 }
 
@@ -69,7 +69,7 @@ fn request_key(name: &str) -> ObjectKey {
     ObjectKey::new(REQUESTS, "default", name)
 }
 
-/// The status of a request that has a certificate for this key, from ten o'clock to eleven.
+/// Returns the status of a request that was issued a certificate for this key, valid from 10:00 to 11:00.
 fn issued(key: &KeyPair) -> Value {
     let hour = |hour: u64| rcgen::date_time_ymd(2026, 11, 21) + Duration::from_secs(hour * 3600);
     let mut params = CertificateParams::default();
@@ -82,7 +82,7 @@ fn issued(key: &KeyPair) -> Value {
 }
 
 #[test]
-fn only_the_pods_node_may_create_an_accurate_request() {
+fn only_the_pods_node_may_request_its_certificate_and_only_with_correct_fields() {
     block_on(async {
         let scene = Scenario::new().await;
         let (node, [q, other]) = (User::node("n1", None), &scene.others);
@@ -138,7 +138,7 @@ fn node_reads_its_own_requests_and_cannot_sign_them() {
 }
 
 #[test]
-fn signer_issues_only_its_own_requests_with_a_matching_key() {
+fn signer_issues_certificates_only_for_its_own_requests_and_the_requested_key() {
     block_on(async {
         let scene = Scenario::new().await;
         let node = User::node("n1", None);

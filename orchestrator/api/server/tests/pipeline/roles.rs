@@ -95,7 +95,7 @@ fn roles_and_bindings_are_validated() {
 }
 
 #[test]
-fn taken_api_service_address_does_not_block_the_leader() {
+fn bootstrap_succeeds_when_another_service_has_the_kubernetes_service_ip() {
     block_on(async {
         let world = Fixture::new().await;
         let own = ObjectKey::new(resources::SERVICES, "default", "kubernetes");

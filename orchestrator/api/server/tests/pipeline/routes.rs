@@ -6,7 +6,7 @@ use podium_types::gateway::{GATEWAY_CLASSES, GROUP, HOSTS_SINCE, HTTP_ROUTES};
 use super::*;
 
 #[test]
-fn bundled_crds_apply_defaults_and_yield_to_upstream_ones() {
+fn bundled_gateway_crds_apply_defaults_and_do_not_overwrite_upstream_crds() {
     block_on(async {
         let world = Fixture::new().await;
         builtin_objects::ensure(&world.pipeline).await.expect("made");

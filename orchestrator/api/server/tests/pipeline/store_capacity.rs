@@ -97,7 +97,7 @@ fn node_events_are_size_limited_and_not_future_dated() {
 }
 
 #[test]
-fn default_quota_follows_the_smallest_voter() {
+fn default_storage_quota_follows_the_memory_of_the_smallest_control_plane_node() {
     block_on(async {
         let world = Fixture::new().await;
         for (name, role, memory, quota_mib) in [

@@ -14,7 +14,7 @@ async fn with_keys(world: &Fixture) {
     world.store.submit(keys).await.expect("committed");
 }
 
-/// A cluster with keys and the accounts `default` and `robot`.
+/// Returns a cluster with token-signing keys and the ServiceAccounts `default` and `robot`.
 async fn cluster() -> Fixture {
     let world = Fixture::new().await;
     with_keys(&world).await;

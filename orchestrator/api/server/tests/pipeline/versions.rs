@@ -87,7 +87,7 @@ fn new_field_is_rejected_until_every_machine_supports_it() {
 }
 
 #[test]
-fn stored_workload_keeps_working_beside_an_older_machine() {
+fn stored_workload_with_a_new_field_keeps_working_when_a_machine_runs_an_older_release() {
     block_on(async {
         let world = Fixture::new().await;
         let key = |name| ObjectKey::new(resources::DEPLOYMENTS, "default", name);
@@ -116,7 +116,7 @@ fn stored_workload_keeps_working_beside_an_older_machine() {
 }
 
 #[test]
-fn provisioner_cannot_set_a_write_minimum_that_a_machine_would_ignore() {
+fn provisioner_cannot_set_min_in_sync_copies_while_a_machine_runs_an_older_release() {
     block_on(async {
         let world = Fixture::new().await;
         set_version(&world, "n1", "0.1.0").await;
@@ -130,7 +130,7 @@ fn provisioner_cannot_set_a_write_minimum_that_a_machine_would_ignore() {
 }
 
 #[test]
-fn kind_is_rejected_while_pre_release_machines_lack_it() {
+fn new_kind_cannot_be_created_while_machines_run_a_pre_release_build() {
     block_on(async {
         let world = Fixture::new().await;
         let create = |name| {
@@ -166,7 +166,7 @@ async fn volume_of_a_newer_release(version: &str) -> (Fixture, ObjectKey) {
     (world, key)
 }
 
-/// Performs a step as `n1` and returns the unknown fields of the volume.
+/// Performs an API write as node `n1`, and returns the volume's fields that this server does not know.
 async fn unknown_fields_after(world: &Fixture, key: &ObjectKey, step: Step) -> Value {
     step_executor::make(&world.pipeline, &User::node("n1", None), step).await.expect("written");
     let status = &world.get(key).await.expect("stored")["status"];
@@ -256,7 +256,7 @@ fn stored_invalid_workloads_are_read_updated_reconciled_and_deleted() {
 }
 
 #[test]
-fn node_statuses_are_exempt_from_newer_rules() {
+fn status_written_by_a_node_is_exempt_from_newer_validation_rules() {
     block_on(async {
         let world = Fixture::new().await;
         let mut bound = pod("p");

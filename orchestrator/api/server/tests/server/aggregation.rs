@@ -69,7 +69,7 @@ impl Fixture {
         both
     }
 
-    /// Starts both with a pod behind the Service and these APIServices available.
+    /// Starts the cluster and the extension API server, with a pod behind the Service and these APIServices available.
     async fn serving(names: &[&str]) -> Self {
         let both = Self::start().await;
         both.add_service(443).await;
@@ -142,7 +142,7 @@ impl Fixture {
         }
     }
 
-    /// The condition of an APIService, once it has this reason.
+    /// Waits until an APIService's Available condition has this reason, and returns the condition.
     async fn becomes(&self, name: &str, reason: &str) -> Value {
         let has = |it: &Value| it["status"]["conditions"][0]["reason"] == reason;
         self.until(&format!("{API_SERVICES}/{name}"), has).await["status"]["conditions"][0].take()
@@ -378,7 +378,7 @@ async fn discovery_is_ordered_by_priority_and_never_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn built_in_metrics_yield_to_an_available_server() {
+async fn available_metrics_api_service_replaces_the_built_in_metrics_api() {
     let (name, list) = ("v1beta1.metrics.k8s.io", "/apis/metrics.k8s.io/v1beta1");
     let both = Fixture::serving(&[name]).await;
     assert_eq!(both.read(list).await["resources"][1]["name"], "flunders");

@@ -91,7 +91,7 @@ async fn managed_fields_appear_in_every_response() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn applied_null_conflicts_on_scalars_and_keeps_other_entries() {
+async fn applying_null_conflicts_on_a_scalar_and_keeps_other_managers_map_entries() {
     let server = server().await;
     assert_eq!(apply(&server, "one", "", "{immutable: false, data: {a: b}}").await.0, 201);
     let (code, status) = apply(&server, "two", "", "immutable: null").await;

@@ -278,7 +278,7 @@ async fn admit_by(server: &TestServer, hook: &Webhook, resources: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhook_annotates_denials_and_cannot_block_audit_config() {
+async fn denying_webhook_adds_audit_annotations_and_cannot_block_audit_config_changes() {
     let audited = AuditedServer::by(at_the_end("Metadata")).await;
     let hook = Webhook::start(|review| {
         let response = json!({"uid": review["request"]["uid"], "allowed": false, "auditAnnotations": {"why": "so"}});

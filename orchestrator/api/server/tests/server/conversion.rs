@@ -15,7 +15,7 @@ use super::*;
 const V1: &str = "/apis/example.org/v1/namespaces/default/gadgets";
 const V2: &str = "/apis/example.org/v2/namespaces/default/gadgets";
 
-/// `v1` has `hostPort`, `v2` has `host` and `port`.
+/// A test conversion webhook between `v1`, which has the field `hostPort`, and `v2`, which has `host` and `port`.
 struct Converter {
     asked: AtomicUsize,
     /// Tampers with each response.

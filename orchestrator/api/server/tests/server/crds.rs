@@ -225,7 +225,7 @@ async fn discovery_lists_crds_with_the_preferred_version_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cel_rules_compile_on_write_and_timeouts_fail_one_request() {
+async fn cel_rules_are_compiled_on_crd_write_and_a_timeout_fails_only_its_request() {
     let server = server().await;
     let ruled = |rules: &[&str]| {
         let numbers = json!({"type": "array", "items": {"type": "integer"}});

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A pod `p` ran on n1, then on n3, and last on n2. The node `dead` never responds.
+/// Fake logs of a deleted pod `p` that ran on n1, then on n3, and last on n2. The node `dead` never responds.
 struct RetainedLogs;
 
 impl PodStreams for RetainedLogs {

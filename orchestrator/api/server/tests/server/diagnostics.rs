@@ -24,7 +24,7 @@ fn names(list: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn troubles_are_read_only_with_selectors_and_tables() {
+async fn trouble_resource_is_read_only_and_supports_selectors_and_table_output() {
     let server = unwell().await;
     let (_, _, all) = server.get(&format!("{GROUP}/troubles"), &[]).await;
     assert_eq!(names(&all), ["kube-system/node.n1", "default/pod.web", "kube-public/pod.web"]);

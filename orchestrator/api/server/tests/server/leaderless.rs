@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// A store whose leader can be taken away.
+/// A store whose Raft leader the test can remove.
 struct Voter {
     store: Arc<dyn StoreHandle>,
     alone: watch::Receiver<bool>,

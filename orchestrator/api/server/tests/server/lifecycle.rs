@@ -169,7 +169,7 @@ async fn pod_certificate_request(server: &TestServer) -> Value {
     }})
 }
 
-/// Returns impersonation headers for kinds that administrators cannot create.
+/// Returns the impersonation headers needed to create a kind that administrators cannot create.
 fn maker(resource: &str) -> &'static [(&'static str, &'static str)] {
     match resource {
         "podcertificaterequests" => {
@@ -264,7 +264,7 @@ impl Kind<'_> {
         assert_eq!(seen, ["ADDED", "MODIFIED", "DELETED"], "{}", self.name);
     }
 
-    /// A status is read, patched and replaced, and the rest of the object stays.
+    /// Reads, patches and replaces an object's status, and checks that the rest of the object is unchanged.
     async fn check_status(&self, path: &str) {
         let before = self.call("GET", path, &[], &Value::Null).await;
         assert_eq!(before["kind"], self.row["kind"]);
@@ -277,7 +277,7 @@ impl Kind<'_> {
         assert_eq!(updated["metadata"]["annotations"]["status"], "updated");
     }
 
-    /// Deletes one object by name and the rest as a collection, where supported. Removes finalizers in place of their controllers.
+    /// Deletes one object by name and the rest as a collection, where supported. Also removes finalizers, since no controllers run.
     async fn end(&self, names: &[&str]) {
         self.call("DELETE", &format!("/{}", names[0]), &[], &Value::Null).await;
         if self.has("deletecollection") {

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::client::THREAD;
 use super::*;
 
-/// Timeout for cases that are meant to expire. No success path depends on it.
+/// Timeout for test cases that expect it to expire. No successful request has to finish within it.
 const SHORT: Duration = Duration::from_millis(500);
 /// Memory charged per request, excluding the body.
 const REQUEST_BYTES: usize = 64 * 1024;

@@ -19,7 +19,7 @@ use crate::client::{DEADLINE, TestServer};
 use crate::{parsed, request, server};
 
 const MACHINES: &str = "/apis/podium.dev/v1/machines";
-/// Larger than the connection's buffers.
+/// Size of the test image, which is larger than the connection's buffers.
 const IMAGE_BYTES: usize = 8 << 20;
 
 /// A fake machine that accepts images with the right digest, unless they start with X.
@@ -136,7 +136,7 @@ impl MachineStreams for Machines {
     }
 }
 
-/// A server that reaches n1.
+/// Starts an API server that can reach the fake machine n1.
 async fn with_machine() -> (TestServer, Arc<Machines>) {
     let (server, machines) = (server().await, Arc::<Machines>::default());
     server.create(MACHINES, &json!({"metadata": {"name": "n1"}})).await;
@@ -209,7 +209,7 @@ async fn machine_commands_require_authorization() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn image_is_streamed_and_rejection_reaches_a_sending_client() {
+async fn os_image_is_streamed_and_a_rejection_reaches_the_client_while_it_uploads() {
     let (server, machines) = with_machine().await;
     let send = async |digest: &str, first: u8| {
         let mut image = vec![0; IMAGE_BYTES];
@@ -262,7 +262,7 @@ async fn image_body_is_requested_only_if_needed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_cover_responsive_machines_and_their_own_pods() {
+async fn resource_metrics_include_only_responsive_nodes_and_their_own_pods() {
     let (server, machines) = with_machine().await;
     for (pod, node) in [("p", "n1"), ("q", "n2")] {
         server.create("/api/v1/nodes", &json!({"metadata": {"name": node}})).await;

@@ -76,11 +76,11 @@ impl<'a> Caller<'a> {
 
 /// A discovered resource or subresource.
 struct DiscoveredResource {
-    /// `/apis/apps/v1`
+    /// The path of the group version, such as `/apis/apps/v1`.
     base: String,
-    /// `deployments`
+    /// The plural resource name, such as `deployments`.
     resource: String,
-    /// `scale`; empty for the objects themselves.
+    /// The subresource, such as `scale`. Empty for the main resource.
     part: String,
     namespaced: bool,
     verbs: Vec<String>,

@@ -24,7 +24,7 @@ const IDENTITY: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const REVIEWS: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 const ISSUER: &str = "https://id.example.com";
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
-/// Longer than the minimum JWKS refresh interval.
+/// A time step that is longer than the minimum JWKS refresh interval.
 const INTERVAL_SECONDS: u64 = 60;
 
 /// A manually advanced clock.
@@ -55,7 +55,7 @@ impl Key {
         json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": x, "y": y})
     }
 
-    /// Returns a one-day token for anna, with these claims overridden.
+    /// Returns a token for the user anna that is valid for one day, with these claims overridden.
     fn token(&self, others: Value) -> String {
         let expires = jiff::Timestamp::now().as_second() + 24 * 3600;
         let mut claims = json!({"iss": ISSUER, "aud": "podium", "exp": expires, "sub": "anna", "groups": ["team"]});

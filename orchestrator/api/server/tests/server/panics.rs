@@ -15,7 +15,7 @@ const LOG: &str = "/api/v1/namespaces/default/pods/p/log";
 
 static HEADERS_RECEIVED: Notify = Notify::const_new();
 
-/// Panics for `tailLines=666`, and returns a log that panics for 667.
+/// Injects panics: immediately for `tailLines=666`, and while streaming the log for `tailLines=667`.
 pub(crate) fn inject(options: &LogOptions) -> Option<BoxStream<'static, io::Result<Bytes>>> {
     assert_ne!(options.tail_lines, Some(666), "injected");
     let faulty = stream::once(HEADERS_RECEIVED.notified()).map(|()| panic!("injected"));

@@ -21,14 +21,14 @@ use super::*;
 const FLOWS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 const NAMESPACE: &str = "/api/v1/namespaces/default";
 const NEVER: Duration = Duration::from_secs(3600);
-/// The hand size of `global-default`.
+/// The shuffle-sharding hand size of the `global-default` priority level.
 const HAND: usize = 6;
 
-/// An authorizer that allows everything and records listing users. It blocks the user `held` until released.
+/// An authorizer that allows everything and records which users send list requests. It blocks the user `held` until released.
 struct BlockingAuthorizer {
     listers: Mutex<Vec<String>>,
     held: Semaphore,
-    /// The number of requests from `held`.
+    /// The number of requests received from the user `held`.
     knocks: AtomicUsize,
 }
 
@@ -108,7 +108,7 @@ async fn until(is_so: impl Fn() -> bool) {
     }
 }
 
-/// Assigns `held` to a one-seat level. Returns the UIDs of the schema and the level.
+/// Assigns the user `held` to a priority level with one seat. Returns the UIDs of the FlowSchema and the level.
 async fn confine(server: &TestServer, response: Value) -> [String; 2] {
     let limited = json!({"nominalConcurrencyShares": 1, "borrowingLimitPercent": 0, "limitResponse": response});
     let level =
@@ -125,7 +125,7 @@ async fn confine(server: &TestServer, response: Value) -> [String; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_clients_lists_run_serially_and_others_overtake() {
+async fn one_clients_lists_run_one_at_a_time_and_do_not_starve_other_clients() {
     let (server, door) = with(timeless(), 12).await;
     let mut crowd = Vec::new();
     for _ in 0..24 {
@@ -144,7 +144,7 @@ async fn one_clients_lists_run_serially_and_others_overtake() {
     server.stop().await;
 }
 
-/// Without flow control, each of anna's requests would wait several times for a list from nearly every connection.
+/// Without flow control, each request of the user anna would wait several times for a list request from nearly every connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_lists_in_a_loop_does_not_slow_another() {
     const CONNECTIONS: usize = 32;
@@ -219,7 +219,7 @@ async fn blocked_writes_yield_their_seats_and_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_queue_or_timeout_returns_retry_after_and_level() {
+async fn full_queue_or_queue_timeout_returns_429_with_retry_after_and_the_priority_level() {
     let queue =
         json!({"type": "Queue", "queuing": {"queues": 1, "handSize": 1, "queueLengthLimit": 2}});
     for (response, wait, waiting, why) in [

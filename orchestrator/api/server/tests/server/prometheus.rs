@@ -8,7 +8,7 @@ use podium_telemetry::spans::Spans;
 
 use super::*;
 
-/// The sum of the samples of this name that have all these labels.
+/// Returns the sum of the metric's samples that have all these labels.
 fn sum(text: &str, name: &str, labels: &[&str]) -> f64 {
     let samples = text.lines().filter_map(|line| line.strip_prefix(name)?.rsplit_once(' '));
     let own = samples.filter(|(has, _)| has.is_empty() || has.starts_with('{'));

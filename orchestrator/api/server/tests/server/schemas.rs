@@ -59,7 +59,7 @@ async fn serving(crd: &Value) -> TestServer {
     server
 }
 
-/// Strictly applies YAML to the Foo `a`. `rest` starts at line 5.
+/// Applies YAML to the Foo named `a` with strict field validation. `rest` is appended to a header and starts at line 5.
 async fn apply(server: &TestServer, manager: &str, rest: &str) -> (u16, Value) {
     let body = format!("apiVersion: example.org/v1\nkind: Foo\nmetadata:\n  name: a\n{rest}");
     let path = format!("{FOO}?fieldManager={manager}&fieldValidation=Strict");
@@ -96,7 +96,7 @@ async fn apply_accepts_only_schema_fields() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn preserved_unknown_fields_apply_but_not_as_duplicates() {
+async fn apply_accepts_preserved_unknown_fields_but_rejects_duplicate_keys() {
     let server = serving(&foos(&json!({"type": "object", PRESERVE: true}))).await;
     let refused = apply(&server, "m", "spec:\n  foo: 1\n  foo: 2\n").await;
     assert_refused(refused, 400, r#"line 7: key "foo" already set in map"#);
@@ -125,7 +125,7 @@ async fn root_and_embedded_metadata_allow_only_known_fields() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn custom_resource_needs_resource_version_and_no_strategic_patch() {
+async fn custom_resource_update_requires_resource_version_and_strategic_patch_is_rejected() {
     let mut crd = foos(&json!({"type": "object", PRESERVE: true}));
     crd["spec"]["versions"][0]["subresources"] = json!({"status": {}});
     crd["spec"]["names"]["listKind"] = json!("Flock");
@@ -146,7 +146,7 @@ async fn custom_resource_needs_resource_version_and_no_strategic_patch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crd_paths_drive_scale_columns_and_field_selectors() {
+async fn crd_field_paths_define_scale_printer_columns_and_field_selectors() {
     let size = json!({"type": "object", "properties": {"size": {"type": "integer", "maximum": 9}}});
     let mut schema = with_spec(&size);
     schema["properties"]["status"] = json!({"type": "object", PRESERVE: true});

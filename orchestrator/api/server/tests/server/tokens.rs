@@ -121,7 +121,7 @@ async fn valid_token_promotes_the_connection() {
     server.stop().await;
 }
 
-/// Informers have a watch for each kind, all on one connection.
+/// A client's informers open one watch per kind, all on one connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_client_gets_the_authenticated_stream_limit() {
     let server = server().await;

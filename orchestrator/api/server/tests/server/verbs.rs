@@ -19,7 +19,7 @@ async fn put_creates_only_the_resources_that_allow_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn legacy_path_watches_with_or_without_initial_events() {
+async fn legacy_watch_path_works_with_and_without_initial_events() {
     let server = server().await;
     let path = "/api/v1/watch/namespaces/default/configmaps";
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "old"}})).await;
@@ -85,7 +85,7 @@ async fn patch_cannot_change_the_type_or_start_a_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generated_namespace_gets_its_name_label_and_unique_owners() {
+async fn generated_namespace_gets_its_name_label_and_duplicate_owners_are_removed() {
     let server = server().await;
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "1"});
     let namespace = json!({"metadata": {"generateName": "a-", "ownerReferences": [owner, owner]}});
@@ -96,7 +96,7 @@ async fn generated_namespace_gets_its_name_label_and_unique_owners() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn create_keeps_sent_managers_except_for_the_fields_that_it_writes() {
+async fn create_keeps_client_managed_fields_except_for_the_fields_that_it_writes() {
     let server = server().await;
     let entry = json!({"manager": "m", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1",
         "fieldsV1": {"f:data": {"f:a": {}, "f:b": {}}}});

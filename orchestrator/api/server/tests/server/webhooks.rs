@@ -153,7 +153,7 @@ async fn webhooks_apply_while_configured_and_by_their_rules() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhook_config_and_cluster_critical_writes_are_exempt() {
+async fn webhooks_are_not_called_for_webhook_configurations_or_cluster_critical_writes() {
     let (server, hook) = (server().await, Webhook::start(deny).await);
     server.create(PODS, &pod("p")).await;
     for (kind, name) in [(MUTATING, "a"), (VALIDATING, "a"), (MUTATING, "b"), (VALIDATING, "b")] {

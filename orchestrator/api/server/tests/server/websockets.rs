@@ -6,7 +6,7 @@ use super::*;
 
 type Socket = WebSocketStream<tokio_rustls::client::TlsStream<tokio::net::TcpStream>>;
 
-/// A WebSocket at a subresource of the pod; no protocol is offered if it is empty.
+/// Opens a WebSocket to a pod subresource. If `protocol` is empty, no subprotocol is offered.
 pub(super) async fn open(server: &TestServer, path: &str, protocol: &str) -> Socket {
     let url = format!("wss://localhost/api/v1/namespaces/default/pods/p/{path}");
     let mut request = url.into_client_request().expect("a request");

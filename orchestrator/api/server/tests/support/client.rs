@@ -30,10 +30,10 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::pki::{Identity, Pki};
 
-/// Generous: only a hang takes this long.
+/// Timeout for test requests. It is long enough that only a hang reaches it.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Unauthenticated endpoint that reports the serving thread.
+/// Path of an unauthenticated endpoint that reports which thread served the request.
 pub const THREAD: &str = "/thread";
 
 /// A running server. Its files are deleted on drop.
@@ -122,7 +122,7 @@ impl TestServer {
         socket.connect(self.address).await.expect("a connection")
     }
 
-    /// TLS on a connection.
+    /// Performs a TLS handshake on a connection.
     pub async fn secure(
         &self,
         identity: Option<Identity>,
@@ -164,12 +164,12 @@ impl TestServer {
         self.send(Some(self.pki.self_signed(true)), request).await.expect("an answer")
     }
 
-    /// GET with these headers; code, headers and text.
+    /// Sends a GET with these headers. Returns the status code, headers and body.
     pub async fn get(&self, path: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap, String) {
         self.call("GET", path, headers, "").await
     }
 
-    /// A request with a body; code, headers and text.
+    /// Sends a request with a body. Returns the status code, headers and body.
     pub async fn call(
         &self,
         method: &str,
@@ -183,7 +183,7 @@ impl TestServer {
         (parts.status.as_u16(), parts.headers, String::from_utf8(bytes.to_vec()).expect("text"))
     }
 
-    /// POST of an object.
+    /// Creates an object with a POST and returns the response.
     pub async fn create(&self, path: &str, object: &Value) -> Value {
         let (code, _, text) = self.call("POST", path, &[], &object.to_string()).await;
         assert_eq!(code, 201, "{text}");

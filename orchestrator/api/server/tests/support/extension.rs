@@ -27,7 +27,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::{TlsAcceptor, rustls};
 
-/// The server, which stands in for every pod. Its certificate is for the Service `api` in `default`.
+/// A test extension API server that handles connections to every pod. Its certificate is for the Service `api` in `default`.
 #[derive(Clone)]
 pub struct ExtensionServer(pub Arc<ExtensionState>);
 
@@ -35,7 +35,7 @@ pub struct ExtensionState {
     /// The server's CA, in PEM.
     pub authority: String,
     certificate: (CertificateDer<'static>, KeyPair),
-    /// The ConfigMap's data, and the pipeline for delegated authorization.
+    /// The data of the `extension-apiserver-authentication` ConfigMap, and the pipeline for delegated authorization.
     pub cluster: OnceLock<(Value, Pipeline)>,
     /// The path and the headers of each request.
     pub requests: Mutex<Vec<(String, HeaderMap)>>,

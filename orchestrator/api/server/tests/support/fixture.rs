@@ -40,7 +40,7 @@ impl Clock for TestClock {
     }
 }
 
-/// A splitmix sequence: the same in every run.
+/// Deterministic IDs from a SplitMix sequence, the same in every run.
 pub struct TestIds(AtomicU64);
 
 impl IdSource for TestIds {
@@ -55,7 +55,7 @@ impl IdSource for TestIds {
     }
 }
 
-/// The test fixture.
+/// A request pipeline over a test store, with a manual clock and deterministic IDs.
 pub struct Fixture {
     pub store: EphemeralStore,
     pub clock: Arc<TestClock>,
@@ -80,7 +80,7 @@ impl Fixture {
         Self { store, clock, pipeline, admin: User::admin() }
     }
 
-    /// All objects of a resource, in whatever form it is served.
+    /// Returns the request target for all objects of a resource in a namespace.
     pub fn all<'a>(&self, resource: &GroupResource, namespace: &'a str) -> Target<'a> {
         let resources = self.pipeline.resources();
         let served = resources.all().find(|it| it.names == *resource).expect("served");
@@ -128,7 +128,7 @@ impl Fixture {
         Ok(deleted.answer(&target.resource))
     }
 
-    /// The names in a list, with the list.
+    /// Lists objects, and returns their names together with the full result.
     pub async fn list(
         &self,
         resource: GroupResource,

@@ -31,7 +31,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The key as rustls takes it.
+    /// Returns the private key in the form that rustls needs.
     pub fn private_key(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.key.serialize_der()).into()
     }
@@ -98,7 +98,7 @@ impl Pki {
         Identity { certificate: certificate.der().clone(), certificate_pem: certificate.pem(), key }
     }
 
-    /// TLS for a server on 127.0.0.1.
+    /// Returns the TLS configuration for a server on 127.0.0.1.
     pub fn server_config(&self) -> rustls::ServerConfig {
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let mut params = CertificateParams::new(names).expect("good names");

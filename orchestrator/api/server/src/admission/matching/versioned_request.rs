@@ -32,9 +32,9 @@ const SERVER_OWNED_FIELDS: [&str; 7] = [
 pub struct VersionedRequest {
     /// The matched API version.
     pub resource: Resource,
-    /// Null for a deletion.
+    /// The object in the matched version. Null for DELETE.
     pub object: Value,
-    /// Null for CREATE and CONNECT.
+    /// The old object in the matched version. Null for CREATE and CONNECT.
     pub old: Value,
     /// An `AdmissionRequest` without `uid`, `object` and `oldObject`.
     pub request: Value,
@@ -84,7 +84,7 @@ impl VersionedRequest {
         Ok(Self { resource, object, old, request })
     }
 
-    /// Returns CEL bindings for the [`CONDITION_VARIABLES`] that are plain values.
+    /// Returns the CEL bindings for those [`CONDITION_VARIABLES`] that are plain JSON values.
     #[must_use]
     pub fn bindings(&self) -> Map<String, Value> {
         let values = [&self.object, &self.old, &self.request].map(Value::clone);

@@ -26,7 +26,7 @@ pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String
     others.try_for_each(|field| unchanged(old, new, &["status", field], field))
 }
 
-/// A node may not list additional volumes as attached, since that would block all other nodes from them.
+/// Rejects a node's attempt to list additional volumes as attached, which would keep all other nodes from using them.
 pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), String> {
     let attached = |node| list_at(node, &["status", "volumesAttached"]);
     if attached(new).iter().all(|volume| attached(old).contains(volume)) {
@@ -35,8 +35,8 @@ pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), String> {
     Err("is not allowed to add to status.volumesAttached".into())
 }
 
-/// Local volumes select their node by the hostname label. With another node's value, a node would receive that node's pods and their
-/// Secrets.
+/// Allows a node to set its hostname label only to its own name. Local volumes select their node by this label, so with another node's
+/// value a node would receive that node's pods and their Secrets.
 pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), String> {
     let [before, after] = [old, new].map(|node| object::label(node, "kubernetes.io/hostname"));
     if after == before || after.is_none_or(|name| name == object::name(old)) {
@@ -45,7 +45,7 @@ pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), String> {
     Err("can only have its own name in the label kubernetes.io/hostname".into())
 }
 
-/// A node may write only its own CSINode, with only its Node as the owner.
+/// Checks a node's write to a CSINode. A node may write only its own, and its Node must be the only owner.
 pub(super) fn check_drivers(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
     if object::name(old.unwrap_or(new)) != node {
         return Err("can only access CSINode with the same name as the requesting node".into());

@@ -67,7 +67,7 @@ fn review_by(
     })
 }
 
-/// Submits an update as n4, from its own address.
+/// Submits an update as node n4, from n4's own IP address.
 fn change(resource: &GroupResource, old: &Value, new: &Value) -> Result<(), String> {
     let user = User::node("n4", Some([10, 77, 0, 14].into()));
     review_by(&user, Operation::Update, resource, Some(old), new)
@@ -95,7 +95,7 @@ fn node_cannot_modify_other_nodes_pods() {
 }
 
 #[test]
-fn node_cannot_attract_pods_through_its_node_object() {
+fn node_cannot_change_its_node_object_to_attract_pods() {
     let node = json!({"metadata": {"name": "n4", "labels": {"kubernetes.io/os": "linux", "team": "a"}},
         "spec": {"podCIDR": "10.244.14.0/24", "podCIDRs": ["10.244.14.0/24"]}});
     let with = |path: &str, value: Value| {
@@ -170,7 +170,7 @@ fn node_cannot_change_its_machine_identity() {
 }
 
 #[test]
-fn node_claims_a_used_address_only_by_connecting_from_it() {
+fn node_can_claim_another_machines_address_only_when_connecting_from_it() {
     let old = machine("n4", 14);
     let claim = |last: u8, from: Option<u8>| {
         let mut new = old.clone();

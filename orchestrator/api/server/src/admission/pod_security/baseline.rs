@@ -31,7 +31,7 @@ const CAPABILITIES: [&str; 13] = [
     "SETUID",
     "SYS_CHROOT",
 ];
-/// Safe namespaced sysctls, each with the minor version that first allowed it.
+/// Safe namespaced sysctls, each with the Kubernetes minor version that first allowed it.
 const SYSCTLS: [(u32, &str); 14] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),

@@ -26,14 +26,14 @@ pub(super) struct Violation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Violations(Vec<Violation>);
 
-/// `minor`: the version of the standard.
+/// One Pod Security check. `minor` is the Kubernetes minor version of the standard, such as 36 for `v1.36`.
 type CheckFn = fn(pod: &Pod<'_>, minor: u32) -> Option<Violation>;
 
 struct Check {
     level: Level,
-    /// The minor version that introduced the check.
+    /// The Kubernetes minor version that introduced the check.
     since: u32,
-    /// The minor version from which a `restricted` check overrides this one.
+    /// The Kubernetes minor version from which a `restricted` check replaces this check.
     until_restricted: Option<u32>,
     find: CheckFn,
 }
@@ -90,7 +90,7 @@ pub(super) fn find(pod: &Pod<'_>, standard: Standard) -> Option<Violations> {
 }
 
 impl Violations {
-    /// `host namespaces (hostNetwork=true), privileged (container "a" must not …)`
+    /// Formats the violations with details: `host namespaces (hostNetwork=true), privileged (container "a" must not …)`.
     pub(super) fn in_detail(&self) -> String {
         self.print(|it| match it.detail.as_str() {
             "" => it.reason.clone(),
@@ -98,7 +98,7 @@ impl Violations {
         })
     }
 
-    /// `host namespaces, privileged`
+    /// Formats the violations without details: `host namespaces, privileged`.
     pub(super) fn in_short(&self) -> String {
         self.print(|it| it.reason.clone())
     }
@@ -144,7 +144,7 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// A field of the security context of a pod's spec, or of a container.
+/// Returns the `securityContext` field at `path`. `of` is a pod spec or a container.
 pub(super) fn context<'a>(of: &'a Value, path: &[&str]) -> &'a Value {
     object::at(object::at(of, &["securityContext"]), path)
 }
@@ -153,7 +153,7 @@ pub(super) fn violation(reason: impl Into<String>, detail: impl Into<String>) ->
     Violation { reason: reason.into(), detail: detail.into() }
 }
 
-/// `"a", "b"`
+/// Formats a quoted, comma-separated list: `"a", "b"`.
 pub(super) fn quoted<Text: AsRef<str>>(texts: impl IntoIterator<Item = Text>) -> String {
     let texts: Vec<String> =
         texts.into_iter().map(|text| format!("\"{}\"", text.as_ref())).collect();

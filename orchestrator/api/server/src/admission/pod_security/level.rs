@@ -17,7 +17,7 @@ pub(super) enum Version {
     Latest,
 }
 
-/// A level at a specific version.
+/// A Pod Security level at a specific version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
@@ -27,11 +27,11 @@ pub(super) struct Standard {
 /// A namespace's Pod Security policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Policy {
-    /// Violating pods are rejected.
+    /// The standard whose violation causes a pod to be rejected.
     pub(super) enforce: Standard,
-    /// Violations are recorded in the audit log.
+    /// The standard whose violations are recorded in the audit log.
     pub(super) audit: Standard,
-    /// Violations produce a warning.
+    /// The standard whose violations produce a warning.
     pub(super) warn: Standard,
 }
 
@@ -61,7 +61,7 @@ impl Standard {
     }
 }
 
-/// `restricted:v1.36`
+/// Formats as `LEVEL:VERSION`, such as `restricted:v1.36`.
 impl fmt::Display for Standard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.level.as_str())?;

@@ -11,11 +11,11 @@ use super::checks::{
     violation,
 };
 
-/// From this minor version, Windows pods are exempt from Linux-only settings.
+/// The Kubernetes minor version from which Windows pods are exempt from Linux-only settings.
 const WINDOWS_SINCE: u32 = 25;
-/// From this minor version, root is allowed inside a user namespace.
+/// The Kubernetes minor version from which root is allowed inside a user namespace.
 const USER_NAMESPACES_SINCE: u32 = 35;
-/// Volume types that neither expose the host nor have its kernel mount remote storage.
+/// Allowed volume types: those that do not expose the host or make its kernel mount remote storage.
 const VOLUMES: [&str; 9] = [
     "configMap",
     "csi",

@@ -122,7 +122,7 @@ fn baseline_violations_use_kubernetes_wording() {
 }
 
 #[test]
-fn restricted_requires_explicit_settings() {
+fn restricted_level_requires_explicit_security_context_settings() {
     let bare =
         json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
     assert_eq!(
@@ -172,7 +172,7 @@ fn checks_depend_on_the_standard_version() {
     assert_eq!(found(&root, "restricted", "v1.35"), "");
 }
 
-/// Admits an object into namespace `n`, which has these labels, and returns the warnings.
+/// Runs admission for an object in namespace `n`, which has these labels, and returns the warnings.
 fn review(
     labels: &Value,
     resource: &GroupResource,

@@ -44,7 +44,7 @@ struct MutationRun<'a> {
 }
 
 impl MutationRun<'_> {
-    /// Applies the failure policy. An ignored failure yields no parameters, no match or no change.
+    /// Applies the failure policy. With `Ignore`, an error becomes `T::default()`: no parameters, no match or no change.
     fn apply_failure_policy<T: Default>(&self, outcome: Result<T, String>) -> Result<T, Status> {
         match outcome {
             Err(_) if self.bound.ignores_failures() => Ok(T::default()),

@@ -77,8 +77,8 @@ async fn referred(
     Ok(found.iter().map(ServedObject::value).collect())
 }
 
-/// Reads parameters through the pipeline, which converts them to the requested version. Uses this server's local state, as the request
-/// does.
+/// Reads parameters through the pipeline, which converts them to the requested version. Like the request itself, reads this server's local
+/// copy of the store.
 async fn read(
     pipeline: &Pipeline,
     target: &Target<'_>,

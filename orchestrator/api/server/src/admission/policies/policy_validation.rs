@@ -12,7 +12,8 @@ use crate::authorization::Subject;
 use crate::status::Status;
 
 const VARIABLES: [&str; 5] = ["object", "oldObject", "request", "namespaceObject", "authorizer"];
-/// Locations of expressions that can use all variables: the list, the path within an item, and the types they may construct.
+/// Where a policy has expressions that can use all variables: the name of a list in the spec, the path within each item, and the types that
+/// the expression may construct.
 const EXPRESSION_PATHS: [(&str, &[&str], &[&str]); 5] = [
     ("validations", &["expression"], &[]),
     ("validations", &["messageExpression"], &[]),
@@ -142,7 +143,8 @@ async fn binding(
     may_read(review, &policy["spec"]["paramKind"], namespace, name).await
 }
 
-/// Requires read access to the parameters. An unknown kind could become any resource, so it requires access to all of them.
+/// Checks that the user may read the policy's parameter objects. An unknown kind could later become any resource, so it requires read
+/// access to all resources.
 async fn may_read(
     review: AdmissionRequest<'_>,
     kind: &Value,

@@ -14,7 +14,7 @@ const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
 /// A failed validation or an evaluation error.
 struct PolicyViolation<'a> {
-    /// Index of the validation.
+    /// Index of the validation in the policy's `spec.validations`.
     index: usize,
     reason: &'a str,
     message: String,
@@ -24,7 +24,7 @@ struct PolicyViolation<'a> {
 #[derive(Default)]
 struct Annotations {
     failures: Vec<Value>,
-    /// A key may get several values, by several bindings or parameters.
+    /// The values of each annotation key. Several bindings or parameters can each add a value to one key.
     own: std::collections::BTreeMap<String, Vec<String>>,
 }
 

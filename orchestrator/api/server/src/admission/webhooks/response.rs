@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::status::{Details, Status};
 
-/// Total size of warnings, which become HTTP headers. Kubernetes starts truncating at this size.
+/// Limit on the total size of warnings, which become HTTP headers. Kubernetes starts truncating at this size.
 const WARNINGS_BYTES: usize = 4096;
 const WARNINGS_MAX: usize = 32;
 /// Size limit of a denial message, which ends up in Events and conditions. Policy engines produce several pages of text.
@@ -37,7 +37,7 @@ const REASONS: [&str; 18] = [
     "UnsupportedMediaType",
 ];
 
-/// The request that a response must match.
+/// Details of an admission request, used to validate the webhook's response.
 pub(super) struct ExpectedResponse<'a> {
     /// The webhook's name.
     pub(super) name: &'a str,

@@ -9,15 +9,15 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Equal to the header size limit for unauthenticated requests.
+/// Maximum token length, equal to the header size limit for unauthenticated requests.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Maximum keys tried for a token without a key ID. Each takes up to a millisecond, and providers have two or three.
 const TRIED_KEYS_MAX: usize = 4;
 
-/// An unverified token.
+/// A parsed JWT whose signature has not been verified.
 pub(super) struct Token<'a> {
     header: Header,
-    /// Always a JSON object.
+    /// The token's payload. Always a JSON object.
     pub(super) claims: Value,
     signed: &'a str,
     signature: Vec<u8>,
@@ -28,7 +28,7 @@ struct Header {
     alg: String,
     #[serde(default)]
     kid: String,
-    /// Critical extensions. None are supported.
+    /// The `crit` header: extensions that a verifier must understand. None are supported.
     #[serde(default)]
     crit: Vec<String>,
 }
@@ -40,7 +40,7 @@ pub(super) struct KeySet(Vec<Key>);
 #[derive(Debug, PartialEq, Eq)]
 struct Key {
     id: String,
-    /// Empty if any compatible algorithm is allowed.
+    /// The key's `alg`. Empty if any compatible algorithm is allowed.
     algorithm: String,
     public: PublicKey,
 }

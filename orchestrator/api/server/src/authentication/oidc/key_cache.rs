@@ -31,7 +31,7 @@ const FETCH_LIMITS: CallLimits =
 pub(super) struct Source {
     pub(super) issuer: String,
     pub(super) discovery: String,
-    /// CA bundle in PEM. Empty selects the machine's CAs.
+    /// CA bundle in PEM. If empty, the machine's trusted CAs are used.
     pub(super) authorities: String,
 }
 
@@ -68,7 +68,7 @@ impl KeyCache {
         Self { source, state: Mutex::default() }
     }
 
-    /// Returns the cached keys. The `Arc` stays the same until the provider's keys change.
+    /// Returns the cached keys. Every call returns the same `Arc` until the provider's keys change.
     pub(super) fn keys(
         self: &Arc<Self>,
         environment: &Environment,
@@ -90,7 +90,7 @@ impl KeyCache {
         self.state().failure.clone()
     }
 
-    /// Starts or joins a refresh. Returns `None` if the last one was too recent.
+    /// Starts a key refresh, or returns the one in progress. Returns `None` if the last refresh was too recent.
     pub(super) fn refresh(
         self: &Arc<Self>,
         environment: &Environment,

@@ -122,7 +122,7 @@ impl Provider {
 }
 
 impl Mapping {
-    /// Validates a name strictly, because names appear in headers and logs.
+    /// Validates a user or group name from a claim. The check is strict because names appear in headers and logs.
     fn name(&self, value: &Value) -> Result<String, SignInError> {
         let is_name = |text: &&str| {
             !text.is_empty() && text.trim() == *text && !text.contains(char::is_control)

@@ -12,20 +12,21 @@ use podium_store::{StoreHandle, WatchError};
 
 use crate::authentication::{User, person};
 
-/// Grace period for a user who is unknown on connecting. The client needs its 401, or another server may have just created the user.
+/// Delay before disconnecting a user who did not exist when the connection opened. The client must receive its 401, and another server may
+/// have just created the user.
 const UNKNOWN_USER_GRACE: Duration = Duration::from_secs(5);
 
 /// Shared future that completes when the connection's user is deleted.
 pub(crate) type DisconnectSignal = Shared<BoxFuture<'static, ()>>;
 
-/// Returns a future for the user's deletion. It never completes for users that cannot be deleted.
+/// Returns a future that completes when the user is deleted. It never completes for users that cannot be deleted.
 pub(crate) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> DisconnectSignal {
     let Some(key) = person::record_of(user) else { return pending().boxed().shared() };
     let (user, store) = (user.clone(), Arc::clone(store));
     async move { removed(&user, &key, &*store).await }.boxed().shared()
 }
 
-/// Completes when either future does.
+/// Combines two futures into one that completes as soon as either does.
 pub(crate) fn or(
     one: DisconnectSignal,
     other: impl Future<Output = ()> + Send + 'static,

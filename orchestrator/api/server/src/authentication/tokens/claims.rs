@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// The claims of a token. Times are Unix seconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Audiences.
+    /// The token's audiences.
     pub aud: Vec<String>,
     /// Expiry time.
     pub exp: i64,
@@ -15,7 +15,7 @@ pub struct Claims {
     pub iss: String,
     /// Unique token ID.
     pub jti: String,
-    /// Bound objects.
+    /// The objects that must exist for the token to be valid.
     #[serde(rename = "kubernetes.io")]
     pub bound: BoundObjects,
     /// Start of validity. Only external verifiers check it, since a token cannot be presented before it is issued.
@@ -27,7 +27,7 @@ pub struct Claims {
 /// Objects that must exist for a token to be valid.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoundObjects {
-    /// Namespace of the namespaced objects.
+    /// The namespace of the ServiceAccount, pod and Secret.
     pub namespace: String,
     /// The bound node. In a pod-bound token this is the pod's node, and informational only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,7 @@ pub struct BoundObjects {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectRef {
     pub name: String,
-    /// Empty if the node did not exist.
+    /// The object's UID. Empty for a node that did not exist when the token was issued.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }

@@ -21,7 +21,7 @@ use crate::key_rotation::{Entry, RotationRing};
 const ALGORITHM: &str = "ES256";
 /// The `typ` header of service account tokens.
 const TOKEN_TYPE: &str = "JWT";
-/// Longer tokens are rejected unparsed. A token holds only a few object names and audiences.
+/// Maximum token length; longer tokens are rejected without parsing. A token holds only a few object names and audiences.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 /// Error from loading or generating signing keys.
@@ -51,17 +51,17 @@ impl From<KeyRejected> for KeyError {
     }
 }
 
-/// Stored form of the keys: JSON that may gain fields.
+/// Stored form of the signing keys. It is JSON, so later releases can add fields.
 #[derive(Serialize, Deserialize)]
 struct StoredKeys {
-    /// The first key signs.
+    /// The keys. The first one signs new tokens.
     keys: Vec<Entry<StoredKey>>,
 }
 
 /// Stored form of one key.
 #[derive(Serialize, Deserialize)]
 pub struct StoredKey {
-    /// PKCS#8, base64.
+    /// The private key, as base64-encoded PKCS#8.
     private: String,
 }
 
@@ -117,7 +117,7 @@ struct Header<'a> {
 }
 
 impl Keys {
-    /// Generates a record with one key. Fails only if the random number generator does.
+    /// Generates the store record for a key set with one new key. Fails only if the random number generator does.
     pub fn make() -> Result<Vec<u8>, KeyError> {
         StoredKey::record(RotationRing::alone(StoredKey::generate()?, None))
     }

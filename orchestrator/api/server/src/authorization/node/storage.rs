@@ -59,7 +59,8 @@ pub(crate) mod tests {
         json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes, "resourceClaims": devices}})
     }
 
-    /// The PVC `data` of a pod on n1 is bound to the volume `disk`. The PVC `thief` of a pod on n2 only references it.
+    /// Test state: a pod on n1 uses the PVC `data`, which is bound to the volume `disk`. A pod on n2 uses the PVC `thief`, which names
+    /// `disk` but is not bound to it.
     pub(crate) fn state() -> View {
         let claim = |uid| json!({"metadata": {"uid": uid}, "spec": {"volumeName": "disk"}});
         let secret = |name| json!({"namespace": "system", "name": name});
@@ -86,7 +87,7 @@ pub(crate) mod tests {
         store.local()
     }
 
-    /// `path`: namespace, name and subresource, with slashes between them.
+    /// Whether the node may make the request. `path` is `namespace/name/subresource`.
     fn may(node: &str, verb: &str, resource: &GroupResource, path: &str) -> bool {
         let mut parts = path.split('/');
         let [namespace, name, subresource] = [(); 3].map(|()| parts.next().unwrap_or_default());

@@ -75,7 +75,7 @@ pub fn reconcile(state: &View) -> Vec<Step> {
     objects().into_iter().filter_map(step).collect()
 }
 
-/// Adds the missing parts of `wanted`. Returns true if anything changed.
+/// Adds to the stored role or binding `present` whatever it lacks from `wanted`. Returns true if anything changed.
 fn complete(present: &mut Value, wanted: &Value) -> bool {
     let before = present.clone();
     for (label, value) in object::labels(wanted) {

@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use crate::service_endpoints;
 
-/// Reason and message of the condition.
+/// The reason and message of an APIService's Available condition.
 pub(super) type Availability = (&'static str, String);
 
 pub(super) const PASSED: &str = "Passed";
 
-/// The addresses of the pods that are ready at a port of a Service, or why there are none.
+/// Returns the addresses of the ready pods behind a Service port, or the reason why there are none.
 pub(super) fn ready_addresses(
     view: &View,
     service: &ObjectKey,
@@ -47,7 +47,7 @@ pub(super) fn slices(namespace: &str) -> String {
     ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace))
 }
 
-/// Returns the step that sets the Available condition, if it differs. Other conditions are kept.
+/// Returns the API write that sets the Available condition, or `None` if it is up to date. Other conditions are kept.
 pub(super) fn set_condition(
     record: &Record,
     (reason, message): (&str, &str),

@@ -67,7 +67,7 @@ impl Aggregator {
     }
 }
 
-/// Returns the step that brings the ConfigMap up to date. Other keys are kept.
+/// Returns the API write that updates the `extension-apiserver-authentication` ConfigMap, if needed. Unrelated keys are kept.
 fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Option<Step> {
     let list = |one: &str| json!([one]).to_string();
     let data = json!({
@@ -91,7 +91,7 @@ fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Optio
     (!is_true).then(|| Step::Patch { key: key.clone(), subresource: None, patch })
 }
 
-/// Returns the steps that sync local APIServices with this release and mark them all available.
+/// Returns the API writes that sync local APIServices with this release and mark them all available.
 fn local_services(view: &View, now: Now) -> Vec<Step> {
     let built_in = kinds::served().iter().map(|it| (&*it.kind.group, &*it.kind.version));
     let mut missing: BTreeMap<String, (&str, &str)> = built_in

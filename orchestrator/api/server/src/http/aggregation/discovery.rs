@@ -35,7 +35,7 @@ impl Aggregator {
 }
 
 impl AggregatedServers {
-    /// Merges the servers into a list of APIGroups.
+    /// Adds the aggregated servers' groups to a list of APIGroups.
     pub(in crate::http) fn among_groups(&self, mut groups: Vec<Value>) -> Vec<Value> {
         self.merge(&mut groups, "/name", |server, _| {
             let name = format!("{}/{}", server.group, server.version);
@@ -50,7 +50,7 @@ impl AggregatedServers {
         groups
     }
 
-    /// Merges the servers into an APIGroupDiscoveryList.
+    /// Adds the aggregated servers' resources to an APIGroupDiscoveryList.
     pub(in crate::http) fn among_resources(&self, mut list: Value) -> Value {
         let Some(groups) = list["items"].as_array_mut() else { return list };
         self.merge(groups, "/metadata/name", |server, catalogue| {
@@ -69,7 +69,8 @@ impl AggregatedServers {
         self.0.iter().map(|(server, it)| (server.path(), server.is_available && it.has_document))
     }
 
-    /// `name` points to a group's name field. `entries` returns a server's group (without versions) and its version.
+    /// Merges the aggregated servers into a list of groups. `name` locates a group's name field. `entries` returns a server's group entry
+    /// (without versions) and its version entry.
     fn merge(
         &self,
         groups: &mut Vec<Value>,
@@ -117,7 +118,7 @@ fn text(value: Option<&Value>) -> &str {
     value.and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Returns the priorities of a locally served group.
+/// Returns the group priority and version priority of a group that this API server serves itself.
 fn local(group: &str) -> (i64, i64) {
     if kinds::served().iter().any(|it| it.kind.group == group) { BUILT_IN } else { CUSTOM }
 }

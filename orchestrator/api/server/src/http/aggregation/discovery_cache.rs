@@ -45,7 +45,7 @@ struct Documents {
     paths: BTreeMap<String, IgnoredAny>,
 }
 
-/// The user that Kubernetes uses for discovery. Servers allow its group without a SubjectAccessReview.
+/// The user that Kubernetes uses for discovery requests. Aggregated servers allow this user's group without a SubjectAccessReview.
 fn user() -> User {
     User::authenticated("system:kube-aggregator", [MASTERS.to_owned()])
 }

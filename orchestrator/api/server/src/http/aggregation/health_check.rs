@@ -37,7 +37,7 @@ struct Check {
 }
 
 impl Aggregator {
-    /// Keeps a task for each registered server.
+    /// Runs one health check task for each registered aggregated server.
     pub(super) async fn monitor_all(self: &Arc<Self>) {
         let (mut tasks, mut attended, all) = (JoinSet::new(), BTreeMap::new(), prefix());
         loop {
@@ -46,7 +46,7 @@ impl Aggregator {
         }
     }
 
-    /// Starts and stops per-server tasks. Returns the revision that they reflect.
+    /// Starts and stops health check tasks to match the registered servers. Returns the store revision that it read.
     fn sync_tasks(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
@@ -147,12 +147,12 @@ impl Aggregator {
         ("FailedDiscoveryCheck", format!("failing or missing response from /{path}: {why}"))
     }
 
-    /// Marks the server's discovery data as stale. It is still served.
+    /// Marks the server's discovery data as stale. Stale data is still served.
     fn mark_stale(&self, server: &Registration) {
         self.catalogues().entry(server.name.clone()).or_default().is_fresh = false;
     }
 
-    /// Executes a step and returns whether it succeeded.
+    /// Executes an API write and returns whether it succeeded.
     async fn write(&self, step: Step) -> bool {
         let made = step_executor::make(&self.pipeline, &User::system("aggregator"), step).await;
         made.inspect_err(|status| {

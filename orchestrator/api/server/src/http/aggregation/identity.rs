@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_that_headers_would_alter_is_rejected() {
+    fn username_that_cannot_be_sent_unchanged_in_a_header_is_rejected() {
         for (user, is_sent) in [("jörg", true), (" admin", false), ("a\r\nb: c", false)] {
             let named = name(&mut HeaderMap::new(), &User::authenticated(user, []));
             assert_eq!(named.is_ok(), is_sent, "{user:?}");

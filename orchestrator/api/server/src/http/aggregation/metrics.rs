@@ -16,14 +16,14 @@ use super::Aggregator;
 use super::identity::escaped;
 use crate::scaling;
 
-/// API groups and their supported versions, preferred first.
+/// The custom and external metrics API groups, each with its supported versions, preferred first.
 const CUSTOM: (&str, &[&str]) = ("custom.metrics.k8s.io", &["v1beta2", "v1beta1"]);
 const EXTERNAL: (&str, &[&str]) = ("external.metrics.k8s.io", &["v1beta1"]);
 
 /// Query timeout, including queueing. Shorter than the autoscaler's ten-second sync period.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Response fields common to all versions of both groups.
+/// The response fields common to all versions of the custom and external metrics APIs.
 #[derive(Deserialize)]
 struct Values {
     items: Option<Vec<Item>>,

@@ -26,24 +26,24 @@ use crate::webhook_client::{CallError, CallLimits, ServerLocation, TlsOptions, W
 
 use super::{Aggregator, Registration, ambiguity, identity};
 
-/// Connection limits; each proxied request uses one. Together with webhook connections they stay below a machine's per-peer limit, leaving
-/// some for the store.
+/// Limits on connections to aggregated servers, in total and per user; each proxied request uses one. Together with webhook connections
+/// they stay below a machine's per-peer limit, leaving some for the store.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 56, each: 40 };
-/// Separate pools for discovery and OpenAPI, which any user may request, and for administrators.
+/// Limits of two separate connection pools: one for discovery and OpenAPI, which any user may request, and one for administrators.
 const OF_DOCUMENTS: QuotaLimits = QuotaLimits { all: 16, each: 8 };
 const OF_ADMINISTRATORS: QuotaLimits = QuotaLimits { all: 24, each: 16 };
 /// Error message for an oversized response.
 pub(super) const TOO_LARGE: &str = "the response is too large";
 /// Timeout for connecting and for discovery, as in Kubernetes.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the headers of other responses, as in Kubernetes. The body has no timeout.
+/// Timeout for the response headers of requests other than discovery, as in Kubernetes. The body has no timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit for responses that this server parses: a metric for thousands of pods, or a list of ten thousand metrics.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Length limit for error messages, which may quote the response and end up in conditions.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// Per-user connection slots for proxied requests. Each class has its own pool.
+/// Per-user limits on connections for proxied requests, with a separate pool for each class of request.
 pub(super) struct Connections {
     usual: Quota<String>,
     of_documents: Quota<String>,

@@ -15,7 +15,7 @@ pub(in crate::http) struct Registration {
     pub(super) group_priority: i64,
     pub(super) version_priority: i64,
     pub(super) callee: WebhookTarget,
-    /// `insecureSkipTLSVerify`
+    /// The APIService's `insecureSkipTLSVerify`.
     pub(super) trusts_anybody: bool,
     /// The Available condition, as last written by the leader.
     pub(super) is_available: bool,
@@ -39,7 +39,7 @@ impl Registration {
         })
     }
 
-    /// `apis/GROUP/VERSION`
+    /// Returns the server's path, `apis/GROUP/VERSION`.
     pub(super) fn path(&self) -> String {
         format!("apis/{}/{}", self.group, self.version)
     }

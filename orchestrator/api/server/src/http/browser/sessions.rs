@@ -25,12 +25,12 @@ use crate::status::Status;
 
 use super::Requester;
 
-/// Accepts `POST` with an optional `seconds` query parameter.
+/// The endpoint that issues dashboard session tokens. Accepts `POST` with an optional `seconds` query parameter.
 pub(super) const PATH: &str = "/page/pass";
 
 impl Server {
-    /// Issues a session token. It adds no permissions, so RBAC is not consulted. It requires a client certificate, because it could outlive
-    /// a bearer token or an impersonation permission.
+    /// Issues a dashboard session token. The token adds no permissions, so RBAC is not consulted. The caller needs a client certificate,
+    /// because the session could outlive a bearer token or an impersonation permission.
     pub(super) fn issue_session_token(
         &self,
         request: &Request<Incoming>,

@@ -38,10 +38,10 @@ pub(super) struct Activity {
 }
 
 struct State {
-    /// When the last request ended, or the connection began.
+    /// When the last request ended or, if there was none, when the connection opened.
     quiet_since: Instant,
     begun: u64,
-    /// In-flight requests, each with the time since which a response chunk has been unread.
+    /// In-flight requests by ID. The value is the time since which the client has left a response chunk unread, if it has.
     requests: BTreeMap<u64, Option<Instant>>,
 }
 
@@ -93,7 +93,7 @@ impl Activity {
 }
 
 impl State {
-    /// Returns the earliest possible timeout, or the timeout that has expired as an error.
+    /// Returns the earliest time at which the connection could time out, or an error if it already has.
     fn check_timeouts(
         &self,
         now: Instant,
@@ -143,7 +143,7 @@ impl ResponseBody {
         Self { body, rest: Bytes::new(), in_flight, _memory: memory }
     }
 
-    /// Returns the next chunk. All but the last are copied, so that they do not pin the entire buffer.
+    /// Returns the next chunk. All but the last are copied, so that they do not keep the entire buffer allocated.
     fn piece(&mut self) -> Bytes {
         if self.rest.len() <= UNSENT_BYTES {
             return std::mem::take(&mut self.rest);

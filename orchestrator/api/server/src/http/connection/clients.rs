@@ -53,11 +53,11 @@ pub(super) struct Client {
     pub(super) user: User,
     pub(super) allowance: ClientLimits,
     memory: Quota<String>,
-    /// The key for memory accounting.
+    /// The name under which the client's memory use is accounted.
     name: String,
 }
 
-/// The connection slot, held for the lifetime of the socket.
+/// A connection's permit against its connection limit, held for the lifetime of the socket.
 #[expect(dead_code, reason = "held, not read")]
 pub(super) enum ConnectionPermit {
     Stranger(ConnectionSlot<Closer>),
@@ -95,7 +95,7 @@ impl Clients {
         PendingConnection { address, place: self.strangers.enter(address, closer), displaced }
     }
 
-    /// Assigns a connection to its user. Returns `None` if the user or class is at its connection limit.
+    /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its connection limit.
     pub(super) fn identify(
         &self,
         arrival: PendingConnection,
@@ -124,7 +124,7 @@ impl Clients {
         Some(Client { user, allowance, memory, name })
     }
 
-    /// Takes a connection slot for an authenticated client. Returns `None` if the user or class is at its limit.
+    /// Takes a connection permit for an authenticated client. Returns `None` if the user or the client class is at its limit.
     pub(super) fn place(&self, client: &Client) -> Option<QuotaPermit<String>> {
         self.class(&client.user)?.connections.take(client.name.clone(), 1)
     }
@@ -180,7 +180,7 @@ impl EvictionSignal {
 }
 
 impl Client {
-    /// Reserves memory for a new request. Returns `None` if the client or class is at its limit.
+    /// Reserves memory for a new request. Returns `None` if the client or its client class is at its limit.
     pub(super) fn take(&self) -> Option<MemoryPermit> {
         self.memory.take(self.name.clone(), REQUEST_BYTES)
     }
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn members_connect_when_other_classes_are_full() {
+    fn nodes_and_admins_can_connect_when_other_connection_pools_are_full() {
         let clients = Clients::new(Limits::default());
         let strangers: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
         let mut held = Vec::new();

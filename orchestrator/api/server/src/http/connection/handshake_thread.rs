@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The dedicated runtime, stopped on drop. `None` if it could not be started.
+/// The runtime that serves unauthenticated connections, stopped on drop. `None` if it could not be started.
 pub(super) struct HandshakeThread(Option<Runtime>);
 
 impl HandshakeThread {

@@ -33,12 +33,12 @@ pub(in crate::http) struct Authenticator {
     /// The client identified by the certificate; anonymous without one.
     client: Arc<Client>,
     activity: Arc<Activity>,
-    /// Owned by the socket, which may outlive this struct.
+    /// The connection's guards. They are owned by the socket, which may outlive this struct.
     held: Weak<Mutex<ConnectionGuards>>,
     authenticated: watch::Sender<bool>,
-    /// Set when a request that has not been processed yet authenticated the connection.
+    /// Set when a request authenticates the connection, until that request is processed.
     is_fresh: AtomicBool,
-    /// The last valid service account token. Clients resend the same one.
+    /// The last valid service account token, cached because clients resend the same one.
     shown: Mutex<Option<Arc<PresentedToken>>>,
     /// The last valid OIDC token.
     passed: Mutex<Option<Passed>>,
@@ -58,7 +58,7 @@ impl From<ConnectionPermit> for ConnectionGuards {
     }
 }
 
-/// A token that the cluster has signed.
+/// A service account token whose signature has been verified.
 pub(super) struct PresentedToken {
     text: String,
     /// The key set that verified the token. A newer set may reject it.
@@ -78,7 +78,7 @@ struct Passed {
 pub(super) enum AuthenticationResult {
     /// Final result: an authenticated or anonymous client, or an error if the token is invalid or its user is over a limit.
     Certain(Result<Arc<Client>, Status>),
-    /// The token's bound object is missing locally. It was deleted or has not replicated yet.
+    /// The object that the token is bound to is not in this server's store: it was deleted or has not replicated yet.
     Doubtful(Arc<PresentedToken>),
     /// The token may be signed by a key that is being fetched from its provider.
     Early(String, PendingFetch),
@@ -134,7 +134,7 @@ impl Authenticator {
         self.validate(server, shown, checked)
     }
 
-    /// Returns true if the connection authenticated since the last call.
+    /// Returns true if the connection has become authenticated since the last call.
     pub(super) fn is_fresh(&self) -> bool {
         self.is_fresh.swap(false, Ordering::Relaxed)
     }
@@ -197,7 +197,8 @@ impl Authenticator {
         AuthenticationResult::Certain(self.promote(server, &passed.client))
     }
 
-    /// Retries OIDC authentication after the key refresh. Until then the request counts as unauthenticated, including its memory.
+    /// Retries OIDC authentication after the key refresh. Until then the request and its memory count against the limits for
+    /// unauthenticated clients.
     pub(super) async fn wait_for_keys(
         &self,
         server: &Server,
@@ -255,7 +256,7 @@ impl Authenticator {
         self.promote(server, &shown.client)
     }
 
-    /// Promotes the connection to authenticated.
+    /// Marks the connection as authenticated, so that its user's limits apply.
     fn promote(&self, server: &Server, client: &Arc<Client>) -> Result<Arc<Client>, Status> {
         if *self.authenticated.borrow() {
             return Ok(Arc::clone(client));

@@ -22,11 +22,13 @@ const MIB: usize = 1024 * 1024;
 
 /// Request body limit, as in Kubernetes. The store's object size limit is lower.
 pub(in crate::http) const BODY_BYTES: usize = 3 * MIB;
-/// Memory charged per body byte until the response, covering the body and the decoded object.
+/// Bytes of memory charged per byte of request body until the response is sent. Covers the body and the decoded object.
 pub(in crate::http) const BODY_WEIGHT: usize = 4;
-/// Bytes drained from a rejected body. A client that is still writing when the connection closes may never see the error.
+/// Maximum bytes read and discarded from the body of a rejected request. A client that is still writing when the connection closes may
+/// never see the error.
 pub(in crate::http) const DRAIN_BYTES: usize = 2 * BODY_BYTES;
-/// Drain limit for unauthenticated clients. Draining costs CPU, and a client that forgot its credentials sends a small request first.
+/// Maximum bytes read and discarded from the rejected body of an unauthenticated client. Reading costs CPU, and a client that forgot its
+/// credentials sends a small request first.
 pub(in crate::http) const UNAUTHENTICATED_DRAIN_BYTES: usize = 64 * 1024;
 /// Memory charged per request besides the body: headers, task and unsent response data.
 pub(super) const REQUEST_BYTES: usize = 64 * 1024;
@@ -54,14 +56,15 @@ pub(super) const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Client limits. The default is the production configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Unauthenticated clients.
+    /// Limits for unauthenticated clients.
     pub unauthenticated: ClientLimits,
-    /// Clients with a cluster certificate or token that are in no other class.
+    /// Limits for clients with a cluster certificate or token that are in no other class.
     pub users: ClientLimits,
-    /// Users created by `podium user add`. They need their own pool to stop a pod that uses all `users` slots.
+    /// Limits for users created by `podium user add`. They have their own pool, so that they can still stop a pod that exhausts the `users`
+    /// pool.
     pub people: ClientLimits,
     pub nodes: ClientLimits,
-    /// Superusers, who need access even when all other pools are exhausted.
+    /// Limits for superusers, who need access even when all other pools are exhausted.
     pub administrators: ClientLimits,
     /// Memory for idle watches of all clients.
     pub watches_bytes: QuotaLimits,
@@ -69,7 +72,7 @@ pub struct Limits {
     pub seating: SeatLimits,
     /// TLS handshake timeout. A slow machine needs about 100 ms, and a lost packet is retransmitted after a second.
     pub handshake: Duration,
-    /// Timeout for reading a body. The largest body needs 50 kB/s.
+    /// Timeout for reading a request body. To send the largest body in time, a client needs 50 kB/s.
     pub body: Duration,
     /// Timeout for draining a rejected body.
     pub refused_body: Duration,
@@ -80,10 +83,10 @@ pub struct Limits {
 /// The concurrency limits, in seats, that the API Priority and Fairness levels share.
 #[derive(Clone, Copy, Debug)]
 pub struct SeatLimits {
-    /// Total seats. Most requests mainly wait for the store, which commits dozens per batch.
+    /// Total seats, shared by all priority levels. Most requests mainly wait for the store, which commits dozens of them per batch.
     pub seats: u64,
-    /// After this time, a blocked request yields its seats to queued ones. It is longer than a commit, and bounds the delay that a hanging
-    /// webhook causes others.
+    /// Time after which a blocked request gives up its seats to queued requests. It is longer than a commit takes, and limits how long a
+    /// hanging webhook can delay other requests.
     pub min_hold: Duration,
     /// Queue timeout, as in Kubernetes.
     pub wait: Duration,
@@ -104,8 +107,8 @@ pub struct ClientLimits {
 }
 
 impl Limits {
-    /// Returns the limits advertised to a connection without a certificate, which may yet authenticate. Stricter limits apply until it
-    /// does.
+    /// Returns the limits advertised to a connection without a certificate, which may still authenticate with a token. Until it does,
+    /// stricter limits are enforced.
     pub(super) fn pre_auth(&self) -> ClientLimits {
         let idle = self.users.idle.max(self.unauthenticated.idle);
         ClientLimits { streams: PRE_AUTH_STREAMS, idle, ..self.unauthenticated }
@@ -169,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_writing_class_can_send_the_largest_body() {
+    fn memory_limit_of_every_authenticated_client_class_fits_the_largest_body() {
         let Limits { users, people, nodes, administrators, .. } = Limits::default();
         for class in [users, people, nodes, administrators] {
             assert!(class.memory_bytes.each >= BODY_BYTES * BODY_WEIGHT + REQUEST_BYTES);

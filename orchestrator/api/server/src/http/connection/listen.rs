@@ -50,7 +50,7 @@ use crate::authentication::revocation::{ConnectionCredential, RevocationWatcher}
 
 /// Pause after an accept error, so that an evicted connection can release its descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-/// Log rate limit for accept errors, which occur by the thousand.
+/// Minimum interval between log messages about accept errors, which can occur thousands at a time.
 const ACCEPT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// TLS setup error.

@@ -17,7 +17,7 @@ use crate::authentication::revocation::deleted_user::DisconnectSignal;
 
 pub(super) struct Socket<Stream> {
     stream: Stream,
-    /// `None` once the user has been revoked.
+    /// The signal that closes the connection when its user is revoked. `None` once it has fired.
     dismissal: Option<DisconnectSignal>,
     _held: Arc<Mutex<ConnectionGuards>>,
 }

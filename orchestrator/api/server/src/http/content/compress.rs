@@ -14,12 +14,12 @@ use hyper::body::{Body as _, Bytes, Frame};
 use crate::http::connection::clients::MemoryPermit;
 use crate::http::response::{Body, Reply};
 
-/// Kubernetes' threshold. Smaller responses are faster to send than to compress.
+/// Minimum size of a compressed response, as in Kubernetes. Smaller responses are faster to send than to compress.
 pub(super) const THRESHOLD_BYTES: usize = 128 * 1024;
 /// Memory used by a compressor or decompressor: its window and match tables.
 pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
 
-/// Marks a large streamed response. Open-ended streams are not marked, because compression would delay their events.
+/// Marks a large streamed response for compression. Open-ended streams are not marked, because compression would delay their events.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::http) struct LargeResponse;
 
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accept_encoding_decides_gzip() {
+    fn gzip_is_accepted_only_if_accept_encoding_lists_it_with_nonzero_quality() {
         for (said, expected) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5", true),

@@ -71,7 +71,7 @@ pub(in crate::http) fn form(headers: &HeaderMap, has_rows: bool) -> Result<Respo
     found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
 }
 
-/// Negotiates the encoding of responses with one representation, such as errors. Falls back to JSON.
+/// Negotiates the encoding of a response that has only one representation, such as an error. Falls back to JSON.
 pub(in crate::http) fn encoding(headers: &HeaderMap) -> Encoding {
     accepted(headers).find_map(|entry| encoding_of(&entry)).unwrap_or(Encoding::Json)
 }

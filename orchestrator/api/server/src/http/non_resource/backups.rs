@@ -32,7 +32,7 @@ pub struct BackupRequest<'a> {
     pub method: &'a str,
     /// The path after the prefix.
     pub path: &'a str,
-    /// The value of the parameter; empty without it.
+    /// The value of the handler's query parameter. Empty if it is absent.
     pub about: &'a str,
     /// The request body. The first read sends `100 Continue` if the client expects it.
     pub body: ImageBody,
@@ -40,7 +40,7 @@ pub struct BackupRequest<'a> {
 
 /// A response from [`Backups`].
 pub enum BackupResponse {
-    /// JSON.
+    /// A JSON document.
     Document(Value),
     /// A byte stream.
     Stream(ImageBody),

@@ -17,7 +17,8 @@ use crate::http::response::{self, Reply};
 const HOME: &str = "/page/";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// After the first file, a browser fetches the rest concurrently. Unauthenticated clients may have eight requests in flight.
+/// The dashboard's assets. A browser fetches the first and then the rest concurrently, so the rest must not exceed the eight in-flight
+/// requests allowed to an unauthenticated client.
 static FILES: [File; 9] = [
     File::new("", "text/html; charset=utf-8", include_bytes!("dashboard/index.html")),
     File::new("page.css", "text/css; charset=utf-8", include_bytes!("dashboard/page.css")),
@@ -48,7 +49,7 @@ struct File {
     name: &'static str,
     form: &'static str,
     content: &'static [u8],
-    /// Computed once on first use, because unauthenticated clients can request it.
+    /// The compressed asset. Computed only once, on first use, because unauthenticated clients can request it.
     prepared: OnceLock<CompressedAsset>,
 }
 

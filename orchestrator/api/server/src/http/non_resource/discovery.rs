@@ -191,7 +191,7 @@ fn lists_of(row: &Resource) -> [(&'static str, &Vec<Name>); 2] {
     [("shortNames", &names.short), ("categories", &names.categories)]
 }
 
-/// Streaming and proxy subresources advertise options kinds, which are never sent.
+/// Returns the kind that discovery lists for a subresource. Streaming and proxy subresources list an options kind, which is never sent.
 fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
     match part.action {
         Action::Exec => "PodExecOptions",

@@ -10,7 +10,8 @@ use crate::query::Query;
 /// The Kubernetes version reported to clients, with a Podium suffix.
 pub const GIT_VERSION: &str = "v1.37.0+podium";
 
-/// The storage quota check. A full server stays ready, because everything else works and it is needed to delete objects.
+/// Name of the health check for the storage quota. A server with a full store stays ready, because everything else works and clients need
+/// it to delete objects.
 const QUOTA_CHECK: &str = "room";
 
 /// Returns the `/version` document.

@@ -80,7 +80,8 @@ fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// Returns the documents' names and hashes, computed once per registry. Only built-in documents are generated for this, once.
+/// Returns the OpenAPI documents' names and hashes, computed once per registry. Only the built-in documents are generated for this, and
+/// only once.
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
         let document = |(group, version): (&str, &str)| {

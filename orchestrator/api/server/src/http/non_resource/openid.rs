@@ -10,7 +10,7 @@ use crate::pipeline::Pipeline;
 /// JWKS path relative to the issuer.
 const KEYS: &str = "/openid/v1/jwks";
 
-/// `/.well-known/openid-configuration`
+/// Serves `/.well-known/openid-configuration`.
 pub(in crate::http) fn configuration(pipeline: &Pipeline) -> Reply {
     let issuer = &pipeline.config().issuer;
     let keys = format!("{}{KEYS}", issuer.trim_end_matches('/'));
@@ -21,7 +21,7 @@ pub(in crate::http) fn configuration(pipeline: &Pipeline) -> Reply {
     answer("application/json", &value)
 }
 
-/// `/openid/v1/jwks`
+/// Serves `/openid/v1/jwks`.
 pub(in crate::http) fn keys(pipeline: &Pipeline) -> Reply {
     let keys = pipeline.token_keys();
     let value = keys.map_or_else(|| json!({"keys": []}), |keys| keys.public());

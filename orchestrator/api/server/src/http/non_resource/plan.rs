@@ -18,7 +18,7 @@ use crate::http::response::{self, Reply};
 use crate::http::{RequestContext, Server, request_body};
 use crate::status::Status;
 
-/// The resources that a plan reports on. The user must be allowed to list them in all namespaces.
+/// The resources that `podium plan` reports on. The user must be allowed to list them in all namespaces.
 const REPORTED: [GroupResource; 14] = [
     resources::PODS,
     resources::NODES,
@@ -41,7 +41,7 @@ pub trait Planner: Send + Sync {
     /// Simulates an action on the current state.
     fn plan(&self, user: User, request: PlanRequest) -> BoxFuture<'_, Result<PlanReport, Status>>;
 
-    /// Returns the latest fault tolerance result, after a short wait for a new one if it is outdated.
+    /// Returns the latest fault tolerance result. If it is outdated, first waits briefly for a new one.
     fn fault_tolerance(&self) -> BoxFuture<'_, FaultTolerance>;
 }
 

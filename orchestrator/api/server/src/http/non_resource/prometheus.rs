@@ -22,7 +22,7 @@ use crate::status::Status;
 
 /// A source of additional control plane metrics.
 pub trait ExtraMetrics: Send + Sync {
-    /// Writes metrics for this state. May block.
+    /// Writes metrics computed from the store view `state`. May block.
     fn write(&self, page: &mut Exposition, state: &View);
 }
 
@@ -65,7 +65,7 @@ pub(in crate::http) async fn answer(server: &Server) -> Result<Reply, Status> {
     Ok(marked(response::text_stream(stream::iter(pieces))))
 }
 
-/// Marks a response as Prometheus text, which compresses well.
+/// Marks a response as Prometheus text, and as worth compressing.
 pub(in crate::http) fn marked(mut reply: Reply) -> Reply {
     let form = HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
     reply.headers_mut().insert(CONTENT_TYPE, form);

@@ -11,7 +11,7 @@ use crate::http::RequestContext;
 use crate::http::response::{self, Reply};
 use crate::status::Status;
 
-/// Handler for recovery requests.
+/// Handler for requests to recover a cluster that has lost its Raft quorum.
 pub trait Recovery: Send + Sync {
     /// Returns the endpoint's path, which is outside the Kubernetes API.
     fn path(&self) -> &'static str;

@@ -60,7 +60,7 @@ pub enum RotationRequest {
         /// The caller's admin key, if any.
         asker: Option<AdminKey>,
     },
-    /// Revoke all admin keys except this one, which authenticated the command.
+    /// Revoke all admin keys except the given key, with which the caller authenticated.
     KeepOnly(AdminKey),
     /// Return only the newest CA, as PEM in `authority`. Changes nothing.
     Renew,
@@ -100,7 +100,7 @@ impl Server {
         Ok(response::json(&answer))
     }
 
-    /// Renews the certificate of the Person who authenticated the connection, never that of an impersonated user.
+    /// Renews the certificate of the user (a Person object) who authenticated the connection, never that of an impersonated user.
     fn renew_person(
         &self,
         context: &RequestContext<'_>,

@@ -10,9 +10,10 @@ use crate::http::RequestContext;
 use crate::http::route::{ResourcePath, Route};
 use crate::priority_and_fairness::{RequestDigest, RequestTarget};
 
-/// Bytes scanned or sent per seat. Lists reach the maximum width at 1 MiB, which takes a few milliseconds to scan.
+/// Bytes that a request may scan or send per seat. A list gets the maximum number of seats at 1 MiB, which takes a few milliseconds to
+/// scan.
 const SEAT_BYTES: usize = 16 * 1024;
-/// Minimum cost of an object, so the estimate visits at most about a thousand.
+/// Minimum size counted per object, so that an estimate visits at most about a thousand objects.
 const OBJECT_BYTES: usize = 1024;
 
 /// Returns the attributes for classification, or `None` if the request is exempt.
@@ -34,7 +35,7 @@ pub(super) fn of<'a>(context: &RequestContext<'a>, route: &Route) -> Option<Requ
     Some(RequestDigest { user: context.user, verb: &asked.verb, about })
 }
 
-/// Estimates seats from the data to scan, capped at `most`.
+/// Estimates the seats that a request needs from the amount of data that it scans, up to `most`.
 pub(super) fn width(
     context: &RequestContext<'_>,
     route: &Route,

@@ -10,19 +10,19 @@ use std::time::Duration;
 
 use podium_telemetry::{Exposition, Histogram, OTHER};
 
-/// Maximum label sets. Each takes half a KiB here and forty series in Prometheus.
+/// Maximum number of distinct label sets. Each takes half a KiB in this server and forty series in Prometheus.
 const CLASSES_MAX: usize = 1000;
-/// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to their hundred.
+/// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to a multiple of 100.
 const CODES_MAX: usize = 16;
 /// Label sets per response chunk, about 50 KiB.
 const PIECE_CLASSES: usize = 16;
 
-/// Kubernetes excludes webhook and queue time from the SLI metric. Here both metrics report total latency.
+/// Names of the two latency metrics. Both report total latency, although Kubernetes excludes webhook and queue time from the SLI metric.
 const DURATIONS: [&str; 2] =
     ["apiserver_request_duration_seconds", "apiserver_request_sli_duration_seconds"];
 const TOTAL: &str = "apiserver_request_total";
 
-/// Requests that have the same labels.
+/// The metric labels of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequestLabels {
     pub(super) group: String,
@@ -53,7 +53,7 @@ struct RequestStats {
 }
 
 impl RequestLabels {
-    /// Returns the index for reads, writes, watches or streams.
+    /// Returns the request's index in the in-flight counters, which distinguish reads, writes, watches and streams.
     fn kind(&self) -> usize {
         match (self.is_long_running, self.verb) {
             (false, "GET" | "LIST") => 0,

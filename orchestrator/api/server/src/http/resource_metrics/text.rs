@@ -2,7 +2,7 @@
 
 use podium_types::kinds::metrics::summary::{Load, PodStats, Summary};
 
-/// The type and value of the CPU and memory metrics.
+/// A CPU or memory metric: its Prometheus type, and a function that returns its value.
 type Family = (&'static str, fn(&Load) -> f64);
 
 const FAMILIES: [Family; 2] = [

@@ -27,9 +27,10 @@ use crate::http::{RequestContext, Server};
 use crate::machines::{BootLog, ImageArchive, ImageBody, MachineCommand, MachineStreams};
 use crate::status::{self, Status};
 
-/// A config must fit in one frame. Only `cluster.manifests` can exceed this, and it applies only to a new cluster.
+/// Size limit of a machine config, which must fit in one protocol frame. Only `cluster.manifests` can exceed it, and that field applies
+/// only to a new cluster.
 const CONFIG_BYTES_MAX: usize = 192 * 1024;
-/// Default trial period of a config. A change that disconnects the machine is rolled back within a minute.
+/// Default time after which an unconfirmed machine config is rolled back. A change that disconnects the machine is undone within a minute.
 const TRIAL_SECONDS: u32 = 40;
 
 impl Server {
@@ -141,7 +142,7 @@ impl Server {
         Ok(response::json(&machines.order(&path.name, order).await?))
     }
 
-    /// Returns the machine client.
+    /// Returns the client that forwards requests to machines.
     pub(in crate::http) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
         let unavailable = || Status::service_unavailable("this server cannot connect to machines");
         self.machines.get().map(|machines| &**machines).ok_or_else(unavailable)

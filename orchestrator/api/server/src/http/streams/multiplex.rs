@@ -16,7 +16,7 @@ pub(super) const CHUNK_BYTES: usize = 16 * 1024;
 /// How long a client may take to read the last output and close the connection. If the server closed first, the client's next ping
 /// would cause a TCP reset, which discards the undelivered output. Five minutes allow for a pager.
 pub(super) const LINGER: Duration = Duration::from_secs(5 * 60);
-/// Queue length per stream.
+/// Maximum number of input chunks queued per stream.
 const PARTS_WAITING: usize = 2;
 
 /// A chunk of client input on a stream.
@@ -76,7 +76,7 @@ impl Input {
 pub(super) struct Output {
     pub(super) stream: u32,
     pub(super) frames: mpsc::Sender<Bytes>,
-    /// Encodes a data frame. The flag marks the last one.
+    /// Encodes a data frame. The `bool` is true for the stream's last frame.
     pub(super) frame: fn(u32, &[u8], bool) -> Bytes,
     /// Permit against the connection's stream limit.
     pub(super) _permit: Option<OwnedSemaphorePermit>,

@@ -98,7 +98,7 @@ mod tests {
     use super::container;
 
     #[test]
-    fn container_selection_uses_the_named_or_only_one() {
+    fn container_is_selected_by_name_or_as_the_only_or_default_container() {
         let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}], "initContainers": [{"name": "i"}]}});
         assert_eq!(container(&one, None), Ok("a".to_owned()));
         assert_eq!(container(&one, Some("i")), Ok("i".to_owned()));

@@ -27,7 +27,7 @@ const SPDY: &str = "portforward.k8s.io";
 const SPDY_IN_WEBSOCKET: &str = "SPDY/3.1+portforward.k8s.io";
 /// WebSocket channel subprotocols. Also used if the client names none.
 const CHANNELS: [&str; 3] = ["v4.channel.k8s.io", "v4.base64.channel.k8s.io", ""];
-/// A channel's number is a byte, and each port has two.
+/// Maximum number of forwarded ports: channel numbers are one byte, and each port needs two channels.
 const PORTS_MAX: usize = 128;
 
 /// A pod whose ports are forwarded.

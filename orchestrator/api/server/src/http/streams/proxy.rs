@@ -40,7 +40,7 @@ use exchange::ProxyRoute;
 struct ProxyTarget<'a> {
     tls: bool,
     name: &'a str,
-    /// A number, or the name of a Service's port; empty if none is named.
+    /// A port number, or the name of a Service port. Empty if the request specifies no port.
     port: &'a str,
 }
 
@@ -131,7 +131,8 @@ impl Server {
         }
     }
 
-    /// As with the kubelet, a subresource such as `nodes/metrics` suffices for its paths. `nodes/proxy` would also expose all pod logs.
+    /// Authorizes a node proxy request by its specific subresource, such as `nodes/metrics`, as the kubelet does. Granting `nodes/proxy`
+    /// instead would also expose all pod logs.
     async fn may_scrape(
         &self,
         context: &RequestContext<'_>,
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_port_falls_back_to_declared_then_default() {
+    fn proxy_port_defaults_to_the_first_declared_port_then_to_the_schemes_port() {
         let pod = |ports| json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "containers": [{}, {"ports": ports}]}});
         let port = |pod, text| {
             let door = pod_endpoint(pod, &ProxyTarget::parse(text).expect("a name"));

@@ -5,10 +5,11 @@ use std::task::Poll;
 
 use super::*;
 
-/// The shared store reader, stepped manually.
+/// The task that reads the store for all node watches, advanced step by step by the test.
 struct Reader {
     run: BoxFuture<'static, ()>,
-    /// Step counters. A short sleep ends at the next step, and a [`HEARTBEAT_INTERVAL`] at the next long step.
+    /// Counters of short and long steps, which replace the clock. A short sleep ends at the next step, and a sleep of
+    /// [`HEARTBEAT_INTERVAL`] at the next long step.
     steps: Arc<[AtomicUsize; 2]>,
 }
 
@@ -47,7 +48,7 @@ impl Wake for WakeFlag {
     }
 }
 
-/// Returns which nodes a change wakes, and delivers it to them.
+/// Delivers a change and returns which nodes it woke.
 fn woken<const N: usize>(
     reader: &mut Reader,
     nodes: &mut [Node; N],
@@ -133,7 +134,7 @@ fn shared(telling: &WatchBatch) -> Vec<*const SharedChanges> {
 }
 
 #[test]
-fn common_pages_are_shared_and_a_change_rebuilds_only_one() {
+fn nodes_share_snapshot_pages_and_a_change_rebuilds_only_one_page() {
     let mut cluster = Cluster::new();
     let mut reader = Reader::new(&cluster);
     let service = |letter: &str| json!({"data": letter.repeat(10_000)});
@@ -197,7 +198,7 @@ fn partitioned_voter_stops_sending_heartbeats() {
 }
 
 #[test]
-fn random_histories_leave_each_node_with_exactly_its_scope() {
+fn after_random_changes_each_node_has_exactly_the_objects_that_it_needs() {
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     let mut draw = move |below: u64| {
         random ^= random << 13;

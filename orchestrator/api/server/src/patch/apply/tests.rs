@@ -33,7 +33,7 @@ fn with_spec(spec: Value) -> Value {
     json!({"apiVersion": "example.org/v1", "kind": "Widget", "metadata": metadata, "spec": spec})
 }
 
-/// Returns the value at each ownable path.
+/// Returns the value at each path that a field manager can own.
 fn leaves(object: &Value) -> BTreeMap<String, Value> {
     let mut leaves = BTreeMap::new();
     for (name, value) in object["spec"].as_object().into_iter().flatten() {

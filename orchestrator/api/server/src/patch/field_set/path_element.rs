@@ -3,22 +3,22 @@
 use podium_types::schema::ItemKey;
 use serde_json::{Map, Value};
 
-/// Returns the element for a named field.
+/// Returns the FieldsV1 path element for a named field.
 pub(in crate::patch) fn field(name: &str) -> String {
     format!("f:{name}")
 }
 
-/// Returns the element for a set value.
+/// Returns the FieldsV1 path element for a value in a list of type `set`.
 pub(in crate::patch) fn value(value: &Value) -> String {
     format!("v:{value}")
 }
 
-/// Returns the element for a keyed list item. A missing key without a default is omitted.
+/// Returns the FieldsV1 path element for an item in a list of type `map`. A missing key without a default is omitted.
 pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
     keyed(keys, |name| item.get(name))
 }
 
-/// Returns the element for a list item whose keys come from a lookup function.
+/// Returns the FieldsV1 path element for a list item whose key values come from `lookup`.
 pub(super) fn keyed<'a>(keys: &'a [ItemKey], lookup: impl Fn(&str) -> Option<&'a Value>) -> String {
     let mut step = "k:{".to_owned();
     for key in keys {
@@ -31,7 +31,7 @@ pub(super) fn keyed<'a>(keys: &'a [ItemKey], lookup: impl Fn(&str) -> Option<&'a
     step
 }
 
-/// Parses and normalizes a client-supplied element.
+/// Parses and normalizes a client-supplied FieldsV1 path element.
 pub(super) fn read(text: String) -> Option<String> {
     let (kind, rest) = text.split_at_checked(2)?;
     match kind {

@@ -112,7 +112,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     }
 }
 
-/// An object key, borrowed where possible.
+/// The name of a JSON field, borrowed from the input where possible.
 struct Key<'de>(Cow<'de, str>);
 
 impl<'de> Deserialize<'de> for Key<'de> {
@@ -140,9 +140,9 @@ impl<'de> Deserialize<'de> for Key<'de> {
 /// Writes a value's field set: `{}` or its children. Returns whether it wrote anything.
 struct Seed<'o, 'a> {
     cursor: Cursor<'a>,
-    /// Whether the value is a member itself: a map or list entry, or a field that an update adds.
+    /// Whether the value's own path is in the field set. True for a map or list entry, and for a field that an update adds.
     entry: bool,
-    /// The merge keys of a list item. Its path element is written before it.
+    /// The merge keys, if the value is a list item. The item's path element is written before its fields.
     keys: Option<&'a [ItemKey]>,
     metadata: bool,
     manner: ManagerOperation,
@@ -150,7 +150,7 @@ struct Seed<'o, 'a> {
 }
 
 impl<'a> Seed<'_, 'a> {
-    /// Writes a field's path element and children, if any. The parent starts at `start`.
+    /// Writes a field's path element and its children, if any. `start` is the output offset at which the parent begins.
     fn behind<'de, A: MapAccess<'de>>(
         self,
         name: &str,
@@ -173,7 +173,7 @@ impl<'a> Seed<'_, 'a> {
         Seed { cursor, entry, keys: None, metadata: false, manner, out }
     }
 
-    /// Opens a container. Returns its offset and whether it is a member itself.
+    /// Starts writing a map or list. Returns its output offset, and whether its own path is in the field set.
     fn open(&mut self) -> (usize, bool) {
         let start = self.out.len();
         let itself = self.entry;
@@ -181,7 +181,7 @@ impl<'a> Seed<'_, 'a> {
         (start, itself)
     }
 
-    /// Closes a container. If it has no content, `empty` holds whether it is a member.
+    /// Finishes writing a map or list. If it has no content, `empty` holds whether its own path is in the field set.
     fn close(self, (start, itself): (usize, bool), empty: Option<bool>) -> bool {
         if let Some(is_member) = empty {
             self.out.truncate(start);
@@ -331,7 +331,7 @@ fn push_comma(out: &mut String, start: usize) {
     }
 }
 
-/// Writes `"f:name":`, after a comma unless it is first in the container at `start`.
+/// Writes `"f:name":`, preceded by a comma unless it is the first field of the map that begins at offset `start`.
 fn push_name(out: &mut String, start: usize, name: &str) {
     push_comma(out, start);
     if name.bytes().any(|byte| byte < b' ' || byte == b'"' || byte == b'\\') {

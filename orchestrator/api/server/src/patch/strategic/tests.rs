@@ -106,7 +106,7 @@ fn replace_directive_replaces_a_list_or_object() {
 }
 
 #[test]
-fn only_retained_keys_stay() {
+fn retain_keys_directive_removes_unlisted_fields() {
     let patch = json!({"spec": {"strategy": {"$retainKeys": ["type"], "type": "Recreate"}}});
     assert_eq!(patched(patch)["spec"]["strategy"], json!({"type": "Recreate"}));
     let patch = json!({"spec": {"template": {"spec": {"volumes": [
@@ -120,7 +120,7 @@ fn only_retained_keys_stay() {
 }
 
 #[test]
-fn sets_grow_and_shrink() {
+fn scalar_list_is_merged_as_a_set_and_supports_deletion() {
     let grown = patched(json!({"metadata": {"finalizers": ["x/c", "x/a"]}}));
     assert_eq!(grown["metadata"]["finalizers"], json!(["x/a", "x/b", "x/c"]));
     let shrunk = patched(json!({"metadata": {"$deleteFromPrimitiveList/finalizers": ["x/a"]}}));
@@ -166,7 +166,7 @@ fn item_list() -> impl Strategy<Value = Value> {
     })
 }
 
-/// The patch that kubectl makes between two lists of containers.
+/// Returns the strategic merge patch that kubectl generates to turn one list of containers into another.
 fn difference(from: &Value, to: &Value) -> Value {
     let has = |list: &Value, name: &Value| {
         list.as_array().is_some_and(|list| list.iter().any(|item| item["name"] == *name))

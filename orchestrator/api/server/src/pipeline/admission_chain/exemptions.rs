@@ -20,8 +20,8 @@ const EXEMPT_RESOURCES: [GroupResource; 7] = [
     resources::EVENTS,
 ];
 
-/// Controllers that evict pods from dead or full nodes. Blocking the first would stall all node handling, and blocking the second all
-/// unscheduled pods.
+/// The controllers that evict pods from dead nodes and from full nodes. A webhook that blocked the former would stall all node handling;
+/// one that blocked the latter, all unscheduled pods.
 const EVICTING_CONTROLLERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 

@@ -10,7 +10,7 @@ pub enum Level {
     Privileged,
     /// Prevents known privilege escalations.
     Baseline,
-    /// Hardened: no root, no privileges, and few volume types.
+    /// Hardened: no root user, no added privileges, and only a few volume types.
     Restricted,
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// Reinvocation state, keyed by unique webhook or policy name.
+/// Tracks which mutating webhooks and policies must be called again, by their unique names.
 #[derive(Debug, Default)]
 pub struct Reinvocation {
     is_second: bool,

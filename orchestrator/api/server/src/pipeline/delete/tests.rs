@@ -76,7 +76,7 @@ fn finalizers_hold_an_object_until_the_last_is_gone() {
 }
 
 #[test]
-fn propagation_is_a_finalizer() {
+fn propagation_policy_determines_the_finalizer() {
     let deployments = kinds::stored(&resources::DEPLOYMENTS).expect("served");
     let object = json!({"metadata": {"name": "d", "finalizers": ["orphan"]}});
     let with = |propagation| DeleteOptions { propagation, ..DeleteOptions::default() };

@@ -4,13 +4,13 @@ use podium_types::validation::{Cause, CauseReason};
 use podium_types::{names, object};
 use serde_json::Value;
 
-/// Bounds the size of a response.
+/// Maximum number of validation errors reported, to limit the size of the response.
 const CAUSES_MAX: usize = 100;
 
 #[derive(Default)]
 struct Causes(Vec<Cause>);
 
-/// Validates a review without zero values. `namespace` is that of a local review, or empty.
+/// Validates an access review whose zero values have been removed. `namespace` is set only for a LocalSubjectAccessReview.
 pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str) -> Vec<Cause> {
     let (spec, mut causes) = (&review["spec"], Causes::default());
     let (resource, other) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);

@@ -40,7 +40,7 @@ impl CustomResourceWatch {
         })
     }
 
-    /// Returns true if events are pending that a bookmark must not overtake.
+    /// Returns true if there are unsent events, which must be sent before any bookmark.
     pub(super) fn is_behind(&self) -> bool {
         self.converting.is_some() || !self.ready.is_empty()
     }
@@ -115,7 +115,7 @@ async fn events(
     Ok(events)
 }
 
-/// Returns the sides of a change that are needed for output or matching.
+/// Returns those of a change's old and new objects that must be converted, either to send them or to match them against selectors.
 fn needed<'a>(
     selection: &Selection,
     change: &'a mut Change,

@@ -48,12 +48,12 @@ impl Scenario {
         (ticket, entry)
     }
 
-    /// Submits `count` single-seat requests and returns how many are seated immediately.
+    /// Submits `count` requests for one seat each, and returns how many get their seat immediately.
     fn crowd(&mut self, level: usize, count: usize) -> usize {
         (0..count).filter(|_| self.enter(level, 0, 1).1 == DispatchResult::Seated).count()
     }
 
-    /// Completes the oldest seated request after its flow's duration, and returns the flow.
+    /// Completes the oldest running request after `micros(flow)` microseconds, and returns its flow.
     fn finish(&mut self, micros: impl Fn(u64) -> u64) -> u64 {
         let ticket = *self.hall.seated.keys().next().expect("somebody sits");
         let flow = self.claims[ticket.0 as usize].flow;
@@ -85,7 +85,7 @@ fn full_queue_rejects_only_new_requests_of_its_flow() {
 }
 
 #[test]
-fn large_lists_run_serially_and_small_requests_overtake() {
+fn large_lists_run_one_at_a_time_and_do_not_block_small_requests() {
     let mut story = Scenario::new(32, &[QUEUES, LevelConfig { lendable_percent: 100, ..QUEUES }]);
     let lists = [0, 1, 2].map(|flow| story.enter(0, flow, 1000));
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The definitions of OpenAPI v2.
+/// Returns the `definitions` of the OpenAPI v2 document.
 async fn older(server: &TestServer) -> Value {
     parsed(&server.get("/openapi/v2", &[]).await.2)["definitions"].take()
 }

@@ -73,7 +73,7 @@ async fn custom_resource_mutation_respects_schema_and_subresource() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mutation_increments_generation_and_applies_to_scale() {
+async fn webhook_mutation_increments_generation_and_applies_to_the_scale_subresource() {
     const SETS: &str = "/api/v1/namespaces/default/replicationcontrollers";
     let hook = Webhook::start(|review: &Value| {
         let is_scale = review["request"]["subResource"] == "scale";

@@ -72,7 +72,7 @@ async fn webhook_denies_a_crd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhook_receives_subresources_in_their_client_form() {
+async fn webhook_receives_the_subresources_own_kind() {
     let (server, hook) = (server().await, Webhook::start(allow).await);
     server.create(PODS, &pod("p")).await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -143,7 +143,7 @@ async fn webhook_denies_attach_exec_port_forward_and_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn webhook_gets_user_info_and_client_gets_its_messages() {
+async fn webhook_receives_user_info_and_its_warnings_and_errors_reach_the_client() {
     let hook = Webhook::start(|review: &Value| {
         let cause = json!({"reason": "FieldValueInvalid", "message": "odd", "field": "data"});
         let status = json!({"code": 422, "reason": "Invalid", "details": {"causes": [cause]}});

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{READ, binding, on, role};
 
-/// The roles and their bindings.
+/// Returns the default roles and bindings for a cloud-controller-manager.
 pub(super) fn objects() -> impl Iterator<Item = (GroupResource, Value)> {
     let change = &["patch", "update"];
     let of_nodes = vec![

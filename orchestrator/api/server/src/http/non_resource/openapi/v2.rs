@@ -104,7 +104,7 @@ fn path_item(newer: &Value) -> Value {
     Value::Object(item)
 }
 
-/// Converts a v3 parameter by inlining its schema.
+/// Converts an OpenAPI v3 parameter to v2 by inlining its schema.
 fn parameter(newer: &Value) -> Value {
     let mut parameter = newer.clone();
     if let Some(Value::Object(schema)) =

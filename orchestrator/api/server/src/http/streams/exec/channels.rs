@@ -37,8 +37,8 @@ fn message(letters: ChannelEncoding, channel: u8, bytes: &[u8]) -> Message {
     letters.write([&[channel], bytes].concat())
 }
 
-/// Returns the channel for the initial empty message: the first one that the client reads, even if no process started. Clients treat any
-/// message on the status channel as the exit.
+/// Returns the channel on which to send the initial empty message: the first channel that the client reads, even if no process started.
+/// Clients treat any message on the status channel as the process's exit.
 pub(super) fn first(wanted: &ExecRequest) -> u8 {
     match (wanted.stdout, wanted.stderr) {
         (true, _) => STDOUT,
@@ -93,7 +93,7 @@ async fn send_output(
     Some(sink)
 }
 
-/// Reads a chunk into the empty buffer and returns true at EOF. Never completes without a reader.
+/// Reads a chunk into `buffer`, which must be empty, and returns true at EOF. Never completes if `reader` is `None`.
 async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
     let Some(reader) = reader else { return std::future::pending().await };
     buffer.reserve(CHUNK_BYTES);
@@ -101,7 +101,7 @@ async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
     reader.read_buf(&mut buffer.limit(CHUNK_BYTES)).await.unwrap_or_default() == 0
 }
 
-/// Forwards client input until it disconnects. Closing stdin does not terminate the process.
+/// Forwards the client's input until the client disconnects. Closing stdin does not terminate the process.
 async fn take_input(
     mut stream: SplitStream<Socket>,
     letters: ChannelEncoding,

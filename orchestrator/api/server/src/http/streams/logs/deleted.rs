@@ -29,7 +29,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const TIME_BYTES: u64 = 40;
 
 impl Server {
-    /// Serves the log. The caller must already be authorized for this pod name.
+    /// Serves the log of a deleted pod. The caller must already be authorized for this pod name.
     pub(in crate::http) async fn deleted_log(
         &self,
         context: &RequestContext<'_>,

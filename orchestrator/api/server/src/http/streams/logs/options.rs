@@ -7,7 +7,7 @@ use crate::query::Query;
 use crate::status::Status;
 use crate::streams::{LogOptions, LogOutput};
 
-/// Reads the options of a request that came at `now`.
+/// Parses the log options of a request. `now` is the time at which it arrived.
 pub(super) fn parse(
     query: &Query,
     now: Timestamp,

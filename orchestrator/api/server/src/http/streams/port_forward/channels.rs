@@ -71,7 +71,7 @@ async fn send(
     websocket::close(sink).await;
 }
 
-/// Forwards client input until it disconnects.
+/// Forwards the client's input until the client disconnects.
 async fn take(
     mut stream: SplitStream<Socket>,
     inputs: &[mpsc::Sender<StreamChunk>],

@@ -29,7 +29,7 @@ impl PodStreams for EchoPod {
 }
 
 #[tokio::test]
-async fn stream_pair_forms_a_connection_and_errors_match_the_kubelet() {
+async fn spdy_port_forward_relays_data_and_reports_errors_like_the_kubelet() {
     let (mut client, server) = duplex(1024);
     let pod = json!({"metadata": {"name": "p", "uid": "u"}});
     let served =

@@ -14,11 +14,11 @@ use hyper::body::Frame;
 use super::link_rewrite::LinkRewriter;
 use crate::http::response::Body;
 
-/// Longer tags pass through unchanged. They hold inline images, not links.
+/// Maximum length of an HTML tag that is rewritten. Longer tags hold inline images, not links, and pass through unchanged.
 const TAG_BYTES_MAX: usize = 16 * 1024;
 /// Compressed bytes inflated per step. They can expand a thousandfold.
 const PACKED_BYTES: usize = 256;
-/// Limit on one chunk's decompressed size, since it blocks the thread. Normal pages expand tenfold, and chunks are about 100 kB.
+/// Limit on one chunk's decompressed size, since decompression blocks the thread. Normal pages expand tenfold, and chunks are about 100 kB.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// Attributes that hold a URL on any element.
 const URL_ATTRIBUTES: [&str; 15] = [
@@ -242,7 +242,7 @@ pub(in crate::http) fn pass(pieces: &[&[u8]]) {
 /// Byte offsets within a tag.
 struct Tag {
     name_end: usize,
-    /// Names and values.
+    /// The byte ranges of each attribute's name and value.
     attributes: Vec<(Range<usize>, Range<usize>)>,
     /// Offset after the closing `>`.
     end: usize,

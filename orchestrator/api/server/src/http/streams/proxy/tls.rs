@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::webhook_client::{TlsOptions, connector};
 
-/// Encrypts a connection against eavesdropping.
+/// Wraps a connection in TLS without verifying the server, which protects only against eavesdropping.
 pub(super) async fn connect<S>(stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,

@@ -20,19 +20,19 @@ const SYN_REPLY: u32 = 2;
 const RST_STREAM: u32 = 3;
 const PING: u32 = 6;
 const HEADERS: u32 = 8;
-/// The flag of the sender's last frame of a stream.
+/// The flag that marks the sender's last frame on a stream.
 const FIN: u8 = 1;
 
 /// A fatal connection error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(in super::super) enum SpdyError {
-    /// Larger than any supported client sends.
+    /// The input is larger than any supported client sends.
     #[error("a SPDY frame or its headers are too large")]
     TooLarge,
     /// Invalid compression or header list.
     #[error("malformed SPDY frame headers")]
     Headers,
-    /// Unsupported version, or too short for its type.
+    /// The frame has an unsupported version, or is too short for its type.
     #[error("malformed SPDY frame")]
     Frame,
     #[error("the SPDY connection was lost")]
@@ -172,7 +172,7 @@ pub(super) fn refuse(stream: u32) -> Bytes {
     frame.freeze()
 }
 
-/// Sends a ping back.
+/// Encodes the reply to a ping.
 pub(super) fn ping(id: u32) -> Bytes {
     let mut frame = control(PING, 4);
     frame.put_u32(id);

@@ -82,7 +82,7 @@ impl Incoming {
         Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
     }
 
-    /// Reads frames. EOF is returned as an error too, so that nothing keeps waiting for the client.
+    /// Reads and dispatches frames. Also returns an error at EOF, so that other tasks stop waiting for the client.
     async fn take(mut self, reader: &mut (impl AsyncRead + Unpin)) -> Result<(), SpdyError> {
         let mut decoder = Decoder::default();
         loop {

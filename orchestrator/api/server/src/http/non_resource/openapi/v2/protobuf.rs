@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::{each_path, info};
 use crate::registry::Resources;
 
-/// `Document`
+/// Encodes the OpenAPI v2 document as a protobuf `Document` message.
 pub(super) fn document(resources: &Resources) -> Vec<u8> {
     let mut document = Message::default();
     document.bytes(1, b"2.0");
@@ -26,7 +26,7 @@ pub(super) fn document(resources: &Resources) -> Vec<u8> {
     document.into_bytes()
 }
 
-/// Values of the document as fields of a message.
+/// Methods for writing JSON values of the OpenAPI document as protobuf fields.
 trait Values {
     /// Writes a string field. Skips empty strings and other types.
     fn text(&mut self, field: u32, value: &Value);
@@ -69,7 +69,7 @@ impl Values for Message {
     }
 }
 
-/// The entry of a map.
+/// Encodes one map entry as a message with a name and a value.
 fn named(name: &str, value: &Message) -> Message {
     let mut entry = Message::default();
     entry.bytes(1, name.as_bytes());
@@ -77,14 +77,14 @@ fn named(name: &str, value: &Message) -> Message {
     entry
 }
 
-/// `Any`: a YAML value. JSON is valid YAML.
+/// Encodes an `Any` message, which holds YAML text. JSON is valid YAML.
 fn any(value: &Value) -> Message {
     let mut any = Message::default();
     any.bytes(2, value.to_string().as_bytes());
     any
 }
 
-/// `Schema`
+/// Encodes a `Schema` message.
 fn schema(schema: &Value) -> Message {
     let mut message = Message::default();
     let Some(object) = schema.as_object() else { return message };
@@ -154,7 +154,7 @@ fn bound(message: &mut Message, name: &str, value: &Value) {
     }
 }
 
-/// `PathItem`
+/// Encodes a `PathItem` message.
 fn path_item(item: &Value) -> Message {
     let mut message = Message::default();
     for (field, method) in [(2, "get"), (3, "put"), (4, "post"), (5, "delete"), (8, "patch")] {
@@ -166,7 +166,7 @@ fn path_item(item: &Value) -> Message {
     message
 }
 
-/// `Operation`
+/// Encodes an `Operation` message.
 fn operation(operation: &Map<String, Value>) -> Message {
     let mut message = Message::default();
     let field = |name| operation.get(name).unwrap_or(&Value::Null);
@@ -185,7 +185,7 @@ fn operation(operation: &Map<String, Value>) -> Message {
     message
 }
 
-/// Several `ParametersItem`
+/// Writes each parameter as a `ParametersItem` message.
 #[allow(clippy::arithmetic_side_effects, reason = "constant field numbers")]
 fn parameters(message: &mut Message, field: u32, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {

@@ -149,7 +149,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_byte_yields_an_error_or_another_frame(
+    fn corrupted_byte_does_not_panic_the_decoder(
         sayings in frame_sequences(), at in any::<prop::sample::Index>(), byte in any::<u8>(),
     ) {
         let (mut bytes, _) = encode(&sayings);
@@ -182,7 +182,7 @@ fn replies_are_one_zlib_stream_with_the_dictionary() {
 }
 
 #[test]
-fn control_frames_are_small() {
+fn oversized_control_frame_is_rejected() {
     let mut decoder = Decoder::default();
     decoder.bytes.extend_from_slice(&[0x80, 3, 0, 1, 0, 1, 0, 0]);
     assert_eq!(decoder.next(), Err(SpdyError::TooLarge));

@@ -56,7 +56,7 @@ async fn streams_are_independent_and_flushed_before_close() {
 }
 
 #[tokio::test]
-async fn excess_stream_is_refused_until_one_is_reset() {
+async fn stream_over_the_limit_is_refused_until_another_is_reset() {
     let (client, _served) = client();
     let (mut reader, mut writer) = split(client);
     let most = STREAMS_MAX as u32;
