@@ -123,7 +123,8 @@ pub fn select<'a>(
     (ready, SelectionReason::Ready)
 }
 
-/// Applies topology hints. They are used only if every endpoint has hints, which excludes transitions, and at least one matches.
+/// Applies topology hints. They are used only if every endpoint has hints (not so while they are being added or removed) and at least one
+/// hint matches this node.
 fn hinted<'a>(
     ready: &[Backend<'a>],
     place: &str,

@@ -40,7 +40,7 @@ impl Cidr {
         self.base.is_ipv6()
     }
 
-    /// Whether an address is allocatable: in the range, and neither its first nor its last.
+    /// Whether an address is allocatable: it is in the range, and is neither the range's first nor its last address.
     #[must_use]
     pub fn is_allocatable(self, address: impl Into<IpAddr>) -> bool {
         let address = address.into();

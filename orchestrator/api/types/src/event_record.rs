@@ -51,12 +51,12 @@ pub struct EventRecord {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Regarding {
     pub key: ObjectKey,
-    /// `apps/v1`.
+    /// The object's API version, such as `apps/v1`.
     pub api_version: String,
-    /// `Deployment`.
+    /// The object's kind, such as `Deployment`.
     pub kind: String,
     pub uid: String,
-    /// The object's resourceVersion when the decision was made.
+    /// The object's resourceVersion at the time of the action that the Event reports.
     pub resource_version: String,
     /// The involved part, such as `spec.containers{web}`. Empty for the entire object.
     pub field_path: String,
@@ -127,7 +127,8 @@ impl EventRecord {
     }
 }
 
-/// The patch has no resourceVersion, so reporters never retry. Racing increments may merge, which makes the count a lower bound.
+/// Returns the patch that increments an existing Event's count. It has no resourceVersion, so reporters never retry. Concurrent increments
+/// may count as one, so the count is a lower bound.
 fn repeat(key: ObjectKey, known: &ExistingEvent, now: Now) -> Step {
     Step::Patch {
         key,

@@ -5,14 +5,15 @@ use serde_json::Value;
 
 use crate::validation::{Path, Report};
 
-/// Replaces a workload's pods when a ConfigMap or Secret that they use changes.
+/// Annotation that makes a workload replace its pods when a ConfigMap or Secret that they use changes.
 pub const ROLL_ON_CHANGE: &str = "podium.dev/roll-on-change";
-/// Rolls a Deployment back to its last working version when a rollout exceeds its deadline.
+/// Annotation that makes a Deployment roll back to its last working version when a rollout exceeds its deadline.
 pub const ROLL_BACK: &str = "podium.dev/roll-back";
-/// Unless set to false, rebalances a Deployment's pods onto machines that have recovered.
+/// Annotation that controls whether a Deployment's pods are rebalanced onto machines that have recovered. On unless set to false.
 pub const REBALANCE: &str = "podium.dev/rebalance";
 
-/// Validates the annotations that a kind supports and rejects the others, so that none is silently ignored.
+/// Validates the feature annotations that a kind supports (`own`) and rejects the other feature annotations, so that none is silently
+/// ignored.
 pub(crate) fn validate(report: &mut Report, object: &Value, own: &[&str]) {
     let path = Path::Root.child("metadata");
     let path = path.child("annotations");

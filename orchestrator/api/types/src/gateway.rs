@@ -34,7 +34,7 @@ pub const CLASS: &str = "podium";
 pub const SECRET_TYPE: &str = "kubernetes.io/tls";
 /// The ConfigMap key from which CA certificates are read.
 pub const CA_KEY: &str = "ca.crt";
-/// Annotation with a JSON map of the hostnames added after an object's creation and their times. Only the API server writes it.
+/// Annotation with a JSON map from each hostname added after the object's creation to the time it was added. Only the API server writes it.
 pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 
 /// The resources that specify hostnames.
@@ -52,7 +52,7 @@ pub const CHARTERING: [GroupResource; 3] =
 #[derive(Debug, Default)]
 pub struct GatewayScope {
     ingress_classes: BTreeSet<String>,
-    /// Whether Podium serves the default IngressClass.
+    /// Whether Podium serves the default IngressClass, and therefore Ingresses without a class.
     serves_classless: bool,
     gateway_classes: BTreeSet<String>,
     /// The specs of ReferenceGrants, by their namespaces.
@@ -109,7 +109,7 @@ impl GatewayScope {
             || self.grants.get(&to.namespace).is_some_and(|all| all.iter().any(grants))
     }
 
-    /// The Secrets and ConfigMaps that every node needs for an object in [`WITH_CERTIFICATES`], provided that they have the
+    /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs those of them that have the
     /// [`SECRET_TYPE`] or the [`CA_KEY`].
     #[must_use]
     pub fn certificates(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_claim_time_resets_when_leaving_another_class() {
+    fn hostname_claim_time_resets_when_an_ingress_moves_from_another_class_to_podium() {
         let of = |class: Option<&str>| json!({"spec": {"ingressClassName": class, "rules": [{"host": "a.org"}]}});
         let now = Timestamp::from_second(9).expect("a time");
         for (old, new, is_new) in

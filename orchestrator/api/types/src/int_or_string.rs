@@ -5,9 +5,9 @@ use serde_json::Value;
 /// The rounding direction for a percentage with a fractional result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rounding {
-    /// Used for `maxSurge`: any nonzero percentage allows at least one.
+    /// Round up. Used for `maxSurge`, so that any nonzero percentage allows at least one pod.
     Up,
-    /// Used for `maxUnavailable`.
+    /// Round down. Used for `maxUnavailable`.
     Down,
 }
 
@@ -24,7 +24,7 @@ pub fn resolve(value: &Value, total: i64, rounding: Rounding) -> Option<i64> {
     })
 }
 
-/// The `N` of `"N%"`.
+/// Parses a string such as `"25%"` and returns the number.
 #[must_use]
 pub fn percentage(value: &Value) -> Option<i64> {
     let digits = value.as_str()?.strip_suffix('%')?;

@@ -42,7 +42,7 @@ impl GroupResource {
     }
 }
 
-/// `pods`, `deployments.apps`: the form of error messages.
+/// Formats as in error messages: `pods`, `deployments.apps`.
 impl fmt::Display for GroupResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.resource)?;
@@ -58,7 +58,7 @@ impl fmt::Display for GroupResource {
 pub struct ObjectKey {
     /// The object's resource.
     pub resource: GroupResource,
-    /// Empty for cluster-scoped objects.
+    /// The namespace. Empty for cluster-scoped objects.
     pub namespace: String,
     /// The object's name.
     pub name: String,
@@ -130,7 +130,7 @@ fn order(one: &str, other: &str) -> Ordering {
     one.cmp(other)
 }
 
-/// Implements the usually derived comparison and hash traits over these string fields, using [`order`].
+/// Implements the comparison and hash traits for a struct with these string fields, using [`order`] instead of the derived comparison.
 macro_rules! ordered {
     ($name:ident by $($($field:ident).+),+) => {
         impl PartialEq for $name {

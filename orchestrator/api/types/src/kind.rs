@@ -8,7 +8,7 @@ use crate::schema::Schema;
 
 pub use crate::kinds::resources;
 
-/// A static or user-supplied name.
+/// A group, version or kind name: static for built-in kinds, owned for custom ones.
 pub type Name = Cow<'static, str>;
 
 /// A group, version and kind, with the schema of its fields.
@@ -16,7 +16,7 @@ pub type Name = Cow<'static, str>;
 pub struct Kind {
     /// The API group; empty for core.
     pub group: Name,
-    /// For example `v1`.
+    /// The API version, such as `v1`.
     pub version: Name,
     /// The value of the `kind` field.
     pub name: Name,

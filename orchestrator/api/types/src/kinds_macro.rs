@@ -45,7 +45,7 @@ macro_rules! kinds {
             use k8s_openapi::api::{core, discovery, events, networking, policy, rbac, scheduling};
             use k8s_openapi::api::{admissionregistration, autoscaling, flowcontrol, node, resource, storage};
 
-            /// Visits the k8s-openapi type of every stored kind.
+            /// A callback that is called with the k8s-openapi type of every stored kind.
             pub(crate) trait Visitor {
                 fn visit<T>(&mut self)
                 where

@@ -14,7 +14,7 @@ use crate::kinds::resources;
 use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
-/// Resources that every node reads in full.
+/// Resources of which every node receives all objects.
 pub const CLUSTER_WIDE: [GroupResource; 27] = [
     resources::NAMESPACES,
     resources::NODES,
@@ -55,7 +55,7 @@ pub fn is_bound_to(pod: &Value, node: &str) -> bool {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct References {
     pub config_maps: BTreeSet<String>,
-    /// Includes image pull Secrets.
+    /// The names of the referenced Secrets, including image pull Secrets.
     pub secrets: BTreeSet<String>,
     /// Whether the pod uses ClusterTrustBundles. They are not listed, because a pod can select them by label and every node has all of
     /// them.
@@ -116,7 +116,7 @@ impl References {
         self.each().any(|(of, known)| of == *resource && known == name)
     }
 
-    /// Whether objects of this resource can be referred to at all.
+    /// Whether a pod spec can reference objects of this resource.
     #[must_use]
     pub fn may_include(resource: &GroupResource) -> bool {
         [resources::CONFIG_MAPS, resources::SECRETS].contains(resource)

@@ -16,7 +16,7 @@ use crate::time;
 #[error("the object does not match the schema of its kind")]
 pub struct ViewError(#[from] serde_json::Error);
 
-/// A typed view (a copy) of an object.
+/// Deserializes a copy of a JSON object into a typed struct.
 ///
 /// # Errors
 /// When a field does not fit the type.
@@ -24,7 +24,7 @@ pub fn from_value<T: DeserializeOwned>(object: &Value) -> Result<T, ViewError> {
     Ok(T::deserialize(object)?)
 }
 
-/// The JSON form of a typed view.
+/// Serializes a typed struct to JSON.
 ///
 /// # Errors
 /// Only for types whose maps have keys that are not strings; no API type is one.
@@ -91,7 +91,7 @@ pub fn labels(object: &Value) -> impl Iterator<Item = (&str, &str)> {
     strings(object, "labels")
 }
 
-/// One label.
+/// The value of one label, if it is set.
 #[must_use]
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("labels")?.get(key)?.as_str()
@@ -102,7 +102,7 @@ pub fn annotations(object: &Value) -> impl Iterator<Item = (&str, &str)> {
     strings(object, "annotations")
 }
 
-/// One annotation.
+/// The value of one annotation, if it is set.
 #[must_use]
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("annotations")?.get(key)?.as_str()
@@ -263,7 +263,7 @@ pub fn bool_at(value: &Value, path: &[&str]) -> bool {
     at(value, path).as_bool().unwrap_or_default()
 }
 
-/// The items of the list at a path of field names; none when absent.
+/// The items of the list at a path of field names; empty when absent.
 #[must_use]
 pub fn list_at<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
     at(value, path).as_array().map_or(&[], Vec::as_slice)
@@ -310,7 +310,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_reads_leniently_and_writes_without_leftovers() {
+    fn metadata_getters_skip_invalid_values_and_setters_leave_no_empty_fields() {
         let mut object = json!({"metadata": {"name": "a", "namespace": "b", "labels": {"x": "1", "bad": 2}, "generation": 3}});
         assert_eq!(
             (name(&object), namespace(&object), uid(&object), generation(&object)),

@@ -77,7 +77,7 @@ fn each_schema<'a>(
     document.finish(take);
 }
 
-/// Converts a schema from OpenAPI v3 to v2, which has no alternatives or nullable, and allows other keywords next to a reference.
+/// Converts a schema from OpenAPI v3 to v2. Version 2 has no `anyOf`, `oneOf` or `nullable`, and allows other keywords next to a `$ref`.
 fn older(schema: &mut Value) {
     let Some(object) = schema.as_object_mut() else { return };
     if let Some(Value::Array(all)) = object.remove("allOf")

@@ -42,13 +42,14 @@ thread_local! {
     static CULPRIT: Cell<Option<Box<ObjectKey>>> = const { Cell::new(None) };
 }
 
-/// A contained panic. Its message goes to the log only, because it may quote data that the client or the Event's reader may not see.
+/// A panic that was caught instead of aborting the process. Its message goes only to the log, because it may quote data that the client or
+/// the Event's reader may not see.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("panic at {location}")]
 pub struct Panic {
     /// The source file and line.
     pub location: String,
-    /// The object of the innermost [`blame`] guard, if there was one.
+    /// The object that was being processed: that of the innermost [`blame`] guard, if there was one.
     pub culprit: Option<Box<ObjectKey>>,
 }
 
@@ -59,7 +60,7 @@ impl Panic {
         format!("Reconciliation failed with a {self}")
     }
 
-    /// Passes a panic that another thread has contained on to the caller's boundary.
+    /// Re-raises a panic that another thread caught, so that the caller's `contain` catches it.
     ///
     /// # Panics
     /// Always.
@@ -101,7 +102,7 @@ pub fn is_enabled() -> bool {
     ENABLED.load(Ordering::Relaxed)
 }
 
-/// Whether a panic at this point would be contained.
+/// Whether a panic at this point would be caught by `contain`.
 #[must_use]
 pub fn is_inside() -> bool {
     INSIDE.get()
@@ -163,7 +164,7 @@ impl<F: Future + Unpin> Future for ContainedFuture<F> {
     }
 }
 
-/// Marks the object of a batch that is being processed. If a panic occurs while the returned guard exists, that object is reported as
+/// Records which object of a batch is being processed. If a panic occurs while the returned guard exists, that object is reported as
 /// [`Panic::culprit`].
 pub fn blame(key: &ObjectKey) -> BlameGuard<'_> {
     BlameGuard(key)
@@ -181,7 +182,7 @@ impl Drop for BlameGuard<'_> {
     }
 }
 
-/// A token that counts towards [`quarantined`] while it exists.
+/// Held for each object whose reconciliation is suspended after a panic, so that [`quarantined`] counts it.
 #[derive(Debug, Clone)]
 pub struct QuarantineToken {
     _share: Arc<()>,
@@ -199,7 +200,7 @@ pub fn quarantined() -> usize {
     Arc::strong_count(&QUARANTINED).saturating_sub(1)
 }
 
-/// The number of panics that this process has contained, by component.
+/// The number of panics that this process has caught, by component.
 #[must_use]
 pub fn counts() -> BTreeMap<&'static str, u64> {
     COUNTS.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -26,11 +26,11 @@ const LIMIT: i128 = i64::MAX as i128 * NANO;
 /// The family of suffixes that a quantity was written with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Format {
-    /// `n u m k M G T P E`
+    /// Decimal SI suffixes: `n u m k M G T P E`.
     DecimalSi,
-    /// `Ki Mi Gi Ti Pi Ei`
+    /// Binary SI suffixes: `Ki Mi Gi Ti Pi Ei`.
     BinarySi,
-    /// `e3`, `E-6`
+    /// A decimal exponent, such as `e3` or `E-6`.
     DecimalExponent,
 }
 
@@ -52,7 +52,7 @@ pub enum QuantityError {
     /// The numeric part is invalid.
     #[error("unable to parse numeric part of quantity")]
     Number,
-    /// No such suffix.
+    /// The suffix is unknown.
     #[error("unable to parse quantity's suffix")]
     Suffix,
 }

@@ -29,10 +29,10 @@ const PLAIN_NAMES: [&str; 7] = [
     "services",
 ];
 
-/// Separates the StorageClass name from the resource name in per-class quotas.
+/// The text between the StorageClass name and the resource name in a per-class quota key.
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
 
-/// An object's usage under a quota with this spec.
+/// Returns the usage that an object adds to a ResourceQuota with this spec.
 #[must_use]
 pub fn charged(spec: &Value, resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let pod = (*resource == resources::PODS).then(|| PodScopes::of(at(object, &["spec"])));
@@ -141,7 +141,7 @@ struct PodScopes {
     /// The pod has an active deadline.
     terminating: bool,
     qos: QosClass,
-    /// Empty for none.
+    /// The pod's PriorityClass name. Empty if it has none.
     priority_class: String,
     /// The pod has cross-namespace affinity or anti-affinity.
     has_cross_namespace_affinity: bool,

@@ -30,7 +30,7 @@ pub fn translate(mut rest: &str) -> Result<String, &'static str> {
 
 enum Item {
     Letter(char),
-    /// Already translated syntax.
+    /// Any other syntax, already translated.
     Other(String),
 }
 

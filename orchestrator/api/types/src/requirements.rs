@@ -71,7 +71,7 @@ impl RequirementKind {
     }
 }
 
-/// The pod's spec, with the containers' actual resources wherever a downward resize is still pending.
+/// The pod's spec, but with a container's actual resources wherever a resize to smaller values is still pending.
 #[must_use]
 pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
     let mut spec = Cow::Borrowed(at(pod, &["spec"]));
@@ -98,7 +98,7 @@ pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
     spec
 }
 
-/// Parses a map of quantities. Invalid values have already been rejected.
+/// Parses a map of quantities. Validation has already rejected invalid values.
 #[must_use]
 pub fn amounts(map: &Value) -> ResourceAmounts {
     let entries = map.as_object().into_iter().flatten();

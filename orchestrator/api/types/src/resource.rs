@@ -22,7 +22,7 @@ use crate::validation::Report;
 /// An API verb.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
-    /// POST.
+    /// Creates an object (POST).
     Create,
     /// DELETE of one object.
     Delete,
@@ -32,11 +32,11 @@ pub enum Verb {
     Get,
     /// GET of a collection.
     List,
-    /// PATCH.
+    /// Partially updates an object (PATCH).
     Patch,
-    /// PUT.
+    /// Replaces an object (PUT).
     Update,
-    /// Streaming GET.
+    /// Streams changes (a long-running GET).
     Watch,
 }
 
@@ -150,7 +150,7 @@ pub enum Action {
     MachineImage,
     /// Loads, lists or unpins container images on a machine.
     MachineContainerImages,
-    /// Reads the machine config, applies a new one on trial, or confirms it.
+    /// Reads the machine config, applies a new one provisionally, or confirms the new one.
     MachineConfig,
     /// Wipes a machine's disk contents.
     MachineReset,
@@ -165,7 +165,7 @@ pub enum Deletion {
     Immediate,
     /// Deleted immediately unless there are finalizers, and dependents are orphaned by default.
     Orphaning,
-    /// Graceful termination of a running pod.
+    /// A running pod is first terminated gracefully.
     Grace,
     /// A namespace is marked Terminating and emptied first.
     Namespace,
@@ -204,7 +204,7 @@ pub struct Conversion {
 #[derive(Debug, Clone)]
 pub struct ServedVersion {
     pub kind: Arc<Kind>,
-    /// `None` for the storage version.
+    /// The conversion to and from the storage version. `None` for the storage version itself.
     pub conversion: Option<Conversion>,
     /// The selectable fields, in addition to name and namespace.
     pub fields: Vec<Field>,
@@ -232,7 +232,7 @@ pub struct ResourceDefinition {
     pub verbs: &'static [Verb],
     pub subresources: Vec<Subresource>,
     pub deletion: Deletion,
-    /// The query of a virtual resource, or `None` if objects are stored.
+    /// For a virtual resource, the kind of query that it answers. `None` if its objects are stored.
     pub question: Option<ReviewKind>,
     /// Whether an update may leave out the resourceVersion.
     pub unconditional_update: bool,
@@ -281,7 +281,7 @@ impl ResourceDefinition {
         }
     }
 
-    /// Defines a create-only review resource.
+    /// Defines a review resource, such as TokenReview, which supports only `create` and is not stored.
     #[must_use]
     pub fn question(resource: GroupResource, kind: &'static str, question: ReviewKind) -> Self {
         Self {
@@ -383,7 +383,7 @@ pub trait Rules: Send + Sync {
         let _ = (report, object, old);
     }
 
-    /// Applies the additional rules for a request that was converted from another version than the storage version.
+    /// Applies additional validation to a request that was made in a version other than the storage version.
     fn validate_converted(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let _ = (report, object, old);
     }
@@ -409,7 +409,7 @@ pub trait Rules: Send + Sync {
     }
 }
 
-/// The rules of a plain data kind.
+/// The rules for a kind that needs no defaulting or validation of its own.
 #[derive(Debug, Clone, Copy)]
 pub struct DefaultRules;
 

@@ -14,7 +14,7 @@ use crate::object::{self, at, list_at, str_at};
 use crate::{GroupResource, storage};
 
 /// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The label's value is the
-/// object's deletion policy before the hold, if it has one.
+/// deletion policy that the object had before the hold, if it had one.
 pub const LABEL: &str = "podium.dev/restore-hold";
 
 /// The text that explains the restore hold and how to release it, for use in messages about a held object.

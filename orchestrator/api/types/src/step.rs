@@ -21,7 +21,7 @@ pub enum Propagation {
 /// One API write request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Creates `object`. Its name is deterministic, so a repeated decision fails with `AlreadyExists`.
+    /// Creates `object`. Its name is deterministic, so repeating the request fails with `AlreadyExists` instead of creating a duplicate.
     Create {
         resource: GroupResource,
         /// The full object, including `metadata.namespace`.
@@ -30,7 +30,7 @@ pub enum Step {
     /// Replaces the object or a subresource. The UID and resourceVersion in `object` are preconditions.
     Update {
         key: ObjectKey,
-        /// `status`, `finalize`; `None` for the object itself.
+        /// The subresource, such as `status` or `finalize`. `None` for the object itself.
         subresource: Option<&'static str>,
         object: Value,
     },
@@ -38,14 +38,14 @@ pub enum Step {
     /// depends on the observed state, and otherwise applies to the latest version.
     Patch {
         key: ObjectKey,
-        /// As for [`Step::Update`].
+        /// The subresource, such as `status` or `finalize`. `None` for the object itself.
         subresource: Option<&'static str>,
         patch: Value,
     },
-    /// Delete the object if it still has this uid.
+    /// Deletes the object if it still has this UID.
     Delete {
         key: ObjectKey,
-        /// Precondition.
+        /// The UID that the object must still have.
         uid: String,
         /// `DeleteOptions.gracePeriodSeconds`; `None` for the kind's default.
         grace_seconds: Option<i64>,
@@ -55,7 +55,7 @@ pub enum Step {
     /// Evicts a pod if it still has this UID and its PodDisruptionBudget allows it.
     Evict {
         pod: ObjectKey,
-        /// Precondition.
+        /// The UID that the pod must still have.
         uid: String,
     },
     /// Binds pods to nodes. A rejected binding does not block the others.

@@ -71,7 +71,7 @@ pub fn ephemeral_claim_name(pod: &str, volume: &str) -> String {
     format!("{pod}-{volume}")
 }
 
-/// All claims of a pod, in the order of its volumes.
+/// The names of a pod's PVCs, in the order of its volumes.
 #[must_use]
 pub fn claims_of(pod: &Value) -> Vec<String> {
     let volumes = list_at(pod, &["spec", "volumes"]).iter();
@@ -123,7 +123,7 @@ pub fn is_block(object: &Value) -> bool {
     str_at(object, &["spec", "volumeMode"]) == Some("Block")
 }
 
-/// Whether a volume has an access mode for several nodes.
+/// Whether a volume has an access mode that lets several nodes use it at once.
 #[must_use]
 pub fn is_shared(volume: &Value) -> bool {
     let modes = list_at(volume, &["spec", "accessModes"]);

@@ -23,14 +23,14 @@ pub(crate) const UNSET: &str = "<unset>";
 pub struct Column {
     /// The heading, which clients print in upper case.
     pub name: Name,
-    /// `string`, `integer` or `boolean`.
+    /// The column's data type: `string`, `integer` or `boolean`.
     #[serde(rename = "type")]
     pub kind: &'static str,
-    /// `name` for the column that names the object, else empty.
+    /// The column's format: `name` for the column with the object's name, and otherwise empty.
     pub format: &'static str,
     /// A description of the column's content.
     pub description: Name,
-    /// 0: always shown.
+    /// The display priority. Columns with 0 are always shown, and others only with `-o wide`.
     pub priority: i32,
 }
 
@@ -42,7 +42,7 @@ pub(crate) const NAME: Column = Column {
     description: Name::Borrowed("The name of the object, unique within its namespace and kind."),
     priority: 0,
 };
-/// The column of [`since_creation`].
+/// The Age column, whose cells come from [`since_creation`].
 pub(crate) const AGE: Column = Column {
     name: Name::Borrowed("Age"),
     kind: "string",
@@ -105,7 +105,7 @@ pub(crate) fn since(time: Option<Timestamp>, now: Timestamp) -> String {
     time.map_or_else(|| UNKNOWN.to_owned(), |time| age::between(time, now))
 }
 
-/// `a=b,c=d`
+/// Formats labels for a table: `a=b,c=d`.
 pub(crate) fn pairs(labels: &Value) -> String {
     let labels = labels.as_object().into_iter().flatten();
     let pairs: Vec<String> = labels

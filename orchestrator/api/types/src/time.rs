@@ -13,11 +13,11 @@ use jiff::fmt::temporal::Pieces;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-/// The earliest time in an object, `0000-01-01T00:00:00Z`. RFC 3339 has no negative years, and a client that cannot read one object
-/// cannot read any list that contains it.
+/// The earliest timestamp allowed in an object, `0000-01-01T00:00:00Z`. RFC 3339 has no negative years, and a client that cannot read one
+/// object cannot read any list that contains it.
 pub const EARLIEST: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 
-/// The latest time in an object, `9999-12-30T22:00:00Z`: the last whole second that [`Timestamp`] can hold.
+/// The latest timestamp allowed in an object, `9999-12-30T22:00:00Z`: the last whole second that [`Timestamp`] can hold.
 pub const LATEST: Timestamp = Timestamp::constant(253_402_207_200, 0);
 
 /// A century: longer than any process runs, and far from the limits of any clock.

@@ -83,7 +83,8 @@ pub struct Write<'a> {
     pub part: Option<&'a str>,
     /// The stored object, in an update.
     pub old: Option<&'a Value>,
-    /// Whether a controller or a node is the client. Ratcheted rules do not apply to them.
+    /// Whether the client is a controller or a node. These are exempt from ratcheted rules: rules that objects from earlier releases may
+    /// break.
     pub is_from_cluster: bool,
 }
 

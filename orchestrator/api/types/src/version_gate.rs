@@ -19,16 +19,16 @@ pub use version::{MachineVersion, Version};
 /// A kind or field that needs a minimum version on every machine.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Requirement {
-    /// `kind NetworkPolicy`, or a field path.
+    /// What needs the version, worded for messages: `kind NetworkPolicy`, or a field path.
     pub subject: String,
     pub since: Version,
 }
 
-/// The entries that an object uses, each with its field path.
+/// The version table entries that an object uses, each with its field path.
 type Uses<'a> = Vec<(&'a Entry, String)>;
 
 impl Table {
-    /// The requirements that a user's write adds to those of the stored object.
+    /// The version requirements that a user's write adds to those of the stored object.
     #[must_use]
     pub fn requirements(
         &self,
@@ -51,7 +51,8 @@ impl Table {
         all
     }
 
-    /// The requirements that a write by one of Podium's own components adds. They act on stored objects, so only `strict` entries apply.
+    /// The version requirements that a write by one of Podium's own components adds. These components act on stored objects, so only
+    /// entries marked `strict` apply.
     #[must_use]
     pub fn strict_requirements(
         &self,
@@ -65,7 +66,7 @@ impl Table {
         added(object, old, |it| self.uses(&kind.name, it, Enforcement::Strict))
     }
 
-    /// The requirements that a machine config adds to the settings in effect.
+    /// The version requirements that a machine config adds to those of the settings in effect.
     #[must_use]
     pub fn config_requirements(&self, config: &Value, in_effect: &Value) -> Vec<Requirement> {
         added(config, Some(in_effect), |it| self.uses("MachineConfig", it, Enforcement::Users))

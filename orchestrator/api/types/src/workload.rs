@@ -186,7 +186,7 @@ pub(crate) fn validate_collision_count(report: &mut Report, new: &Value, old: &V
     }
 }
 
-/// Warns about the pod template at the dotted path `field`, unless an update leaves the desired state as it is.
+/// Warns about problems in the pod template at the dotted path `field`, unless an update leaves the desired state unchanged.
 pub(crate) fn warn_of_template(
     report: &mut Report,
     object: &Value,

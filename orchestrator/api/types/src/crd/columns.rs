@@ -12,7 +12,7 @@ pub(crate) const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "st
 pub(crate) const FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
-/// A column with an unparsable JSONPath stays empty, because Kubernetes also accepts such CRDs.
+/// A CRD's printer columns. A column with an unparsable JSONPath stays empty, because Kubernetes also accepts such CRDs.
 pub(super) struct Columns(Vec<(Column, Option<JsonPath>)>);
 
 impl Columns {
@@ -30,7 +30,7 @@ impl Columns {
         [NAME].into_iter().chain(self.0.iter().map(|(column, _)| column.clone())).collect()
     }
 
-    /// A cell is null if the value is missing or has the wrong type.
+    /// Returns an object's table cells. A cell is null if its value is missing or has the wrong type.
     pub(super) fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let cells = self.0.iter().map(|(column, path)| {
             let found = path.as_ref().and_then(|path| path.first(object));

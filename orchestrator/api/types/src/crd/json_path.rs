@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// Each step is a level of recursion. Real paths are shorter than this.
+/// Maximum number of steps in a JSONPath, since each adds a level of recursion. Real paths are shorter.
 const STEPS_MAX: usize = 32;
 /// Maximum values visited per cell. A path with several `..` would visit each value many times.
 const VISITS_MAX: usize = 100_000;
@@ -27,7 +27,7 @@ pub(super) struct JsonPath(Vec<Step>);
 #[derive(Debug)]
 enum Step {
     Field(String),
-    /// Each item, or each value of a map.
+    /// Wildcard: each item of a list, or each value of a map.
     Each,
     /// Recursive descent: the value and all its descendants.
     Anywhere,
@@ -39,7 +39,7 @@ enum Step {
 }
 
 impl JsonPath {
-    /// Returns `None` if the path is invalid.
+    /// Parses a JSONPath. Returns `None` if it is invalid.
     pub(super) fn parse(mut rest: &str) -> Option<Self> {
         let mut steps = Vec::new();
         while !rest.is_empty() && steps.len() < STEPS_MAX {
@@ -123,7 +123,7 @@ fn choice(text: &str) -> Option<Step> {
     }
 }
 
-/// A filter ends at the first `)]`, so filters cannot be nested.
+/// Parses a filter condition. A filter ends at the first `)]`, so filters cannot be nested.
 fn filter(condition: &str) -> Option<Step> {
     let path = |text: &str| JsonPath::parse(text.trim().strip_prefix('@')?);
     let found =

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 
-/// Blocks the deletion of a CRD until its custom resources are gone.
+/// The finalizer that blocks the deletion of a CRD until its custom resources are gone.
 pub const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 const NAMES_ACCEPTED: &str = "NamesAccepted";

@@ -41,13 +41,13 @@ impl Rules for CustomResourceRules {
         }
     }
 
-    /// A status update cannot change metadata.
+    /// Restores the stored metadata, which a status update cannot change.
     fn prepare_subresource(&self, _: &str, new: &mut Value, old: &Value) {
         let annotations = at(old, &["metadata"]).get("annotations").cloned();
         object::set_metadata(new, "annotations", annotations);
     }
 
-    /// A custom resource need not have a spec, so any change outside metadata counts.
+    /// Treats any change outside metadata as a new generation, because a custom resource need not have a spec.
     fn changes_generation(&self, new: &Value, old: &Value) -> bool {
         let names = [new, old].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
         names.filter(|name| !HEAD.contains(&name.as_str())).any(|it| new.get(it) != old.get(it))

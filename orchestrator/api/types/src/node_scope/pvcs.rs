@@ -21,7 +21,7 @@ pub const EXPAND_SECRET: &str = "nodeExpandSecretRef";
 /// Looks up an object by key.
 pub type Lookup<'a> = &'a dyn Fn(&ObjectKey) -> Option<Value>;
 
-/// Whether objects of this resource can be reached through a PVC.
+/// Whether a node may need objects of this resource in order to use a PVC.
 #[must_use]
 pub fn may_be_related(resource: &GroupResource) -> bool {
     [resources::PERSISTENT_VOLUMES, resources::VOLUME_ATTACHMENTS, resources::SECRETS]

@@ -2,7 +2,7 @@
 
 use super::{Format, LIMIT, Quantity, QuantityError};
 
-/// A value with more integer digits than this, in billionths, always exceeds the limit.
+/// Maximum number of integer digits of a value in billionths. A value with more always exceeds the largest quantity.
 const MAXIMUM_EXPONENT: u32 = 36;
 
 pub(super) fn parse(text: &str) -> Result<Quantity, QuantityError> {
@@ -101,7 +101,7 @@ fn magnitude(whole: &str, fraction: &str, scale: Scale) -> i128 {
     (nanos + i128::from(rest)).min(LIMIT)
 }
 
-/// As [`magnitude`], for a power of two: exact as long as the fraction has no more than some 18 digits.
+/// Like [`magnitude`], for a binary suffix. The result is exact if the fraction has at most about 18 digits.
 fn binary_magnitude(digits: &[u8], point: i64, bits: u32) -> i128 {
     let mut whole: i128 = 0;
     let mut fraction: i128 = 0;

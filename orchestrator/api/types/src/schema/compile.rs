@@ -13,7 +13,7 @@ use crate::kind::Name;
 
 pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// Returns the field tree and the shape of the root object.
+/// Compiles a custom resource's schema. Returns the tree of its types and the type of the root object.
 pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, FieldType) {
     let mut types = Types::default();
     let root = types.object(definition, schema, true);
@@ -28,12 +28,12 @@ fn field(name: &str, shape: FieldType) -> Field {
 #[derive(Default)]
 struct Types {
     all: Vec<Type>,
-    /// Types copied from the built-in tree, keyed by their index there.
+    /// For each type copied from the built-in tree: its index there, mapped to its index in this tree.
     borrowed: BTreeMap<usize, usize>,
 }
 
 impl Types {
-    /// Copies a built-in shape and the types that it references into this tree.
+    /// Copies a built-in field type, and the types that it references, into this tree.
     fn borrow(&mut self, shape: &FieldType) -> FieldType {
         match shape {
             FieldType::List(items) => FieldType::List(Box::new(self.borrow(items))),
@@ -62,7 +62,7 @@ impl Types {
         Field { owners: ownership::of_custom(schema), ..field(name, self.shape(schema)) }
     }
 
-    /// `is_resource` is whether the object has apiVersion, kind and metadata.
+    /// Compiles an object schema. `is_resource` is whether the object has `apiVersion`, `kind` and `metadata`.
     fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> FieldType {
         let properties = schema["properties"].as_object().into_iter().flatten();
         let own = properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));

@@ -17,7 +17,7 @@ use crate::kinds::podium::scheduler_profile::SchedulerProfile;
 use crate::kinds::typed::{Visitor, visit_all};
 use crate::object::{from_value, to_value};
 
-/// String fields that are enums in the typed view, each with a valid value.
+/// String fields that are enums in the corresponding Rust type, each with a valid value.
 const WORDS: [(&str, &str, &str); 4] = [
     ("MachineSpec", "voting", "Allowed"),
     ("OsStatus", "phase", "Staged"),
@@ -72,7 +72,7 @@ fn kind_of<T: k8s_openapi::Resource>() -> &'static Kind {
     &found.unwrap_or_else(|| panic!("{} {} is not served", T::API_VERSION, T::KIND)).kind
 }
 
-/// An object with every field survives decoding and its typed view.
+/// Asserts that an object with every field set is unchanged by decoding and by a round trip through its Rust type.
 fn survives<T: Serialize + DeserializeOwned>(kind: &Kind) {
     let object = full_object(kind);
     let decoded = check(kind, object.clone(), FieldValidation::Strict)
@@ -210,7 +210,7 @@ fn compare<T: DeepMerge + Serialize + DeserializeOwned>(kind: &Kind, different: 
     }
 }
 
-/// k8s-openapi also merges lists that are maps or sets for server-side apply alone; a strategic patch replaces those.
+/// Lists that only server-side apply merges. k8s-openapi merges them too, but a strategic merge patch replaces them.
 const APPLY_ONLY: &[&str] = &[
     "CSIDriverSpec.volumeLifecycleModes",
     "CertificateSigningRequestStatus.conditions",

@@ -16,7 +16,7 @@ use super::compile::compile;
 use super::structural::Node;
 use super::tree::{FieldType, Tree};
 
-/// Smaller schemas are not worth compressing.
+/// Minimum size of a schema that is kept compressed. Smaller ones are not worth compressing.
 const COMPRESS_FROM_BYTES: usize = 2048;
 
 pub(super) struct CrdSchema {

@@ -90,7 +90,7 @@ impl<'a> Cursor<'a> {
         self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
     }
 
-    /// Returns true if this field is present in Kubernetes whenever its parent is, so that no update adds it.
+    /// Returns true if Kubernetes always serializes this field when its parent is present, so that an update never counts as adding it.
     #[must_use]
     pub fn is_always_serialized(self) -> bool {
         self.is_always_serialized

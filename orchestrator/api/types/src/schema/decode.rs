@@ -29,16 +29,16 @@ pub enum FieldValidation {
 /// A decoded and normalized object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decoded {
-    /// Without unknown fields and nulls; quantities and times are canonical.
+    /// The object, without unknown fields and nulls, and with quantities and times in canonical form.
     pub object: Value,
-    /// With [`FieldValidation::Warn`]: `unknown field "spec.foo"`, in the order of appearance.
+    /// With [`FieldValidation::Warn`], warnings such as `unknown field "spec.foo"`, in order of appearance.
     pub warnings: Vec<String>,
 }
 
-/// A request body does not match its kind's schema. Displays only the detail; see [`DecodeError::message`].
+/// The error for a request body that does not match its kind's schema. `Display` prints only the detail; see [`DecodeError::message`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Not JSON.
+    /// The body is not valid JSON.
     #[error("json: {0}")]
     Syntax(String),
     /// A field has a value of the wrong type or format.
@@ -98,7 +98,7 @@ pub fn check(
     context.finish(object, validation)
 }
 
-/// Deserializes one value by its shape. Yields `None` for null and for a mismatch.
+/// Deserializes one value according to its field type. Yields `None` for null and for a type mismatch.
 struct Seed<'c, 't> {
     shape: &'t FieldType,
     context: &'c mut Context<'t>,

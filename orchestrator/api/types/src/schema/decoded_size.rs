@@ -4,7 +4,7 @@ use serde_json::Value;
 
 /// The estimated memory of a non-empty map, which allocates a full B-tree node.
 pub const MAP_BYTES: usize = 640;
-/// The estimated memory of one list or map item, including the same amount of spare capacity.
+/// The estimated memory of one list or map item, doubled to allow for spare capacity.
 pub const ITEM_BYTES: usize = 64;
 /// The limit on the estimated memory of one decoded request body. An EndpointSlice with the maximum of 1,000 endpoints uses a quarter of
 /// it.

@@ -10,7 +10,7 @@ use crate::kinds;
 pub struct Merge {
     /// The field that identifies the items of a list; `None` for lists of scalars and for objects.
     pub(crate) key: Option<&'static str>,
-    /// Whether items are merged one by one; else the list is replaced.
+    /// Whether list items are merged one by one. If false, the list is replaced.
     pub(crate) merge: bool,
     /// Whether a patch removes the fields that it does not name.
     pub(crate) retain_keys: bool,
@@ -19,20 +19,20 @@ pub struct Merge {
 /// A type's short name, one of its fields, and that field's patch strategy. Served types with the same short name have the same strategies.
 pub type MergeMarker = (&'static str, &'static str, Merge);
 
-/// Items merged by a key.
+/// The patch strategy of a list whose items are merged by `key`.
 pub(crate) const fn by(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: false }
 }
 
-/// Items merged by a key, with retainKeys: an item's fields that the patch does not list are removed.
+/// The patch strategy of a list whose items are merged by `key` with retainKeys: an item's fields that the patch does not list are removed.
 pub(crate) const fn retaining(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: true }
 }
 
-/// A set of scalars.
+/// The patch strategy of a list of scalars that is merged as a set.
 pub(crate) const SET: Merge = Merge { key: None, merge: true, retain_keys: false };
 
-/// An object with retainKeys: the patch lists all fields to keep.
+/// The patch strategy of an object with retainKeys: the patch lists all fields to keep.
 pub(crate) const fn retain() -> Merge {
     Merge { key: None, merge: false, retain_keys: true }
 }

@@ -15,16 +15,16 @@ use crate::kind::Name;
 /// A key field of an associative list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ItemKey {
-    /// For example `containerPort`.
+    /// The field's name, such as `containerPort`.
     pub name: Name,
-    /// The key's value in an item that omits it.
+    /// The value to assume for an item that omits this field.
     pub default: Option<Value>,
 }
 
-/// The parts of a value that can be owned separately.
+/// The parts of a value that field managers can own separately in server-side apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granularity<'a> {
-    /// None: the value is atomic.
+    /// The value is owned only as a whole.
     Atomic,
     /// Each field of an object.
     Fields,
@@ -50,7 +50,7 @@ pub(crate) enum Owners {
 }
 
 impl Owners {
-    /// Resolves the declaration for a shape.
+    /// Returns the ownership granularity that this declaration gives to a field of the given type.
     pub(super) fn parts<'a>(
         &'a self,
         shape: &FieldType,
@@ -69,7 +69,7 @@ impl Owners {
         }
     }
 
-    /// The OpenAPI extensions and their values for a field of this shape.
+    /// Returns the OpenAPI extensions, with their values, that express this declaration for a field of the given type.
     fn marks(&self, shape: &FieldType) -> Vec<(&'static str, Value)> {
         let list = "x-kubernetes-list-type";
         match (shape, self) {
@@ -164,7 +164,7 @@ fn read(text: &'static str) -> BTreeMap<&'static str, OwnershipMarkers> {
     all
 }
 
-/// Reads `protocol="TCP"`.
+/// Parses a key field and its optional default, such as `protocol="TCP"`.
 fn key(text: &'static str) -> ItemKey {
     let (name, default) =
         text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));

@@ -19,7 +19,7 @@ use crate::kind::Kind;
 use crate::protobuf::{self, Fields, Truncated, WireValue};
 use crate::time;
 
-/// The prefix of every body.
+/// The bytes at the start of every Kubernetes protobuf body.
 const MAGIC: &[u8] = b"k8s\0";
 /// Maximum nesting depth, similar to serde_json's. Only malicious messages reach it.
 const DEPTH_MAX: usize = 100;
@@ -38,7 +38,7 @@ pub enum ProtobufError {
     /// A field cannot be decoded. The path is empty for the top-level message.
     #[error("protobuf: {reason} (in field {path:?})")]
     Field {
-        /// `spec.replicas`
+        /// The field's path, such as `spec.replicas`.
         path: String,
         reason: &'static str,
     },
@@ -165,7 +165,7 @@ impl<'t> Reader<'t> {
         Ok(object)
     }
 
-    /// Decodes an object's message, or that of the inline struct at the given field number path.
+    /// Decodes the fields of an object's message or, given a path of field numbers, those of a struct that is inline in JSON.
     fn fields(
         &mut self,
         ty: &'t Type,

@@ -30,7 +30,7 @@ pub(crate) const RULES: &str = "x-kubernetes-validations";
 /// The fields that every API object has, regardless of its schema.
 pub(crate) const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Maximum estimated size of an object after defaulting: the limits on a request body's structure and strings combined.
+/// Maximum estimated size of an object after defaulting: the sum of a request body's limits for maps and lists and for strings.
 const WEIGHT_MAX_BYTES: usize = decoded_size::BYTES_MAX + (4 << 20);
 
 /// The schema of one value.
@@ -46,11 +46,11 @@ pub(crate) struct Node {
     /// Whether any descendant has a default.
     has_defaults: bool,
     pub(super) default: Option<Box<Value>>,
-    /// Sorted by name.
+    /// The declared properties and their schemas, sorted by name.
     properties: Box<[(Box<str>, Node)]>,
     /// Indexes of the properties that have a default.
     defaulted: Box<[usize]>,
-    /// `additionalProperties`
+    /// The schema in `additionalProperties`.
     pub(super) additional: Option<Box<Node>>,
     pub(super) items: Option<Box<Node>>,
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{Cursor, Granularity, Schema};
 
-/// By item type, the field that identifies the items of lists that have no keys in the schema.
+/// For lists that have no keys in the schema: the item type, and the field that identifies an item.
 const ITEM_KEYS: [(&str, &str); 9] = [
     ("BGPSession", "node"),
     ("BootPhase", "name"),
@@ -45,7 +45,7 @@ impl<'a> UnknownFields<'a> {
         !self.schema.is_custom() && self.occur_at(Cursor::root(self.schema), object)
     }
 
-    /// Copies the unknown fields of `source` into `object`, except those of a parent or list item that `object` has removed.
+    /// Copies the unknown fields of `source` into `object`. Skips those whose parent or list item no longer exists in `object`.
     pub fn preserve(self, object: &mut Value, source: &Value) {
         if self.occur_in(source) {
             self.copy(Cursor::root(self.schema), object, source);
@@ -104,7 +104,8 @@ impl<'a> UnknownFields<'a> {
         fields.is_some_and(|it| it.keys().all(|name| self.is_unknown(cursor, name)))
     }
 
-    /// Pairs items by their keys, in order. In a list without keys, only unchanged items have a counterpart.
+    /// Copies unknown fields between list items, which are paired by their keys, in order. In a list without keys, only unchanged items are
+    /// paired.
     fn copy_items(self, list: Cursor<'_>, items: &mut [Value], source: &[Value]) {
         let Some(cursor) = list.item() else { return };
         if !source.iter().any(|it| self.occur_at(cursor, it)) {

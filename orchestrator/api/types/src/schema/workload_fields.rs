@@ -12,7 +12,7 @@ use crate::{kinds, validation};
 
 #[derive(Clone, Copy)]
 enum Class {
-    /// With the source file that reads the field.
+    /// The field is implemented. Holds the path of the source file that reads it.
     Implemented(&'static str),
     Refused,
     NoEffect,
@@ -47,12 +47,12 @@ fn classes() -> BTreeMap<Key, Class> {
 /// One occurrence of a field in a kind.
 struct Occurrence {
     key: Key,
-    /// As validation prints it: `spec.containers[0].name`.
+    /// The field's path as validation prints it, such as `spec.containers[0].name`.
     path: String,
     shape: &'static FieldType,
 }
 
-/// Lists the fields below `shape`. The fields of a refused or ineffective object need no class of their own.
+/// Lists the fields below `shape`. The fields of an object that is rejected or has no effect need no classification of their own.
 fn walk(
     shape: &FieldType,
     path: &str,
@@ -108,7 +108,7 @@ fn occurrences(classes: &BTreeMap<Key, Class>) -> Vec<(&'static Resource, Occurr
     all
 }
 
-/// A value that is not empty.
+/// Returns a non-empty value of this type.
 fn sample(shape: &FieldType) -> Value {
     match shape {
         FieldType::Bool => json!(true),

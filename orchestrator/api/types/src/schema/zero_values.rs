@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn new_object_keeps_zeros_only_in_pointers_and_required_fields() {
+    fn new_object_keeps_zero_values_only_in_pointer_and_required_fields() {
         let expected = json!({
             "securityContext": {"runAsUser": 0},
             "containers": [{"name": "", "resources": {}, "env": [{"name": "A"}]}],
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn equivalent_update_reproduces_the_stored_template() {
+    fn update_that_differs_only_in_zero_values_keeps_the_stored_template() {
         let forms = [verbose(), written(verbose(), &Value::Null)];
         for stored in &forms {
             for sent in &forms {

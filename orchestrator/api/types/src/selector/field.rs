@@ -17,7 +17,7 @@ use crate::resource::Resource;
 struct Term {
     field: Field,
     value: String,
-    /// Whether the field must have the value, or must not.
+    /// True for `=` and `==`, false for `!=`.
     equal: bool,
 }
 
@@ -94,9 +94,9 @@ impl fmt::Display for FieldSelector {
 /// A field that objects can be selected by.
 #[derive(Debug, Clone)]
 pub struct Field {
-    /// As in the selector: `spec.nodeName`.
+    /// The field's name in a selector, such as `spec.nodeName`.
     pub name: Name,
-    /// Extracts the field's value as a string. An absent value is empty or false.
+    /// Extracts the field's value as a string. An absent value yields an empty string, or `false` for a boolean.
     read: fn(&Value, &str) -> String,
 }
 
@@ -169,7 +169,7 @@ fn split(text: &str) -> Vec<&str> {
     parts
 }
 
-/// Field, whether it must be equal, and the value, still escaped.
+/// Splits a term into its field, whether it tests for equality, and its still escaped value.
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
     let at = term.find('=')?;
     let (field, value) = (&term[..at], &term[at + 1..]);

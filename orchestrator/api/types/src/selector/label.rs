@@ -92,9 +92,9 @@ impl fmt::Display for Requirement {
 /// Requirements that must all be met. Printed in the form that [`LabelSelector::parse`] reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelSelector {
-    /// Sorted by key.
+    /// The requirements, sorted by key.
     requirements: Vec<Requirement>,
-    /// Matches no object at all (what an absent selector in an object means).
+    /// Whether the selector matches no object at all, as an absent selector field does.
     nothing: bool,
 }
 
@@ -111,7 +111,7 @@ impl LabelSelector {
         Self { requirements: Vec::new(), nothing: true }
     }
 
-    /// Matches where all requirements are met.
+    /// Creates a selector that matches objects that meet all the requirements.
     #[must_use]
     pub fn all(mut requirements: Vec<Requirement>) -> Self {
         requirements.sort();

@@ -97,7 +97,7 @@ fn tokens(text: &str) -> Vec<Token> {
 }
 
 struct Parser {
-    /// Ends with [`Token::End`].
+    /// The tokens of the selector. The last is [`Token::End`].
     tokens: Vec<Token>,
     at: usize,
 }
@@ -140,7 +140,7 @@ impl Parser {
         Requirement::new(&key, operator)
     }
 
-    /// One value, which may be empty.
+    /// Parses one label value, which may be empty.
     fn value(&mut self) -> Result<String, SelectorError> {
         match self.peek() {
             Token::End | Token::Comma => Ok(String::new()),

@@ -108,7 +108,7 @@ fn pod_status_column_shows_init_container_progress() {
 }
 
 #[test]
-fn sidecars_count_as_containers() {
+fn sidecars_count_in_the_ready_and_restarts_columns() {
     let mut pod = pod(&json!({"phase": "Running",
         "initContainerStatuses": [{"name": "s", "started": true, "ready": true, "restartCount": 1, "state": {"running": {}}}],
         "containerStatuses": [{"name": "a", "ready": true, "state": {"running": {}}}, {"name": "b", "ready": true, "state": {"running": {}}}]}));

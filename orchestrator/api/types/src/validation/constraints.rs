@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{Path, Report, items, text};
 use crate::names;
 
-/// In these methods, `object` is at `path` and `field` is one of its fields.
+/// Checks of common constraints. In these methods, `object` is at `path` and `field` is one of its fields.
 impl Report {
     pub(crate) fn max_bytes(&mut self, path: &Path<'_>, object: &Value, field: &str, max: usize) {
         if text(object, field).len() > max {

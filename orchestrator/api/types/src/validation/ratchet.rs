@@ -52,7 +52,7 @@ fn stored_causes(definition: &ResourceDefinition, part: Option<&str>, old: &Valu
     causes
 }
 
-/// Leaves out list indexes, which change when an item is inserted.
+/// Returns the key by which errors are compared. It omits list indexes, which change when an item is inserted.
 fn key(cause: &Cause) -> (String, String) {
     let parts = cause.field.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
     (parts.collect(), cause.message.clone())

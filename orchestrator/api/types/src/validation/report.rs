@@ -6,14 +6,14 @@ use serde_json::Value;
 
 use super::{Cause, CauseReason};
 
-/// Each warning is a response header, and clients limit the total size of headers.
+/// Maximum number of warnings. Each is a response header, and clients limit the total size of headers.
 const WARNINGS_MAX: usize = 64;
 const WARNING_CHARS_MAX: usize = 2048;
 
 /// A field path, built during traversal and formatted only on error.
 #[derive(Debug, Clone, Copy)]
 pub enum Path<'a> {
-    /// The object.
+    /// The top level of the object.
     Root,
     /// A field.
     Child(&'a Path<'a>, &'a str),
@@ -68,12 +68,12 @@ impl Report {
         causes
     }
 
-    /// The report for rules that objects stored by an earlier release may break; see [`super::ratchet`].
+    /// Returns the report for ratcheted rules, which objects stored by an earlier release may break; see [`super::ratchet`].
     pub(crate) fn ratcheted(&mut self) -> &mut Self {
         self.ratcheted.get_or_insert_default()
     }
 
-    /// The unconditional causes, and the ratcheted ones.
+    /// Returns the errors that always apply, and those that an update may keep if the stored object already has them (ratcheted errors).
     pub(super) fn into_parts(self) -> (Vec<Cause>, Vec<Cause>) {
         (self.causes, self.ratcheted.map(|report| report.into_causes()).unwrap_or_default())
     }

@@ -19,12 +19,12 @@ const OBJECT_COUNTS: [&str; 9] = [
     "services.nodeports",
 ];
 
-/// Whether the name is in a domain of Kubernetes.
+/// Whether a resource name belongs to Kubernetes itself: it has no domain, or one under `kubernetes.io`.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// An extended resource needs a name that is still valid with the prefix that quotas add.
+/// Whether this is a valid extended resource name. It must stay valid with the prefix that quotas add.
 fn is_extended(name: &str) -> bool {
     !is_native(name)
         && !name.starts_with("requests.")

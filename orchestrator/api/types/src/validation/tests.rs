@@ -116,7 +116,7 @@ fn valid_objects_of_every_kind_are_accepted() {
 }
 
 #[test]
-fn invalid_message_names_kind_group_name_and_every_field() {
+fn validation_error_message_names_the_kind_the_object_and_every_invalid_field() {
     let object =
         json!({"metadata": {"name": "Bad_Name", "namespace": "default"}, "data": {"a/b": "1"}});
     let causes = create(&of("ConfigMap").definition, &object);

@@ -12,7 +12,7 @@ use crate::object;
 #[derive(Debug, Default)]
 pub struct Table {
     pub(super) kinds: BTreeMap<&'static str, (Version, Enforcement)>,
-    /// By type name.
+    /// The entries for each type's fields, by type name.
     pub(super) fields: BTreeMap<&'static str, Vec<Entry>>,
 }
 
@@ -25,10 +25,10 @@ pub(super) enum Enforcement {
 
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// As written in the table, without the values.
+    /// The field as written in the version table, without its list of values.
     pub(super) field: &'static str,
     pub(super) path: Vec<&'static str>,
-    /// The gated values, separated by `|`. `None` gates all.
+    /// The field values that need the version, separated by `|`. `None` means all values.
     pub(super) values: Option<&'static str>,
     pub(super) since: Version,
     pub(super) enforcement: Enforcement,

@@ -38,7 +38,7 @@ fn missing_entries(table: &Table) -> Vec<String> {
 }
 
 #[test]
-fn table_lists_every_kind_and_podium_field() {
+fn version_table_lists_every_kind_and_podium_field() {
     let (missing, version) = (missing_entries(Table::built_in()).join("\n"), Version::current());
     assert!(missing.is_empty(), "add to version_gate/table.txt, under [{version}]:\n{missing}");
 }
@@ -72,7 +72,7 @@ fn table_names_only_existing_fields_and_versions() {
 }
 
 #[test]
-fn settings_of_0_2_0_are_gated_and_ratchet() {
+fn settings_added_in_0_2_0_require_that_version_unless_already_stored() {
     let mount = |mode| json!({"spec": {"initContainers": [{"volumeMounts": [{"recursiveReadOnly": mode}]}]}});
     let context = |context| json!({"spec": {"securityContext": context}});
     let held = || json!({"metadata": {"labels": {crate::restore_hold::LABEL: ""}}});

@@ -4,15 +4,15 @@ use std::fmt;
 
 use crate::canonical::pick;
 
-/// `MAJOR.MINOR.PATCH`.
+/// A Podium release version: `MAJOR.MINOR.PATCH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version([u16; 3]);
 
 impl Version {
-    /// Builds that predate the first release, although they report its number.
+    /// The version assigned to builds that predate the first release, although they report that release's number.
     pub(super) const PRE_RELEASE: Self = Self([0, 0, 0]);
     const FIRST: Self = Self([0, 1, 0]);
-    /// Older nodes do not receive RuntimeClasses, and run every pod with the built-in runtime.
+    /// The first version whose nodes receive RuntimeClasses. Older nodes run every pod with the built-in runtime.
     pub const RUNTIME_HANDLERS: Self = Self([0, 2, 0]);
 
     /// The version of this build.
@@ -21,7 +21,7 @@ impl Version {
         Self::parse(env!("CARGO_PKG_VERSION")).expect("Cargo checks the version")
     }
 
-    /// Ignores a suffix that starts with `+` or `-`.
+    /// Parses a version, ignoring any suffix that starts with `+` or `-`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split(['+', '-']).next()?.split('.').map(|it| it.parse().ok());
@@ -46,14 +46,15 @@ impl fmt::Display for Version {
 
 #[derive(Debug, Clone, Copy)]
 pub struct MachineVersion {
-    /// `status.version`.
+    /// The version in the Machine's `status.version`.
     pub reported: Version,
-    /// The oldest version that the machine runs or may boot without a further request. Gates compare with this.
+    /// The oldest version that the machine runs or may boot without being told to. Version requirements are checked against it.
     pub supported: Version,
 }
 
 impl MachineVersion {
-    /// Reads a stored Machine without decoding all of it. `None` if it reports no release; such a machine closes no gate.
+    /// Reads the versions from a stored Machine without decoding all of it. `None` if it reports no release; such a machine never blocks a
+    /// version requirement.
     #[must_use]
     pub fn of(machine: &[u8]) -> Option<Self> {
         fn fields<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [&'a str; N] {

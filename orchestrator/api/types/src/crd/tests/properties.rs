@@ -24,7 +24,7 @@ fn any_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// A structural schema, and a value that mostly fits it.
+/// Generates a structural schema and a value that usually satisfies it.
 fn case() -> impl Strategy<Value = (Value, Value)> {
     let leaf = select(vec![
         (json!({"type": "integer", "maximum": 2}), json!(2.0)),

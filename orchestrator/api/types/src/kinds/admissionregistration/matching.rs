@@ -9,7 +9,7 @@ use crate::validation::{Path, Report, items, text};
 use crate::{defaults, names};
 
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
-/// As in Kubernetes.
+/// Maximum number of `matchConditions`, as in Kubernetes.
 const CONDITIONS_MAX: usize = 64;
 
 /// Defaults the selectors, the `matchPolicy` and the given rule lists of a webhook or a `MatchResources`.

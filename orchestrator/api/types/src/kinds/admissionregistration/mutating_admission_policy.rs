@@ -8,7 +8,7 @@ use crate::resource::ResourceDefinition;
 use crate::schema::{MergeMarker, by};
 use crate::validation::{Path, Report, items, text};
 
-/// `mutatingadmissionpolicies.admissionregistration.k8s.io`
+/// The API resource `mutatingadmissionpolicies.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicies");
 

@@ -9,7 +9,7 @@ use crate::GroupResource;
 use crate::resource::ResourceDefinition;
 use crate::validation::{Path, Report};
 
-/// `mutatingadmissionpolicybindings.admissionregistration.k8s.io`
+/// The API resource `mutatingadmissionpolicybindings.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingadmissionpolicybindings");
 

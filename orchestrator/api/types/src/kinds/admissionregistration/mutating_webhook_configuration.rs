@@ -5,7 +5,7 @@ use crate::GroupResource;
 use crate::resource::ResourceDefinition;
 use crate::schema::{MergeMarker, by};
 
-/// `mutatingwebhookconfigurations.admissionregistration.k8s.io`
+/// The API resource `mutatingwebhookconfigurations.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "mutatingwebhookconfigurations");
 

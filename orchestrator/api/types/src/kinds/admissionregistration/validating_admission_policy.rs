@@ -14,11 +14,11 @@ use crate::table::{AGE, Column, NAME, UNSET, integer, name, since_creation, stri
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names};
 
-/// `validatingadmissionpolicies.admissionregistration.k8s.io`
+/// The API resource `validatingadmissionpolicies.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicies");
 
-/// The lists of rules of a `MatchResources`.
+/// The fields of a `MatchResources` that hold lists of rules.
 pub(super) const RULES: [&str; 2] = ["resourceRules", "excludeResourceRules"];
 const MERGE: &[MergeMarker] = &[
     ("ValidatingAdmissionPolicySpec", "matchConditions", by("name")),
@@ -26,7 +26,7 @@ const MERGE: &[MergeMarker] = &[
 ];
 const CEL_KEYWORDS: &str = "as break const continue else false for function if import in let loop namespace null package return true var void while";
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-/// As in Kubernetes.
+/// Maximum number of `auditAnnotations`, as in Kubernetes.
 const ANNOTATIONS_MAX: usize = 20;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

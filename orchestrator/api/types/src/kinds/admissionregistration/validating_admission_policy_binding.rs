@@ -11,7 +11,7 @@ use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, LabelSelector, names};
 
-/// `validatingadmissionpolicybindings.admissionregistration.k8s.io`
+/// The API resource `validatingadmissionpolicybindings.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicybindings");
 

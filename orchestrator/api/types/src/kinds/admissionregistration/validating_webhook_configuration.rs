@@ -13,7 +13,7 @@ use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names, object};
 
-/// `validatingwebhookconfigurations.admissionregistration.k8s.io`
+/// The API resource `validatingwebhookconfigurations.admissionregistration.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingwebhookconfigurations");
 

@@ -16,7 +16,7 @@ use crate::table::{self, Column, NAME};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, defaults};
 
-/// `customresourcedefinitions.apiextensions.k8s.io`
+/// The API resource `customresourcedefinitions.apiextensions.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("apiextensions.k8s.io", "customresourcedefinitions");
 

@@ -12,7 +12,7 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, ObjectKey, kinds, names};
 
-/// `apiservices.apiregistration.k8s.io`
+/// The API resource `apiservices.apiregistration.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("apiregistration.k8s.io", "apiservices");
 
 /// The condition that reports whether the server responds.

@@ -9,7 +9,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, NONE, name, number, since_creation, string};
 use crate::validation::{Path, Report};
 
-/// `controllerrevisions.apps`
+/// The API resource `controllerrevisions.apps`.
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "controllerrevisions");
 
 /// The label that holds a pod's revision.
@@ -49,7 +49,7 @@ impl Rules for ControllerRevision {
     }
 }
 
-/// `statefulset.apps/web`
+/// Formats the object's controller for a table, such as `statefulset.apps/web`.
 fn controller(object: &Value) -> String {
     let Some(owner) = object::controller_of(object) else { return NONE.to_owned() };
     let kind = owner.kind.to_lowercase();

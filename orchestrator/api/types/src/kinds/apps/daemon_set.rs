@@ -14,7 +14,7 @@ use crate::table::{AGE, Column, NAME, integer, name, number, pairs, since_creati
 use crate::validation::{Path, Report};
 use crate::{GroupResource, workload};
 
-/// `daemonsets.apps`
+/// The API resource `daemonsets.apps`.
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "daemonsets");
 
 /// The taint that keeps other pods off a new node until its DaemonSet pods are ready.
@@ -22,7 +22,7 @@ pub const STARTING: &str = "podium.dev/daemons-starting";
 
 const MERGE: &[MergeMarker] = &[("DaemonSetStatus", "conditions", by("type"))];
 
-/// Column name, status field and description.
+/// The table columns that show pod counts: column name, status field and description.
 const COUNTS: [(&str, &str, &str); 5] = [
     ("Desired", "desiredNumberScheduled", "Number of nodes that should run the pod."),
     ("Current", "currentNumberScheduled", "Number of desired nodes that run the pod."),
@@ -107,7 +107,7 @@ impl Rules for DaemonSet {
     }
 }
 
-/// Exactly one of maxUnavailable and maxSurge must be nonzero.
+/// Validates `rollingUpdate`. Exactly one of `maxUnavailable` and `maxSurge` must be nonzero.
 fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
     let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
         workload::bounded_amount(report, &path.child(field), &rolling[field]);

@@ -14,7 +14,7 @@ use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::workload;
 
-/// `deployments.apps`
+/// The API resource `deployments.apps`.
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "deployments");
 
 const MERGE: &[MergeMarker] =

@@ -13,7 +13,7 @@ use crate::table::{AGE, Column, NAME, integer, name, number, since_creation};
 use crate::validation::Report;
 use crate::workload;
 
-/// `replicasets.apps`
+/// The API resource `replicasets.apps`.
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "replicasets");
 
 const MERGE: &[MergeMarker] = &[("ReplicaSetStatus", "conditions", by("type"))];

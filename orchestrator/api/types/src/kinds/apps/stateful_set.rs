@@ -14,7 +14,7 @@ use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
 use crate::validation::{Path, Report, items, metadata, resources, text};
 use crate::{GroupResource, names, workload};
 
-/// `statefulsets.apps`
+/// The API resource `statefulsets.apps`.
 pub const RESOURCE: GroupResource = GroupResource::new("apps", "statefulsets");
 
 /// The label that holds a pod's name.

@@ -3,7 +3,7 @@
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};
 
-/// `selfsubjectreviews.authentication.k8s.io`
+/// The API resource `selfsubjectreviews.authentication.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("authentication.k8s.io", "selfsubjectreviews");
 

@@ -3,7 +3,7 @@
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};
 
-/// `tokenreviews.authentication.k8s.io`
+/// The API resource `tokenreviews.authentication.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("authentication.k8s.io", "tokenreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -3,7 +3,7 @@
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, ReviewKind};
 
-/// `subjectaccessreviews.authorization.k8s.io`
+/// The API resource `subjectaccessreviews.authorization.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "subjectaccessreviews");
 

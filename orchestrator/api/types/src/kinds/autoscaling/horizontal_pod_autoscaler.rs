@@ -17,7 +17,7 @@ use crate::table::{since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, Kind};
 
-/// `horizontalpodautoscalers.autoscaling`
+/// The API resource `horizontalpodautoscalers.autoscaling`.
 pub const RESOURCE: GroupResource = GroupResource::new("autoscaling", "horizontalpodautoscalers");
 
 const MERGE: &[MergeMarker] = &[("HorizontalPodAutoscalerStatus", "conditions", by("type"))];
@@ -122,7 +122,7 @@ fn source_field(metric: &Value) -> Option<&'static str> {
     })
 }
 
-/// `cpu: 12%/50%`, `3/10 (avg)`
+/// Formats a metric's current and target value for a table, such as `cpu: 12%/50%` or `3/10 (avg)`.
 fn target(metric: &Value, status: &Value) -> String {
     let source = source_field(metric).unwrap_or_default();
     let (target, current) = (&metric[source]["target"], &status[source]["current"]);

@@ -19,7 +19,7 @@ pub struct MetricsRequest {
 pub struct ObjectRef {
     /// Empty for the core group.
     pub group: String,
-    /// For example `Deployment`.
+    /// The object's kind, such as `Deployment`.
     pub kind: String,
     pub name: String,
 }
@@ -64,7 +64,7 @@ pub type MetricResult = Result<Vec<MetricSample>, String>;
 pub struct MetricSample {
     /// The name of the described object; empty for external metrics.
     pub of: String,
-    /// In thousandths.
+    /// The value, in thousandths.
     pub value_milli: i64,
 }
 

@@ -17,10 +17,10 @@ use crate::{GroupResource, names, workload};
 
 pub use schedule::{Schedule, ScheduleError};
 
-/// `cronjobs.batch`
+/// The API resource `cronjobs.batch`.
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "cronjobs");
 
-/// Job names are eleven characters longer and must be valid label values.
+/// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer and must be valid label values.
 const LONGEST_NAME: usize = 52;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -107,7 +107,7 @@ impl Rules for CronJob {
     }
 }
 
-/// Validates the Job template now, rather than when the first Job is due.
+/// Validates the Job template when the CronJob is written, rather than when the first Job is due.
 fn template(report: &mut Report, path: &Path<'_>, mut job: Value) {
     let head = path.child("metadata");
     metadata::labels(report, &head.child("labels"), at(&job, &["metadata", "labels"]));

@@ -21,7 +21,7 @@ use crate::{GroupResource, workload};
 pub use indexes::Indexes;
 pub(super) use validation::spec as validate_spec;
 
-/// `jobs.batch`
+/// The API resource `jobs.batch`.
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "jobs");
 
 /// The label by which a Job selects its pods, unless it has a manual selector.

@@ -22,7 +22,7 @@ use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, NONE, age, condition, name, since_creation, string, text};
 use crate::validation::{Path, Report, items, signer};
 
-/// `certificatesigningrequests.certificates.k8s.io`
+/// The API resource `certificatesigningrequests.certificates.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("certificates.k8s.io", "certificatesigningrequests");
 
@@ -192,7 +192,7 @@ fn merge_signer_conditions(submitted: Vec<Value>, old: &[Value]) -> Vec<Value> {
     conditions
 }
 
-/// `Approved,Issued`
+/// Formats a request's state for a table, such as `Approved,Issued`.
 fn state(object: &Value) -> String {
     let is = |kind: &str| condition(object, kind) == Some(true);
     let verdict = match (is(DENIED), is(APPROVED)) {

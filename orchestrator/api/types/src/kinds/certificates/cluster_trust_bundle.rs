@@ -15,11 +15,11 @@ use crate::table::{self, Column, NAME, NONE, string};
 use crate::validation::{Path, Report, signer, text};
 use crate::{GroupResource, names, object};
 
-/// `clustertrustbundles.certificates.k8s.io`
+/// The API resource `clustertrustbundles.certificates.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("certificates.k8s.io", "clustertrustbundles");
 
-/// Kubernetes' limit. A browser's entire root store takes a quarter of it.
+/// Maximum size of a bundle, as in Kubernetes. A browser's entire root store takes a quarter of it.
 const BUNDLE_BYTES: usize = 1024 * 1024;
 
 /// The name prefix of a signer's bundles: `example.com:signer:`.

@@ -14,13 +14,13 @@ const LINE_BYTES: usize = 48;
 /// An error in a PEM certificate list. Blocks are numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    /// The block has another type, such as a key.
+    /// The block with this number is not a certificate, but for example a key.
     #[error("block {0} is not a CERTIFICATE")]
     Label(usize),
-    /// The text is truncated.
+    /// The block with this number has no end line.
     #[error("block {0} has no END line")]
     Open(usize),
-    /// The block has non-base64 content, such as headers.
+    /// The block with this number has content that is not base64, such as headers.
     #[error("block {0} is not valid base64")]
     Content(usize),
 }

@@ -20,7 +20,7 @@ use crate::time::time_of;
 use crate::validation::{Path, Report, entries, items, signer, text};
 use crate::{GroupResource, defaults, names};
 
-/// `podcertificaterequests.certificates.k8s.io`
+/// The API resource `podcertificaterequests.certificates.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("certificates.k8s.io", "podcertificaterequests");
 
@@ -36,7 +36,7 @@ const SECONDS_MIN: i64 = 3600;
 /// The default maximum lifetime, and the limit for kubernetes.io signers.
 const SECONDS_DAY: i64 = 24 * 3600;
 const SECONDS_MAX: i64 = 91 * SECONDS_DAY;
-/// Minimum distance of the refresh time from either end of the validity period.
+/// Minimum time between `beginRefreshAt` and either end of the certificate's validity period.
 const MARGIN_SECONDS: i64 = 600;
 const REQUEST_BYTES: usize = 10 * 1024;
 const CHAIN_BYTES: usize = 100 * 1024;

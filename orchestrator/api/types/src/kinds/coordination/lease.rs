@@ -9,7 +9,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 
-/// `leases.coordination.k8s.io`
+/// The API resource `leases.coordination.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("coordination.k8s.io", "leases");
 
 /// The Lease in `kube-system` that identifies the cluster's leader.

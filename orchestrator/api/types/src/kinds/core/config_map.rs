@@ -10,7 +10,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, count, name, since_creation, string};
 use crate::validation::{Path, Report, entries};
 
-/// `configmaps`
+/// The API resource `configmaps`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "configmaps");
 
 /// Maximum data size, which fits in one stored object.

@@ -13,7 +13,7 @@ use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
-/// `endpoints`
+/// The API resource `endpoints`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "endpoints");
 
 /// Maximum addresses shown in a table cell. The rest are only counted.
@@ -96,7 +96,7 @@ fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: b
     );
 }
 
-/// `10.0.0.1:80,10.0.0.2:80 + 7 more...`
+/// Formats the ready endpoints for a table, such as `10.0.0.1:80,10.0.0.2:80 + 7 more...`.
 fn ready(object: &Value) -> String {
     let mut all = Vec::new();
     for subset in list_at(object, &["subsets"]) {

@@ -18,7 +18,7 @@ use crate::{GroupResource, names, namespace, time};
 /// `events` of the core group: the form in which events are stored.
 pub const RESOURCE: GroupResource = GroupResource::new("", "events");
 
-/// The involved object's fields that both groups support in field selectors.
+/// The fields of the involved object that field selectors support, in both the core group and `events.k8s.io`.
 const ABOUT: [&str; 7] =
     ["kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath"];
 
@@ -51,12 +51,13 @@ fn source_of(event: &Value, _: &str) -> String {
 struct Event;
 
 impl Rules for Event {
-    /// Clients derive an Event's name from the object's, which for RBAC kinds may contain colons.
+    /// Allows colons, because clients derive an Event's name from its object's name, and names of RBAC objects may contain them.
     fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 
-    /// An Event with an `eventTime` follows the conventions of `events.k8s.io`. Older clients fill in Events in many ways.
+    /// Validates an Event. Only one with an `eventTime` must follow the conventions of `events.k8s.io`, because older clients use the
+    /// fields in many ways.
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let (path, is_structured) = (Path::Root, !object["eventTime"].is_null());
         let (about, own) = (text(&object["involvedObject"], "namespace"), namespace_of(object));
@@ -202,7 +203,7 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// `kubelet, node1`
+/// Formats an Event's source for a table, such as `kubelet, node1`.
 fn source(event: &Value) -> String {
     let either = |path: &[&str], other: &str| {
         let given = str_at(event, path).filter(|text| !text.is_empty());
@@ -213,7 +214,7 @@ fn source(event: &Value) -> String {
     if host.is_empty() { component } else { format!("{component}, {host}") }
 }
 
-/// The fields whose names differ: in the core group, in `events.k8s.io`.
+/// The Event fields whose names differ between the two API groups, as (core name, `events.k8s.io` name).
 const RENAMED: [(&str, &str); 7] = [
     ("involvedObject", "regarding"),
     ("message", "note"),
@@ -224,7 +225,7 @@ const RENAMED: [(&str, &str); 7] = [
     ("reportingComponent", "reportingController"),
 ];
 
-/// An `events.k8s.io/v1` Event as core/v1.
+/// Converts an `events.k8s.io/v1` Event to core/v1.
 #[must_use]
 pub fn to_core(event: &Value) -> Value {
     convert(event, "v1", |name| {
@@ -232,7 +233,7 @@ pub fn to_core(event: &Value) -> Value {
     })
 }
 
-/// A core/v1 Event as `events.k8s.io/v1`.
+/// Converts a core/v1 Event to `events.k8s.io/v1`.
 #[must_use]
 pub fn from_core(event: &Value) -> Value {
     let renamed =

@@ -13,10 +13,10 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
 use crate::validation::{Path, Report, entries, resources, text};
 
-/// `limitranges`
+/// The API resource `limitranges`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "limitranges");
 
-/// The fields in ascending order. None may exceed a later one.
+/// The quantity fields of a LimitRange item in ascending order: a field's value may not exceed that of a later field.
 const ORDER: [(&str, &str); 4] =
     [("min", "min"), ("defaultRequest", "default request"), ("default", "default"), ("max", "max")];
 

@@ -17,7 +17,7 @@ use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, items, metadata};
 
-/// `namespaces`
+/// The API resource `namespaces`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "namespaces");
 
 /// The annotation that makes a namespace a tenant and sets its fair-share weight relative to other tenants.
@@ -68,7 +68,7 @@ impl Rules for Namespace {
         keep_finalizer(object);
     }
 
-    /// Finalizers of a namespace change on `/finalize` only.
+    /// Keeps the stored `spec.finalizers`, which only the `finalize` subresource may change.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         keep(map_of(new), old, "spec");
         keep_finalizer(new);

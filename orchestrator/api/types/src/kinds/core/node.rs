@@ -18,7 +18,7 @@ use crate::table::{
 };
 use crate::validation::{Path, Report, entries, ip, items, range, resources, text};
 
-/// `nodes`
+/// The API resource `nodes`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "nodes");
 
 /// Label set to `true` on a machine that can connect to other machines but cannot accept connections from them.
@@ -67,7 +67,7 @@ impl Rules for Node {
         }
     }
 
-    /// A client may know only one of the two fields for the pod CIDR.
+    /// If the client sends only one of `podCIDR` and `podCIDRs`, keeps the stored value of the other, which the client may not know.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for [field, other] in [["podCIDR", "podCIDRs"], ["podCIDRs", "podCIDR"]] {
             if new["spec"][field].is_null() && !new["spec"][other].is_null() {

@@ -16,7 +16,7 @@ use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string}
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
 
-/// `persistentvolumes`
+/// The API resource `persistentvolumes`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumes");
 
 /// The volume sources that nodes support.
@@ -34,7 +34,7 @@ const GENERAL: [&str; 9] = [
     "volumeMode",
 ];
 const POLICY: &str = "persistentVolumeReclaimPolicy";
-/// The Secret references passed to a CSI driver, one per operation.
+/// The fields of a CSI volume source that reference a Secret, one for each CSI operation.
 const SECRETS: [&str; 5] = [
     "controllerExpandSecretRef",
     "controllerPublishSecretRef",

@@ -13,7 +13,7 @@ use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, entries, items, resources, text};
 use crate::{GroupResource, names, quantity};
 
-/// `persistentvolumeclaims`
+/// The API resource `persistentvolumeclaims`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "persistentvolumeclaims");
 
 const MERGE: &[MergeMarker] = &[("PersistentVolumeClaimStatus", "conditions", by("type"))];
@@ -262,7 +262,7 @@ pub(super) fn phase(object: &Value) -> Value {
     }
 }
 
-/// `RWO,RWX`
+/// Abbreviates access modes for a table, such as `RWO,RWX`.
 pub(super) fn short_modes(holder: &Value) -> Value {
     let modes = items(holder, "accessModes");
     let short = ACCESS_MODES.iter().filter(|(mode, _)| modes.iter().any(|it| it == mode));

@@ -31,7 +31,7 @@ pub(crate) use validation::{
 pub(crate) use validation::{template as validate_template, tolerations as validate_tolerations};
 pub(crate) use warnings::{node_terms as warn_of_node_terms, template as warn_of_template};
 
-/// `pods`
+/// The API resource `pods`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "pods");
 
 /// The condition of a pod that the cluster is terminating because of a disruption.
@@ -146,7 +146,7 @@ impl Rules for Pod {
         label_keys::merge_into_selectors(object);
     }
 
-    /// A replaced manifest lacks the fields that the Priority admission plugin set at creation.
+    /// Keeps the fields that the Priority admission plugin set at creation, because the manifest in a `kubectl replace` lacks them.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for field in ["priority", "preemptionPolicy"] {
             if new["spec"][field].is_null() {

@@ -11,7 +11,7 @@ use crate::table::{Column, NAME, name, pairs, string};
 use crate::validation::{Path, Report};
 use crate::workload;
 
-/// `podtemplates`
+/// The API resource `podtemplates`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "podtemplates");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

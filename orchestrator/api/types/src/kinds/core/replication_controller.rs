@@ -13,7 +13,7 @@ use crate::table::Column;
 use crate::validation::{Path, Report, entries};
 use crate::workload;
 
-/// `replicationcontrollers`
+/// The API resource `replicationcontrollers`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "replicationcontrollers");
 
 const MERGE: &[MergeMarker] = &[("ReplicationControllerStatus", "conditions", by("type"))];
@@ -60,7 +60,7 @@ impl Rules for ReplicationController {
         ReplicaSet.prepare_create(object);
     }
 
-    /// The selector is mutable.
+    /// Validates a ReplicationController. Unlike a ReplicaSet's, its selector may change.
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_pod_names(report, object, old);
         workload::warn_of_template(report, object, old, "spec.template");

@@ -17,7 +17,7 @@ use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, entries, items, resources, text};
 
-/// `resourcequotas`
+/// The API resource `resourcequotas`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "resourcequotas");
 
 const SCOPES: [&str; 6] = [

@@ -14,7 +14,7 @@ use crate::selector::Field;
 use crate::table::{AGE, Column, NAME, count, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, entries, text};
 
-/// `secrets`
+/// The API resource `secrets`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "secrets");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -94,7 +94,7 @@ impl Rules for Secret {
     }
 }
 
-/// Checks the format of the entries that the Secret's type requires, without quoting them.
+/// Checks the format of the entries that the Secret's type requires. Errors never quote their values.
 fn contents(report: &mut Report, secret: &Value, keys: &[&str]) {
     let data = Path::Root.child("data");
     for key in keys {

@@ -22,7 +22,7 @@ use crate::validation::Report;
 pub use external::{SOURCE_RANGES, needs_health_port, source_range};
 pub(crate) use validation::port_or_name;
 
-/// `services`
+/// The API resource `services`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "services");
 
 const MERGE: &[MergeMarker] =

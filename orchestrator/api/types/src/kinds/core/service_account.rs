@@ -12,7 +12,7 @@ use crate::resource::{Action, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::validation::{Path, Report};
 
-/// `serviceaccounts`
+/// The API resource `serviceaccounts`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "serviceaccounts");
 
 /// The account used by pods that specify none. It exists in every namespace.
@@ -39,7 +39,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct ServiceAccount;
 
 impl Rules for ServiceAccount {
-    /// Only the name of a Secret reference has a meaning.
+    /// Reduces each Secret reference to its name, the only field that has a meaning.
     fn set_defaults(&self, object: &mut Value) {
         each(map_of(object), "secrets")
             .for_each(|secret| secret.retain(|field, _| field == "name"));

@@ -15,7 +15,7 @@ use crate::table::{
 };
 use crate::validation::{Path, Report, items, text};
 
-/// `endpointslices.discovery.k8s.io`
+/// The API resource `endpointslices.discovery.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("discovery.k8s.io", "endpointslices");
 
 const ENDPOINTS: usize = 1000;

@@ -84,7 +84,7 @@ fn schema(name: &str, level: &str, precedence: u16, rule: &Value) -> Value {
     json!({"apiVersion": API_VERSION, "kind": "FlowSchema", "metadata": {"name": name}, "spec": spec})
 }
 
-/// Requires an object named like a mandatory one in `all` to have the same spec.
+/// If the object has the name of a mandatory object in `all`, requires it to have that object's spec.
 pub(super) fn check_fixed(report: &mut Report, object: &Value, all: &[Value]) {
     let name = object::name(object);
     if all.iter().any(|it| object::name(it) == name && it["spec"] != object["spec"]) {

@@ -12,7 +12,7 @@ use crate::table::{self, AGE, Column, NAME, NONE, name, number, since_creation, 
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `flowschemas.flowcontrol.apiserver.k8s.io`
+/// The API resource `flowschemas.flowcontrol.apiserver.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("flowcontrol.apiserver.k8s.io", "flowschemas");
 
@@ -191,7 +191,7 @@ fn path_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     }
 }
 
-/// Validates a list that must be non-empty and may contain `*` only alone. Returns its entries, or none for `*`.
+/// Validates a list that must not be empty and may contain `*` only as its sole entry. Returns its entries, or an empty list for `*`.
 fn named<'a>(report: &mut Report, path: &Path<'_>, rule: &'a Value, field: &str) -> Vec<&'a str> {
     let all: Vec<&str> = items(rule, field).iter().filter_map(Value::as_str).collect();
     if all.is_empty() {

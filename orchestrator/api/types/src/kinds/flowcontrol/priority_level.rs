@@ -13,15 +13,16 @@ use crate::schema::{MergeMarker, by};
 use crate::table::{self, AGE, Column, NAME, NONE, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 
-/// `prioritylevelconfigurations.flowcontrol.apiserver.k8s.io`
+/// The API resource `prioritylevelconfigurations.flowcontrol.apiserver.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("flowcontrol.apiserver.k8s.io", "prioritylevelconfigurations");
 
 const MERGE: &[MergeMarker] = &[("PriorityLevelConfigurationStatus", "conditions", by("type"))];
 const QUEUING: &str = "/spec/limited/limitResponse/queuing";
-/// Kubernetes' limit. A queue takes no memory while it is not used.
+/// Maximum number of queues, as in Kubernetes. A queue takes no memory while it is not used.
 const MOST_QUEUES: i64 = 10_000_000;
-/// Shuffle sharding deals a hand from one hash, which is uniform only up to this many bits.
+/// Maximum bits of entropy that choosing a flow's queues may need. Shuffle sharding derives them from one hash, which is uniform only up to
+/// this size.
 const HAND_BITS: f64 = 60.0;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -8,7 +8,7 @@ use crate::GroupResource;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::Column;
 
-/// `nodes.metrics.k8s.io`
+/// The API resource `nodes.metrics.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "nodes");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -9,7 +9,7 @@ use crate::object::{list_at, uid};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::Column;
 
-/// `pods.metrics.k8s.io`
+/// The API resource `pods.metrics.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "pods");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

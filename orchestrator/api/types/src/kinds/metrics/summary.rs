@@ -102,9 +102,9 @@ parts! {
     pub struct Cpu {
         pub time: Timestamp,
         pub usage_core_nano_seconds: u64,
-        /// `None` until the cgroup has run long enough to have an average.
+        /// Average CPU usage in billionths of a core. `None` until the cgroup has run long enough to have an average.
         pub usage_nano_cores: Option<u64>,
-        /// The averaging window. The kubelet does not report this field.
+        /// The window over which CPU usage is averaged. The kubelet does not report this field.
         pub window_milliseconds: u64,
         pub psi: Option<Pressure>,
     }
@@ -112,7 +112,7 @@ parts! {
     pub struct Memory {
         pub time: Timestamp,
         pub usage_bytes: u64,
-        /// Usage minus the inactive file cache.
+        /// Memory usage minus the inactive file cache.
         pub working_set_bytes: u64,
         pub rss_bytes: u64,
         pub page_faults: u64,

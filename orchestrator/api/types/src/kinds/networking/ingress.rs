@@ -11,7 +11,7 @@ use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
-/// `ingresses.networking.k8s.io`
+/// The API resource `ingresses.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingresses");
 
 /// The legacy annotation form of ingressClassName.

@@ -10,10 +10,10 @@ use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
-/// `ingressclasses.networking.k8s.io`
+/// The API resource `ingressclasses.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ingressclasses");
 
-/// Set to `"true"` on the default class.
+/// The annotation that is set to `"true"` on the default IngressClass.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
 const CONTROLLER_BYTES_MAX: usize = 250;

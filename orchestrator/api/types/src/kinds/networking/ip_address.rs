@@ -11,7 +11,7 @@ use crate::table::{Column, NAME, NONE, name, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
-/// `ipaddresses.networking.k8s.io`
+/// The API resource `ipaddresses.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ipaddresses");
 
 /// The label that identifies an IPAddress's manager.
@@ -82,7 +82,7 @@ impl Rules for IpAddress {
     }
 }
 
-/// `services/default/kubernetes`
+/// Formats the parent reference for a table, such as `services/default/kubernetes`.
 fn parent(object: &Value) -> Option<String> {
     let part = |field| str_at(object, &["spec", "parentRef", field]).filter(|it| !it.is_empty());
     let mut parent = part("resource")?.to_lowercase();

@@ -14,10 +14,10 @@ use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, ip, items, selector, text};
 use crate::{GroupResource, LabelSelector, names};
 
-/// `networkpolicies.networking.k8s.io`
+/// The API resource `networkpolicies.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "networkpolicies");
 
-/// The list of rules of each direction, and the list of peers in such a rule.
+/// For each direction, the spec field that lists its rules, and the field of a rule that lists its peers.
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
 /// The first and last address of a CIDR such as `10.0.0.0/8` or `fd00::/64`. Host bits are ignored.

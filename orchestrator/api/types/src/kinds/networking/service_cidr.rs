@@ -16,15 +16,15 @@ use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report};
 
-/// `servicecidrs.networking.k8s.io`
+/// The API resource `servicecidrs.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "servicecidrs");
 
 /// The name of the default ServiceCIDR, whose range comes from the machine config.
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4 address. One ServiceCIDR carries
-/// it permanently.
+/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4 address. Only one
+/// ServiceCIDR has this annotation, and keeps it permanently.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
 const MERGE: &[MergeMarker] = &[("ServiceCIDRStatus", "conditions", by("type"))];

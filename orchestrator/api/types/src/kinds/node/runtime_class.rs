@@ -10,7 +10,7 @@ use crate::validation::selector::deprecated_node_label;
 use crate::validation::{Path, Report, entries, metadata, resources};
 use crate::{GroupResource, names};
 
-/// `runtimeclasses.node.k8s.io`
+/// The API resource `runtimeclasses.node.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("node.k8s.io", "runtimeclasses");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -21,7 +21,7 @@ use crate::validation::{Path, Report, items, text};
 
 pub use range::{AddressRange, SpanError};
 
-/// `addresspools.podium.dev`
+/// The API resource `addresspools.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "addresspools");
 
 /// The `loadBalancerClass` that is served only by AddressPools.
@@ -35,7 +35,7 @@ pub const ADDRESS_ASSIGNED: &str = "podium.dev/AddressGiven";
 
 /// Maximum ranges per pool. The overlap check is quadratic.
 const SPANS_MAX: usize = 64;
-/// With this many communities, a route still fits easily in one BGP message.
+/// Maximum number of BGP communities. With this many, a route still fits easily in one BGP message.
 const COMMUNITIES_MAX: usize = 32;
 /// Ranges that contain no host addresses: "this network", loopback, link-local, multicast and reserved, and IPv4-mapped IPv6.
 const SPECIAL: [&str; 7] =
@@ -54,18 +54,18 @@ pub struct AddressPool {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AddressPoolSpec {
-    /// Unparsed ranges; see [`AddressPoolSpec::spans`].
+    /// The address ranges as written; [`AddressPoolSpec::spans`] parses them.
     pub addresses: Vec<String>,
-    /// Restricts the pool to Services that request it or one of its addresses.
+    /// If true, the pool serves only Services that request it by name or request one of its addresses.
     pub on_request: bool,
     /// Selects the namespaces of eligible Services.
     pub namespace_selector: LabelSelector,
     /// Selects eligible Services.
     pub service_selector: LabelSelector,
-    /// Selects the announcing nodes.
+    /// Selects the nodes that announce the pool's addresses.
     pub node_selector: LabelSelector,
     pub announce: AnnounceMode,
-    /// Unparsed BGP communities; see [`community`].
+    /// The BGP communities as written; [`community`] parses them.
     pub communities: Vec<String>,
     /// The address reserved for the API server.
     pub api_address: Option<IpAddr>,
@@ -75,7 +75,7 @@ pub struct AddressPoolSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AddressPoolStatus {
-    /// Number of addresses, capped at the type's maximum.
+    /// Number of addresses in the pool, capped at `i64::MAX`.
     pub size: i64,
     /// Number of assigned addresses.
     pub used: i64,

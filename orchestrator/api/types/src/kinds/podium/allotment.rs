@@ -24,18 +24,18 @@ use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 
-/// `allotments.podium.dev`
+/// The API resource `allotments.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "allotments");
 
-/// The driver of volumes that are files on a machine's disks.
+/// The name of the built-in driver whose volumes are files on a machine's disks.
 pub const LOCAL_DRIVER: &str = "local.podium.dev";
-/// The driver of volumes that are directories on an NFS server.
+/// The name of the built-in driver whose volumes are directories on an NFS server.
 pub const NFS_DRIVER: &str = "nfs.podium.dev";
 
 /// The immutable spec fields.
 const IMMUTABLE: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
 
-/// A storage allocation for a volume or a snapshot.
+/// The storage allocated to one volume or snapshot of a built-in volume driver.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Allotment {
@@ -56,7 +56,7 @@ pub struct AllotmentSpec {
     pub block: bool,
     /// Whether this is a read-only snapshot.
     pub snapshot: bool,
-    /// The required disk from `machine.disks`. If empty, the node chooses.
+    /// The name of the disk to use, from `machine.disks` in the machine config. If empty, the node chooses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
     /// The Allotment on the same node to clone, or empty for a blank volume.
@@ -65,10 +65,10 @@ pub struct AllotmentSpec {
     /// The NFS export in which the volume is a directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nfs: Option<AllotmentServer>,
-    /// `namespace/name` of the PVC for which this was created, or of which it is a snapshot.
+    /// `namespace/name` of the PVC that this storage was created for, or that it is a snapshot of.
     pub claim: String,
-    /// The UID of that PVC or of a VolumeSnapshotContent, until a volume or the content references the Allotment. If that object is deleted
-    /// first, nothing has been written, and the Allotment is deleted too.
+    /// The UID of the PVC or VolumeSnapshotContent that requested the Allotment, until a PersistentVolume or that content references it. If
+    /// the requester is deleted before then, nothing has been written, and the Allotment is deleted too.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub made_for: String,
     /// Requests erasure of the data.
@@ -91,12 +91,12 @@ pub struct AllotmentServer {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllotmentStatus {
-    /// `None` until the node's first reconcile.
+    /// The lifecycle phase. `None` until the node first reconciles the Allotment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub phase: Option<AllotmentPhase>,
     /// Actual size.
     pub bytes: u64,
-    /// Why the desired state is not reached, or empty.
+    /// Why the desired state has not been reached. Empty if there is no problem.
     pub message: String,
 }
 
@@ -125,10 +125,10 @@ impl AllotmentStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskCapacity {
-    /// The name in `machine.disks`, or empty for the STATE partition.
+    /// The disk's name in `machine.disks`, or empty for the machine's own data partition (STATE).
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// Rounded down, so that the value rarely changes.
+    /// The free capacity, rounded down so that the value rarely changes.
     pub bytes: u64,
 }
 

@@ -21,7 +21,7 @@ use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, strin
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, ObjectKey};
 
-/// `announcements.podium.dev`
+/// The API resource `announcements.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "announcements");
 
 /// The annotation of a Node that holds its [`AnnounceCapabilities`], in JSON.
@@ -45,9 +45,9 @@ pub struct AnnouncementSpec {
     /// The owning Service, or `None` for the API server's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<AnnouncedService>,
-    /// Copied from the pool.
+    /// How the address is announced. Copied from the AddressPool.
     pub announce: AnnounceMode,
-    /// Copied from the pool.
+    /// The BGP communities of the address's route. Copied from the AddressPool.
     pub communities: Vec<String>,
     /// Names of the announcing nodes; at most one in Link mode.
     pub nodes: Vec<String>,

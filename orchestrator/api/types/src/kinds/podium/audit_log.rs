@@ -17,16 +17,16 @@ use crate::table::{AGE, Column, NAME, integer, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `auditlogs.podium.dev`
+/// The API resource `auditlogs.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "auditlogs");
 
-/// The singleton's name.
+/// The name of the cluster's only AuditLog.
 pub const CLUSTER: &str = "cluster";
 
 const LEVELS: [&str; 4] = ["None", "Metadata", "Request", "RequestResponse"];
 const STAGES: [&str; 4] = ["RequestReceived", "ResponseStarted", "ResponseComplete", "Panic"];
-/// File backend settings: field, default and maximum. The default of 50 MiB holds about 70,000 events and fits the smallest disk. A read
-/// keeps all files open.
+/// File backend settings: field, default and maximum. The default of 50 MiB holds about 70,000 events and fits the smallest disk. The
+/// number of files is limited because reading the log keeps them all open.
 const FILES: [(&str, i64, i64); 2] = [("maxSize", 10, 1024), ("maxBackups", 4, 30)];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -18,10 +18,10 @@ use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
-/// `backupplans.podium.dev`
+/// The API resource `backupplans.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplans");
 
-/// The singleton's name.
+/// The name of the cluster's only BackupPlan.
 pub const CLUSTER: &str = "cluster";
 /// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, and on the copies of the cluster
 /// state that workers keep.
@@ -69,7 +69,7 @@ pub struct BackupPlanSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupBucket {
-    /// `https://s3.eu-central-1.amazonaws.com`
+    /// The server's URL, such as `https://s3.eu-central-1.amazonaws.com`.
     pub endpoint: String,
     pub bucket: String,
     /// The key prefix in the bucket.
@@ -80,7 +80,7 @@ pub struct BackupBucket {
     pub virtual_hosted: bool,
     /// The Secret in `kube-system` that holds the credentials.
     pub secret_name: String,
-    /// PEM, in base64.
+    /// The CA bundle for verifying the server: PEM, encoded in base64.
     pub ca_bundle: String,
 }
 
@@ -88,7 +88,7 @@ pub struct BackupBucket {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct BackupPlanStatus {
-    /// A leader has started modifying the bucket and has not reported completion.
+    /// Whether a leader has started modifying the bucket and has not reported completion.
     pub writing: bool,
     /// The name of the latest backup in the bucket.
     pub latest: String,
@@ -96,9 +96,9 @@ pub struct BackupPlanStatus {
     pub backup: BackupRun,
     /// The last restore test.
     pub rehearsal: BackupRun,
-    /// The last copy to the workers.
+    /// The last copy of the cluster state to the workers.
     pub workers: BackupRun,
-    /// [`CONDITIONS`].
+    /// The plan's conditions, whose types are listed in [`CONDITIONS`].
     pub conditions: Vec<Value>,
 }
 

@@ -17,11 +17,12 @@ use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
-/// `bgppeers.podium.dev`
+/// The API resource `bgppeers.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "bgppeers");
 
 const PORT: u16 = 179;
-/// Default hold time. The protocol's minimum of 3 seconds overloads some routers' CPUs, and the customary 90 means an outage.
+/// Default BGP hold time. The protocol's minimum of 3 seconds overloads some routers' CPUs, and the customary 90 seconds would mean a long
+/// outage after a failure.
 const HOLD_SECONDS: u16 = 9;
 /// The reserved placeholder for a four-byte ASN in a two-byte field (RFC 6793).
 const AS_TRANS: i64 = 23_456;

@@ -17,7 +17,7 @@ use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
-/// `identityproviders.podium.dev`
+/// The API resource `identityproviders.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "identityproviders");
 
 /// User and group name prefixes reserved for the cluster.
@@ -69,7 +69,7 @@ impl Rules for IdentityProvider {
     }
 }
 
-/// Rejects those of `fields` that are set as unsupported, and returns whether there were any.
+/// Reports each of `fields` that is set as unsupported, and returns whether any was set.
 fn reject_unsupported(
     report: &mut Report,
     path: &Path<'_>,

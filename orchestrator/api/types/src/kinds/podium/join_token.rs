@@ -15,7 +15,7 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names, time};
 
-/// `jointokens.podium.dev`
+/// The API resource `jointokens.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "jointokens");
 
 /// The name of the JoinToken that represents `cluster.token`, the token in every machine config.
@@ -26,16 +26,16 @@ pub const LABEL: &str = "podium.dev/join-token";
 pub const WORKER: &str = "Worker";
 /// A value of `spec.right`: machines that join with the token may be promoted to Raft voters, which gives them all cluster state.
 pub const VOTER: &str = "Voter";
-/// 32 bytes in base64.
+/// Length of a token's key: 32 bytes in base64.
 const KEY_LETTERS: usize = 44;
 
 /// The reason a token can no longer be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InactiveReason {
-    /// Holds the revocation reason.
+    /// The token was revoked, for this reason.
     #[error("was revoked: {0}")]
     Revoked(String),
-    /// Holds the expiry time.
+    /// The token expired at this time.
     #[error("has expired at {0}")]
     Expired(String),
     /// The use limit is reached.
@@ -56,7 +56,7 @@ pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     uses_left(token).is_some_and(|left| left == 0).then_some(InactiveReason::Spent)
 }
 
-/// The number of machines that have joined with a token that has `spec.uses`.
+/// The number of machines that have joined with the token. Counted only if the token has `spec.uses`.
 #[must_use]
 pub fn used(token: &Value) -> i64 {
     i64_at(token, &["status", "used"]).unwrap_or_default()
@@ -96,7 +96,7 @@ impl Rules for JoinToken {
         spec.entry("right").or_insert_with(|| WORKER.into());
     }
 
-    /// The name is used as a label value.
+    /// Requires the name to be a valid label value, because Machines are labelled with it.
     fn name_errors(&self, name: &str) -> Vec<String> {
         names::dns_label(name)
     }

@@ -25,13 +25,13 @@ use crate::table::{
 use crate::time;
 use crate::validation::{Path, Report, range, text};
 
-/// `machines.podium.dev`
+/// The API resource `machines.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machines");
 
 /// Machine annotation with the comma-separated addresses at which a voter has verified the machine's key. Nodes do not write it.
 pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 
-/// Annotation that requests a store key with at least this number.
+/// Machine annotation that requests a store encryption key with at least this key number.
 pub const STORE_KEY: &str = "podium.dev/store-key";
 
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
@@ -166,7 +166,8 @@ impl Machine {
         listed.chain(endpoint.map(|it| it.ip())).collect()
     }
 
-    /// See [`PROVEN_ADDRESSES`]. `None` if the machine has never been verified, which earlier releases did not do.
+    /// The addresses at which a voter has verified the machine's key ([`PROVEN_ADDRESSES`]). `None` if it has never been verified; earlier
+    /// releases did not verify addresses.
     #[must_use]
     pub fn proven_addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let text = self.metadata.annotations.as_ref()?.get(PROVEN_ADDRESSES)?;
@@ -179,7 +180,8 @@ impl Machine {
         self.status.as_ref().is_some_and(|status| status.voter == Some(true))
     }
 
-    /// Whether a claimed address counts as verified. Voters are trusted, since they could write the annotation themselves.
+    /// Whether an address that the machine reports counts as verified. A voter's addresses always do, since it could write the annotation
+    /// itself.
     #[must_use]
     pub fn has_proven(&self, address: IpAddr) -> bool {
         self.is_voter() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
@@ -224,18 +226,18 @@ impl MachineSpec {
     }
 }
 
-/// A machine pending approval: network-booted by the cluster, or holding a token that requires approval. All fields except `approved` are
-/// untrusted input.
+/// A machine that is waiting for approval to join: the cluster booted it over the network, or its join token requires approval. All fields
+/// except `approved` are untrusted input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PendingMachine {
-    /// The address at which the machine waits.
+    /// The machine's address while it waits for approval.
     pub address: String,
     /// Fingerprint of the machine's temporary key, which lasts until power-off. The console shows it too.
     pub fingerprint: String,
     /// Self-reported hardware description.
     pub hardware: String,
-    /// Whether the machine may receive the cluster's secrets. Applies only to this fingerprint.
+    /// Whether the machine may receive the cluster's secrets. The approval applies only to the key with the recorded fingerprint.
     pub approved: bool,
     /// Why the machine rejected the secrets after an earlier approval.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -268,7 +270,7 @@ pub struct MachineStatus {
     /// The machine's addresses, preferred first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<NodeAddress>,
-    /// Changes with every boot.
+    /// The boot ID, which changes with every boot.
     #[serde(skip_serializing_if = "Option::is_none", rename = "bootID")]
     pub boot_id: Option<String>,
     /// Boot time, by the machine's own clock.
@@ -298,7 +300,7 @@ pub struct MachineStatus {
     /// The key that encrypts the Raft log and snapshots, if the machine has them and they are encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_key: Option<StoreKey>,
-    /// `Ready` and others.
+    /// The machine's conditions, such as `Ready`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
 }
@@ -307,14 +309,14 @@ pub struct MachineStatus {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StoreKey {
-    /// Increases with each rotation.
+    /// The key's sequence number, which increases with each rotation.
     pub number: i64,
     /// When the key was generated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub made_at: Option<Time>,
     /// Whether the previous key or unencrypted files are still on disk.
     pub rotating: bool,
-    /// Whether the key is on an encrypted STATE partition. Otherwise anyone with the disk can read it.
+    /// Whether the key is stored on an encrypted data partition (STATE). Otherwise anyone with the disk can read it.
     pub sealed: bool,
 }
 

@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsImage {
-    /// `sha256:…` of the file.
+    /// The image file's digest (`sha256:…`).
     pub digest: String,
     /// Base64 Ed25519 signature of the line that `podium_init::os_image::signed_line` returns.
     pub signature: Option<String>,
-    /// HTTPS URL of the file.
+    /// HTTPS URL of the image file.
     pub url: Option<String>,
-    /// A registry artifact whose only layer is the file.
+    /// A reference to a registry artifact whose only layer is the image file.
     pub reference: Option<String>,
 }
 
-/// A version, and its image.
+/// An OS version and its image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsRelease {
-    /// `0.2.0`
+    /// The OS version, such as `0.2.0`.
     pub version: String,
     pub image: OsImage,
 }
@@ -31,12 +31,12 @@ pub struct OsRelease {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsOrder {
-    /// `0.2.0`
+    /// The OS version, such as `0.2.0`.
     pub version: String,
     pub image: OsImage,
-    /// Whether to boot the version. Otherwise it is only staged in the inactive slot.
+    /// Whether to boot the version. If false, it is only written to the inactive A/B boot slot.
     pub boot: bool,
-    /// The ClusterUpgrade's generation. A failed version is retried only under a new one.
+    /// The ClusterUpgrade's generation. A version that failed is retried only when the generation changes.
     pub generation: i64,
 }
 
@@ -49,7 +49,7 @@ pub struct OsStatus {
     /// The inactive boot slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other: Option<OsSlot>,
-    /// The generation of the desired state that the other fields refer to; 0 for none.
+    /// The `generation` in `Machine.spec.os` that the other fields refer to; 0 if there is none.
     pub generation: i64,
     pub phase: OsPhase,
     /// Human-readable description of the pending step or the failure.
@@ -64,11 +64,11 @@ pub struct OsStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct OsSlot {
-    /// `0.2.0`
+    /// The OS version, such as `0.2.0`.
     pub version: String,
-    /// `sha256:…` of the file.
+    /// The image file's digest (`sha256:…`).
     pub digest: String,
-    /// Whether the image has passed boot assessment.
+    /// Whether the image has passed boot assessment, the self-check after booting a new image.
     pub blessed: bool,
 }
 
@@ -83,7 +83,7 @@ pub enum OsPhase {
     Staged,
     /// The machine is rebooting into the image.
     Booting,
-    /// The image is running and under boot assessment.
+    /// The image is running, and its self-check (boot assessment) has not finished.
     Trying,
     /// The image is running and has passed boot assessment.
     Running,
@@ -127,7 +127,7 @@ pub(super) fn version_numbers(text: &str) -> Option<[u16; 3]> {
 }
 
 impl OsOrder {
-    /// Whether this requests `release`, regardless of the image's location.
+    /// Whether this request is for `release`, regardless of where the image is located.
     #[must_use]
     pub fn is_for(&self, release: &OsRelease) -> bool {
         self.image.digest == release.image.digest
@@ -135,7 +135,7 @@ impl OsOrder {
 }
 
 impl OsSlot {
-    /// Whether the slot contains `release`.
+    /// Whether this A/B boot slot contains `release`.
     #[must_use]
     pub fn holds(&self, release: &OsRelease) -> bool {
         !self.digest.is_empty() && self.digest == release.image.digest

@@ -12,7 +12,7 @@ use crate::object;
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::validation::{Path, Report};
 
-/// `people.podium.dev`
+/// The API resource `people.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "people");
 
 /// The username of the admin key's holder.

@@ -14,19 +14,19 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, ObjectKey};
 
-/// `podnetworks.podium.dev`
+/// The API resource `podnetworks.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podnetworks");
 
-/// The singleton's name.
+/// The name of the cluster's only PodNetwork.
 pub const CLUSTER: &str = "cluster";
 
 /// Prefix length of each node's pod CIDR. It allows 253 pods, more than a machine runs.
 pub const NODE_PREFIX: u8 = 24;
 
-/// The same limit as in the machine config: all of 10.0.0.0/8, or 65,536 nodes.
+/// The shortest prefix of the pod network, as in the machine config. It allows all of 10.0.0.0/8, or 65,536 nodes.
 const SHORTEST_PREFIX: u8 = 8;
 
-/// The singleton's key.
+/// The key of the cluster's only PodNetwork.
 #[must_use]
 pub fn key() -> ObjectKey {
     ObjectKey::new(RESOURCE, "", CLUSTER)

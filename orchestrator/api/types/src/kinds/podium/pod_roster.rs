@@ -13,7 +13,7 @@ use crate::object::list_at;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 
-/// `podrosters.podium.dev`
+/// The API resource `podrosters.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podrosters");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -32,14 +32,14 @@ use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 
-/// `replicatedvolumes.podium.dev`
+/// The API resource `replicatedvolumes.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "replicatedvolumes");
 
 /// The driver name of replicated volumes.
 pub const REPLICATED_DRIVER: &str = "replicated.podium.dev";
 
-/// The prefix before the volume's name in the `source` of a snapshot's Allotment. A [`SnapshotOrder`] has the nodes copy the volume into
-/// that Allotment.
+/// The `source` of a snapshot's Allotment is this prefix followed by the name of the replicated volume. A [`SnapshotOrder`] tells the nodes
+/// to copy the volume into that Allotment.
 pub const SOURCE_PREFIX: &str = "replicated:";
 
 /// The annotation that stores [`ReplicatedVolume::min_in_sync`]. It is not a spec field, because an API server of an older release would
@@ -75,12 +75,12 @@ pub struct ReplicatedVolumeSpec {
     pub copies: Vec<CopyOrder>,
     /// The highest replica ID ever assigned.
     pub last_copy: CopyId,
-    /// The Allotment to clone on the node of [`FIRST_COPY`], or empty for a blank volume.
+    /// The name of the Allotment (an existing volume or snapshot) to clone on the node of [`FIRST_COPY`], or empty for a blank volume.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
     /// `namespace/name` of the PVC for which the volume was created.
     pub claim: String,
-    /// That PVC's UID, until a PersistentVolume references this object.
+    /// The UID of the PVC for which the volume was created, until a PersistentVolume references this object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub made_for: String,
     /// The currently requested snapshot.
@@ -99,10 +99,10 @@ pub struct ReplicatedVolumeSpec {
 pub struct CopyOrder {
     pub id: CopyId,
     pub node_name: String,
-    /// The required disk from `machine.disks`. If empty, the node chooses.
+    /// The name of the disk to use, from `machine.disks` in the machine config. If empty, the node chooses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// Requests erasure. From then on the replica is no longer a member.
+    /// Requests erasure of the replica. From then on it no longer counts as a member of the volume.
     pub erase: bool,
 }
 
@@ -110,7 +110,7 @@ pub struct CopyOrder {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotOrder {
-    /// The target Allotment, on the replica's node.
+    /// The name of the Allotment (storage allocation) that receives the snapshot, on the replica's node.
     pub name: String,
     /// The replica to snapshot once it is in sync.
     pub copy: CopyId,
@@ -122,7 +122,7 @@ pub struct SnapshotOrder {
 pub struct AcceptedLoss {
     /// The replica from which the volume continues.
     pub copy: CopyId,
-    /// The epoch in which the loss was accepted. The decision is ignored in any other.
+    /// The volume's epoch when the loss was accepted. The decision is ignored in any other epoch.
     pub epoch: u64,
 }
 
@@ -135,11 +135,11 @@ pub struct ReplicatedVolumeStatus {
     /// The primary replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writer: Option<CopyId>,
-    /// The primary has fenced its predecessor and may write.
+    /// Whether the primary has fenced the previous primary and may write.
     pub open: bool,
-    /// The primary serves pods, rather than only resynchronizing replicas.
+    /// Whether the primary serves pods, rather than only resynchronizing replicas.
     pub serving: bool,
-    /// See [`ReplicatedVolume::in_sync`], which omits replicas that are no longer usable.
+    /// The replicas recorded as in sync. Unlike [`ReplicatedVolume::in_sync`], this may include replicas that are no longer usable.
     pub in_sync: BTreeSet<CopyId>,
     /// Actual size; 0 until a replica is in sync.
     pub bytes: u64,
@@ -160,9 +160,9 @@ pub struct CopyStatus {
     /// The error on the replica's node, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// A pod on the replica's node is waiting for it to be in sync.
+    /// Whether a pod on the replica's node is waiting for the replica to be in sync.
     pub wanted: bool,
-    /// The node's boot in which the replica was last exported.
+    /// The node's boot ID at the time the replica was last exported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot: String,
     /// The export through which the primary reaches the replica.
@@ -171,7 +171,7 @@ pub struct CopyStatus {
     /// Progress of the snapshot requested from this replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<CopySnapshot>,
-    /// The replica has been in sync and no loss was accepted since, so it lacks only the blocks marked dirty.
+    /// Whether the replica was in sync before and no data loss has been accepted since, so that it lacks only the blocks marked dirty.
     pub was_in_sync: bool,
     /// Replication lag; empty while in sync.
     pub lag: CopyLag,
@@ -181,7 +181,7 @@ pub struct CopyStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CopyOffer {
-    /// Never used twice.
+    /// The export's name, which is never reused.
     pub name: String,
     /// The node's address in the pod network.
     pub address: String,
@@ -203,7 +203,7 @@ pub struct CopySnapshot {
 pub enum SnapshotPhase {
     /// The primary has detached the replica, which is being copied.
     Detached,
-    /// The target Allotment's file exists.
+    /// The snapshot's file exists.
     Taken,
     /// The snapshot failed and is not retried for this request.
     Failed,
@@ -219,9 +219,9 @@ pub struct CopyLag {
     /// Bytes left to resynchronize, as last reported by a primary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// The primary is resynchronizing the replica.
+    /// Whether the primary is resynchronizing the replica.
     pub joining: bool,
-    /// A resync started but did not finish. The replica mixes old and new blocks and matches no past state of the volume.
+    /// Whether a resync started but did not finish. The replica then mixes old and new blocks, and matches no past state of the volume.
     pub mixed: bool,
 }
 
@@ -306,8 +306,8 @@ impl ReplicatedVolume {
         minimum.min(self.spec.replicas).max(1) as usize
     }
 
-    /// Whether a snapshot may be taken from this in-sync replica. A secondary replica is detached while the snapshot is taken, which must
-    /// not leave a volume that is in use with fewer replicas than [`Self::min_in_sync`].
+    /// Whether a snapshot may be taken from this in-sync replica. A secondary replica is detached during the snapshot, and a volume that is
+    /// in use must not be left with fewer replicas than [`Self::min_in_sync`].
     #[must_use]
     pub fn can_snapshot(&self, id: CopyId) -> bool {
         let is_detached = self.status.serving && self.status.writer != Some(id);
@@ -331,7 +331,8 @@ impl ReplicatedVolume {
             && copy.phase == Some(AllotmentPhase::Ready)
     }
 
-    /// Whether a new replica of this size is in sync without a resync, because nothing has been written and it matches the others.
+    /// Whether a new replica of this size is in sync without a resync, because nothing has been written to the volume and its size matches
+    /// the other replicas'.
     #[must_use]
     pub fn is_initially_in_sync(&self, id: CopyId, bytes: u64) -> bool {
         self.status.epoch == 0

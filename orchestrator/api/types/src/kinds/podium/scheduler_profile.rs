@@ -19,16 +19,16 @@ use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, strin
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
 
-/// `schedulerprofiles.podium.dev`
+/// The API resource `schedulerprofiles.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "schedulerprofiles");
 
 /// The bin-packing strategy.
 pub const MOST_ALLOCATED: &str = "MostAllocated";
 const LEAST_ALLOCATED: &str = "LeastAllocated";
-/// Extenders are called sequentially for each pod.
+/// Maximum number of scheduler extenders, which are called sequentially for each pod.
 const EXTENDERS_MAX: usize = 8;
 const WEIGHT_MAX: i64 = 100;
-/// The same limit as for webhooks.
+/// Maximum timeout of an extender call, the same as for webhooks.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const VERBS: [&str; 3] = ["filterVerb", "prioritizeVerb", "bindVerb"];
 
@@ -44,10 +44,10 @@ pub struct SchedulerProfile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SchedulerProfileSpec {
-    /// [`MOST_ALLOCATED`]; any other value prefers the least allocated node.
+    /// The scoring strategy. [`MOST_ALLOCATED`] prefers the most allocated node, and any other value the least allocated.
     pub strategy: String,
     pub weights: Weights,
-    /// In call order.
+    /// The scheduler extenders, in the order in which they are called.
     pub extenders: Vec<Extender>,
 }
 
@@ -55,21 +55,21 @@ pub struct SchedulerProfileSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Weights {
-    /// Absence of untolerated PreferNoSchedule taints.
+    /// The weight for having no untolerated PreferNoSchedule taints.
     pub taints: i64,
-    /// Preferred node affinity.
+    /// The weight of preferred node affinity.
     pub node_affinity: i64,
-    /// Preferred inter-pod affinity.
+    /// The weight of preferred inter-pod affinity.
     pub pod_affinity: i64,
-    /// Spreading of similar pods.
+    /// The weight of spreading similar pods.
     pub spread: i64,
-    /// The node's resource allocation.
+    /// The weight of the node's resource allocation.
     pub resources: i64,
-    /// Image locality.
+    /// The weight for already having the pod's images.
     pub images: i64,
 }
 
-/// Similar to Kubernetes: taints weigh most, and explicit pod affinity outweighs default spreading.
+/// The default scoring weights, similar to Kubernetes': taints weigh most, and explicit pod affinity outweighs default spreading.
 impl Default for Weights {
     fn default() -> Self {
         Self { taints: 3, node_affinity: 2, pod_affinity: 3, spread: 2, resources: 1, images: 1 }
@@ -98,7 +98,7 @@ pub struct Extender {
     pub node_cache_capable: bool,
     /// The extender is called only for pods that request one of these. Empty means all pods.
     pub managed_resources: Vec<ManagedResource>,
-    /// `5s`
+    /// The timeout of one call, such as `5s`.
     pub http_timeout: String,
 }
 
@@ -106,14 +106,14 @@ pub struct Extender {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ManagedResource {
-    /// `example.com/gpu`
+    /// The resource's name, such as `example.com/gpu`.
     pub name: String,
     /// Whether only the extender checks node capacity for this resource.
     pub ignored_by_scheduler: bool,
 }
 
 impl Extender {
-    /// The timeout of one call.
+    /// The timeout of one call to the extender.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         timeout(&self.http_timeout).unwrap_or(TIMEOUT_MAX)

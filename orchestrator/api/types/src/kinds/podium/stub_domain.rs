@@ -15,12 +15,12 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
 
-/// `stubdomains.podium.dev`
+/// The API resource `stubdomains.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "stubdomains");
 
 /// The domain that the cluster DNS serves itself.
 const CLUSTER_DOMAIN: &str = "cluster.local";
-/// Every node monitors each unresponsive nameserver.
+/// Maximum number of nameservers per StubDomain, because every node monitors each one that stops responding.
 const NAMESERVERS_MAX: usize = 8;
 const PORT: u16 = 53;
 

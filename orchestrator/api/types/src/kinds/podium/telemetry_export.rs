@@ -17,13 +17,13 @@ use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `telemetryexports.podium.dev`
+/// The API resource `telemetryexports.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "telemetryexports");
 
-/// The singleton's name.
+/// The name of the cluster's only TelemetryExport.
 pub const CLUSTER: &str = "cluster";
 
-/// Headers that describe the request and are set by the exporter.
+/// HTTP headers that the exporter sets itself, because they describe the request.
 const OWN_HEADERS: [&str; 5] =
     ["content-encoding", "content-length", "content-type", "host", "transfer-encoding"];
 

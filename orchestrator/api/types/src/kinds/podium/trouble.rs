@@ -13,7 +13,7 @@ use crate::selector::Field;
 use crate::table::{Column, NAME, NONE, integer, name, number, since, string, text};
 use crate::time::time_of;
 
-/// `troubles.podium.dev`
+/// The API resource `troubles.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "troubles");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -29,7 +29,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Trouble;
 
 impl Rules for Trouble {
-    /// A kind plus an object name can exceed the usual name length limit.
+    /// Allows long names, because a Trouble's name joins a kind and an object name and can exceed the usual limit.
     fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }

@@ -12,7 +12,7 @@ use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, str
 use crate::validation::{Path, Report, selector};
 use crate::workload;
 
-/// `poddisruptionbudgets.policy`
+/// The API resource `poddisruptionbudgets.policy`.
 pub const RESOURCE: GroupResource = GroupResource::new("policy", "poddisruptionbudgets");
 
 const MERGE: &[MergeMarker] = &[("PodDisruptionBudgetStatus", "conditions", by("type"))];

@@ -17,7 +17,7 @@ use crate::selector::LabelSelector;
 use crate::table::Column;
 use crate::validation::{Path, Report, items, selector};
 
-/// `clusterroles.rbac.authorization.k8s.io`
+/// The API resource `clusterroles.rbac.authorization.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "clusterroles");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -4,7 +4,7 @@ use super::role_binding::Binding;
 use crate::GroupResource;
 use crate::resource::{ResourceDefinition, Scope};
 
-/// `clusterrolebindings.rbac.authorization.k8s.io`
+/// The API resource `clusterrolebindings.rbac.authorization.k8s.io`.
 pub const RESOURCE: GroupResource =
     GroupResource::new("rbac.authorization.k8s.io", "clusterrolebindings");
 

@@ -11,7 +11,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
 use crate::validation::Report;
 
-/// `roles.rbac.authorization.k8s.io`
+/// The API resource `roles.rbac.authorization.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "roles");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

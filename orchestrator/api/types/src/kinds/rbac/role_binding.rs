@@ -13,7 +13,7 @@ use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 
-/// `rolebindings.rbac.authorization.k8s.io`
+/// The API resource `rolebindings.rbac.authorization.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("rbac.authorization.k8s.io", "rolebindings");
 
 const GROUP: &str = "rbac.authorization.k8s.io";

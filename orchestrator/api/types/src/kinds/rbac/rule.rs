@@ -15,13 +15,13 @@ const ALL: &str = "*";
 /// The attributes of a resource request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResourceAccess<'a> {
-    /// For example `get`.
+    /// The verb, such as `get`.
     pub verb: &'a str,
     /// The API group; empty for core.
     pub group: &'a str,
-    /// For example `pods`.
+    /// The resource, such as `pods`.
     pub resource: &'a str,
-    /// For example `log`; empty for the main resource.
+    /// The subresource, such as `log`. Empty for the main resource.
     pub subresource: &'a str,
     /// The object's name; empty for collection requests.
     pub name: &'a str,
@@ -126,7 +126,7 @@ pub fn bytes_to_compare(rule: &PolicyRule) -> usize {
     atoms.saturating_mul(each)
 }
 
-/// Breaks a rule into atoms, each with one verb and one target.
+/// Splits a rule into minimal rules (atoms), each with one verb and one target.
 fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
     let one = |text: &String| Some(vec![text.clone()]);
     let mut atoms = Vec::new();
@@ -159,7 +159,7 @@ fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
     atoms
 }
 
-/// Whether a rule allows everything that an atom allows.
+/// Whether a rule allows everything that `atom`, a rule with one verb and one target, allows.
 fn covers(rule: &PolicyRule, atom: &PolicyRule) -> bool {
     let covers_all = |of: &Option<Vec<String>>, covers: &dyn Fn(&str) -> bool| {
         listed(of).iter().all(|wanted| covers(wanted))

@@ -6,12 +6,12 @@ use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
-/// `deviceclasses.resource.k8s.io`
+/// The API resource `deviceclasses.resource.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "deviceclasses");
 
-/// Kubernetes' limit on most lists in this group.
+/// Kubernetes' length limit for most lists in the `resource.k8s.io` group.
 pub(super) const LIST_MAX: usize = 32;
-/// Kubernetes' limit on an expression and on a driver's opaque data.
+/// Kubernetes' size limit for a CEL expression and for a driver's opaque data.
 const DATA_BYTES_MAX: usize = 10 << 10;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -15,7 +15,7 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `resourceclaims.resource.k8s.io`
+/// The API resource `resourceclaims.resource.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceclaims");
 
 const MERGE: &[MergeMarker] = &[("ResourceClaimStatus", "reservedFor", by("uid"))];

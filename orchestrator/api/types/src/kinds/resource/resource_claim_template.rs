@@ -8,7 +8,7 @@ use crate::object::{child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::validation::{Path, Report, metadata};
 
-/// `resourceclaimtemplates.resource.k8s.io`
+/// The API resource `resourceclaimtemplates.resource.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceclaimtemplates");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

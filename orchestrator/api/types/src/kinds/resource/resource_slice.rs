@@ -14,10 +14,10 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, items};
 use crate::{GroupResource, names};
 
-/// `resourceslices.resource.k8s.io`
+/// The API resource `resourceslices.resource.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("resource.k8s.io", "resourceslices");
 
-/// The alternative fields that select the nodes with access to the devices.
+/// The mutually exclusive fields that select the nodes with access to the devices.
 const NODE_SELECTION_FIELDS: [&str; 4] =
     ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
 

@@ -10,7 +10,7 @@ use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string, text};
 use crate::validation::{Path, Report};
 
-/// `priorityclasses.scheduling.k8s.io`
+/// The API resource `priorityclasses.scheduling.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("scheduling.k8s.io", "priorityclasses");
 
 /// The built-in classes, which rank above all user-defined ones.

@@ -11,7 +11,7 @@ use crate::validation::token::seconds;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `csidrivers.storage.k8s.io`
+/// The API resource `csidrivers.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csidrivers");
 
 const MODES: &str = "volumeLifecycleModes";

@@ -11,12 +11,12 @@ use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
-/// `csinodes.storage.k8s.io`
+/// The API resource `csinodes.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csinodes");
 
 const MERGE: &[MergeMarker] =
     &[("CSINodeSpec", "drivers", by("name")), ("CSINodeStatus", "storageHealth", by("name"))];
-/// The limit in CSI's `NodeGetInfo`.
+/// Maximum length of a node ID, as specified for CSI's `NodeGetInfo`.
 const NODE_ID_BYTES_MAX: usize = 256;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -10,7 +10,7 @@ use crate::validation::selector::{deprecated_node_label, label_selector, warn_of
 use crate::validation::{Path, Report, entries};
 use crate::{GroupResource, names};
 
-/// `csistoragecapacities.storage.k8s.io`
+/// The API resource `csistoragecapacities.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "csistoragecapacities");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -11,7 +11,7 @@ use crate::validation::selector::deprecated_node_label;
 use crate::validation::{Path, Report, entries, items};
 use crate::{GroupResource, names, storage};
 
-/// `storageclasses.storage.k8s.io`
+/// The API resource `storageclasses.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "storageclasses");
 
 /// Kubernetes' limits on driver parameters.

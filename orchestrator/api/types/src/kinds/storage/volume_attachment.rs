@@ -11,7 +11,7 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
 
-/// `volumeattachments.storage.k8s.io`
+/// The API resource `volumeattachments.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattachments");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -10,7 +10,7 @@ use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report, entries};
 use crate::{GroupResource, names, object};
 
-/// `volumeattributesclasses.storage.k8s.io`
+/// The API resource `volumeattributesclasses.storage.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("storage.k8s.io", "volumeattributesclasses");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -49,7 +49,7 @@ impl<'t> Context<'t> {
         Ok(Decoded { object: object.unwrap_or_else(|| Value::Object(Map::new())), warnings })
     }
 
-    /// `spec.containers[0]`
+    /// Formats the current field path, such as `spec.containers[0]`.
     fn location(&self) -> String {
         let mut text = String::new();
         for step in &self.path {

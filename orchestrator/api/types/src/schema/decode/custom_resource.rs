@@ -56,7 +56,7 @@ fn finish(
     context.finish(Some(object), validation)
 }
 
-/// `kept` is whether the value is an item of a list that preserves unknown fields.
+/// Prunes unknown fields of a value. `kept` is true if the value is an item of a list that preserves unknown fields.
 fn prune_at(
     node: &Node,
     value: &mut Value,

@@ -13,10 +13,11 @@ use crate::validation::{Path, Report, metadata};
 
 /// Maximum number of errors reported per object.
 const CAUSES_MAX: usize = 100;
-/// Work limit, which allows a few steps per byte of the largest body. A step is one keyword applied to a value, or one character matched
-/// against a pattern.
+/// Maximum number of validation steps per object, which allows a few per byte of the largest body. A step is one keyword applied to a
+/// value, or one character matched against a pattern.
 const STEPS_MAX: usize = 10_000_000;
-/// The JSON parser allows 128 levels, and an object must also fit inside lists, reviews and its own `managedFields`.
+/// Maximum nesting depth of an object. The JSON parser allows 128 levels, and an object must also fit inside lists, reviews and its own
+/// `managedFields`.
 const DEPTH_MAX: usize = 100;
 /// Maximum characters of a string quoted in an error.
 const SHOWN_LETTERS: usize = 512;
@@ -54,7 +55,7 @@ struct Check<'r> {
     report: &'r mut Report,
     steps: usize,
     faults: usize,
-    /// Whether an alternative is only being tested, without reporting errors.
+    /// Whether a subschema, such as a branch of `anyOf`, is only being tested, so that errors are not reported.
     is_trial: bool,
 }
 
@@ -160,7 +161,7 @@ impl Check<'_> {
         }
     }
 
-    /// A list that already had duplicates may keep them.
+    /// Rejects duplicate list items. A list that already had duplicates may keep them.
     fn unique(&mut self, keys: &[Box<str>], path: &Path<'_>, items: &[Value], old: Option<&Value>) {
         let duplicates = |items: &[Value]| -> Vec<usize> {
             let mut seen = BTreeSet::new();

@@ -21,7 +21,7 @@ pub(super) enum Constraint {
     Format(Box<str>, FormatCheck),
     Pattern(Arc<Pattern>),
     Int32,
-    /// The flag marks an exclusive bound.
+    /// A lower bound. The `bool` is true if the bound is exclusive.
     Minimum(f64, bool),
     Maximum(f64, bool),
     MultipleOf(f64),
@@ -38,7 +38,7 @@ pub(super) enum Constraint {
     Not(Box<Node>),
 }
 
-/// The quantity that a minimum or maximum count applies to.
+/// What a minimum or maximum size constraint counts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum SizeKind {
     Length,

@@ -5,8 +5,8 @@ use serde_json::Value;
 use super::{Node, WEIGHT_MAX_BYTES, decoded_size};
 
 impl Node {
-    /// A large default in each item of a long list could exhaust memory, so defaulting stops at the size where validation rejects the
-    /// object.
+    /// Applies the schema's defaults. A large default in each item of a long list could exhaust memory, so defaulting stops at the size at
+    /// which validation rejects the object.
     pub(crate) fn set_defaults(&self, value: &mut Value) {
         self.fill(value, &mut 0);
     }

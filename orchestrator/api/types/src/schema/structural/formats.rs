@@ -66,7 +66,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Each dash may be left out. `middle` is the form of the third and the fourth group.
+/// Validates a UUID, in which each dash is optional. `middle` is the template for the third and fourth groups.
 fn uuid(text: &str, middle: &str) -> bool {
     let rest = text.split_at_checked(8).filter(|it| fits(it.0, "xxxxxxxx")).map(|it| it.1);
     let group = |rest: Option<&'_ str>, form: &str| -> Option<usize> {
@@ -114,7 +114,7 @@ fn host_name(text: &str) -> bool {
     text.len() <= 255 && text.split('.').all(is_label) && text.rsplit_once('.').is_none_or(is_top)
 }
 
-/// `a@b`, or `Somebody <a@b>`.
+/// Validates an email address: `a@b` or `Somebody <a@b>`.
 fn email(text: &str) -> bool {
     let text = text.trim();
     let named = text.strip_suffix('>').and_then(|text| text.rsplit_once('<'));

@@ -39,7 +39,7 @@ impl Pattern {
     }
 }
 
-/// Inputs are short and patterns are numerous, so only the engine that uses the least memory is built.
+/// Compiles a pattern. Inputs are short and patterns are numerous, so only the regex engine that uses the least memory is built.
 fn compile(text: &str) -> Result<Regex, String> {
     let config = Regex::config().nfa_size_limit(Some(BYTES_MAX)).auto_prefilter(false);
     let config = config.dfa(false).hybrid(false).onepass(false).backtrack(false);

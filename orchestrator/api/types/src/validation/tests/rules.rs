@@ -38,7 +38,7 @@ fn changed(mut object: Value, change: &str) -> Value {
 }
 
 #[test]
-fn rules_give_the_expected_verdicts_and_strand_no_stored_object() {
+fn validation_cases_give_the_expected_result_and_stored_objects_stay_updatable() {
     let mut failures = Vec::new();
     for line in concat!(include_str!("rules.txt"), include_str!("rules_of_groups.txt"))
         .lines()
@@ -82,7 +82,7 @@ fn describe(result: Result<Vec<String>, Vec<Cause>>) -> String {
 }
 
 #[test]
-fn new_pod_reports_its_gates_and_resolves_its_label_keys() {
+fn new_pod_gets_scheduling_gated_condition_and_match_label_keys_are_resolved() {
     let mut pod = valid("Pod");
     pod["metadata"]["labels"] = json!({"a": "b"});
     pod["spec"]["schedulingGates"] = json!([{"name": "wait"}]);

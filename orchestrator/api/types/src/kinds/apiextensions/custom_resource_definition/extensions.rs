@@ -13,7 +13,8 @@ use crate::validation::{Path, Report, items, text};
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Validates one node of the structural schema. `is_correlatable` is whether a value there can be correlated with its old value.
+/// Validates one node of the structural schema. `is_correlatable` is whether a value at this node can be matched to its old value in an
+/// update.
 pub(super) fn validate(
     report: &mut Report,
     path: &Path<'_>,

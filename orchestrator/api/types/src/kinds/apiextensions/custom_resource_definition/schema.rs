@@ -31,7 +31,7 @@ const UNSUPPORTED: [&str; 7] = [
     "patternProperties",
 ];
 const LOGIC: [&str; 3] = ["allOf", "anyOf", "oneOf"];
-/// Keywords allowed only in the structural skeleton, with the value that they must have elsewhere.
+/// Keywords that are not allowed inside `allOf`, `anyOf`, `oneOf` and `not`, each with the word that the error uses for unset.
 const SKELETON_ONLY: [(&str, &str); 13] = [
     ("type", "empty"),
     ("title", "empty"),
@@ -47,7 +47,8 @@ const SKELETON_ONLY: [(&str, &str); 13] = [
     (MAP_TYPE, "undefined"),
     (RULES, "empty"),
 ];
-/// Root keywords that could couple the status to the rest of the object, which is validated separately.
+/// Root schema keywords that are forbidden with a status subresource. They could make the status depend on the rest of the object, which is
+/// validated separately.
 const FORBIDDEN_WITH_STATUS: [&str; 10] = [
     "allOf",
     "anyOf",
@@ -68,14 +69,14 @@ pub(super) struct Schemas {
     pattern_bytes: usize,
 }
 
-/// A schema node's position in the structural skeleton.
+/// A node's position in the structural part of a schema (outside `allOf`, `anyOf`, `oneOf` and `not`).
 #[derive(Clone, Copy)]
 struct SchemaPosition {
     /// The position as worded in error messages.
     name: &'static str,
-    /// Set within apiVersion, kind or metadata of the root object or of an embedded resource.
+    /// Set if the node is inside `apiVersion`, `kind` or `metadata` of the root object or of an embedded resource.
     in_head: Option<ObjectRoot>,
-    /// Whether the value can be correlated with its old value.
+    /// Whether a value at this node can be matched to its old value in an update.
     is_correlatable: bool,
 }
 
@@ -366,8 +367,8 @@ fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosi
     }
 }
 
-/// Checks that fields used in the root's allOf, anyOf, oneOf and not are declared in the skeleton. As in Kubernetes, deeper ones are not
-/// checked.
+/// Checks that fields used in the root's `allOf`, `anyOf`, `oneOf` and `not` are also declared outside them. As in Kubernetes, these
+/// keywords are not checked at deeper levels.
 fn named_in_skeleton(
     report: &mut Report,
     (path, skeleton): (&Path<'_>, &Value),

@@ -16,11 +16,11 @@ use crate::{kinds, names, table};
 
 /// Annotation that records the API approval of a CRD in a Kubernetes-owned group.
 const APPROVAL: &str = "api-approved.kubernetes.io";
-/// Each version adds a discovery entry and a document. Real CRDs have only a few.
+/// Maximum number of versions in a CRD. Each adds a discovery entry and an OpenAPI document. Real CRDs have only a few.
 const VERSIONS_MAX: usize = 100;
 const SELECTABLE_MAX: usize = 8;
 const WARNING_BYTES: usize = 256;
-/// Scaling creates one level of nesting for each path segment.
+/// Maximum number of segments in a scale subresource path. Scaling creates one level of nesting for each.
 const PATH_NAMES_MAX: usize = 32;
 
 pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
@@ -298,7 +298,7 @@ fn required_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported:
     }
 }
 
-/// Keeps a usable CA bundle usable. A new CRD may have a placeholder, which a CA injector replaces.
+/// Rejects an update that replaces a valid CA bundle with an invalid one. A new CRD may have a placeholder, which a CA injector replaces.
 fn ca_bundle(report: &mut Report, new: &Value, old: &Value) {
     let is_usable = |crd: &Value| {
         let bundle = text(&crd["spec"]["conversion"]["webhook"]["clientConfig"], "caBundle");

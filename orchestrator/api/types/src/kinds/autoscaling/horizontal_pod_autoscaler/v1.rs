@@ -14,14 +14,14 @@ pub(super) const REST: &str = "podium.dev/autoscaling-v2";
 const TARGET: &str = "targetCPUUtilizationPercentage";
 const CURRENT: &str = "currentCPUUtilizationPercentage";
 
-/// The annotation's content. Schemas do not cover annotations, so these types validate it.
+/// The v2-only fields, as carried in a v1 object's annotation. Schemas do not cover annotations, so these types validate the content.
 #[derive(Serialize, Deserialize)]
 struct V2Fields {
     metrics: Vec<MetricSpec>,
     behavior: Option<HorizontalPodAutoscalerBehavior>,
 }
 
-/// The index and percentage of the CPU utilization metric, the only one in v1.
+/// Returns the index and percentage of the CPU utilization metric, the only metric that v1 supports.
 fn cpu(metrics: &[Value], side: &str) -> Option<(usize, Value)> {
     let sources = metrics.iter().map(|metric| &metric["resource"]).enumerate();
     let mut of_cpu = sources.filter(|(_, source)| source["name"] == "cpu");
@@ -52,7 +52,7 @@ pub(super) fn from_v2(stored: &Value) -> Value {
     object
 }
 
-/// An unparsable annotation is left in place, and validation rejects it.
+/// Converts a v1 HPA to v2. If the annotation with the v2 fields cannot be parsed, it is left in place, and validation rejects it.
 pub(super) fn to_v2(given: &Value) -> Value {
     let mut object = given.clone();
     map_of(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v2"));

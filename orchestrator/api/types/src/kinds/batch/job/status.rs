@@ -10,7 +10,7 @@ use crate::time::time_of;
 use crate::validation::{Path, Report, text};
 
 const STATUS: Path<'static> = Path::Child(&Path::Root, "status");
-/// Each outcome has an interim condition, which must accompany the final one.
+/// For each Job outcome, the interim condition and the final one. The final condition is valid only together with the interim one.
 const OUTCOMES: [[&str; 2]; 2] = [["SuccessCriteriaMet", "Complete"], ["FailureTarget", "Failed"]];
 
 pub(super) fn update(report: &mut Report, job: &Value, old: &Value) {

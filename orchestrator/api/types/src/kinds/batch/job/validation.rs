@@ -10,7 +10,7 @@ use crate::selector::LabelSelector;
 use crate::validation::{Path, Report, items, text};
 use crate::{defaults, names, workload};
 
-/// Kubernetes' limits. They keep the status, which lists indexes, within the object size limit.
+/// Kubernetes' limits for indexed Jobs. They keep the status, which lists indexes, within the object size limit.
 const MOST_INDEXES_AT_ONCE: i64 = 100_000;
 const RULES_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
@@ -53,7 +53,7 @@ pub(super) fn job(report: &mut Report, job: &Value) {
     spec(report, &path, selector.as_ref(), job_spec);
 }
 
-/// Without `manualSelector`, the generated labels keep their values and are the only ones that the selector needs.
+/// Checks that a Job without `manualSelector` keeps the values of its generated labels, and that its selector needs no other labels.
 fn generated_labels(report: &mut Report, job: &Value, selector: Option<&LabelSelector>) {
     let (name, uid) = (object::name(job), object::uid(job));
     let expected = json!({"metadata": {"labels": {
@@ -183,7 +183,7 @@ fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// Applies the lower limits of a Job with very many completions.
+/// Applies the stricter limits for a Job with a very large number of completions.
 fn many_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for field in ["parallelism", "maxFailedIndexes"] {
         let Some(count) = spec[field].as_i64().filter(|count| *count > 10_000) else { continue };

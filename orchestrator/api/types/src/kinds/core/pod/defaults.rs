@@ -42,7 +42,8 @@ pub(super) fn pod(object: &mut Value) {
     pod_level_requests(&mut object["spec"]);
 }
 
-/// A pod with pod-level limits requests the CPU and memory that its containers request, and otherwise its limits.
+/// Defaults the pod-level CPU and memory requests of a pod with pod-level limits: to its containers' requests if they have any, and
+/// otherwise to the limits.
 fn pod_level_requests(spec: &mut Value) {
     let mut defaults = RequirementKind::Limits.of_container(spec);
     if defaults.is_empty() {

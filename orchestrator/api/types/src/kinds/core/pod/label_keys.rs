@@ -6,7 +6,8 @@ use super::validation::{PREFERRED, REQUIRED};
 use crate::defaults::each;
 use crate::object::{child_mut, map_of};
 
-/// Adds the pod's own values of those labels to the selectors of its affinity terms and topology spread constraints.
+/// For each key in `matchLabelKeys` and `mismatchLabelKeys`, adds the pod's own label value to the selector of the affinity term or
+/// topology spread constraint.
 pub(super) fn merge_into_selectors(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
     let spec = child_mut(map_of(pod), "spec");

@@ -7,15 +7,16 @@ use serde_json::Value;
 use crate::object::annotation;
 use crate::validation::{Path, Report};
 
-/// The initial delay, which doubles with each crash.
+/// Annotation with the initial restart delay of a crashed container, in seconds. The delay doubles with each crash.
 pub const FIRST: &str = "podium.dev/restart-delay-seconds";
-/// The maximum delay.
+/// Annotation with the maximum restart delay of a crashed container, in seconds.
 pub const LONGEST: &str = "podium.dev/restart-delay-max-seconds";
 
-/// Anything that should run less than once an hour belongs in a CronJob.
+/// Upper limit for both restart delay annotations. Anything that should run less than once an hour belongs in a CronJob.
 const MOST_SECONDS: u64 = 3600;
 
-/// Parses either annotation. Zero is invalid, because each start costs a disk write on the node and a status write in the store.
+/// Parses the value of a restart delay annotation. Zero is invalid, because each start costs a disk write on the node and a status write in
+/// the store.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let seconds = text.parse::<u64>().ok()?;

@@ -55,7 +55,7 @@ fn resized(sent: &Value, stored: &[Value]) -> Value {
     container
 }
 
-/// Keeps an omitted QoS class, and derives `podIP` or `podIPs` if a client sends only the other.
+/// Keeps the stored QoS class if the client omits it. If the client sends only one of `podIP` and `podIPs`, derives the other.
 fn complete_status(status: &mut Value, old: &Value) {
     if text(status, "qosClass").is_empty() {
         keep(map_of(status), old, "qosClass");

@@ -195,7 +195,7 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// A DNS search path must be the root or a domain. Underscores are allowed.
+/// Validates DNS search paths. Each must be the root (`.`) or a domain, in which underscores are allowed.
 fn search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
     let paths: Vec<&str> = searches.iter().filter_map(Value::as_str).collect();
     if paths.join(" ").len() > 2048 {
@@ -224,7 +224,8 @@ fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.reasons(&path, name, names::dns_subdomain(name));
 }
 
-/// A Linux namespace is either the pod's or the host's. A pod with its own user namespace would have no privileges in a host namespace.
+/// Validates the settings for Linux namespaces, each of which is either the pod's or the host's. A pod with its own user namespace would
+/// have no privileges in a host namespace.
 fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if spec["shareProcessNamespace"] == true && spec["hostPID"] == true {
         let detail = "may not be set together with `hostPID`";

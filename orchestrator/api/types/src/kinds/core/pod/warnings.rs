@@ -11,7 +11,7 @@ use crate::validation::selector::{deprecated_node_label, warn_of_node_label};
 use crate::validation::{Path, Report, entries, ip, items, text};
 use crate::{names, object, workload};
 
-/// Ports and files are compared in pairs, so only this many of a longer list are checked.
+/// Maximum number of ports or files checked for overlaps, because every pair is compared.
 const COMPARED_MAX: usize = 256;
 
 pub(super) fn pod(report: &mut Report, pod: &Value) {

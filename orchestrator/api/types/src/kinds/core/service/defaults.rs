@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use crate::defaults::{absent, each, text};
 use crate::object::{child_mut, map_of};
 
-/// Three hours.
+/// The default timeout of `ClientIP` session affinity: three hours.
 const AFFINITY_SECONDS: i64 = 10_800;
 
 pub(super) fn service(object: &mut Value) {

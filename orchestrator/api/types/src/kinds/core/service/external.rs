@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn update_keeps_needed_health_port_and_type_change_clears_ingress() {
+    fn update_keeps_health_check_node_port_until_a_type_change_clears_load_balancer_fields() {
         let old = json!({
             "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", HEALTH_PORT: 30_000, "allocateLoadBalancerNodePorts": true},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});

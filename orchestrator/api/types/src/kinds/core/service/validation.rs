@@ -219,7 +219,7 @@ pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
     }
 }
 
-/// Assigned cluster IPs are immutable while the Service's type uses them.
+/// Rejects changes to assigned cluster IPs while the Service's type uses them.
 pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let kind = |object| text(at(object, &["spec"]), "type").to_owned();

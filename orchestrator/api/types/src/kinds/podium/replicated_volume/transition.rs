@@ -77,7 +77,7 @@ fn require<E>(holds: bool, otherwise: E) -> Result<(), E> {
     if holds { Ok(()) } else { Err(otherwise) }
 }
 
-/// One status update by the node of the replica `me`.
+/// One status update, made by the node that holds the replica `me`.
 struct Transition<'a> {
     old: &'a ReplicatedVolume,
     new: &'a ReplicatedVolumeStatus,

@@ -11,7 +11,7 @@ use crate::kind::Kind;
 use crate::schema::tree::{AlternativeType, Field, FieldType, Tree};
 use crate::time::print_micro_time;
 
-/// An object in which most fields have a value, and its body.
+/// Generates an object in which most fields have a value. Returns it as JSON and as a protobuf body.
 pub(super) fn sample(kind: &Kind, seed: u64) -> (Value, Vec<u8>) {
     let (mut object, content) = Generator(seed, 0).value(kind.schema.root(), 2);
     object["apiVersion"] = json!(kind.api_version());
@@ -48,7 +48,7 @@ impl Generator {
         (self.0 >> 32) as i32
     }
 
-    /// One value, never a zero, as field `at` of a message.
+    /// Generates one nonzero value. Returns it as JSON and encoded as protobuf field number `at`.
     fn value(&mut self, shape: &FieldType, at: u8) -> (Value, Vec<u8>) {
         let count = i64::from(self.roll() | 1);
         let text = format!("ü{count}");
@@ -100,7 +100,7 @@ impl Generator {
         }
     }
 
-    /// Lists and maps repeat their field once per item.
+    /// Generates a field as JSON and as protobuf. In protobuf, lists and maps repeat the field once per item.
     fn field(&mut self, shape: &FieldType, at: u8) -> (Value, Vec<u8>) {
         let places = 0..=self.roll().rem_euclid(2);
         let (value, parts): (Value, Vec<Vec<u8>>) = match shape {

@@ -9,7 +9,7 @@ use crate::object::{annotation, annotations};
 use crate::validation::{Path, Report, text};
 
 pub(in super::super) const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
-/// A container's name follows this prefix and the next.
+/// Key prefix of the per-container seccomp annotation. As with the AppArmor prefix, the container's name follows it.
 pub(in super::super) const SECCOMP: &str = "container.seccomp.security.alpha.kubernetes.io/";
 pub(in super::super) const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const MIRROR: &str = "kubernetes.io/config.mirror";

@@ -6,8 +6,8 @@ use super::super::subresources::normalized_spec;
 use crate::validation::{Path, Report, items, text};
 
 const LIST: &str = "ephemeralContainers";
-/// Ephemeral containers are never removed, and each adds 500 bytes to the status. This many use half of the status size that a node may
-/// write.
+/// Maximum number of ephemeral containers. They are never removed, and each adds 500 bytes to the status. This many use half of the status
+/// size that a node may write.
 const CONTAINERS_MAX: usize = 64;
 const FORBIDDEN_FIELDS: [&str; 9] = [
     "lifecycle",

@@ -60,7 +60,7 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// Huge pages come in whole pages and cannot be overcommitted. `owner` is a container or a pod spec.
+/// Checks that huge page amounts are whole pages and are not overcommitted. `owner` is a container or a pod spec.
 fn huge_pages(report: &mut Report, path: &Path<'_>, owner: &Value) {
     let (limits, requests) = (Limits.of_container(owner), Requests.of_container(owner));
     let names = || limits.keys().chain(requests.keys());

@@ -32,7 +32,7 @@ pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value, spec:
     }
 }
 
-/// `kills_container` marks a probe whose failure kills the container. Its success threshold must be 1.
+/// Validates a probe. `kills_container` marks a probe whose failure kills the container; such a probe's success threshold must be 1.
 fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, kills_container: bool) {
     if probe.is_null() {
         return;

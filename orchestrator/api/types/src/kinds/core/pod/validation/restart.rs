@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::validation::{Path, Report, items, text};
 
-/// Both are Kubernetes' limits.
+/// Kubernetes' limits on a container's restart rules and on the exit codes in one rule.
 const MOST_RULES: usize = 20;
 const MOST_CODES: usize = 255;
 

@@ -10,7 +10,7 @@ use crate::validation::{Path, Report, entries, items, selector, text};
 
 pub(in super::super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 pub(in super::super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-/// Each term may require the scheduler to scan all pods.
+/// Maximum number of pod affinity terms, and of pod anti-affinity terms. Each may require the scheduler to scan all pods.
 const MOST_POD_TERMS: usize = 16;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 

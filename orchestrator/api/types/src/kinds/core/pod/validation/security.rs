@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::names;
 use crate::validation::{Path, Report, items, text};
 
-/// The prefixes of the sysctls that belong to each namespace that a pod can share with its node.
+/// For each Linux namespace that a pod can share with its node, the prefixes of the sysctls that belong to it.
 const NAMESPACED_SYSCTLS: [(&str, &[&str]); 2] = [
     ("hostNetwork", &["net."]),
     ("hostIPC", &["fs.mqueue.", "kernel.msg", "kernel.sem", "kernel.shm"]),

@@ -53,7 +53,7 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// While a pod has scheduling gates, the set of nodes that it may run on can shrink (KEP-3838).
+/// Checks that an update to a pod with scheduling gates only narrows the set of nodes that the pod may run on (KEP-3838).
 fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     let detail = "only additions are allowed (no mutations or deletions)";
     if entries(old, "nodeSelector").any(|(key, value)| new["nodeSelector"][key] != *value) {
@@ -77,7 +77,7 @@ fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &V
     }
 }
 
-/// Tolerations can be added and their tolerationSeconds changed, but they cannot be removed.
+/// Checks that an update only adds tolerations or changes their `tolerationSeconds`. They cannot be removed.
 fn tolerations(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     let untimed = |spec| {
         items(spec, "tolerations").iter().cloned().map(|mut toleration| {

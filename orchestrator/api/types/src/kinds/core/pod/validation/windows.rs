@@ -59,7 +59,7 @@ fn linux_fields(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-/// Validates the options of a container or a pod spec, and returns their `hostProcess`.
+/// Validates the `windowsOptions` of a container or a pod spec, and returns their `hostProcess`.
 fn options(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) -> Option<bool> {
     let options = owner["securityContext"].get("windowsOptions")?;
     let path = path.child("securityContext.windowsOptions");
