@@ -56,7 +56,7 @@ pub(crate) struct Requests {
 type TlsHost<'a> = (&'a str, Option<ObjectKey>);
 
 impl Requests {
-    /// Collects the requests, and adds their challenge responses to the table.
+    /// Collects the ACME certificate requests, and adds their challenge responses to the route table.
     pub(crate) fn read(
         gateways: &[Gateway],
         ingresses: &[Ingress],

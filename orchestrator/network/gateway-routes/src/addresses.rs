@@ -20,7 +20,7 @@ const ADDRESSES_MAX: usize = 16;
 /// Maximum number of endpoints in an EndpointSlice.
 const ENDPOINTS_MAX: usize = 1000;
 
-/// Returns the IP addresses or hostnames to publish, and adds the steps that point the gateway's Services at the nodes.
+/// Returns the IP addresses or hostnames to publish, and adds the API writes that point the gateway's Services at the nodes.
 pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
     let nodes = ready_nodes(cluster);
     let mut services = cluster.list(&SERVICES, Some(namespace::SYSTEM));
@@ -49,7 +49,7 @@ pub(crate) fn ready_nodes(cluster: &dyn Cluster) -> Vec<Value> {
     nodes
 }
 
-/// Adds the steps that make the nodes the endpoints of a Service.
+/// Adds the API writes that make the nodes the endpoints of a Service.
 pub(crate) fn plan_slices(
     cluster: &dyn Cluster,
     service: &Value,

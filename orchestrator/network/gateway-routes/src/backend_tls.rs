@@ -24,9 +24,10 @@ pub(crate) struct Policies {
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
     pub(crate) object: Value,
-    /// The indexes of the Gateways that route to a target, each with whether the policy is the oldest for any such target.
+    /// The indexes of the Gateways that route to one of the policy's targets. The `bool` is true if this is the oldest policy for at least
+    /// one such target.
     pub(crate) ancestors: BTreeMap<usize, bool>,
-    /// The index of the settings in the route table. It is `None` until a route uses a target.
+    /// The index of the policy's TLS settings in the route table. `None` until a route uses one of the policy's targets.
     pub(crate) settings: Option<Result<usize, RouteProblem>>,
     /// The first CA reference that could not be resolved.
     pub(crate) unresolved: Option<RouteProblem>,
@@ -130,7 +131,8 @@ impl Policy {
     }
 }
 
-/// A ConfigMap without the key gets the same error as a missing one, because workers do not receive it.
+/// Reads a policy's CA bundle. A ConfigMap without the CA key gets the same error as a missing ConfigMap, because workers do not receive
+/// it.
 fn ca_bundle(
     cluster: &dyn Cluster,
     reference: &Value,

@@ -16,19 +16,19 @@ use crate::builder::{RouteProblem, items, route_name, text};
 use crate::gateway::Gateway;
 use crate::{Cluster, addresses};
 
-/// GatewayClass annotation with the type of Service that each Gateway gets.
+/// GatewayClass annotation that gives each Gateway of the class its own Service, of this type.
 const SERVICE_TYPE: &str = "gateway.podium.dev/service-type";
-/// Service annotation that names its Gateway.
+/// Service annotation that names the Gateway for which the Service was created.
 const CREATED_FOR: &str = "gateway.podium.dev/created-for";
-/// The ports above Linux's ephemeral range.
+/// The node ports available to Gateways with their own Service: those above Linux's ephemeral range.
 const NODE_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
-/// The observed Service of a Gateway.
+/// The current state of a Gateway's own Service.
 #[derive(Debug)]
 pub(crate) struct Dedicated {
     service_type: &'static str,
     service: Option<Value>,
-    /// The port on the nodes, by listener port and whether that is a UDP port.
+    /// The port on the nodes for each listener, keyed by the listener's port and whether it uses UDP.
     pub(crate) node_ports: BTreeMap<(u16, bool), u16>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn read_all(cluster: &dyn Cluster, gateways: &[Value]) -> Vec<Option<
     gateways.iter().map(read).collect()
 }
 
-/// Adds the steps that create, update and delete the Gateways' Services.
+/// Adds the API writes that create, update and delete the Gateways' Services.
 pub(crate) fn plan(cluster: &dyn Cluster, gateways: &[Gateway], steps: &mut Vec<Step>) {
     let allocated =
         gateways.iter().flat_map(|it| &it.dedicated).flat_map(|it| it.node_ports.values());
@@ -102,7 +102,8 @@ pub(crate) fn plan(cluster: &dyn Cluster, gateways: &[Gateway], steps: &mut Vec<
     }
 }
 
-/// A Gateway without an accepted listener keeps its Service unchanged, so that a mistake does not release its address.
+/// Adds the API write for a Gateway's Service. If the Gateway has no accepted listener, its Service stays unchanged, so that a mistake does
+/// not release its address.
 fn write_service(
     gateway: &Gateway,
     dedicated: &Dedicated,

@@ -58,7 +58,7 @@ pub(crate) struct Gateway {
     /// The reason the entire Gateway is rejected, if any.
     pub(crate) rejection: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
-    /// Set if the Gateway has its own address.
+    /// The Gateway's own Service, if it does not share the node addresses.
     pub(crate) dedicated: Option<Dedicated>,
 }
 

@@ -17,7 +17,7 @@ const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
 /// Maximum length of the sharing annotation, which is copied for each host. A longer value is ignored.
 const SHARED_BYTES_MAX: usize = 1024;
 
-/// A namespace's claim to a host.
+/// A namespace's claim to serve a hostname.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HostClaim {
     since: Timestamp,
@@ -88,7 +88,7 @@ pub(crate) fn conflict_message(host: &str) -> String {
     format!("host {host} was claimed first by another namespace, which does not share it")
 }
 
-/// The narrower of two hosts, if one covers the other.
+/// Returns the more specific of two hostnames, if one matches the other (for example through a wildcard).
 pub(crate) fn intersection<'a>(one: &'a str, other: &'a str) -> Option<&'a str> {
     let covers = |wide: &str, narrow: &str| covering(narrow).any(|host| host == wide);
     covers(one, other).then_some(other).or_else(|| covers(other, one).then_some(one))

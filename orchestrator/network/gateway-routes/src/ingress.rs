@@ -78,7 +78,7 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Ingress> {
     all.into_iter().map(read).collect()
 }
 
-/// The cost of an Ingress against its namespace's [`quota`]. Each rule counts on two ports.
+/// The cost of an Ingress in points of its namespace's [`quota`]. Each rule counts twice, for the HTTP and the HTTPS port.
 fn points(spec: &Value) -> usize {
     let last = usize::from(spec["defaultBackend"].is_object());
     let of_rule = |rule: &Value| {

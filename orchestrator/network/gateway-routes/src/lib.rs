@@ -57,7 +57,7 @@ pub struct Translation {
     pub backends: BTreeMap<String, ServicePort>,
     /// True if Podium serves any Ingress or Gateway. If false, only a change to those kinds or their classes can make it true.
     pub is_in_use: bool,
-    /// Input to [`RouteStatuses::plan`].
+    /// The per-object results from which [`RouteStatuses::plan`] computes statuses and Events.
     pub statuses: RouteStatuses,
 }
 
@@ -72,7 +72,7 @@ pub struct RouteStatuses {
     hosts: host_ownership::HostOwners,
 }
 
-/// The writes that the leader must make. Once they are applied, planning again yields no steps.
+/// The API writes that the leader must make. Once they are applied, planning again yields no writes.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Status updates, and EndpointSlices for the Services that target the gateway.

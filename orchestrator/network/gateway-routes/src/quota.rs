@@ -5,19 +5,21 @@ use std::collections::BTreeMap;
 
 use crate::builder::RouteProblem;
 
-/// The quota: at worst a few megabytes per node, and enough for a few hundred Ingresses with certificates.
+/// Each namespace's route table quota, in points: at worst a few megabytes per node, and enough for a few hundred Ingresses with
+/// certificates.
 const POINTS_MAX: usize = 16_384;
-/// The cost of a host, in points.
+/// The cost of a hostname, in quota points.
 pub(crate) const HOST: usize = 8;
-/// Certificate bytes per point.
+/// The number of certificate bytes that cost one quota point.
 pub(crate) const CERTIFICATE_BYTES: usize = 512;
 
-/// The cost of a rule for this host on one port. A wildcard or catch-all rule costs more because it is listed under every matching host.
+/// The cost, in quota points, of a rule for this host on one port. A wildcard or catch-all rule costs more because it is listed under every
+/// matching host.
 pub(crate) fn rule(host: &str) -> usize {
     if host.is_empty() || host.starts_with('*') { 16 } else { 1 }
 }
 
-/// The points that each namespace has used.
+/// The route table quota points that each namespace has used.
 #[derive(Debug, Default)]
 pub(crate) struct TableQuota(BTreeMap<String, usize>);
 

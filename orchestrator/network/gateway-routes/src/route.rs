@@ -167,7 +167,7 @@ impl Route {
         }
     }
 
-    /// The cost of the route against its namespace's [`quota`].
+    /// The cost of the route in points of its namespace's [`quota`].
     fn points(&self) -> usize {
         let rules = items(&self.object["spec"], "rules").iter();
         let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();

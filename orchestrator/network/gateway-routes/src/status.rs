@@ -39,7 +39,7 @@ fn unless(kind: &'static str, problem: Option<RouteProblem>) -> Condition {
     (kind, problem.is_none(), problem.unwrap_or((kind, String::new())))
 }
 
-/// Serializes conditions. `before` is the previous status or part of it, and supplies the unchanged transition times.
+/// Serializes conditions. Those that have not changed keep their transition time from `before`, the previous status or a part of it.
 fn stamp(conditions: Vec<Condition>, before: &Value, object: &Value, now: Timestamp) -> Value {
     let now = Value::from(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
     let stamp = |(kind, holds, (reason, message)): Condition| {
@@ -250,7 +250,7 @@ impl RouteStatuses {
     }
 }
 
-/// Replaces Podium's entries in a status list. The order is kept, or two controllers could reorder the entries forever.
+/// Replaces Podium's entries in a status list. Keeps their order, because otherwise two controllers could reorder the entries forever.
 fn replace_own_entries(before: &[Value], mut own: impl Iterator<Item = Value>) -> Vec<Value> {
     let kept = before.iter().filter_map(|it| match it["controllerName"] == CONTROLLER {
         true => own.next(),

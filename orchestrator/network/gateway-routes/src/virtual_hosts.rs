@@ -72,7 +72,7 @@ pub(crate) enum PathKind {
 struct HostEntries {
     listeners: Vec<Listener>,
     entries: Vec<Entry>,
-    /// If there are no listeners or rules: the namespace that owns the host through another port.
+    /// Set if this port has no listeners or rules for the host: the namespace that owns the host through another port.
     owner: Option<String>,
 }
 

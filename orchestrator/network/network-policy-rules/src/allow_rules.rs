@@ -11,7 +11,7 @@ use crate::pod_groups::{GroupSelector, Groups, dataplane_protocol};
 use crate::{Cluster, Node, ip_blocks};
 
 /// Maximum number of kernel rules per pod and direction. A policy rule yields one or two per port. A tenant must not be able to make the
-/// kernel reject a transaction, because it contains all tenants' changes.
+/// kernel reject a transaction, because one transaction contains all tenants' changes.
 pub const RULES_MAX: usize = 1000;
 /// Maximum number of kernel rules per namespace on one node: ten pods at the per-pod limit. Pods with the same policies count once.
 const NAMESPACE_RULES_MAX: usize = 10 * RULES_MAX;
@@ -34,7 +34,7 @@ pub(crate) struct NamespaceUsage {
 }
 
 impl NamespaceUsage {
-    /// Counts a kernel rule and returns whether it fits the namespace's limits.
+    /// Counts a kernel rule against the namespace's limits, and returns whether it is within them.
     fn try_add(&mut self, allow: &AllowRule) -> bool {
         self.rules += 1;
         let set = match allow {
@@ -86,7 +86,7 @@ impl RuleBuilder<'_> {
         Some(allowed)
     }
 
-    /// Compiles the rule lists, truncating at the limits.
+    /// Compiles a pod's lists of policy rules, dropping the kernel rules that exceed the limits.
     fn of_lists(
         &mut self,
         lists: &[&[Rule]],

@@ -35,7 +35,7 @@ use pod_groups::Groups;
 /// Objects by their names.
 pub type ByName<T> = BTreeMap<Arc<str>, Arc<T>>;
 
-/// The group memberships of one node's pods.
+/// Which pod groups (sets of pods that policy rules refer to) the pods of one node belong to.
 type Members = Arc<BTreeSet<Member>>;
 
 /// A node's snapshot of the cluster at one revision.
@@ -45,7 +45,8 @@ pub struct Cluster<'a> {
     pub policies: &'a ByName<Policy>,
     /// The labels of each namespace.
     pub namespaces: &'a ByName<Labels>,
-    /// The PodRoster of each node. One that is the same `Arc` as in the previous compilation is not re-evaluated.
+    /// The PodRoster (list of pod identities) of each node. A PodRoster whose `Arc` is unchanged since the previous compilation is not
+    /// re-evaluated.
     pub rosters: &'a ByName<PodRoster>,
     /// The addresses of all machines.
     pub machines: &'a Arc<BTreeSet<IpAddr>>,
@@ -71,7 +72,7 @@ pub struct Pod {
     /// The name of the pod's network interface.
     pub link: String,
     pub addresses: Vec<IpAddr>,
-    /// A pod without an identity is denied all traffic if the cluster has any policy.
+    /// The pod's namespace, labels and named ports. If `None`, all of the pod's traffic is denied as long as the cluster has any policy.
     pub identity: Option<Arc<Identity>>,
 }
 
@@ -100,7 +101,7 @@ pub enum DenyReason {
 pub struct Compiler {
     groups: Groups,
     namespaces: ByName<Labels>,
-    /// Group members by node, with the PodRoster they were computed from.
+    /// For each node, its PodRoster (list of pod identities) and the pod group memberships computed from it.
     members: BTreeMap<Arc<str>, (Arc<PodRoster>, Members)>,
 }
 
@@ -175,8 +176,8 @@ impl Compiler {
     }
 }
 
-/// Returns the addresses that the node's PodRoster still assigns to removed pods. Pods still on the node are excluded: the PodRoster
-/// follows pod status, which is only written once the pod is unblocked.
+/// Returns the addresses that the node's PodRoster (published list of pods) still assigns to removed pods. Pods that are still on the node
+/// are excluded, because the PodRoster follows pod status, which is written only after the pod's traffic is allowed.
 fn inherited(cluster: Cluster<'_>, node: Node<'_>) -> BTreeSet<IpAddr> {
     let roster = cluster.rosters.get(node.name).filter(|_| !cluster.policies.is_empty());
     let listed = roster.into_iter().flat_map(|it| &it.identities).flat_map(|alike| &alike.pods);

@@ -9,19 +9,19 @@ use podium_network_policy::{Direction, Identity, Labels, Protocol, Rule, Selecti
 
 use crate::ByName;
 
-/// Defines the members of a group.
+/// Defines the members of a pod group: a set of pods that policy rules refer to.
 #[derive(Debug)]
 pub(crate) enum GroupSelector {
     /// Pods that match any of the selections, as peers of a rule in this direction.
     Pods(Vec<Selection>, Direction),
-    /// A rule's peers that have these named ports, with the resolved port numbers.
+    /// The peers of a rule that have these named ports, each with the port numbers that the names resolve to.
     Listeners(Rule, Vec<(Protocol, String)>),
 }
 
 /// The pod groups in use on a node.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    /// Keyed by the selector's debug representation, because selectors cannot be ordered.
+    /// Each group and its selector, keyed by the selector's debug representation because selectors cannot be ordered.
     wanted: BTreeMap<String, (Group, GroupSelector)>,
     /// The groups referenced by the current compilation.
     referenced: BTreeSet<Group>,
@@ -110,7 +110,8 @@ impl Groups {
         }
     }
 
-    /// Adds the gateway as a traffic source only. It uses its node's addresses, so allowing it as a destination would allow the node.
+    /// Adds a node's gateway proxy to the matching groups, as a traffic source only. It uses its node's addresses, so allowing it as a
+    /// destination would allow the whole node.
     pub(crate) fn add_gateway(
         &self,
         members: &mut BTreeSet<Member>,

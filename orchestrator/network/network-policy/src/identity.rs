@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn label_with_unknown_value_matches_only_exists() {
+    fn label_with_unknown_value_matches_only_the_exists_operator() {
         let pod = Identity { other_labels: ["tier".to_owned()].into(), ..Identity::default() };
         for (selector, matches_selector) in [
             ("tier", true),

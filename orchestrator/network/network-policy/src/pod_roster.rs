@@ -16,17 +16,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Identity, Labels, NamedPort};
 
-/// Maximum JSON size of an identity; pods with a larger one are omitted. This ensures that a node's 253 pods fit in one object, whatever
-/// tenants write. A PodRoster too large to update would keep listing deleted pods.
+/// Maximum JSON size of a pod identity; pods with a larger one are omitted from the PodRoster. This ensures that a node's 253 pods fit in
+/// one object, whatever tenants write. A PodRoster too large to update would keep listing deleted pods.
 const IDENTITY_BYTES_MAX: usize = 3 * 1024;
 
 /// The identities and addresses of one node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodRoster {
-    /// The object is named after the node.
+    /// The object's metadata. Its name is the node's name.
     pub metadata: ObjectMeta,
-    /// Sorted by identity.
+    /// The node's pods, grouped and sorted by identity.
     pub identities: Vec<IdentityGroup>,
 }
 
@@ -43,7 +43,7 @@ pub struct IdentityGroup {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RosterPod {
-    /// Empty for the node's gateway.
+    /// The pod's UID. Empty for the node's gateway proxy.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
     /// The pod's addresses within its node's pod CIDRs.

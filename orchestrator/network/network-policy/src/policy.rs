@@ -32,9 +32,9 @@ pub struct Policy {
 /// An ingress or egress rule. Allows connections that match one of its peers and one of its ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// `None` matches every peer.
+    /// The peers that the rule allows. `None` matches every peer.
     pub peers: Option<Vec<Peer>>,
-    /// `None` matches every port, and protocols without ports.
+    /// The ports that the rule allows. `None` matches every port, and protocols without ports.
     pub ports: Option<Vec<Port>>,
 }
 

@@ -12,12 +12,12 @@ pub struct ConnectionEnd {
     address: IpAddr,
     /// The pod's identity and its namespace's labels.
     pod: Option<(Identity, Labels)>,
-    /// True if policies can isolate this end, rather than only match it as a peer.
+    /// True if policies can select and isolate this end of the connection. If false, they can only match it as a peer.
     is_subject: bool,
 }
 
 impl ConnectionEnd {
-    /// A Pod in this Namespace, at one of its addresses. A hostNetwork pod is treated as a plain address.
+    /// Creates a connection end for a Pod in this Namespace, at one of its addresses. A hostNetwork pod is treated as a plain address.
     #[must_use]
     pub fn pod(pod: &Value, namespace: &Value, address: IpAddr) -> Self {
         if pod["spec"]["hostNetwork"] == true {

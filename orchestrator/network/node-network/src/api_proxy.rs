@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// A voter that does not accept the connection within this time is skipped.
+/// Timeout for connecting to a control-plane machine, after which the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Connection limits. Each connection costs two file descriptors and about 20 kB for sockets and buffers.
 const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
@@ -28,7 +28,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Minimum interval between logged accept errors, which arrive by the thousand.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Forwards connections forever. `voters` returns the voters' current API addresses.
+/// Forwards connections to the API servers, forever. `voters` returns the current API addresses of the control-plane machines.
 pub async fn run(
     listener: TcpListener,
     voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
@@ -36,7 +36,7 @@ pub async fn run(
     run_with_preamble(listener, voters, "").await
 }
 
-/// Forwards connections like [`run`], and sends `preamble` to the voter before the bytes of each client.
+/// Forwards connections like [`run`], and sends `preamble` to the API server before the bytes of each client.
 pub async fn run_with_preamble(
     listener: TcpListener,
     voters: impl Fn() -> Vec<SocketAddr> + Send + Sync + 'static,
@@ -85,7 +85,7 @@ pub async fn run_with_preamble(
     }
 }
 
-/// Connects to the first reachable voter, in round-robin order from `first`.
+/// Connects to the first reachable control-plane machine, in round-robin order from index `first`.
 async fn connect(voters: &[SocketAddr], first: usize) -> Option<TcpStream> {
     let start = first.checked_rem(voters.len())?;
     for voter in voters.iter().cycle().skip(start).take(voters.len()) {
@@ -112,7 +112,7 @@ mod tests {
         (listener, address)
     }
 
-    /// Starts a fake voter that sends its name and then echoes its input.
+    /// Starts a fake API server that sends its name and then echoes its input.
     async fn voter(name: &'static str) -> SocketAddr {
         let (listener, address) = listen().await;
         tokio::spawn(async move {

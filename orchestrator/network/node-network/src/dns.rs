@@ -95,7 +95,7 @@ async fn sync_zone(
     }
 }
 
-/// Sets the ranges whose reverse lookups are never forwarded.
+/// Sets the address ranges whose reverse DNS lookups are never forwarded upstream.
 fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr, names: &DnsResolver) {
     let all = known.values().flatten().chain([&pods]);
     names.zone().set_ranges(all.map(|it| (it.address, it.prefix_length)).collect());

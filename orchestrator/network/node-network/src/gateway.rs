@@ -59,7 +59,7 @@ struct AppliedRoutes {
 }
 
 impl Gateway {
-    /// Never returns.
+    /// Runs the controller. Never returns.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // Until then, the local store may be older than the table of a gateway process that survived a node restart.
@@ -185,7 +185,7 @@ impl Gateway {
     }
 }
 
-/// Waits until statuses must be planned again without an object change: after a leadership change or a failed write.
+/// Waits until statuses must be recomputed although no object changed: after a leadership change or a failed write.
 async fn replan_needed(
     store: &dyn StoreHandle,
     leader: Option<&Leader>,

@@ -26,7 +26,7 @@ pub struct ClusterCidrs {
 }
 
 impl ClusterCidrs {
-    /// Returns whether these ranges cover every IP family and the entire pod network in this view.
+    /// Returns whether these ranges include every IP family and the entire pod network that the store view defines.
     pub(crate) fn covers(&self, view: &View) -> bool {
         let has_families = match self.node_pods[..] {
             [ipv4] => ipv6(view, ipv4).is_none(),
@@ -73,7 +73,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receive
     receiver
 }
 
-/// Returns the effective IPv4 pod CIDR, given an already known one. For callers that must not lag behind the store.
+/// Returns the effective IPv4 pod CIDR, given an already known one. It reads the store view directly, so it never lags behind the store.
 pub(crate) fn network(view: &View, known: Cidr) -> Cidr {
     let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
     as_link(pod_network::effective(cidr::Cidr::new(known.address, known.prefix_length), stored))

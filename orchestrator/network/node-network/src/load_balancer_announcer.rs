@@ -51,7 +51,7 @@ pub struct Announcer {
     pub directory: watch::Receiver<MachineDirectory>,
     /// The machine's own addresses.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
-    /// Set during shutdown, when the machine stops offering to announce.
+    /// Set when the machine shuts down. It then stops offering to announce addresses.
     pub shutdown: watch::Receiver<Option<Duration>>,
     /// Publishes whether any address is assigned to this node.
     pub chosen: watch::Sender<bool>,
@@ -60,7 +60,7 @@ pub struct Announcer {
 /// The objects read from the store.
 #[derive(Default)]
 struct AnnounceState {
-    /// All Announcements; `None` until the initial sync.
+    /// All Announcements (assignments of pool addresses to nodes). `None` until the initial sync.
     given: Option<BTreeMap<Id, Announcement>>,
     peers: BTreeMap<Id, BgpPeer>,
     node: Node,
@@ -79,7 +79,7 @@ struct Kernel {
 }
 
 impl Announcer {
-    /// Never returns.
+    /// Runs the announcer loop. Never returns.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let follow = |prefix| Informer::new(Arc::clone(&self.store), prefix);
@@ -126,14 +126,15 @@ impl Announcer {
         ObjectKey::new(resources::NODES, "", self.heartbeats.name())
     }
 
-    /// The time since the last contact with a majority of voters.
+    /// The time since the last contact with a majority of the control-plane machines.
     fn silence(&self) -> Duration {
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
         majority_silence(voters.map(|(name, _)| self.heartbeats.time_since_contact(name)).collect())
     }
 
-    /// Confirms with the voters that these addresses are still assigned to this node. A negative result is delayed to rate-limit retries.
+    /// Confirms with the control plane that these addresses are still assigned to this node. A negative result is delayed to rate-limit
+    /// retries.
     fn confirm(&self, assigned: &AssignedAddresses) -> BoxFuture<'static, bool> {
         let (store, client) = (Arc::clone(&self.store), Arc::clone(&self.client));
         let (name, pause) = (json!(self.heartbeats.name()), self.heartbeats.timings().beat);
@@ -190,7 +191,8 @@ impl AnnounceState {
         assigned.filter_map(|given| Some((given.address()?, given.spec.clone()))).collect()
     }
 
-    /// The watch is by prefix, so events may include other nodes whose names start with this node's name.
+    /// Applies a Node event if it concerns this node. The watch is by prefix, so it also reports nodes whose names start with this node's
+    /// name.
     fn take_node(&mut self, name: &str, event: &InformerEvent) {
         for (_, node) in objects::<Node>(event).into_iter().filter(|(id, _)| id.1 == name) {
             self.node = node.unwrap_or_default();

@@ -167,7 +167,8 @@ struct PolicyReconciler {
 }
 
 impl PolicyReconciler {
-    /// After a panic the kernel keeps its rules, the caches are dropped, and no new pod starts until a pass succeeds.
+    /// Runs one reconcile pass and catches a panic in it. After a panic, the kernel keeps its rules, the caches are dropped, and no new pod
+    /// starts until a pass succeeds.
     fn reconcile_contained(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let all = ObjectKey::new(resources::NETWORK_POLICIES, "", "");
         quarantine::attempt(COMPONENT, all, || self.look(look)).unwrap_or_else(|| {

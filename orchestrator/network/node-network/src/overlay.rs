@@ -46,9 +46,9 @@ use crate::pod_network::SharedDataplane;
 const RETRY: Duration = Duration::from_secs(1);
 /// Failed attempts before a warning is logged. By then kernel modules have loaded, even on an emulated machine.
 const QUIET_TRIES: u32 = 10;
-/// Debounce for interface changes, which come in bursts when a pod is added or removed.
+/// Delay before reacting to interface changes, which come in bursts when a pod is added or removed.
 const DEBOUNCE: Duration = Duration::from_millis(200);
-/// The key's file name in the machine identity directory.
+/// The file name of the WireGuard key in the machine identity directory.
 const KEY_FILE: &str = "overlay.key";
 
 /// Returns the overlay mode. For WireGuard, loads the key from `identity` or generates it.
@@ -125,7 +125,7 @@ pub struct OverlayContext {
     /// The machine's own addresses, starting with the one that other machines use.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     pub families: watch::Receiver<ClusterCidrs>,
-    /// Receives the tunnel addresses of machines behind NAT.
+    /// The peer connection layer, which is given the tunnel addresses of machines behind NAT.
     pub machines: Arc<podium_peer::Peers>,
     /// Publishes whether the kernel supports the overlay. Rejected settings of an individual peer do not count as a failure.
     pub works: watch::Sender<bool>,

@@ -35,7 +35,7 @@ struct Addresses {
     taken: BTreeMap<String, Ipv4Addr>,
     /// The most recently allocated address.
     last: Option<Ipv4Addr>,
-    /// Addresses found in the kernel but not in the record, by interface name.
+    /// Addresses that exist in the kernel but have no recorded allocation, by interface name.
     #[serde(skip)]
     unexplained: BTreeMap<String, Ipv4Addr>,
 }

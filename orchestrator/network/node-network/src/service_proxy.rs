@@ -46,8 +46,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The node settings that change at runtime: the machine's addresses and the cluster's CIDRs.
 pub type NodeNetwork = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCidrs>);
 
-/// Returns a revision no older than what a previous node process programmed and reported to the voters. A worker's cache is empty until its
-/// initial sync, and a replica may lag. Without a leader the local state is used as is.
+/// Waits for the local store to catch up, and returns a revision no older than the one that a previous node process programmed and
+/// reported. A worker's cache is empty until its initial sync, and a Raft follower may lag. Without a leader the local state is used as is.
 async fn catch_up(store: &dyn StoreHandle) -> Revision {
     wait_for_sync(store).await;
     let _ = store.read().await;

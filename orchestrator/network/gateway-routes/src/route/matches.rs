@@ -12,7 +12,8 @@ use crate::builder::{RouteProblem, items, text};
 use crate::virtual_hosts::{PathKind, Specificity};
 
 const EXPRESSION: &str = "RegularExpression";
-/// The Gateway API length limit for paths. Three bytes of a pattern can expand to kilobytes before the compiled size is known.
+/// Maximum length of a regular expression, equal to Gateway API's limit for paths. Three bytes of a pattern can expand to kilobytes before
+/// the compiled size is known.
 const PATTERN_BYTES_MAX: usize = 1024;
 
 /// Returns one entry per match, or one catch-all entry if there are no matches. `left` is the namespace's remaining regular expression

@@ -5,7 +5,7 @@ use podium_gateway_routes::{CertificateCache, Plan, translate};
 use crate::cluster::key;
 use crate::fixture::Fixture;
 
-/// Applies an object that requests certificates. Its thumbprint repeats `letter`.
+/// Applies an object that requests ACME certificates. Its account thumbprint consists of `letter`, repeated.
 fn request(rig: &mut Fixture, kind: &str, name: &str, letter: &str, spec: &str) {
     let thumbprint = format!("gateway.podium.dev/acme-thumbprint: {}", letter.repeat(43));
     let annotations = format!("{{gateway.podium.dev/acme: 'true', {thumbprint}}}");

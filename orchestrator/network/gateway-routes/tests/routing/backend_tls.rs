@@ -21,7 +21,7 @@ async fn fixture() -> Fixture {
     rig
 }
 
-/// Applies a policy for `v1`, and summarizes its conditions.
+/// Applies a BackendTLSPolicy for the Service `v1`, and summarizes the policy's conditions.
 fn policy(rig: &mut Fixture, name: &str, section: &str, validation: &str) -> String {
     let target = format!("{{group: '', kind: Service, name: v1, {section}}}");
     rig.apply(
@@ -70,7 +70,7 @@ async fn invalid_policy_sends_nothing_to_the_backend() {
 }
 
 #[tokio::test]
-async fn port_policy_precedes_the_oldest_service_policy() {
+async fn port_specific_tls_policy_takes_precedence_over_an_older_service_wide_policy() {
     let mut rig = fixture().await;
     let valid = format!("{CA}, hostname: v1.test");
     policy(&mut rig, "older", "", &format!("{CA}, hostname: other.test"));

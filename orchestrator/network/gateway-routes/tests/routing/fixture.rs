@@ -181,7 +181,7 @@ impl Fixture {
         );
     }
 
-    /// Updates the proxy, applies the planned steps, and checks that a later plan is empty.
+    /// Updates the proxy, applies the planned API writes, and checks that planning again yields none.
     pub(crate) fn settle(&mut self) {
         let translation = translate(&self.objects, &mut self.checked);
         let backends = translation.backends.iter();
@@ -255,7 +255,7 @@ impl Fixture {
         }
     }
 
-    /// Sends 100 requests and counts them per responder, rounded to the nearest ten.
+    /// Sends 100 requests and returns how many each backend served, rounded to the nearest ten.
     pub(crate) async fn shares(&self, request: &str) -> String {
         let mut counts = BTreeMap::<String, usize>::new();
         for _ in 0..100 {

@@ -24,7 +24,7 @@ async fn with_certificate_of_another() -> Fixture {
 }
 
 #[tokio::test]
-async fn gateway_class_observed_generation_bump() {
+async fn gateway_class_observed_generation_bump_is_reflected_in_status() {
     let mut rig = Fixture::new().await;
     rig.apply(
         "GatewayClass",
@@ -39,7 +39,7 @@ async fn gateway_class_observed_generation_bump() {
 }
 
 #[tokio::test]
-async fn gateway_observed_generation_bump() {
+async fn gateway_observed_generation_bump_is_reflected_in_all_conditions() {
     let mut rig = Fixture::with_gateway().await;
     rig.gateway("gate", &format!("{HTTP}, {{name: more, port: 8080, protocol: HTTP}}"));
     let status = rig.status("Gateway", "gate");
@@ -52,7 +52,7 @@ async fn gateway_observed_generation_bump() {
 }
 
 #[tokio::test]
-async fn gateway_invalid_route_kind() {
+async fn gateway_invalid_route_kind_is_reported_on_the_listener() {
     let mut rig = Fixture::new().await;
     let listener = |name, kinds| {
         format!(
@@ -73,7 +73,7 @@ async fn gateway_invalid_route_kind() {
 }
 
 #[tokio::test]
-async fn gateway_invalid_tls_configuration() {
+async fn gateway_invalid_tls_configuration_is_reported_on_the_listener() {
     let mut rig = Fixture::new().await;
     for name in ["tls", "opaque", "mixed"] {
         rig.secret(name, "a.org");
@@ -97,7 +97,7 @@ async fn gateway_invalid_tls_configuration() {
 }
 
 #[tokio::test]
-async fn gateway_modify_listeners() {
+async fn gateway_modify_listeners_changes_the_served_ports() {
     let mut rig = Fixture::with_gateway().await;
     rig.secret("tls", "a.org");
     rig.rules("{=> v1}");
@@ -108,14 +108,14 @@ async fn gateway_modify_listeners() {
 }
 
 #[tokio::test]
-async fn gateway_secret_missing_reference_grant() {
+async fn gateway_secret_missing_reference_grant_leaves_the_listener_unserved() {
     let rig = with_certificate_of_another().await;
     assert_eq!(rig.listener(0), NOT_PERMITTED);
     rig.expect("https://a.org/ -> nobody").await;
 }
 
 #[tokio::test]
-async fn gateway_secret_invalid_reference_grant() {
+async fn gateway_secret_invalid_reference_grant_is_reported_as_not_permitted() {
     let mut rig = with_certificate_of_another().await;
     for (from, to) in [
         ("HTTPRoute", "kind: Secret"),
@@ -128,7 +128,7 @@ async fn gateway_secret_invalid_reference_grant() {
 }
 
 #[tokio::test]
-async fn gateway_secret_reference_grant_all_in_namespace() {
+async fn gateway_secret_reference_grant_all_in_namespace_allows_the_certificate() {
     let mut rig = with_certificate_of_another().await;
     rig.grant("Gateway", "kind: Secret");
     assert_eq!(rig.listener(0), "fine");
@@ -136,14 +136,14 @@ async fn gateway_secret_reference_grant_all_in_namespace() {
 }
 
 #[tokio::test]
-async fn gateway_secret_reference_grant_specific() {
+async fn gateway_secret_reference_grant_specific_allows_the_named_certificate() {
     let mut rig = with_certificate_of_another().await;
     rig.grant("Gateway", "kind: Secret, name: tls");
     rig.expect("https://a.org/ -> v1").await;
 }
 
 #[tokio::test]
-async fn gateway_with_attached_routes() {
+async fn gateway_with_attached_routes_reports_their_count_per_listener() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", &format!("{HTTP}, {}", https("name: none")));
     assert!(rig.proxy.is_unused(), "no route, no port");
@@ -156,7 +156,7 @@ async fn gateway_with_attached_routes() {
 }
 
 #[tokio::test]
-async fn gateway_http_listener_isolation() {
+async fn gateway_http_listener_isolation_sends_a_host_only_to_its_most_specific_listener() {
     let mut rig = Fixture::new().await;
     rig.gateway(
         "gate",
@@ -230,7 +230,7 @@ async fn other_controllers_objects_and_statuses_are_untouched() {
 }
 
 #[tokio::test]
-async fn load_balancer_targets_nodes_and_provides_gateway_address() {
+async fn load_balancer_service_gets_the_nodes_as_endpoints_and_provides_the_gateway_address() {
     let mut rig = Fixture::with_gateway().await;
     let service = "{metadata: {labels: {gateway.podium.dev/serves: 'true'}}, spec: {ipFamilies: [IPv4], ports: [{port: 80, protocol: TCP}]},
         status: {loadBalancer: {ingress: [{ip: 198.51.100.1}]}}}";

@@ -16,7 +16,7 @@ fn calls(lines: &str) -> String {
 }
 
 #[tokio::test]
-async fn grpc_exact_method_matching() {
+async fn grpc_exact_method_matching_routes_by_service_and_method() {
     let rig = with(
         "{matches: [{method: {service: a.Echo}}], => v1}, {matches: [{method: {service: a.Echo, method: Two}}], => v2},
          {matches: [{method: {method: Three}}], => v3}",
@@ -28,7 +28,7 @@ async fn grpc_exact_method_matching() {
 }
 
 #[tokio::test]
-async fn grpc_route_header_matching() {
+async fn grpc_route_header_matching_prefers_the_rule_with_more_headers() {
     let rig = with(
         "{matches: [{headers: [{name: version, value: one}]}], => v1},
          {matches: [{headers: [{name: version, value: one}, {name: color, value: red}]}], => v2}",
@@ -38,7 +38,7 @@ async fn grpc_route_header_matching() {
 }
 
 #[tokio::test]
-async fn grpc_route_listener_hostname_matching() {
+async fn grpc_route_listener_hostname_matching_prefers_the_most_specific_listener() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: a, hostname: x.a.org, port: 80, protocol: HTTP}, {name: b, hostname: '*.a.org', port: 80, protocol: HTTP}");
     rig.route(KIND, "a", "sectionName: a", "rules: [{=> v1}]");
@@ -50,7 +50,7 @@ async fn grpc_route_listener_hostname_matching() {
 }
 
 #[tokio::test]
-async fn grpc_route_weight() {
+async fn grpc_route_weight_splits_calls_proportionally() {
     let rig = with("{backendRefs: [{name: v1, port: 8080, weight: 7}, {name: v2, port: 8080, weight: 2}, {name: none, port: 1}]}").await;
     assert_eq!(rig.shares(&format!("http://a/s/m{CALL}")).await, "grpc 14:10 v1:70 v2:20");
     assert_eq!(rig.seen["v1"].borrow().connections, 1, "all calls share one");

@@ -18,14 +18,14 @@ async fn with_filter(prefix: &str, filter: &str) -> Fixture {
 }
 
 #[tokio::test]
-async fn http_route_simple_same_namespace() {
+async fn http_route_simple_same_namespace_is_accepted_and_served() {
     let rig = with("{=> v1}").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "fine");
     rig.expect("http://any.org/ -> v1\n http://192.0.2.1:80/a?b -> v1").await;
 }
 
 #[tokio::test]
-async fn http_route_cross_namespace() {
+async fn http_route_cross_namespace_attaches_only_from_selected_namespaces() {
     let mut rig = Fixture::new().await;
     let from = "{namespaces: {from: Selector, selector: {matchLabels: {team: web}}}}";
     rig.gateway(
@@ -40,7 +40,7 @@ async fn http_route_cross_namespace() {
 }
 
 #[tokio::test]
-async fn http_route_invalid_cross_namespace_parent_ref() {
+async fn http_route_invalid_cross_namespace_parent_ref_is_not_accepted() {
     let mut rig = Fixture::with_gateway().await;
     rig.route(KIND, "other/route", "", "rules: [{=> web}]");
     assert_eq!(rig.route_conditions(KIND, "other/route"), "Accepted:NotAllowedByListeners");
@@ -48,7 +48,7 @@ async fn http_route_invalid_cross_namespace_parent_ref() {
 }
 
 #[tokio::test]
-async fn http_route_disallowed_kind() {
+async fn http_route_disallowed_kind_is_not_accepted() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: tls, port: 443, protocol: TLS, tls: {mode: Passthrough}}");
     rig.rules("{=> v1}");
@@ -56,7 +56,7 @@ async fn http_route_disallowed_kind() {
 }
 
 #[tokio::test]
-async fn http_route_invalid_parent_ref_not_matching_section_name() {
+async fn http_route_invalid_parent_ref_not_matching_section_name_is_not_accepted() {
     let mut rig = Fixture::with_gateway().await;
     for parent in ["sectionName: odd", "port: 81"] {
         rig.route(KIND, "route", parent, "rules: [{=> v1}]");
@@ -65,13 +65,13 @@ async fn http_route_invalid_parent_ref_not_matching_section_name() {
 }
 
 #[tokio::test]
-async fn http_route_exact_path_matching() {
+async fn http_route_exact_path_matching_rejects_any_other_path() {
     let rig = with("{matches: [{path: {type: Exact, value: /one}}], => v1}, {matches: [{path: {type: Exact, value: /two}}], => v2}").await;
     rig.expect("http://a/one -> v1\n http://a/two?x -> v2\n http://a/two/ -> 404\n http://a/Two -> 404\n http://a/ -> 404").await;
 }
 
 #[tokio::test]
-async fn http_route_header_matching() {
+async fn http_route_header_matching_prefers_the_rule_with_more_headers() {
     let rig = with(
         "{matches: [{headers: [{name: Version, value: one}]}], => v1},
          {matches: [{headers: [{name: version, value: one}, {name: color, value: red}]}], => v2},
@@ -83,7 +83,7 @@ async fn http_route_header_matching() {
 }
 
 #[tokio::test]
-async fn http_route_matching() {
+async fn http_route_matching_prefers_the_longest_path_prefix_over_headers() {
     let rig = with(
         "{matches: [{path: {value: /}}, {headers: [{name: version, value: one}]}], => v1},
          {matches: [{path: {value: /v2/}}, {headers: [{name: version, value: two}]}], => v2}",
@@ -94,7 +94,7 @@ async fn http_route_matching() {
 }
 
 #[tokio::test]
-async fn http_route_matching_across_routes() {
+async fn http_route_matching_across_routes_prefers_the_longer_path_then_the_older_route() {
     let mut rig = Fixture::with_gateway().await;
     rig.route(KIND, "older", "", "hostnames: [a.org, b.org], rules: [{=> v1}]");
     rig.route(
@@ -107,7 +107,7 @@ async fn http_route_matching_across_routes() {
 }
 
 #[tokio::test]
-async fn http_route_path_match_order() {
+async fn http_route_path_match_order_is_exact_then_regex_then_longest_prefix() {
     let rig = with(
         "{matches: [{path: {value: /m}}], => v1}, {matches: [{path: {value: /m/long}}], => v2},
          {matches: [{path: {type: RegularExpression, value: '/m/long/\\d+'}}], => v1}, {matches: [{path: {type: Exact, value: /m}}], => v3}",
@@ -116,7 +116,7 @@ async fn http_route_path_match_order() {
 }
 
 #[tokio::test]
-async fn http_route_method_and_query_param_matching() {
+async fn http_route_method_and_query_param_matching_prefers_the_method_match() {
     let rig = with(
         "{matches: [{queryParams: [{name: q, value: a b}]}], => v1}, {matches: [{method: POST}], => v2}",
     );
@@ -125,7 +125,7 @@ async fn http_route_method_and_query_param_matching() {
 }
 
 #[tokio::test]
-async fn http_route_hostname_intersection() {
+async fn http_route_hostname_intersection_serves_only_hosts_that_the_listener_also_matches() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: a, hostname: x.a.org, port: 80, protocol: HTTP}, {name: b, hostname: '*.b.org', port: 80, protocol: HTTP}");
     rig.route(KIND, "wider", "", "hostnames: ['*.a.org', odd.org], rules: [{=> v1}]");
@@ -138,7 +138,7 @@ async fn http_route_hostname_intersection() {
 }
 
 #[tokio::test]
-async fn http_route_listener_hostname_matching() {
+async fn http_route_listener_hostname_matching_prefers_the_most_specific_listener() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: a, hostname: x.a.org, port: 80, protocol: HTTP}, {name: b, hostname: '*.a.org', port: 80, protocol: HTTP}");
     rig.route(KIND, "a", "sectionName: a", "rules: [{=> v1}]");
@@ -147,7 +147,7 @@ async fn http_route_listener_hostname_matching() {
 }
 
 #[tokio::test]
-async fn http_route_https_listener() {
+async fn http_route_https_listener_is_selected_by_sni_and_rejects_misdirected_requests() {
     let mut rig = Fixture::new().await;
     rig.secret("a", "a.org odd.org");
     rig.secret("b", "b.org");
@@ -166,28 +166,28 @@ async fn http_route_https_listener() {
 }
 
 #[tokio::test]
-async fn http_route_invalid_backend_ref_unknown_kind() {
+async fn http_route_invalid_backend_ref_unknown_kind_returns_500() {
     let rig = with("{backendRefs: [{group: odd.org, kind: Odd, name: v1, port: 8080}]}").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;
 }
 
 #[tokio::test]
-async fn http_route_invalid_non_existent_backend_ref() {
+async fn http_route_invalid_non_existent_backend_ref_returns_500() {
     let rig = with("{backendRefs: [{name: none, port: 8080}, {name: v1, port: 1}]}").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:BackendNotFound");
     rig.expect("http://a/ -> 500\n http://a/ -> 500").await;
 }
 
 #[tokio::test]
-async fn http_route_invalid_cross_namespace_backend_ref() {
+async fn http_route_invalid_cross_namespace_backend_ref_returns_500() {
     let rig = with(&format!("{{{FOREIGN}}}")).await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
     rig.expect("http://a/ -> 500").await;
 }
 
 #[tokio::test]
-async fn http_route_invalid_reference_grant() {
+async fn http_route_invalid_reference_grant_returns_500() {
     let mut rig = with(&format!("{{{FOREIGN}}}")).await;
     for (from, to) in
         [("GRPCRoute", "kind: Service"), (KIND, "kind: Secret"), (KIND, "kind: Service, name: odd")]
@@ -198,7 +198,7 @@ async fn http_route_invalid_reference_grant() {
 }
 
 #[tokio::test]
-async fn http_route_reference_grant() {
+async fn http_route_reference_grant_allows_a_cross_namespace_backend_until_deleted() {
     let mut rig = with(&format!("{{{FOREIGN}}}")).await;
     rig.grant(KIND, "kind: Service, name: web");
     rig.expect("http://a/ -> other/web").await;
@@ -207,14 +207,14 @@ async fn http_route_reference_grant() {
 }
 
 #[tokio::test]
-async fn http_route_partially_invalid_via_invalid_reference_grant() {
+async fn http_route_partially_invalid_via_invalid_reference_grant_still_serves_its_valid_rules() {
     let rig = with(&format!("{{matches: [{{path: {{value: /v2}}}}], {FOREIGN}}}, {{=> v1}}")).await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
     rig.expect("http://a/v2 -> 500\n http://a/ -> v1").await;
 }
 
 #[tokio::test]
-async fn http_route_observed_generation_bump() {
+async fn http_route_observed_generation_bump_is_reflected_in_status() {
     let mut rig = with("{=> v1}").await;
     rig.rules("{=> v2}");
     let conditions = &rig.status(KIND, "route")["parents"][0]["conditions"];
@@ -225,7 +225,7 @@ async fn http_route_observed_generation_bump() {
 }
 
 #[tokio::test]
-async fn http_route_redirect_host_and_status() {
+async fn http_route_redirect_host_and_status_set_the_location_and_status_code() {
     for (redirect, status, location) in [
         ("hostname: b.org", 302, "http://b.org/old/x?q"),
         ("hostname: b.org, statusCode: 301", 301, "http://b.org/old/x?q"),
@@ -248,7 +248,7 @@ async fn http_route_redirect_host_and_status() {
 }
 
 #[tokio::test]
-async fn http_route_request_header_modifier() {
+async fn http_route_request_header_modifier_sets_adds_and_removes_headers() {
     let edits =
         "{set: [{name: X-Set, value: new}], add: [{name: X-Add, value: new}], remove: [X-Gone]}";
     let rig =
@@ -260,13 +260,13 @@ async fn http_route_request_header_modifier() {
 }
 
 #[tokio::test]
-async fn http_route_response_header_modifier() {
+async fn http_route_response_header_modifier_replaces_a_header() {
     let filter = "type: ResponseHeaderModifier, responseHeaderModifier: {set: [{name: Backend, value: hidden}]}";
     with_filter("/", filter).await.expect("http://a/ -> hidden").await;
 }
 
 #[tokio::test]
-async fn http_route_rewrite_host_and_path() {
+async fn http_route_rewrite_host_and_path_change_the_request_sent_to_the_backend() {
     let rewrite = "{hostname: b.org, path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}";
     let rig = with_filter("/old", &format!("type: URLRewrite, urlRewrite: {rewrite}")).await;
     let text = rig.ask("http://a.org/old/x?q").await.expect("an answer").text;
@@ -275,7 +275,7 @@ async fn http_route_rewrite_host_and_path() {
 }
 
 #[tokio::test]
-async fn http_route_request_mirror() {
+async fn http_route_request_mirror_copies_the_request_to_a_second_backend() {
     let rig = with_filter(
         "/",
         "type: RequestMirror, requestMirror: {backendRef: {name: v2, port: 8080}}",
@@ -291,7 +291,7 @@ async fn http_route_request_mirror() {
 }
 
 #[tokio::test]
-async fn http_route_timeout_request() {
+async fn http_route_timeout_request_returns_504_and_zero_disables_it() {
     let rig = with(
         "{matches: [{path: {value: /never}}], timeouts: {request: 50ms}, => v1}, {timeouts: {request: 0s}, => v2}",
     );
@@ -299,7 +299,7 @@ async fn http_route_timeout_request() {
 }
 
 #[tokio::test]
-async fn http_route_service_types() {
+async fn http_route_service_types_include_headless_but_not_external_name() {
     let mut rig = with("{=> v1}").await;
     rig.apply("Service", "v1", "{spec: {clusterIP: None, ports: [{name: web, port: 8080}]}}");
     rig.expect("http://a/ -> v1").await;
@@ -312,7 +312,7 @@ async fn http_route_service_types() {
 }
 
 #[tokio::test]
-async fn http_route_weight() {
+async fn http_route_weight_splits_requests_proportionally() {
     let rig = with(
         "{backendRefs: [{name: v1, port: 8080, weight: 70}, {name: v2, port: 8080, weight: 30}, {name: v3, port: 8080, weight: 0}]}",
     );

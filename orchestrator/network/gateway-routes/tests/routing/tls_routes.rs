@@ -22,7 +22,7 @@ async fn with(listener: &str, hosts: &str, backend: &str) -> Fixture {
 }
 
 #[tokio::test]
-async fn tls_route_simple_same_namespace() {
+async fn tls_route_simple_same_namespace_passes_traffic_through_unchanged() {
     let rig = with("", "x.a.org", "name: v1").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "fine");
     let text = rig.ask("https://x.a.org/").await.expect("an answer").text;
@@ -31,7 +31,7 @@ async fn tls_route_simple_same_namespace() {
 }
 
 #[tokio::test]
-async fn tls_route_hostname_intersection() {
+async fn tls_route_hostname_intersection_serves_only_hosts_that_the_listener_also_matches() {
     let rig = with("hostname: x.a.org", "'*.a.org'", "name: v1").await;
     rig.expect("https://x.a.org/ -> v1\n https://y.a.org/ -> nobody").await;
     let rig = with("hostname: '*.org'", "'*.a.org'", "name: v1").await;
@@ -39,48 +39,48 @@ async fn tls_route_hostname_intersection() {
 }
 
 #[tokio::test]
-async fn tls_route_invalid_backend_ref_nonexistent() {
+async fn tls_route_invalid_backend_ref_nonexistent_is_reported_and_not_served() {
     let rig = with("", "x.a.org", "name: none").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:BackendNotFound");
     rig.expect("https://x.a.org/ -> nobody").await;
 }
 
 #[tokio::test]
-async fn tls_route_invalid_backend_ref_unknown_kind() {
+async fn tls_route_invalid_backend_ref_unknown_kind_is_reported_and_not_served() {
     let rig = with("", "x.a.org", "name: v1, kind: Odd").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("https://x.a.org/ -> nobody").await;
 }
 
 #[tokio::test]
-async fn tls_route_invalid_reference_grant() {
+async fn tls_route_invalid_reference_grant_is_reported_as_not_permitted() {
     let mut rig = with("", "x.a.org", "name: web, namespace: other").await;
     rig.grant("HTTPRoute", "kind: Service");
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:RefNotPermitted");
 }
 
 #[tokio::test]
-async fn tls_route_invalid_no_matching_listener_hostname() {
+async fn tls_route_invalid_no_matching_listener_hostname_is_not_accepted() {
     let rig = with("hostname: b.org", "x.a.org", "name: v1").await;
     assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NoMatchingListenerHostname");
 }
 
 #[tokio::test]
-async fn tls_route_invalid_no_matching_listener() {
+async fn tls_route_invalid_no_matching_listener_is_not_accepted() {
     let mut rig = Fixture::with_gateway().await;
     rig.route(KIND, "route", "", "hostnames: [x.a.org], rules: [{=> v1}]");
     assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:NotAllowedByListeners");
 }
 
 #[tokio::test]
-async fn tls_route_listener_passthrough_supported_kinds() {
+async fn tls_route_listener_passthrough_supported_kinds_lists_only_tls_route() {
     let rig = with("", "x.a.org", "name: v1").await;
     let kinds = &rig.status("Gateway", "gate")["listeners"][0]["supportedKinds"];
     assert_eq!(*kinds, serde_json::json!([{"group": "gateway.networking.k8s.io", "kind": KIND}]));
 }
 
 #[tokio::test]
-async fn tls_route_listener_terminate_not_supported() {
+async fn tls_route_listener_terminate_not_supported_is_reported_on_the_listener() {
     let mut rig = Fixture::new().await;
     rig.gateway("gate", "{name: tls, port: 443, protocol: TLS, tls: {mode: Terminate}}");
     assert_eq!(rig.listener(0), "Accepted:UnsupportedValue Programmed:Invalid");

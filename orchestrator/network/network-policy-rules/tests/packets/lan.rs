@@ -132,7 +132,7 @@ impl Node {
 
 pub(crate) struct Lan {
     pub(crate) nodes: [Node; 2],
-    /// Pods 0 to 2 are on the first node, 3 to 5 on the second.
+    /// The test pods: 0 to 2 are on the first node, and 3 to 5 on the second.
     pub(crate) pods: Vec<Pod>,
     pub(crate) external_host: Namespace,
     pub(crate) namespaces: ByName<Labels>,
@@ -213,7 +213,7 @@ impl Lan {
         self.program();
     }
 
-    /// Computes the PodRosters as the leader would, then programs the nodes.
+    /// Computes each node's list of pod identities (PodRoster) as the leader would, then programs the nodes' firewalls.
     pub(crate) fn program(&mut self) -> [CompiledRules; 2] {
         let typed: Vec<_> = self
             .policies
@@ -243,7 +243,7 @@ impl Lan {
         self.program_nodes()
     }
 
-    /// Programs the nodes with the existing PodRosters.
+    /// Programs the nodes' firewalls without updating the PodRosters (lists of pod identities).
     pub(crate) fn program_nodes(&mut self) -> [CompiledRules; 2] {
         let policies = self.policies.iter().map(Policy::of);
         let policies = policies

@@ -17,7 +17,7 @@ use crate::lan::{EXTERNAL_HOST, Lan, both, listen, machine, send, senders};
 use crate::model::{PORTS, PROTOCOLS, PolicyModel, namespace_of};
 use crate::namespace::Namespace;
 
-/// The number of matrices in CI. Set `PODIUM_MATRICES` to run that many with other seeds.
+/// The number of random connectivity matrices tested in CI. Set `PODIUM_MATRICES` to test that many with other seeds.
 const MATRICES: u64 = 12;
 const CLIENT_PORT: u16 = 40_000;
 
@@ -110,7 +110,7 @@ fn socket(like: IpAddr, kind: SocketType, protocol: rustix::net::Protocol) -> Ow
     rustix::net::socket_with(family, kind, SocketFlags::NONBLOCK, Some(protocol)).expect("a socket")
 }
 
-/// The first packet of an association (RFC 9260, 3.3.2).
+/// Builds an SCTP INIT packet, the first of an association (RFC 9260, 3.3.2).
 fn init(port: u16) -> Vec<u8> {
     let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
     let mut packet =

@@ -18,7 +18,7 @@ const NAMES: [&str; 3] = ["web", "feed", "calls"];
 
 type Labels = BTreeMap<&'static str, &'static str>;
 
-/// `SplitMix64`.
+/// A SplitMix64 random number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -195,7 +195,7 @@ struct Policy {
     namespace: &'static str,
     pods: Selector,
     types: &'static [&'static str],
-    /// Both rule lists are serialized, regardless of `types`.
+    /// The ingress rules. Ingress and egress rules are both serialized, regardless of `types`.
     ingress: Vec<Rule>,
     egress: Vec<Rule>,
 }
@@ -219,7 +219,7 @@ fn named(pod: usize, protocol: usize) -> Option<u16> {
     PORTS.get((pod + protocol) % 4).copied()
 }
 
-/// Labels and policies for some pods.
+/// A reference model of NetworkPolicy semantics, with random labels and policies for the test pods.
 pub(crate) struct PolicyModel {
     pub(crate) namespaces: BTreeMap<&'static str, Labels>,
     pub(crate) pods: Vec<Labels>,

@@ -18,7 +18,7 @@ pub(super) struct DnsIndex {
 }
 
 impl DnsIndex {
-    /// Returns the Services whose DNS records may have changed.
+    /// Applies a Service event and returns the Services whose DNS records may have changed.
     pub(super) fn take_services(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, service) in with_deletions::<StoredService>(event, self.services.keys()) {
@@ -31,7 +31,7 @@ impl DnsIndex {
         touched
     }
 
-    /// Returns the Services whose DNS records may have changed.
+    /// Applies an EndpointSlice event and returns the Services whose DNS records may have changed.
     pub(super) fn take_slices(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, slice) in with_deletions::<StoredSlice>(event, self.owners.keys()) {

@@ -41,23 +41,24 @@ const ACCOUNT_SECRET: &str = "gateway-acme-account";
 const ACCOUNT_KEY: &str = "account.json";
 /// The interval between checks for due renewals and retries, which is well below the shortest backoff.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The time limit of one attempt, during which other certificates wait.
+/// The time limit of one attempt to obtain a certificate. Other certificates wait meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
-/// The time for all nodes to start their gateway process. The order then proceeds, because the server may not use the remaining nodes.
+/// How long to wait for all nodes to start their gateway process. The ACME order then proceeds anyway, because the server may not contact
+/// the remaining nodes.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const SELF_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SELF_CHECK_CONCURRENCY: usize = 32;
 
 pub(super) struct AcmeController {
     pub(super) pipeline: Pipeline,
-    /// Used to record Events.
+    /// The API client, used to record Events.
     pub(super) client: SharedClient,
     /// The PEM bundle from `machine.certificates`.
     pub(super) extra_cas: String,
 }
 
 impl AcmeController {
-    /// Follows the plans until their sender is dropped.
+    /// Obtains and renews the certificates that the latest plan requests, until the sender of `plans` is dropped.
     pub(super) async fn run(self, mut plans: watch::Receiver<Arc<Plan>>) {
         let mut schedule = Schedule::default();
         loop {

@@ -17,10 +17,11 @@ pub(super) const COMPONENT: &str = "gateway";
 
 type Keys = BTreeSet<Arc<str>>;
 
-/// The objects that the last translation left out.
+/// The objects that the last route translation left out because they cause a panic.
 static OMITTED: Mutex<Keys> = Mutex::new(Keys::new());
 
-/// Calls `translate` with the keys to leave out until it does not panic, and quarantines those objects.
+/// Calls `translate` repeatedly, passing the keys of objects to leave out, until it does not panic. The omitted objects are reported as
+/// quarantined.
 pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
     // Gateways first: a route has no effect without its Gateway, which would otherwise get the blame.
     let kinds = [GATEWAYS, INGRESSES, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES, TCP_ROUTES, UDP_ROUTES];
@@ -41,7 +42,8 @@ pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
     result
 }
 
-/// Of objects that panic only together, the last in `suspects` is left out. A panic without any suspect is not contained.
+/// Finds the objects that cause a panic by bisection. If several panic only together, the last in `suspects` is left out. A panic that
+/// occurs with all suspects left out is not caught.
 fn bisect<T>(
     mut suspects: Vec<Arc<str>>,
     mut translate: impl FnMut(Keys) -> T,

@@ -19,7 +19,7 @@ use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
 
 const SOCKET: &str = "/run/podium/gateway.sock";
-/// Minimum interval between starts, so that a crash loop does not hog the CPU.
+/// Minimum interval between starts of the gateway process, so that a crash loop does not use all the CPU.
 const START_PAUSE: Duration = Duration::from_secs(1);
 
 /// The entry point of the gateway process.
@@ -45,7 +45,7 @@ pub async fn ask(request: &ControlRequest) -> io::Result<String> {
 /// Supervises the gateway process.
 pub struct Process {
     node: String,
-    /// Used to record Events.
+    /// The API client, used to record Events.
     client: SharedClient,
     clock: Arc<dyn Clock>,
     remote: Option<ControlClient>,

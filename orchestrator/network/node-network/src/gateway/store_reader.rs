@@ -13,7 +13,7 @@ use podium_uplink::informer::InformerEvent;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The store keys and prefixes that were read, whether or not an object existed.
+/// The store keys and prefixes that were read, including those for which no object existed.
 #[derive(Debug, Default)]
 pub(super) struct ReadSet {
     keys: BTreeSet<String>,
@@ -31,12 +31,12 @@ pub(super) struct TrackingReader<'a> {
     view: &'a View,
     slices: Option<&'a Slices>,
     read: RefCell<ReadSet>,
-    /// Keys that lists omit.
+    /// Store keys to omit from list results.
     hidden: BTreeSet<Arc<str>>,
 }
 
 impl<'a> TrackingReader<'a> {
-    /// `slices` is not needed for building the route table.
+    /// Creates a reader. `slices` may be `None` if only the route table is built.
     pub(super) fn new(view: &'a View, slices: Option<&'a Slices>) -> Self {
         Self { view, slices, read: RefCell::default(), hidden: BTreeSet::new() }
     }
@@ -83,7 +83,7 @@ impl Cluster for TrackingReader<'_> {
 pub(super) struct Slices(BTreeMap<ObjectKey, BTreeSet<Arc<str>>>);
 
 impl Slices {
-    /// Updates the index and returns the Services whose EndpointSlices changed. Returns none after a full relist.
+    /// Updates the index and returns the Services whose EndpointSlices changed. Returns an empty set after a full relist.
     pub(super) fn observe(&mut self, update: &InformerEvent) -> BTreeSet<ObjectKey> {
         let (prefix, mut touched) = (ObjectKey::prefix(&ENDPOINT_SLICES, None), BTreeSet::new());
         match update {

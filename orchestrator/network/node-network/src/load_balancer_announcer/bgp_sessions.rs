@@ -40,8 +40,8 @@ impl Drop for Speaker {
 }
 
 impl Routers {
-    /// Advertises these addresses to all routers. `last_resort` is for a node without quorum contact, which may be cut off from the pods or
-    /// be the only node left.
+    /// Advertises these addresses to all routers. `last_resort` is set if the node cannot reach the Raft quorum: it may be cut off from the
+    /// pods, or be the only node left.
     pub(super) fn advertise(&self, assigned: &AssignedAddresses, last_resort: bool) {
         let routed = assigned.iter().filter(|(_, given)| given.announce == AnnounceMode::Bgp);
         let routes = routed.map(|(address, given)| {

@@ -9,10 +9,10 @@ use std::time::Duration;
 use podium_announce::quorum_contact::{ContactTimeouts, QuorumContact};
 use podium_controllers::node_health::Timings;
 
-/// Tracks contact with the voter quorum. Times are monotonic and relative to process start.
+/// Tracks this node's contact with a majority of the control-plane machines. Times are monotonic and relative to process start.
 pub(super) struct QuorumTracker {
     timeouts: ContactTimeouts,
-    /// The time since which the assignments have been unconfirmed.
+    /// The time since which the control plane has not confirmed this node's address assignments.
     unconfirmed_since: Option<Duration>,
     has_quorum_contact: bool,
 }
@@ -26,8 +26,8 @@ impl QuorumTracker {
         Self { timeouts, unconfirmed_since: Some(Duration::ZERO), has_quorum_contact: false }
     }
 
-    /// `silence` is the time since contact with a majority of voters. Returns `None` while it is too early to decide; a previous process's
-    /// announcements may then stay.
+    /// Decides whether this node is in contact with the control plane. `silence` is the time since it last reached a majority of voters.
+    /// Returns `None` while it is too early to decide; a previous process's announcements may then stay.
     pub(super) fn contact(&mut self, silence: Duration, now: Duration) -> Option<QuorumContact> {
         self.has_quorum_contact = silence < self.timeouts.pause;
         if !self.has_quorum_contact {
@@ -37,12 +37,12 @@ impl QuorumTracker {
         Some(self.timeouts.after(now.saturating_sub(since))).filter(|it| *it != QuorumContact::Sure)
     }
 
-    /// Returns whether to request confirmation from the voters.
+    /// Returns whether to ask the control plane to confirm this node's address assignments.
     pub(super) fn should_confirm(&self) -> bool {
         self.unconfirmed_since.is_some() && self.has_quorum_contact
     }
 
-    /// Records whether the voters confirmed the cached assignments.
+    /// Records whether the control plane confirmed the cached address assignments.
     pub(super) fn record_confirmation(&mut self, holds: bool) {
         if holds && self.has_quorum_contact {
             self.unconfirmed_since = None;

@@ -30,7 +30,7 @@ pub(super) struct PolicyCache {
     /// This machine's addresses, which are known locally before they reach the store.
     own: Vec<IpAddr>,
     api: Vec<SocketAddr>,
-    /// Pods by interface name. A pod that is deleted while still running keeps its identity.
+    /// Pods by interface name. A pod whose object is deleted while it still runs keeps its cached identity.
     pods: BTreeMap<String, CachedPod>,
 }
 
@@ -84,7 +84,7 @@ impl PolicyCache {
         }
     }
 
-    /// Returns whether a pod event may concern a locally attached pod. Voters receive events for all pods.
+    /// Returns whether a pod event may concern a locally attached pod. Control-plane nodes receive events for all pods.
     pub(super) fn is_relevant(&self, update: &InformerEvent) -> bool {
         let InformerEvent::Changes(events) = update else { return true };
         let keys: BTreeSet<&str> = self.pods.values().filter_map(|it| it.key.as_deref()).collect();

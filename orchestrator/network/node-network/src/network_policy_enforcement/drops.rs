@@ -5,7 +5,7 @@ use podium_dataplane::network_policy::{self, DroppedFlow};
 use podium_telemetry::Exposition;
 use serde_json::{Value, json};
 
-/// Returns the drops of the last few minutes, newest first, and the packet count per reason since boot.
+/// Returns the packets dropped in the last few minutes, newest first, and the number dropped per reason since boot.
 pub async fn show() -> Result<Value, Status> {
     let read =
         tokio::task::spawn_blocking(network_policy::drops).await.map_err(Status::internal)?;
@@ -29,7 +29,7 @@ fn entry(dropped: &DroppedFlow) -> Value {
     })
 }
 
-/// Writes the drop metric, or omits it if the kernel query fails. Blocks briefly.
+/// Writes the metric for dropped packets, or omits it if the kernel query fails. Blocks briefly.
 pub fn write(exposition: &mut Exposition) {
     let Ok(drops) = network_policy::drops() else { return };
     exposition.counter(

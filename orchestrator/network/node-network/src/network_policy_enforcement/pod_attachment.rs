@@ -13,8 +13,8 @@ use tokio::sync::watch;
 
 use super::{AttachedPod, EnforcementState, Links, PolicyContext};
 
-/// Timeout for admitting a pod. This takes milliseconds, or as long as a leaderless store takes to fail. On timeout the attachment fails
-/// with the reason and is retried.
+/// Timeout for putting a new pod's firewall rules in place. That takes milliseconds or, without a Raft leader, as long as a store read
+/// takes to fail. On timeout, the attachment fails with the reason and is retried.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pod network whose attachments wait for NetworkPolicy enforcement.

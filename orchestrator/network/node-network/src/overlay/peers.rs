@@ -45,11 +45,11 @@ struct PeerEndpoint {
     public_key: Option<String>,
     endpoint: Option<SocketAddr>,
     addresses: Vec<IpAddr>,
-    /// Claimed but unverified addresses. They may be used as the tunnel endpoint and for nothing else.
+    /// Addresses that the machine reports but that have not been verified. They may be used only as the tunnel endpoint.
     unproven: Vec<IpAddr>,
     path_mtu: Option<u32>,
     is_voter: bool,
-    /// False if the machine was expelled.
+    /// False if the machine was expelled (permanently banned) from the cluster.
     is_member: bool,
 }
 
@@ -88,7 +88,7 @@ pub(super) struct Table {
     /// Peers by node name.
     pub(super) peers: BTreeMap<String, OverlayPeer>,
     pub(super) underlay: Underlay,
-    /// The machines behind NAT, with their own addresses in the pod network.
+    /// The machines behind NAT, by key fingerprint, each with its own address in the pod network.
     pub(super) detours: BTreeMap<Fingerprint, IpAddr>,
     /// Human-readable descriptions of the ignored entries.
     pub(super) ignored: Vec<String>,
@@ -118,8 +118,8 @@ impl Peers {
         take::<Node, _>(&mut self.nodes, update)
     }
 
-    /// Computes the routing table. Conflicts over a range, key or address go to voters before workers, then to the first name. `own` is
-    /// this machine's addresses, and `ipv6` the cluster's IPv6 pod CIDR.
+    /// Computes the routing table. If nodes conflict over a range, key or address, a control-plane node wins over a worker, and then the
+    /// name that sorts first. `own` is this machine's addresses, and `ipv6` the cluster's IPv6 pod CIDR.
     pub(super) fn table(&self, own: &[IpAddr], ipv6: Option<Cidr>) -> Table {
         let mut table = Table { underlay: self.underlay(), ..Table::default() };
         let (mut ranges, mut keys) = (BTreeSet::from([self.node_pods]), BTreeSet::new());
@@ -193,7 +193,7 @@ impl Peers {
     }
 }
 
-/// The networks are sorted and disjoint, so only the two neighbours of `other` need checking.
+/// Whether `other` overlaps any of `networks`. These are sorted and disjoint, so only the two neighbours of `other` need checking.
 fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
     let neighbours = [networks.range(..other).next_back(), networks.range(other..).next()];
     neighbours.into_iter().flatten().any(|network| network.overlaps(other))
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_behind_nat_roams_and_is_reached_through_its_tunnel() {
+    fn peer_behind_nat_has_a_roaming_endpoint_and_is_reached_through_its_tunnel() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.machines.get_mut("n2").expect("n2").identity_key = Some(STANDARD.encode([2]));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_between_peers_goes_to_the_first_name() {
+    fn conflict_between_peers_is_won_by_the_name_that_sorts_first() {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.add("n3", 2, "10.244.2.0/24");

@@ -20,8 +20,8 @@ use super::health_check_node_port::Check;
 use super::port_conflicts::{AddressKind, Reservation};
 use crate::ip_families::ClusterCidrs;
 
-/// Maximum total of entries, endpoints and source ranges per Service. The total grows as ports times pods, so a small object could
-/// otherwise exhaust every node's memory or overflow the transaction that all Services share.
+/// Maximum total of service table entries, endpoints and source ranges per Service. The total grows as ports times pods, so a small object
+/// could otherwise exhaust every node's memory or overflow the kernel transaction that all Services share.
 const ELEMENTS_MAX: usize = 100_000;
 
 /// The properties of the local node that affect Service routing.
@@ -34,7 +34,7 @@ pub struct ThisNode {
     pub(super) addresses: Vec<IpAddr>,
     /// The API port. Local pods reach the API on the node's own address in the pod network.
     api_port: u16,
-    /// Pool addresses that expose the API to all clients on the same port.
+    /// AddressPool addresses on which the API is exposed to all clients, also on `api_port`.
     pub(super) api_addresses: BTreeMap<Id, IpAddr>,
     pod_network_addresses: Vec<IpAddr>,
     /// The cluster's ranges for pods and Services.
@@ -72,7 +72,7 @@ impl ThisNode {
     }
 }
 
-/// A Service with all the inputs that determine its entries.
+/// A Service with all the inputs that determine its entries in the node's service table.
 pub(super) struct ServiceEntries<'a> {
     pub(super) id: &'a Id,
     pub(super) service: &'a Service,
@@ -200,7 +200,8 @@ impl ServiceEntries<'_> {
         balanced.chain(given).filter_map(|(way, address)| Some((way, address.parse().ok()?)))
     }
 
-    /// Rejects addresses and ports needed by pods, other Services or the machines, regardless of who set them.
+    /// Whether the Service may use this address and port. Those needed by pods, other Services or the machines are refused, regardless of
+    /// who set them.
     fn may_take(&self, address: IpAddr, port: &ServicePort) -> bool {
         let is_inner = self.here.cluster_ranges.iter().any(|range| range.contains(address));
         let is_special = special_address(address).is_some() || address.is_multicast();

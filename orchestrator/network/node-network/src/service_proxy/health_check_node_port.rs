@@ -36,12 +36,12 @@ pub(super) struct Check {
 /// The health checks of changed Services; `None` for a Service without one.
 pub(super) type Checks = BTreeMap<Id, Option<Check>>;
 
-/// The connection pool. Dropping a sender closes its connection.
+/// The open client connections. Dropping a sender closes its connection.
 type Clients = UnauthenticatedPool<oneshot::Sender<()>>;
 
 /// The node's open health check ports.
 pub(super) struct HealthPorts {
-    /// A port stays open while its sender is in this map.
+    /// The open ports by Service. A port stays open while its sender is in this map.
     open: BTreeMap<Id, watch::Sender<Check>>,
     clients: Clients,
 }
@@ -122,7 +122,7 @@ async fn serve(
     }
 }
 
-/// Reads the request before responding, because closing with unread data would reset the connection and lose the response.
+/// Responds to a health check. Reads the request first, because closing with unread data would reset the connection and lose the response.
 async fn respond(mut stream: TcpStream, response: String) -> std::io::Result<()> {
     let mut request = BufReader::with_capacity(512, (&mut stream).take(REQUEST_BYTES));
     let mut line = Vec::new();

@@ -20,7 +20,7 @@ type Forward = (ServiceAddress, Endpoint);
 /// The host ports of this node's pods.
 #[derive(Default)]
 pub(super) struct HostPorts {
-    /// Keyed by pod store key; contains only pods with host ports.
+    /// The host ports of each pod that has any, by the pod's store key.
     forwards: BTreeMap<String, Vec<Forward>>,
     touched: BTreeSet<String>,
 }
@@ -49,7 +49,7 @@ impl HostPorts {
         self.touched.extend(self.forwards.keys().cloned());
     }
 
-    /// Updates the reservations of changed pods. Only the node's own addresses can be reserved.
+    /// Updates the address and port reservations of changed pods. Only the node's own addresses can be reserved.
     pub(super) fn settle(&mut self, addresses: &[IpAddr], reservations: &mut Reservations) {
         for pod in std::mem::take(&mut self.touched) {
             let mut wanted = Vec::new();

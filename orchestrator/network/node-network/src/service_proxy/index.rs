@@ -33,7 +33,7 @@ pub(super) struct ServiceIndex {
     owners: BTreeMap<Id, String>,
     /// Services with external or load balancer IPs. Only these depend on other nodes' addresses.
     external: BTreeSet<Id>,
-    /// Services whose entries must be recomputed.
+    /// Services whose service table entries must be recomputed.
     touched: BTreeSet<Id>,
     host_ports: HostPorts,
     claims: Reservations,
@@ -65,7 +65,7 @@ impl ServiceIndex {
         Self { here, ..Self::default() }
     }
 
-    /// Updates the local node's properties. A change invalidates every entry.
+    /// Updates the local node's properties. A change causes every Service's entries to be recomputed.
     pub(super) fn update_local_node(&mut self, change: impl FnOnce(&mut ThisNode)) {
         let before = self.here.clone();
         change(&mut self.here);
@@ -111,7 +111,7 @@ impl ServiceIndex {
         self.host_ports.take(&self.here.name, event);
     }
 
-    /// Returns the entries that may have changed since the previous call.
+    /// Returns the service table entries that may have changed since the previous call.
     pub(super) fn changes(&mut self) -> ServiceChanges {
         for id in std::mem::take(&mut self.touched) {
             self.refresh(id);

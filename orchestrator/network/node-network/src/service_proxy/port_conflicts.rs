@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use podium_dataplane::{ServiceAddress, ServiceChanges, ServiceRow};
 use podium_uplink::informer::Id;
 
-/// The kind of a reserved address, in descending priority.
+/// The kind of address that a Service or pod reserves. In a conflict, a variant listed earlier wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AddressKind {
     ClusterIp,
@@ -17,7 +17,7 @@ pub(super) enum AddressKind {
     HostPort,
 }
 
-/// The owner of a reservation.
+/// The owner of a reservation of an address and port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
     /// The API server, on its pool addresses.
@@ -27,12 +27,12 @@ pub(super) enum Owner {
     Pod(String),
 }
 
-/// A request for one service table entry.
+/// A request to use an address and port for one service table entry.
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) address: ServiceAddress,
     pub(super) kind: AddressKind,
-    /// Among reservations of equal priority, the oldest wins.
+    /// The age used to break ties: among reservations of equal priority, the oldest wins.
     pub(super) since: Option<Timestamp>,
     pub(super) row: ServiceRow,
 }
@@ -40,7 +40,7 @@ pub(super) struct Reservation {
 /// All reservations, indexed by address and by owner.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
-    /// The first reservation in each list wins.
+    /// The competing reservations for each address and port. The first in each list wins.
     by_address: BTreeMap<ServiceAddress, Vec<(Owner, Reservation)>>,
     by_owner: BTreeMap<Owner, Vec<ServiceAddress>>,
     touched: BTreeSet<ServiceAddress>,

@@ -46,7 +46,8 @@ fn uses_sctp(object: &str) -> bool {
     object.contains("\"protocol\":\"SCTP\"")
 }
 
-/// Searches the raw JSON without decoding it, because a voter sees every pod in the cluster.
+/// Whether the raw JSON of any object in the event satisfies the predicate. Nothing is decoded, because a control-plane node sees every pod
+/// in the cluster.
 fn any(update: &InformerEvent, predicate: impl Fn(&str) -> bool) -> bool {
     let predicate = |object: &[u8]| std::str::from_utf8(object).is_ok_and(&predicate);
     match update {

@@ -9,7 +9,8 @@ use x509_parser::extensions::GeneralName;
 
 use super::{is_from, secret_data};
 
-/// The first backoff. Doubling it stays within Let's Encrypt's limit of five failed validations per hour.
+/// The initial backoff after an ACME attempt. It doubles each time, which stays within Let's Encrypt's limit of five failed validations per
+/// hour.
 const BACKOFF_SECONDS_MIN: i64 = 150;
 const BACKOFF_SECONDS_MAX: i64 = 6 * 3600;
 
