@@ -15,7 +15,7 @@ use crate::reader::Reader;
 use crate::syslog::Syslog;
 use crate::{Exporter, syslog};
 
-/// The interval for polling idle files and for saving bookmarks. This much data is sent twice after a crash.
+/// The interval for polling idle log files and for saving read positions. After a crash, up to this much of the logs is sent twice.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum retry backoff.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));

@@ -50,7 +50,7 @@ pub struct LogDirs {
     pub pods: PathBuf,
     /// Logs of deleted pods.
     pub deleted_pods: PathBuf,
-    /// The flight recorder.
+    /// The machine's logs of recent boots, written by the flight recorder.
     pub recorder: PathBuf,
     /// The saved read positions of each receiver.
     pub bookmarks: PathBuf,

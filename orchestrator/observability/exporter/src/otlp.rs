@@ -26,7 +26,7 @@ const NAME_BYTES: usize = 253;
 pub(crate) struct Otlp<'a> {
     exporter: &'a Exporter,
     receiver: &'a Receiver,
-    /// Reused, with its connection, while the resolved endpoint is unchanged.
+    /// The HTTP client and its endpoint. It is reused, with its connection, while the resolved endpoint is unchanged.
     client: Option<(ResolvedEndpoint, Client)>,
 }
 
@@ -131,8 +131,7 @@ fn container_attributes(exporter: &Exporter, container: &Container) -> Attribute
     all
 }
 
-/// Bounds a tenant-controlled name so that it fits the batch: truncates it and strips control characters, which JSON expands to six bytes
-/// each.
+/// Truncates a tenant-controlled name so that it fits in the batch, and strips control characters, which JSON expands to six bytes each.
 fn truncate_name(name: &str) -> Value {
     let end = (0..=NAME_BYTES).rfind(|end| name.is_char_boundary(*end)).unwrap_or(0);
     name[..end].replace(char::is_control, "").into()

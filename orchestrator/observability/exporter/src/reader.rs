@@ -18,7 +18,7 @@ use crate::Exporter;
 /// Maximum JSON-escaped text per batch. Also the size limit of a single read.
 const BATCH_BYTES: usize = 128 * 1024;
 const BATCH_LINES: usize = 2000;
-/// A batch is also full at this estimated OTLP size. The last read may add six times [`BATCH_BYTES`], which stays below the 1 MiB default
+/// Estimated OTLP size at which a batch is full. The last read may add six times [`BATCH_BYTES`]; the total stays below the 1 MiB default
 /// body limit of proxies.
 const BODY_BYTES: usize = 224 * 1024;
 /// Maximum OTLP overhead per line and per source.
@@ -35,7 +35,7 @@ pub(crate) struct Batch {
 
 #[derive(PartialEq, Eq)]
 pub(crate) enum Source {
-    /// `kernel`, `init` or `node`.
+    /// A component of the machine: `kernel`, `init` or `node`.
     Machine(&'static str),
     Container(Container),
 }
@@ -121,7 +121,8 @@ fn escaped_bytes(text: &str) -> usize {
 }
 
 impl Reader {
-    /// Resumes from the named receiver's bookmarks. If they are missing or unreadable, starts with all available logs.
+    /// Creates a reader that resumes at the named receiver's saved read positions. If they are missing or unreadable, it starts with all
+    /// available logs.
     pub(crate) fn open(exporter: Arc<Exporter>, name: &str, excluded: BTreeSet<String>) -> Self {
         let file = exporter.dirs.bookmarks.join(name).with_extension("json");
         let checkpoints = fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -150,12 +151,12 @@ impl Reader {
         batch
     }
 
-    /// Returns whether the bookmarks have unsaved changes.
+    /// Returns whether the read positions have unsaved changes.
     pub(crate) fn has_moved(&self) -> bool {
         self.has_moved
     }
 
-    /// Saves the bookmarks without fsync. If the disk is full they stay stale, and export continues.
+    /// Saves the read positions without fsync. If the disk is full, the saved positions stay stale and export continues.
     pub(crate) fn save(mut self) -> Self {
         let write = || -> io::Result<()> {
             let new = self.file.with_extension("new");

@@ -33,7 +33,7 @@ const ICMP_WAIT: Duration = Duration::from_millis(100);
 pub(crate) struct Syslog<'a> {
     exporter: &'a Exporter,
     receiver: &'a Receiver,
-    /// Kept for TLS session resumption, so that only the first handshake is a full one.
+    /// The TLS configuration, kept for session resumption so that only the first handshake is a full one.
     tls: Option<Arc<ClientConfig>>,
 }
 

@@ -36,7 +36,7 @@ use tokio::time::sleep;
 pub use kernel_log::KernelLog;
 pub use receiver::PeerLogs;
 
-/// The number of peers that store the log. One may fail together with this machine.
+/// The number of peers that store a machine's log. It is two because one of them may fail together with the machine.
 const REPLICAS: usize = 2;
 /// Frame size limit; larger than a batch that includes the longest line.
 const FRAME_BYTES: usize = 64 * 1024;
@@ -74,8 +74,8 @@ enum LogAck {
     Refused { why: String },
 }
 
-/// Returns the machines that may store a machine's crash log; the first two that are able to are used. The candidates follow that machine
-/// in name order, wrapping around, which spreads the load evenly.
+/// Returns the machines that may store a machine's crash log, in order of preference; the first two that accept it are used. They are the
+/// machines that follow it in name order, wrapping around, which spreads the load evenly.
 pub fn replica_candidates<'a>(
     of: &'a str,
     machines: &'a MachineDirectory,
@@ -91,9 +91,9 @@ pub fn replica_candidates<'a>(
 pub struct CrashLogReplicator {
     /// This machine's name.
     pub name: String,
-    /// The other machines.
+    /// The connections to the other machines.
     pub peers: Arc<Peers>,
-    /// The machine directory, which has the peers' keys.
+    /// The list of cluster machines, with their keys.
     pub machines: watch::Receiver<MachineDirectory>,
 }
 
@@ -145,7 +145,7 @@ impl CrashLogReplicator {
         able.take(REPLICAS).map(str::to_owned).collect()
     }
 
-    /// Streams the log to one peer, reconnecting as needed, until the peer refuses it.
+    /// Streams the log to one peer, reconnecting as needed, until the peer refuses to store it.
     async fn replicate_to(&self, keeper: &str, boot: &Boot) {
         loop {
             let attempt = async {

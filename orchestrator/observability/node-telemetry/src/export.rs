@@ -16,7 +16,7 @@ use serde_json::Value;
 /// This machine's local view of cluster state.
 pub struct ClusterView(pub Arc<dyn StoreHandle>);
 
-/// Never returns.
+/// Runs the exporter as the cluster's TelemetryExport specifies. Never returns.
 pub fn run(exporter: Arc<Exporter>, state: ClusterView) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let prefix = ObjectKey::prefix(&resources::TELEMETRY_EXPORTS, None);

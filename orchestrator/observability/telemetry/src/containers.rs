@@ -19,9 +19,9 @@ pub struct Cgroup {
     pub namespace: String,
     /// The pod's name.
     pub pod: String,
-    /// Empty for a pod.
+    /// The container's name. Empty for a pod's cgroup.
     pub container: String,
-    /// Empty for a pod.
+    /// The container's image. Empty for a pod's cgroup.
     pub image: String,
     /// For a pod with its own network namespace: the `/proc` directory of one of its processes.
     pub process: Option<PathBuf>,
@@ -41,7 +41,8 @@ const FILES: [&str; 8] = [
     "pids.current",
 ];
 
-/// A metric's name after `container_`, value getter and help text. Counter names end with `_total`.
+/// A container metric: its name without the prefix `container_`, a function that reads its value, and its help text. Counter names end with
+/// `_total`.
 type MetricFamily = (&'static str, fn(&Files) -> Option<f64>, &'static str);
 
 #[rustfmt::skip]
@@ -65,7 +66,7 @@ const FAMILIES: [MetricFamily; 17] = [
     ("fs_writes_bytes_total", |it| it.sum_over_disks("wbytes="), "Bytes written to all disks."),
 ];
 
-/// The names that follow `container_network_receive_` and `transmit_`, in column order.
+/// The suffixes of the `container_network_receive_` and `container_network_transmit_` metrics, in the column order of `net/dev`.
 const INTERFACE_COLUMNS: [&str; 4] = ["bytes", "packets", "errors", "packets_dropped"];
 
 /// Writes `container_*` for the cgroups that still exist. `root` is the cgroup2 mount point.
@@ -126,7 +127,7 @@ fn network(exposition: &mut Exposition, groups: &[Cgroup]) {
 }
 
 impl Files {
-    /// Returns `None` if the cgroup no longer exists.
+    /// Reads a cgroup's files. Returns `None` if the cgroup no longer exists.
     fn read(group: &Path) -> Option<Self> {
         let read = |file| Some((file, read_to_string(group.join(file)).ok()?));
         let files: BTreeMap<_, _> = FILES.into_iter().filter_map(read).collect();

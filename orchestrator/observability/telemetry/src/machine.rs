@@ -13,10 +13,11 @@ use crate::Exposition;
 
 pub(crate) use devices::links;
 
-/// The per-CPU columns of `stat`.
+/// The CPU modes, in the order of the per-CPU columns of `/proc/stat`.
 const MODES: [&str; 8] = ["user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal"];
 
-/// The file, the key before the value (empty for the file's first number), the metric name and its help text.
+/// A metric read from one procfs file: the file, the key before the value (empty for the file's first number), the metric name and its help
+/// text.
 type ScalarMetric = (&'static str, &'static str, &'static str, &'static str);
 
 const COUNTERS: [ScalarMetric; 6] = [

@@ -8,7 +8,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::Exposition;
 use crate::machine::named;
 
-/// Writes `process_*`.
+/// Writes the standard `process_*` metrics of this process.
 pub fn write(exposition: &mut Exposition) {
     let stat = read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name may contain any character. The third field follows it.

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::Labels;
 
-/// The label value of the overflow series.
+/// The label value of the series that absorbs all label combinations beyond the limit.
 pub const OTHER: &str = "other";
 
 /// Maximum number of series. A cluster has far fewer webhooks or priority levels, but their names change and series are never removed.

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Queue capacity: one second of a busy server with every request traced, or 1 MiB with attributes.
+/// Maximum number of queued spans: one second's worth on a busy server that traces every request. With their attributes they take 1 MiB.
 const QUEUE_CAPACITY: usize = 2048;
 const MILLION: u32 = 1_000_000;
 
@@ -44,7 +44,7 @@ struct SpanQueue {
 }
 
 impl Spans {
-    /// Sets the sampling rate per million for requests without a `traceparent`. `None` disables all tracing.
+    /// Sets how many of every million requests without a `traceparent` are sampled. `None` disables all tracing.
     pub fn want(&self, per_million: Option<u32>) {
         let mut queue = self.queue();
         queue.per_million = per_million;

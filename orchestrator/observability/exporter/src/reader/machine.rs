@@ -12,18 +12,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, BATCH_LINES, Batch, Kind, Line, Source};
 
-/// The read position in the flight recorder.
+/// The read position in the machine's persistent boot logs (the flight recorder).
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Checkpoint {
     /// The boot ID; empty before the first line.
     boot: String,
-    /// The boot time since the Unix epoch. Line timestamps are relative to it.
+    /// The time of the boot, as a duration since the Unix epoch. Line timestamps are relative to it.
     origin: Duration,
     /// The timestamp of the last line read, and the number of lines with that timestamp.
     at: Duration,
     count: usize,
-    /// File sizes and modification times when everything had been read. Comparing them is much cheaper than reading the files.
+    /// The files' sizes and modification times when they were last read to the end. Comparing these is much cheaper than reading the files.
     #[serde(skip)]
     read_all: Vec<(u64, Option<SystemTime>)>,
 }

@@ -28,7 +28,7 @@ pub(super) struct PodCheckpoints {
 }
 
 impl PodCheckpoints {
-    /// Adds new lines until the batch is full. Returns whether a deleted pod's logs were finished.
+    /// Adds new lines until the batch is full. Returns whether it reached the end of a deleted pod's logs.
     pub(super) fn read(
         &mut self,
         dirs: &LogDirs,

@@ -13,7 +13,7 @@ use super::{BATCH_BYTES, Kind, Line};
 
 /// Partial log entries are joined into lines up to this length.
 const LINE_BYTES: usize = 64 * 1024;
-/// Time to wait for the rest of a partial line. A prompt is never completed.
+/// Time to wait for the rest of a partial line. Some lines, such as a shell prompt, are never completed.
 const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The length of a timestamp such as `2026-11-21T10:34:28.123456789Z`.
 const TIME_BYTES: usize = 30;
@@ -102,7 +102,8 @@ impl Checkpoint {
     }
 }
 
-/// Parses about `most` lines and returns them with the bytes consumed. If `goes_on` is set, a trailing partial line is left for later.
+/// Parses up to about `most` lines, and returns them with the number of bytes consumed. If `goes_on` is set, a trailing partial line is
+/// left for later.
 fn lines(text: &[u8], most: usize, goes_on: bool) -> (Vec<Line>, usize) {
     let line = |(first, text): (LogEntry<'_>, Vec<u8>)| Line {
         time: first.time.parse().unwrap_or_default(),

@@ -81,7 +81,7 @@ impl Machine {
         self.running.spawn(async move { exporter.ship(&export).await });
     }
 
-    /// Writes log entries in the shim's format, timestamped with this second.
+    /// Writes log entries in the container runtime's format, with `second` as the seconds of their timestamps.
     fn write(&self, pod: &str, second: u8, lines: &[impl AsRef<str>]) -> PathBuf {
         let folder = self.exporter.dirs.pods.join(pod).join("app");
         fs::create_dir_all(&folder).expect("a folder");
@@ -175,7 +175,7 @@ async fn logs_rotated_or_moved_during_outage_arrive_once_in_order() {
 }
 
 #[tokio::test]
-async fn restarted_exporter_resumes_after_accepted_lines() {
+async fn restarted_exporter_resumes_after_the_lines_that_the_receiver_accepted() {
     let (mut machine, mut receiver) = (Machine::new(), Otlp::start(None).await);
     machine.record_boot("b0", &[(1, "before anybody wanted it")]);
     machine.record_boot("b1", &[(1, "one"), (1, "two")]);
@@ -232,7 +232,7 @@ async fn spans_are_exported_when_enabled() {
 const MESSAGE: &str = r#"<14>1 2026-11-21T10:00:00.000000Z n1 app - stdout [k8s@32473 namespace="shop" pod="web-5d-x" uid="u1" container="app"] héllo"#;
 
 #[tokio::test]
-async fn syslog_retries_until_read_independently_of_otlp() {
+async fn syslog_export_retries_until_the_receiver_reads_it_even_if_otlp_is_stalled() {
     let (mut machine, mut silent) = (Machine::new(), Otlp::start(None).await);
     let (listener, port) = listener().await;
     machine.write(WEB, 0, &["héllo"]);
@@ -273,7 +273,7 @@ async fn syslog_over_tls_verifies_server_name() {
 }
 
 #[tokio::test]
-async fn udp_syslog_retries_closed_port_and_truncates_datagrams() {
+async fn udp_syslog_export_retries_while_the_port_is_closed_and_truncates_long_messages() {
     let mut machine = Machine::new();
     // A socket connected elsewhere holds the port but receives nothing from the exporter.
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");

@@ -18,20 +18,20 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Boot, FRAME_BYTES, FRAME_TIMEOUT, LogAck, LogMessage, REPLICAS, replica_candidates};
 
-/// Boots kept per machine: enough to see a crash after two restart attempts.
+/// Number of boots whose logs are kept per machine: enough to still see a crash after two restart attempts.
 const BOOTS: usize = 3;
 /// Maximum number of machines whose logs are kept. Normally there are two; more when machines are added or other receivers refuse.
 const MACHINES_MAX: usize = 8;
-/// Rate limit. A boot log transfers within seconds, and a noisy machine cannot wear out the disk.
+/// Rate limit for receiving a machine's log. A boot log still transfers within seconds, and a noisy machine cannot wear out the disk.
 const BYTES_PER_SECOND: u32 = 64 * 1024;
 
 /// The crash logs that this machine stores for its peers.
 pub struct PeerLogs {
     /// This machine's name.
     pub name: String,
-    /// Contains one subdirectory per peer.
+    /// The storage directory, with one subdirectory per peer.
     pub directory: PathBuf,
-    /// All machines.
+    /// The list of cluster machines.
     pub machines: watch::Receiver<MachineDirectory>,
 }
 
@@ -100,7 +100,7 @@ impl PeerLogs {
     }
 }
 
-/// Picks the logs to evict: those of a removed machine, or else of one assigned to other receivers.
+/// Picks the machine whose logs to delete: one that was removed from the cluster, or else one whose logs are now assigned to other peers.
 fn eviction_candidate<'a>(
     kept: &'a [String],
     me: &str,

@@ -17,7 +17,7 @@ const STATES: [(VolumeHealth, &str); 3] = [
     (VolumeHealth::Closed, "closed"),
 ];
 
-/// Writes the metrics. They are zero on followers, so that a sum over all voters is correct.
+/// Writes the volume metrics. They are zero except on the leader, so that a sum over all control-plane machines is correct.
 pub(super) fn write(exposition: &mut Exposition, state: &View, leads: bool) {
     let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
     let stored = state.range(&prefix).take_while(|_| leads);

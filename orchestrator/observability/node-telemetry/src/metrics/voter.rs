@@ -14,7 +14,7 @@ use podium_telemetry::{Exposition, Histogram};
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RESULTS: [&str; 3] = ["scheduled", "unschedulable", "error"];
 
-/// Store, scheduler and controller metrics of one voter.
+/// Store, scheduler and controller metrics of one control-plane machine.
 pub struct VoterMetrics {
     store: Arc<dyn StoreHandle>,
     counts: Mutex<Counts>,
@@ -24,10 +24,10 @@ pub struct VoterMetrics {
 struct Counts {
     /// Scheduling attempts, indexed like [`RESULTS`].
     attempts: [Histogram; 3],
-    /// The number of Raft terms observed with a leader, and the latest such term.
+    /// The number of Raft terms in which a leader was observed. The next field is the latest such term.
     leaders: u64,
     term: Option<u64>,
-    /// The backlog from when this voter was last the leader.
+    /// The controllers' backlog when this machine was last the leader.
     backlog: Backlog,
 }
 

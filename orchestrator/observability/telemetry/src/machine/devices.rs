@@ -6,7 +6,8 @@ use crate::Exposition;
 /// The sector size in diskstats, regardless of the disk's real sector size.
 const SECTOR_BYTES: f64 = 512.0;
 
-/// The name after `node_disk_`, the column index after the device name, the unit factor and the help text.
+/// The disk metrics. Each has its name without the prefix `node_disk_`, its `diskstats` column (counted after the device name), a unit
+/// factor and help text.
 const DISK: [(&str, usize, f64, &str); 8] = [
     ("reads_completed_total", 0, 1.0, "Reads."),
     ("read_bytes_total", 2, SECTOR_BYTES, "Bytes read."),
@@ -64,7 +65,8 @@ pub(super) fn disks(exposition: &mut Exposition, text: &str) {
     }
 }
 
-/// Detects partitions, such as `vda1` of `vda` or `nvme0n1p1` of `nvme0n1`, which sums over devices would count twice.
+/// Whether `name` is a partition of `disk`, such as `vda1` of `vda` or `nvme0n1p1` of `nvme0n1`. A sum over all devices would count
+/// partitions twice.
 fn is_partition(name: &str, disk: &str) -> bool {
     let between = if disk.ends_with(|it: char| it.is_ascii_digit()) { "p" } else { "" };
     let number = name.strip_prefix(disk).and_then(|rest| rest.strip_prefix(between));

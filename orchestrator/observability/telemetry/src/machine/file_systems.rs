@@ -6,7 +6,7 @@ use rustix::fs::{StatVfs, statvfs};
 
 use crate::Exposition;
 
-/// A metric's name after `node_filesystem_`, value getter and help text.
+/// A file system metric: its name without the prefix `node_filesystem_`, a function that reads its value, and its help text.
 type MetricFamily = (&'static str, fn(&StatVfs) -> u64, &'static str);
 
 const FAMILIES: [MetricFamily; 5] = [
