@@ -30,9 +30,9 @@ use tokio::time::Instant;
 
 use super::{NfsDriver, capacity, driver_error};
 
-/// Resync interval while Allotments exist: retries failures and checks that the files exist.
+/// Resync interval while this node has Allotments (storage requests). A resync retries failures and checks that the volume files exist.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// Resync interval without Allotments, when only capacity is measured.
+/// Resync interval while this node has no Allotments (storage requests). A resync then only measures capacity.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval until capacity is first reported. No PVC is placed on this node before that.
 const STARTUP_RETRY: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub struct AllotmentReconciler {
     pub nfs: Arc<NfsDriver>,
 }
 
-/// Classifies operations by what may block their thread for long.
+/// The class of a storage operation, according to what could block its thread for a long time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WorkClass {
     Plain,
@@ -115,7 +115,8 @@ impl AllotmentReconciler {
         })
     }
 
-    /// Returns the Allotments that need work, and whether capacity was reported.
+    /// Checks this node's Allotments (storage requests) and reports its capacity. Returns the Allotments that need work, and whether
+    /// capacity was reported.
     async fn resync(self: Arc<Self>, own: BTreeMap<Id, Allotment>) -> (Vec<Id>, bool) {
         let reconciler = Arc::clone(&self);
         let unsettled = spawn_blocking(move || {
@@ -159,7 +160,7 @@ impl AllotmentReconciler {
         reported
     }
 
-    /// Returns the work that an Allotment needs. A file on an unreadable disk does not count as missing.
+    /// Returns the work that an Allotment (storage request) needs. A file on an unreadable disk does not count as missing.
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));

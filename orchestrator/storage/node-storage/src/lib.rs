@@ -31,7 +31,7 @@ pub use local::LocalDriver;
 pub use nfs::NfsDriver;
 pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 
-/// The directory for volume files on the STATE partition, and for the mount points of all volumes.
+/// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
 /// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does not wait for the

@@ -24,7 +24,8 @@ impl VolumeDriver for LocalDriver {
         bind_mount(&folder, &place.staging, false)
     }
 
-    /// No-op: a PersistentVolume's capacity is updated only after its Allotment has been expanded, whether mounted or not.
+    /// No-op: a PersistentVolume's capacity is updated only after its storage (the Allotment) has been expanded, whether or not it is
+    /// mounted.
     fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }

@@ -25,7 +25,7 @@ use super::{driver_error, ensure_module};
 
 /// The interval for checking pods while NFS mounts exist.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Margin after the grace period by which a pod has been killed, allowing for clock skew.
+/// Time after the end of a pod's grace period by which the pod is certain to have been killed, allowing for clock skew.
 const KILL_MARGIN: SignedDuration = SignedDuration::from_secs(2);
 /// Time to wait for an unmount. The mount point is released immediately; disconnecting from the server may take minutes and need not be
 /// awaited.
@@ -114,7 +114,7 @@ impl VolumeDriver for NfsDriver {
         Ok(())
     }
 
-    /// Reports no usage: the server would return that of its entire disk, or block the caller.
+    /// Reports no usage, because the NFS server would report the usage of its entire disk, or block the caller.
     fn usage(&self, _: &VolumeLocation, _: &Path) -> Result<Option<VolumeUsage>, DriverError> {
         Ok(None)
     }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn nfs_server_resolves_service_cluster_ip() {
+    fn nfs_server_given_as_a_service_name_resolves_to_its_cluster_ip() {
         let service = |name: &str, address: &str| {
             (
                 ObjectKey::new(resources::SERVICES, "ns", name),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_is_overdue_after_grace_period_or_removal() {
+    fn pod_is_overdue_once_its_grace_period_ends_or_its_object_is_gone() {
         let pod = |name: &str, metadata| {
             (ObjectKey::new(resources::PODS, "ns", name), json!({"metadata": metadata}))
         };

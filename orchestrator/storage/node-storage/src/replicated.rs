@@ -47,9 +47,9 @@ pub struct Replicator {
     pub client: SharedClient,
     pub disks: Arc<Disks>,
     pub reachability: Arc<Reachability>,
-    /// Set before any volume is reconciled.
+    /// The node agent. Set before any volume is reconciled.
     pub agent: OnceLock<Agent>,
-    /// Task channels by volume handle.
+    /// The channel to each volume's reconcile task, by volume handle.
     pub tasks: Mutex<BTreeMap<String, UnboundedSender<TaskMessage>>>,
 }
 
@@ -115,8 +115,8 @@ impl ReplicatedDriver {
 }
 
 impl VolumeDriver for ReplicatedDriver {
-    /// Takes the volume over from its current primary. Nothing is mounted at the staging path, since that would prevent closing a fenced
-    /// volume.
+    /// Takes the volume over from its current primary node. Nothing is mounted at the staging path, because such a mount would keep the
+    /// volume from being closed after it is fenced.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         self.0.disks.mirror(&volume.location.handle).map_err(driver_error)?;
         self.request(MountRequest::Mount, volume).map(drop)
@@ -128,12 +128,14 @@ impl VolumeDriver for ReplicatedDriver {
         bind_mount(&self.request(MountRequest::Mount, volume)?, &to.target, to.read_only)
     }
 
-    /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether open or not.
+    /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether or not the volume is
+    /// open.
     fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
-    /// The volume may stay open for a while to resync replicas. That does not prevent a takeover.
+    /// Releases the volume. It may stay open on this node for a while to resync replicas, which does not keep another node from taking it
+    /// over.
     fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
         if self.0.disks.mirror(&place.handle).is_err() {
             // No volume was ever opened under this handle.

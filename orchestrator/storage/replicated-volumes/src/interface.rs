@@ -23,21 +23,24 @@ pub struct Identity {
 /// Replication timeouts. Data safety does not depend on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// A replica that is silent for this long is disconnected and its I/O is held. This is the shortest timeout that NVMe supports.
+    /// Time without a response after which a replica is disconnected and I/O to it is held (queued). This is the shortest timeout that NVMe
+    /// supports.
     pub silence: Duration,
     /// Timeout after which a store call is retried. Longer than a leader election.
     pub call: Duration,
-    /// An I/O hold this long means that the primary was partitioned rather than the replica, which would otherwise be marked stale by now.
-    /// Waiting a little longer is then cheaper than a resync.
+    /// If I/O has been held (queued) for this long, the primary was partitioned rather than the replica, which would otherwise have been
+    /// marked stale by now. Waiting a little longer is then cheaper than a resync.
     pub long_hold: Duration,
-    /// The extra wait after a long hold: enough for a commit, a new export, another commit and a reconnect.
+    /// The extra time to wait after I/O has been held for `long_hold`: enough for a store commit, a new export, another commit and a
+    /// reconnect.
     pub reconnect: Duration,
-    /// A primary whose I/O has been held this long kills its pods, even if it is not partitioned. This spans several elections, during
-    /// which the pods have been blocked.
+    /// Time for which a primary's I/O may be held (queued) before it kills its pods, even if it is not partitioned. This spans several
+    /// leader elections, during which the pods have been blocked.
     pub patience: Duration,
-    /// The longest that a filesystem stays frozen for the commit that detaches a replica.
+    /// Maximum time that a filesystem stays frozen while waiting for the store commit that detaches a replica for a snapshot.
     pub freeze: Duration,
-    /// The longest that a mount waits for stale replicas on live nodes. A replica that missed few writes rejoins within a second.
+    /// Maximum time that a mount waits for stale replicas on healthy nodes to rejoin. A replica that missed few writes rejoins within a
+    /// second.
     pub rejoin: Duration,
 }
 
@@ -86,7 +89,7 @@ pub struct Record {
 pub struct ObservedVolume {
     /// The size of the local replica; `None` if it is missing or its disk is unreadable.
     pub bytes: Option<u64>,
-    /// The name under which the replica is exported.
+    /// The name under which the local replica is exported over NVMe/TCP, if it is.
     pub offer: Option<String>,
     /// Set if the volume is fully or partly open on this node.
     pub open: Option<OpenVolume>,
@@ -108,9 +111,9 @@ pub struct OpenVolume {
 /// The primary's connection to one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
-    /// The export it last connected to; `None` for the primary's own replica.
+    /// The name of the replica export that the primary last connected to. `None` for the primary's own replica.
     pub offer: Option<String>,
-    /// True if the connection is up. A member that is held while connected has a failing disk.
+    /// True if the connection is up. If I/O to a connected member is held (queued), its disk is failing.
     pub connected: bool,
     pub state: RaidMemberState,
 }
@@ -118,9 +121,9 @@ pub struct RaidMember {
 /// The state of a [`RaidMember`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaidMemberState {
-    /// Writes to the member are held, or the next one will be.
+    /// Writes to the member are held (queued instead of failed), or the next write will be.
     Held,
-    /// The member needs more steps of [`DiskOperation::Seed`].
+    /// The member is receiving its initial copy of the data, and needs more steps of [`DiskOperation::Seed`].
     Seeding {
         /// The part of the volume that has not been scanned yet.
         left_bytes: u64,
@@ -139,8 +142,8 @@ pub enum RaidMemberState {
 /// This node's view of which nodes are down and whether it is itself partitioned. Either may be wrong.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
-    /// Returns whether this node has lost contact with a majority of voters for so long that they would declare it dead and reschedule its
-    /// pods. Called only while I/O is held.
+    /// Returns whether this node has lost contact with a majority of the control-plane machines for so long that they would declare it dead
+    /// and reschedule its pods. Called only while I/O is held (queued).
     pub is_partitioned: &'a dyn Fn() -> bool,
     /// Returns whether the named node is considered dead. Called only while a volume waits for that node.
     pub is_down: &'a dyn Fn(&str) -> bool,
@@ -161,7 +164,7 @@ pub struct Plan {
     pub call: Option<StoreCall>,
     /// An operation on the replica file or the volume.
     pub work: Option<DiskOperation>,
-    /// An operation on I/O holds.
+    /// An operation that resolves I/O that is held (queued) for a failed replica.
     pub io_hold: Option<IoHoldOperation>,
     /// The delay until the next reconcile pass if nothing happens.
     pub pause: Duration,
@@ -187,14 +190,14 @@ pub enum DiskOperation {
         block: bool,
         /// The target disk; any disk if empty.
         disk: String,
-        /// The Allotment to clone; empty for a blank volume.
+        /// The name of the Allotment (an existing volume or snapshot) to clone. Empty for a blank volume.
         source: String,
     },
     /// Expand the replica file to at least this size.
     Enlarge(u64),
     /// Erase the replica file.
     Erase,
-    /// Fence the replica, then export it under a name that was never used before.
+    /// Revoke the replica's current export (fence it), then export it under a name that was never used before.
     Offer,
     /// Revoke the replica's export and wait until all writes are on disk.
     Fence,
@@ -218,7 +221,8 @@ pub enum DiskOperation {
         leg: CopyId,
         /// The replica's export; `None` for the primary's own replica.
         offer: Option<CopyOffer>,
-        /// The dirty bitmap does not cover its differences, so it is seeded first.
+        /// True if the dirty bitmap does not cover the blocks in which the replica differs, so that all used blocks must be copied to it
+        /// first.
         whole: bool,
     },
     /// Copy the next used blocks to a replica that is [`RaidMemberState::Seeding`]. A step is short, so other work can run in between.
@@ -233,7 +237,7 @@ pub enum DiskOperation {
     Thaw,
     /// Make the volume available to pods.
     Mount,
-    /// Withdraw the volume from pods.
+    /// Make the volume unavailable to pods.
     Unmount,
     /// Unmount and close the volume.
     Close,
@@ -242,13 +246,13 @@ pub enum DiskOperation {
 /// An idempotent operation that never blocks, even while I/O is queued (held) for a failed replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IoHoldOperation {
-    /// Reconnect a held member to a new export of its replica.
+    /// Reconnect a RAID member whose I/O is held to a new export of its replica.
     Heal(CopyId, CopyOffer),
     /// Drop a member and continue without it.
     GiveUp(CopyId),
     /// Permanently terminate all pods that use the volume with SIGKILL, and report this reason.
     Kill(&'static str),
-    /// Drop all members.
+    /// Drop all RAID members.
     Abandon,
 }
 

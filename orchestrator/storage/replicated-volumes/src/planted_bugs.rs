@@ -8,7 +8,7 @@ podium_types::switched_bugs! {
     OpenUnfenced,
     /// The new primary leaves the other replicas marked in sync but writes without them.
     OthersStayInSync,
-    /// A primary treats its successor's record as its own.
+    /// A former primary ignores that another node has taken over, and treats the successor's status as its own.
     IgnoreSuccessor,
     /// Held I/O is released before the replica is marked stale.
     ReleaseBeforeCommit,
@@ -20,16 +20,16 @@ podium_types::switched_bugs! {
     InSyncTooSoon,
     /// A rebooted replica is exported while it still counts as in sync.
     OfferAfterReboot,
-    /// A replica that was never in sync receives only the dirty blocks.
+    /// A replica that was never in sync receives only the dirty blocks instead of a full copy.
     PartialForNew,
     /// No RAID slots are reserved for absent replicas, so the writes they miss are not tracked.
     NoSlotsKept,
     /// Held I/O is released while the pods are still running.
     AbandonBeforeKill,
-    /// An older record replaces a newer one.
+    /// An older revision of the ReplicatedVolume replaces a newer one in the reconciler.
     RecordGoesBack,
     /// A snapshot is taken of a stale replica.
     SnapshotOfStale,
-    /// Pods keep a volume that has dropped below its minimum of in-sync replicas.
+    /// Pods keep using a volume that has fewer than its minimum of in-sync replicas.
     WriteBelowMinimum,
 }

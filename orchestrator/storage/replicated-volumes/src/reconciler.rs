@@ -27,11 +27,14 @@ use crate::interface::{
 use crate::planted_bugs::{self, Bug};
 use self_fencing::SelfFencing;
 
-/// The primary's poll interval for I/O holds. It adds to the stall caused by a hung replica, and is an idle volume's only cost.
+/// The interval at which the primary checks for I/O that is held (queued) for a failed replica. It adds to the stall caused by a hung
+/// replica, and is an idle volume's only cost.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The poll interval while a member is held or resyncing, and the retry delay for store calls and I/O hold operations.
+/// The poll interval while a RAID member is resyncing or its I/O is held (queued), and the retry delay for store calls and I/O hold
+/// operations.
 const SHORT_INTERVAL: Duration = Duration::from_millis(200);
-/// The poll interval for problems whose end does not change the record, such as a node being down, and the retry delay for disk operations.
+/// The poll interval for problems that can end without a change to the ReplicatedVolume, such as a node being down. Also the retry delay
+/// for disk operations.
 const LONG_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval of an idle replica, which only checks that its file exists.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -45,24 +48,25 @@ pub struct VolumeReconciler {
     in_flight: InFlight,
     file: File,
     session: Session,
-    /// The pending request, with the epoch in which it was first processed.
+    /// The pending mount request, with the volume's epoch at the time it was first processed.
     request: Option<(MountRequest, Option<u64>)>,
     answer: Option<Result<(), String>>,
-    /// The earliest time for a takeover. A failed primary lets other nodes try first.
+    /// The earliest time at which this node may become the primary. A failed primary lets other nodes try first.
     takeover_at: Duration,
     is_done: bool,
 }
 
 #[derive(Debug, Default)]
 struct Store {
-    /// True once a direct store call has succeeded.
+    /// True once a call to the store, bypassing the node's cache, has succeeded.
     has_answered: bool,
-    /// The newest record; `None` if the node has no replica.
+    /// The newest known revision of the ReplicatedVolume. `None` if the node has no replica.
     record: Option<Record>,
-    /// The last commit attempted on that record. It may be applied at any time until a newer record exists, so it is retried until then.
+    /// The last status update attempted against `record`. The store may still apply it until a newer revision exists, so it is retried
+    /// until then.
     pending: Option<ReplicatedVolumeStatus>,
     is_called: bool,
-    /// True if the record must be read again.
+    /// True if the ReplicatedVolume must be read from the store again.
     needs_read: bool,
     call_at: Duration,
     committed_at: Duration,
@@ -72,7 +76,7 @@ struct Store {
 struct InFlight {
     /// The running disk operation, with the epoch in which it started.
     work: Option<(DiskOperation, u64)>,
-    /// Failed operation kinds and the end of their backoff.
+    /// The kinds of disk operation that have failed, each with the time at which its backoff ends.
     paused: Vec<(Discriminant<DiskOperation>, Duration)>,
     io_hold: Option<IoHoldOperation>,
     io_hold_retry_at: Duration,
@@ -86,8 +90,8 @@ struct File {
     is_erased: bool,
     /// The epoch in which the replica was fenced, if it has not been exported since.
     fenced_in: Option<u64>,
-    /// Set while the export is known to be unused. Holds the revision at which it was published, if any; after a later change it may have
-    /// been used.
+    /// Set while the replica's export is known to be unused. The inner value is the revision at which the export was published, if it was;
+    /// after any later revision it may have been used.
     fresh_offer: Option<Option<u64>>,
     snapshot: Option<CopySnapshot>,
     /// The error of the last operation on the file.
@@ -143,7 +147,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Replaces [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an unreachable node.
+    /// Sets [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an unreachable node.
     pub fn set_patience(&mut self, patience: Duration) {
         self.timings.patience = patience;
     }
@@ -156,7 +160,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Completes a [`StoreCall`] with the resulting record; `None` if the node has no replica of the volume.
+    /// Reports that a [`StoreCall`] completed. `record` is the resulting volume, or `None` if the node has no replica of it.
     pub fn store_call_completed(&mut self, record: Option<Record>, now: Duration) {
         (self.store.is_called, self.store.has_answered) = (false, true);
         if let Some(record) = record {
@@ -170,13 +174,13 @@ impl VolumeReconciler {
             if self.store.pending.is_some() { now.saturating_add(LONG_INTERVAL) } else { now };
     }
 
-    /// Completes a [`StoreCall`] whose outcome is unknown.
+    /// Reports that a [`StoreCall`] ended with an unknown outcome.
     pub fn store_call_failed(&mut self, now: Duration) {
         (self.store.is_called, self.store.needs_read) = (false, true);
         self.store.call_at = now.saturating_add(SHORT_INTERVAL);
     }
 
-    /// Completes the running [`DiskOperation`].
+    /// Reports that the running [`DiskOperation`] completed.
     pub fn disk_operation_completed(&mut self, outcome: Result<(), String>, now: Duration) {
         let Some((work, epoch)) = self.in_flight.work.take() else { return };
         let is_done = outcome.is_ok();
@@ -206,7 +210,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Completes the running [`IoHoldOperation`].
+    /// Reports that the running [`IoHoldOperation`] completed.
     pub fn io_hold_operation_completed(&mut self, is_done: bool, now: Duration) {
         let Some(work) = self.in_flight.io_hold.take() else { return };
         if !is_done {
@@ -326,7 +330,7 @@ impl VolumeReconciler {
         self.in_flight.paused.iter().find(|(kind, _)| *kind == discriminant(work)).map(|it| it.1)
     }
 
-    /// Handles a volume without a replica on this node. The file stays: data is erased only on explicit request.
+    /// Handles a volume that has no replica on this node. An existing replica file is kept: data is erased only on explicit request.
     fn leave(&mut self, seen: &ObservedVolume, todo: &mut PendingOperations) {
         if seen.open.is_some() {
             self.self_fence("this node no longer has a replica of the volume");
@@ -341,7 +345,7 @@ impl VolumeReconciler {
         }
     }
 
-    /// Plans the work that needs no record, so that it continues while the store is unavailable.
+    /// Plans the work that does not depend on the ReplicatedVolume object, so that it continues while the store is unavailable.
     fn plan_local(&mut self, seen: &ObservedVolume, now: Duration, todo: &mut PendingOperations) {
         let is_mounted = seen.open.as_ref().is_some_and(|open| open.mounted);
         if let Some(self_fence) = &mut self.session.self_fence {
@@ -507,7 +511,8 @@ impl ReconcilePass<'_> {
         self.next
     }
 
-    /// Fails an outdated mount request. A node that has since taken the volume for its pods was authorized more recently.
+    /// Fails an outdated mount request. If another node has since taken over the volume for its pods, that node was authorized more
+    /// recently.
     fn check_request(&mut self) {
         let status = &self.volume.status;
         let Some((MountRequest::Mount, since)) = &mut self.reconciler.request else { return };
@@ -562,7 +567,7 @@ impl ReconcilePass<'_> {
         (!is_over && self.volume.spec.is_member(id)).then_some(&order.name)
     }
 
-    /// Returns whether the primary detached a replica for a snapshot, so that it must stay unmodified.
+    /// Returns whether the primary has detached this replica for a snapshot, in which case the replica must stay unmodified.
     fn is_detached(&self, id: CopyId) -> bool {
         let reported = self.volume.status.copy(id).snapshot.as_ref();
         reported.is_some_and(|it| self.snapshot_due(id) == Some(&it.name))

@@ -60,7 +60,8 @@ impl Reachability {
         grace().unwrap_or_default()
     }
 
-    /// Returns whether a majority of voters has been silent for so long that, if they are running, they are evicting this node's pods.
+    /// Returns whether a majority of the control-plane machines has been unreachable for so long that, if they are running, they are
+    /// evicting this node's pods.
     pub(super) fn is_partitioned(&self) -> bool {
         let Some((heartbeats, began)) = self.heartbeats.get() else { return false };
         let directory = self.directory.borrow();

@@ -17,9 +17,11 @@ use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVE
 use super::Replicator;
 use crate::{driver_error, ensure_module};
 
-/// Holds a marker file for each block volume that pods may be using. The kernel shows this only for filesystems.
+/// The directory with a marker file for each raw block volume that pods may be using. The kernel shows such use only for filesystem
+/// volumes.
 const PUBLISHED_DEVICES_DIR: &str = "/run/podium/given-devices";
-/// The length of one seeding step, which is how long a mount or a snapshot may have to wait for a rebuild.
+/// The duration of one step in the initial copy of data to a replica (seeding). A mount or a snapshot may have to wait this long during a
+/// rebuild.
 const SEED_STEP: Duration = Duration::from_millis(500);
 
 /// The volume mode and mount options requested for pods.

@@ -27,14 +27,15 @@ use tokio::time::Instant;
 use super::Replicator;
 use super::kernel::MountOptions;
 
-/// Timeout of an agent request. The agent gets the reason for the delay, rechecks that the node may use the volume, and retries.
+/// Timeout of a mount or unmount request from the node agent. On timeout, the agent gets the reason for the delay, rechecks that the node
+/// may use the volume, and retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Retry delay after reading the kernel state fails, which can happen during teardown.
 const OBSERVE_RETRY: Duration = Duration::from_millis(200);
 
 /// A message to a volume's task.
 pub enum TaskMessage {
-    /// The volume may have changed in the node's cache.
+    /// The ReplicatedVolume object may have changed in the node's cache.
     Changed,
     Request(MountRequest, MountWaiter),
 }
@@ -48,7 +49,7 @@ pub struct MountWaiter {
 
 /// The result of a finished operation.
 enum Completion {
-    /// A store call; `None` if the stored state is unknown.
+    /// A store call finished. The outer `None` means that the stored state is unknown.
     Call(Option<Option<Record>>),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
     IoHold(IoHoldOperation, Result<(), DriverError>),
@@ -277,7 +278,7 @@ fn key(handle: &str) -> ObjectKey {
     ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle)
 }
 
-/// Runs work on a dedicated thread, because it may block for as long as I/O is held.
+/// Runs work on a dedicated thread, because it may block for as long as the volume's I/O is suspended.
 fn run_on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, DriverError> + Send + 'static,
 ) -> impl Future<Output = Result<T, DriverError>> {

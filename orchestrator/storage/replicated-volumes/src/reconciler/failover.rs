@@ -44,8 +44,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. That could happen at any
-    /// time, so no more writes occur in this epoch, and an in-sync replica that returns first starts the next one.
+    /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. A node could do so at any
+    /// time, so no more writes are allowed in this epoch. An in-sync replica that returns first starts the next epoch.
     pub(super) fn has_accepted_loss(&self) -> bool {
         self.volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == self.volume.status.epoch)
     }
@@ -85,7 +85,8 @@ impl ReconcilePass<'_> {
         (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
     }
 
-    /// Clears the primary role. In-sync replicas stay in sync, because an old primary that is still running needs all of them to write.
+    /// Gives up the primary role. In-sync replicas stay in sync, because an old primary that is still running cannot complete a write
+    /// without all of them.
     fn step_down(&mut self) {
         (self.next.writer, self.next.open, self.next.serving) = (None, false, false);
         for copy in &mut self.next.copies {

@@ -9,7 +9,7 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, OpenVolume, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// After an unsuccessful freeze, the filesystem stays thawed for this multiple of the freeze time.
+/// After a freeze that did not succeed, the filesystem stays thawed for the freeze time multiplied by this factor.
 const THAW_FACTOR: u32 = 10;
 
 /// Whether the file system is frozen.

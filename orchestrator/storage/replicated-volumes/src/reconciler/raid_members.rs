@@ -17,11 +17,11 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// Initial rejoin backoff. It doubles with each failure, because every failure stalls the primary.
+/// Initial backoff before a failed replica may rejoin. It doubles with each failure, because every failure stalls the primary.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Caps the backoff at about a minute.
+/// Maximum number of times that the rejoin backoff doubles, which caps it at about a minute.
 const MAX_DOUBLINGS: u32 = 8;
-/// The backoff resets after this long without a failure.
+/// The rejoin backoff resets after this long without a failure.
 const BACKOFF_RESET: Duration = Duration::from_secs(120);
 /// The interval for committing resync progress when there are no other changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,9 +30,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     hold: Option<IoHold>,
-    /// This reconciler marked the replica as joining and has not tried its export yet.
+    /// Whether this reconciler marked the replica as joining and has not tried to connect to its export yet.
     is_invited: bool,
-    /// The replica has been a member, or a join was attempted, since its last failure.
+    /// Whether the replica has been a RAID member, or a join was attempted, since its last failure.
     is_tried: bool,
     failures: u32,
     failed_at: Duration,
@@ -41,14 +41,14 @@ pub(super) struct Peer {
 #[derive(Debug, Clone, Copy)]
 struct IoHold {
     since: Duration,
-    /// A disk error caused the hold. Writes lost in a failed flush would not be replayed.
+    /// Whether the replica's I/O is held because of a disk error. Writes lost in a failed flush would not be replayed.
     is_disk_error: bool,
-    /// The time when the record was first seen to request or contain a new export.
+    /// When this reconciler first saw the volume's status request or contain a new export of the replica.
     heals_since: Option<Duration>,
 }
 
 impl Peer {
-    /// Returns how long the member's I/O has been held. During a reconnect, the connection comes up before the hold is released.
+    /// Returns how long the member's I/O has been held (queued). During a reconnect, the connection comes up before the hold is released.
     pub(super) fn watch(
         &mut self,
         leg: Option<&RaidMember>,
@@ -243,7 +243,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// The required number of RAID slots. The kernel clears its dirty bitmap whenever all slots are filled.
+    /// The required number of RAID slots. Absent replicas need a slot too, because the kernel clears its dirty bitmap whenever all slots
+    /// are filled.
     pub(super) fn width(&self, open: &OpenVolume) -> usize {
         let members = self.volume.spec.members();
         if planted_bugs::active(Bug::NoSlotsKept) {

@@ -17,15 +17,15 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, MountRequest, OpenVolume};
 use crate::planted_bugs::{self, Bug};
 
-/// How long a volume stays open after a mount request has timed out; the agent retries within half of this. Reopening would make
-/// the secondaries stale again, so a rejoin that outlasts one request would never lead to a mount.
+/// How long a volume stays open after a mount request has timed out; the agent retries within half of this time. Reopening the volume would
+/// make the secondary replicas stale again, so a mount would never succeed if their rejoin takes longer than one request.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// Mount requests since the volume was opened.
 #[derive(Debug, Default)]
 pub(super) struct MountState {
     was_mounted: bool,
-    /// The first and the latest time at which a request was held back.
+    /// The first and the latest time at which a mount request had to wait for more in-sync replicas.
     waiting: Option<(Duration, Duration)>,
 }
 
@@ -43,7 +43,7 @@ impl MountState {
     }
 }
 
-/// The message for a pod whose mount is held back.
+/// The message for a pod whose mount is waiting for more in-sync replicas.
 pub(super) fn describe_wait(volume: &ReplicatedVolume) -> String {
     let (in_sync, replicas) = (volume.in_sync().count(), volume.spec.replicas);
     let state = format!("waiting for replicas: {in_sync} of {replicas} are in sync");
@@ -54,12 +54,13 @@ pub(super) fn describe_wait(volume: &ReplicatedVolume) -> String {
 }
 
 impl ReconcilePass<'_> {
-    /// The default minimum needs no check: md acknowledges nothing without a member.
+    /// Whether the volume has fewer in-sync replicas than its minimum. The default minimum needs no check, because Linux RAID (md)
+    /// acknowledges no write without a member.
     pub(super) fn is_below_minimum(&self) -> bool {
         self.volume.in_sync().count().max(1) < self.volume.min_in_sync()
     }
 
-    /// Returns whether pods could write to too few replicas once the I/O holds of the stale ones are released.
+    /// Returns whether pods' writes would reach too few replicas once the I/O that is held (queued) for stale replicas is released.
     pub(super) fn must_stop_writes(&self, open: &OpenVolume) -> bool {
         let is_writable = open.mounted || self.reconciler.work() == Some(&DiskOperation::Mount);
         is_writable && self.is_below_minimum() && !planted_bugs::active(Bug::WriteBelowMinimum)

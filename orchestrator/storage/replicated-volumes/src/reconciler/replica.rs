@@ -56,7 +56,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Checks an existing replica. A missing file is not recreated: it may reappear, and the dirty bitmap would not apply to a blank file.
+    /// Checks a replica that has already been created. A missing file is not recreated: it may reappear, and the dirty bitmap would not
+    /// apply to a blank file.
     fn check_replica(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
         let Some(bytes) = self.seen.bytes else {
@@ -92,7 +93,7 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Exports the replica while there is a primary to use it, and fences it otherwise.
+    /// Exports the replica while there is a primary to use it, and otherwise revokes the export (fences the replica).
     fn export_or_fence(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
         let reported = status.copy(id);
@@ -138,8 +139,8 @@ impl ReconcilePass<'_> {
         copy.boot.clone_from(&own.boot);
     }
 
-    /// Returns the snapshot to take from the local replica while the volume is closed here: either the primary has detached the replica, or
-    /// no primary is available to do so.
+    /// Returns the operation that takes a snapshot from the local replica while the volume is not open on this node. This applies if the
+    /// primary has detached the replica, or if no primary is available to detach it.
     pub(super) fn copies_out(&self) -> Option<DiskOperation> {
         let id = self.me.id;
         let name = self.snapshot_due(id)?.to_owned();

@@ -14,10 +14,10 @@ use crate::planted_bugs::{self, Bug};
 
 /// Time allowed for killed pods to release their mounts.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before the next takeover, so that a primary with a bad disk does not spin.
+/// Delay before this node may become the primary again, so that a node with a bad disk does not retry in a tight loop.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
-/// The reason for self-fencing and its current step.
+/// Why a primary is stopping its own access to the volume (self-fencing), and the step that it has reached.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SelfFencing {
     why: &'static str,
@@ -67,7 +67,7 @@ impl VolumeReconciler {
         self.session.self_fence.get_or_insert(SelfFencing { why, step });
     }
 
-    /// Tracks the duration of I/O holds, and resets the session state once the volume is closed.
+    /// Tracks how long I/O has been held (queued) for failed replicas, and resets the session state once the volume is closed.
     pub(super) fn watch(
         &mut self,
         seen: &ObservedVolume,
