@@ -26,7 +26,7 @@ pub struct Peer {
     pub local_asn: u32,
     /// This node's BGP identifier (router ID).
     pub id: Ipv4Addr,
-    /// The proposed hold time, at least 3. The router may negotiate a shorter one.
+    /// The proposed hold time, at least 3 seconds. The router may negotiate a shorter one.
     pub hold_seconds: u16,
 }
 

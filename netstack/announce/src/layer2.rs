@@ -28,7 +28,8 @@ pub const SINK: &str = "podium-pool";
 /// The interval between calls of [`Responder::reconcile`]. An interface loses its proxy entries when it goes down.
 pub const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of gratuitous announcements. A frame may be lost, and the previous announcer may stop slightly late.
+/// The number of gratuitous announcements per address. They are repeated because a frame may be lost, and the previous announcer may stop
+/// slightly late.
 const REPEATS: u8 = 5;
 /// The minimum delay between gratuitous announcements, and between a probe and the check for replies.
 const SPACING: Duration = Duration::from_millis(500);
@@ -124,7 +125,8 @@ impl Responder {
         Ok(ports)
     }
 
-    /// Selects the entries that this node may announce. Without quorum contact, probes for other announcers.
+    /// Selects the proxy entries that this node may announce. While a majority of the control-plane machines is unreachable, it probes
+    /// whether another host answers for them.
     fn allowed(
         &mut self,
         proxy_entries: BTreeSet<OnLink>,
@@ -153,7 +155,8 @@ impl Responder {
         })
     }
 
-    /// Routes the addresses to the dummy interface and returns its index. Removes stale proxy entries first, or their packets would loop.
+    /// Routes the addresses to the dummy interface and returns that interface's index. Stale proxy entries are removed first, because
+    /// packets to their addresses would loop.
     fn route(
         &mut self,
         sink: Option<u32>,
@@ -238,7 +241,8 @@ fn route(address: IpAddr, link: u32) -> Route {
     Route { destination, gateway: None, link, preferred_source: None, metric: 0, onlink: false }
 }
 
-/// Disables the proxy delay (up to 0.8 s by default). It lets an address's owner reply first, and these addresses have no owner.
+/// Disables the kernel's delay of proxy replies (up to 0.8 s by default). The delay lets an address's owner reply first, but load balancer
+/// addresses have no owner.
 fn disable_proxy_delay(link: &Link, address: IpAddr) -> Result<(), LinkError> {
     let set = |name: String, value: &str| {
         std::fs::write(format!("/proc/sys/net/{name}"), value)

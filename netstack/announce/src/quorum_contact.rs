@@ -17,25 +17,27 @@ use std::time::Duration;
 /// Whether a node can reach a majority of the voters (control-plane machines), which decides whether it may announce addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumContact {
-    /// The node's cached assignments are current.
+    /// A majority is reachable, so the node's cached address assignments are current.
     Sure,
-    /// Another node may be about to take over. Hosts that have cached this node's MAC address keep sending to it.
+    /// The node stops announcing, because another node may be about to take over. Hosts that have cached this node's MAC address keep
+    /// sending to it.
     Paused,
     /// Any takeover would have finished, so the node resumes announcing addresses that no other host answers for.
     Alone,
 }
 
-/// State transition delays, measured from the last contact with a majority of voters.
+/// The delays after which an isolated node changes its announcements, measured from its last contact with a majority of the voters
+/// (control-plane machines).
 #[derive(Clone, Copy, Debug)]
 pub struct ContactTimeouts {
-    /// Must be shorter than the time after which the cluster declares a node dead.
+    /// The delay until announcements pause. Must be shorter than the time after which the cluster declares a node dead.
     pub pause: Duration,
-    /// Must be longer than the time to declare a node dead plus a leader election.
+    /// The delay until unclaimed addresses are announced again. Must be longer than the time to declare a node dead plus a leader election.
     pub alone: Duration,
 }
 
 impl ContactTimeouts {
-    /// The state after the given time without quorum contact.
+    /// Returns the state of a node that has not reached a majority of the voters (control-plane machines) for `silence`.
     #[must_use]
     pub fn after(self, silence: Duration) -> QuorumContact {
         match silence {
@@ -46,7 +48,8 @@ impl ContactTimeouts {
     }
 }
 
-/// Returns how long a majority of voters has been unreachable, given the duration for each voter. A voter's own duration is zero.
+/// Returns how long a majority of the voters (control-plane machines) has been unreachable. `each` holds the time since the last contact
+/// with each voter; a voter passes zero for itself.
 #[must_use]
 pub fn majority_silence(mut each: Vec<Duration>) -> Duration {
     each.sort_unstable_by(|one, other| other.cmp(one));

@@ -14,7 +14,7 @@ use crate::nft::message::{self, attribute};
 use crate::nft::socket::{NftError, NftSocket};
 use crate::services::{Endpoint, Protocol, ServiceAddress, ServiceRow, ServiceTable};
 
-/// `NFNL_SUBSYS_CTNETLINK`, and `IPCTNL_MSG_CT_GET` and `_DELETE` in it.
+/// The netlink message types `IPCTNL_MSG_CT_GET` and `IPCTNL_MSG_CT_DELETE` of the subsystem `NFNL_SUBSYS_CTNETLINK`.
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
 /// `ctattr_type`: the two tuples of a flow, and the ID that distinguishes it from a later flow with the same tuples.
@@ -22,8 +22,8 @@ const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const ID: u16 = 12;
 
-/// Returns whether the change removes an endpoint from a UDP Service or creates its entry. Flows to a node port that predate the entry
-/// would keep terminating at the node.
+/// Returns whether a change may leave stale conntrack entries: it removes an endpoint from a UDP Service, or adds the Service. Flows to a
+/// node port that predate the Service would keep terminating at the node.
 pub(crate) fn may_be_stale(
     service: &ServiceAddress,
     before: Option<&ServiceRow>,
@@ -58,7 +58,8 @@ impl<'a> Flow<'a> {
         })
     }
 
-    /// Assumes that only Services use DNAT. Deleting an entry needlessly is harmless, because the next packet recreates it.
+    /// Returns whether the flow no longer matches the Services, assuming that only Services use DNAT. Deleting an entry needlessly is
+    /// harmless, because the next packet recreates it.
     fn is_stale(&self, services: &ServiceTable) -> bool {
         let is_rewritten = (self.to.address, self.to.port) != (self.from.address, self.from.port);
         self.to.protocol == Protocol::Udp
@@ -68,7 +69,7 @@ impl<'a> Flow<'a> {
 
 type FlowEndpoint = (IpAddr, u16);
 
-/// The protocol, source and destination of one direction.
+/// Parses a conntrack tuple: the protocol, source and destination of one direction of a flow.
 fn parse_tuple(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEndpoint)> {
     let (addresses, ports) = (attribute(tuple, 1)?, attribute(tuple, 2)?);
     // `ctattr_ip`.

@@ -47,7 +47,7 @@ pub const NODE_LINK: &str = "podium0";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataplaneConfig {
-    /// At most one entry per IP family. [`Dataplane::add_family`] can add the second later.
+    /// The node's address ranges, at most one entry per IP family. [`Dataplane::add_family`] can add the second family later.
     pub families: Vec<FamilyConfig>,
     /// The MTU of pod interfaces.
     pub mtu_bytes: u32,
@@ -76,21 +76,22 @@ pub enum DataplaneError {
     Namespace(String, #[source] std::io::Error),
 }
 
-/// The dataplane of the network namespace in which it was opened. Calls block briefly.
+/// A handle that programs pod interfaces and Services in the network namespace in which it was opened. Calls block briefly.
 #[derive(Debug)]
 pub struct Dataplane {
     netlink: Netlink,
     socket: NftSocket,
     tables: BTreeMap<Family, Table>,
     mtu_bytes: u32,
-    /// The desired state, kept for an IP family that is added later. While `None`, the kernel keeps the previous process's state.
+    /// The desired Services, ranges and nodes, kept for an IP family that is added later. While a field is `None`, the kernel keeps what
+    /// the previous process programmed.
     services: Option<ServiceTable>,
     ranges: Option<BTreeSet<Cidr>>,
     nodes: Option<BTreeSet<IpAddr>>,
     /// IP families that may have stale conntrack entries, possibly left by a previous process.
     flows_due: BTreeSet<Family>,
-    /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference, which destroys a
-    /// namespace that has no other.
+    /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference, which destroys the
+    /// namespace if nothing else holds it.
     pods: BTreeMap<String, OwnedFd>,
 }
 
@@ -145,7 +146,7 @@ impl Dataplane {
     }
 
     /// Replaces all Service entries with `desired` and returns the number changed. Unlike [`Dataplane::change_services`], it compares every
-    /// entry. Errors are handled in the same way.
+    /// entry. After an error, the changes are kept and the next call retries them.
     pub fn apply_services(&mut self, desired: &ServiceTable) -> Result<usize, DataplaneError> {
         let known = self.services.iter().flat_map(ServiceTable::keys);
         let mut changes: ServiceChanges = known.map(|service| (*service, None)).collect();

@@ -34,11 +34,11 @@ use crate::overlay::wireguard::WireGuard;
 
 pub const WIREGUARD_LINK: &str = "podium-wg";
 pub const VXLAN_LINK: &str = "podium-vx";
-/// WireGuard has no registered port; this is the one that its documentation uses.
+/// The UDP port of the WireGuard overlay. WireGuard has no registered port; this is the one that its documentation uses.
 pub const WIREGUARD_PORT: u16 = 51820;
-/// RFC 7348, section 5.
+/// The UDP port of VXLAN (RFC 7348, section 5).
 pub const VXLAN_PORT: u16 = 4789;
-/// A single VNI suffices, because pod addresses are unique.
+/// The VXLAN network identifier (VNI). One suffices, because pod addresses are unique.
 const VXLAN_ID: u32 = 1;
 /// The minimum MTU for IPv6 (RFC 8200, section 5).
 const MIN_IPV6_MTU_BYTES: u32 = 1280;
@@ -46,7 +46,7 @@ const MIN_IPV6_MTU_BYTES: u32 = 1280;
 /// The encapsulation of pod traffic between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OverlayMode {
-    /// Encrypted, with this node's key.
+    /// Encrypted WireGuard tunnels, with this node's private key.
     WireGuard(PrivateKey),
     /// Unencrypted UDP encapsulation.
     Vxlan,
@@ -88,7 +88,7 @@ impl OverlayMode {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OverlayConfig {
-    /// Must be the same on all nodes.
+    /// The encapsulation of pod traffic, which must be the same on all nodes.
     pub mode: OverlayMode,
     /// This node's IPv4 pod CIDR. Its first host address belongs to the node.
     pub node_pods: Cidr,
@@ -107,7 +107,7 @@ pub struct OverlayPeer {
     pub addresses: BTreeSet<IpAddr>,
     /// The peer's IPv4 pod CIDRs. The first host address of the first CIDR belongs to the node.
     pub pods: Vec<Cidr>,
-    /// The peer is behind NAT, so the source of its packets overrides `endpoint`. WireGuard only.
+    /// Whether the peer is behind NAT, so that the source of its packets overrides `endpoint`. WireGuard only.
     pub roams: bool,
 }
 
@@ -116,7 +116,7 @@ pub struct OverlayPeer {
 pub struct Underlay {
     /// The smallest path MTU between machines, if one was discovered.
     pub limit_bytes: Option<u32>,
-    /// This machine is behind NAT and must send keepalives.
+    /// Whether this machine is behind NAT and must send keepalives.
     pub behind_nat: bool,
 }
 
@@ -142,7 +142,7 @@ pub enum OverlayError {
     #[error("cannot route {pods}: node {node} has no address of the required IP family")]
     NoRoute {
         node: String,
-        /// The node's pod CIDR.
+        /// The pod CIDR that cannot be routed.
         pods: Cidr,
     },
     #[error("cannot program the overlay's links and routes")]
@@ -151,7 +151,7 @@ pub enum OverlayError {
     WireGuard(#[from] WireGuardError),
 }
 
-/// The overlay of the network namespace in which it was opened. Calls block, briefly.
+/// A handle that programs the overlay in the network namespace in which it was opened. Calls block briefly.
 #[derive(Debug)]
 pub struct Overlay {
     config: OverlayConfig,
@@ -160,7 +160,7 @@ pub struct Overlay {
     ipv6: Option<Cidr>,
     underlay: Underlay,
     netlink: Netlink,
-    /// Opened after the interface is created, which loads the kernel module.
+    /// The WireGuard netlink client. It is opened after the interface is created, because that loads the kernel module.
     wireguard: Option<WireGuard>,
     /// The endpoints last configured. An endpoint that has roamed since then is left unchanged.
     configured_endpoints: BTreeMap<PublicKey, SocketAddr>,

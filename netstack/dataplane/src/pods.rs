@@ -58,7 +58,7 @@ pub(crate) fn ensure_node_link(
     Ok(())
 }
 
-/// The routed cluster CIDRs, identified by containing the node's pod CIDR.
+/// Reads the cluster CIDRs that have a route: the routed ranges that contain the node's pod CIDR.
 fn routed_networks(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -69,7 +69,7 @@ fn routed_networks(
     Ok(ranges.filter(|range| range.contains(config.node_pods.address)).collect())
 }
 
-/// The cluster CIDR routed by a previous process if it is larger than the configured one.
+/// Returns the cluster CIDR that a previous process routed, if that CIDR is larger than the configured one.
 pub(crate) fn routed_network(
     netlink: &mut Netlink,
     config: &FamilyConfig,
@@ -205,7 +205,7 @@ fn route(destination: Cidr, gateway: Option<IpAddr>, link: u32, source: Option<I
     Route { destination, gateway, link, preferred_source: source, metric: 0, onlink: false }
 }
 
-/// Adds pod addresses, each paired with the node's, and returns the pod's end of the link.
+/// Configures the pod's end of the veth pair and returns that link. `addresses` pairs each pod address with the node's address.
 fn configure_inside(addresses: &[(IpAddr, IpAddr)], outside: &Link) -> Result<Link, NetlinkError> {
     let mut netlink = Netlink::open()?;
     let link = find(&mut netlink, POD_LINK)?;

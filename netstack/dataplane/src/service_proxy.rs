@@ -48,9 +48,10 @@ pub(crate) struct Table {
     /// The additional Service CIDRs.
     pub(crate) ranges: BTreeSet<Cidr>,
     nodes: BTreeSet<IpAddr>,
-    /// The reference count of each endpoint chain. `None` while the kernel's state is unknown: at startup and after a failed transaction.
+    /// The number of Service entries that use each endpoint selection chain. `None` while the kernel's state is unknown: at startup and
+    /// after a failed transaction.
     shapes: Option<BTreeMap<EndpointChain, usize>>,
-    /// True once the rules of the chain "guard" are known to exist.
+    /// True once the rules of the chain "guard", which enforces `loadBalancerSourceRanges`, are known to exist.
     has_guard: bool,
 }
 

@@ -16,7 +16,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The number in an IP header (IANA).
+    /// The IANA protocol number, as used in an IP header.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -45,7 +45,7 @@ pub struct ServiceAddress {
 /// A Service backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {
-    /// A pod's, or a node's, address.
+    /// The address of a pod or a node.
     pub address: IpAddr,
     pub port: u16,
 }

@@ -38,7 +38,7 @@ use crate::zone::normalize;
 const IN_FLIGHT_LIMITS: QuotaLimits = QuotaLimits { all: 512, each: 64 };
 /// The delay before the next upstream is also queried. Most lookups finish sooner, even recursive ones.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
-/// The timeout per attempt. The last attempt ends before a pod's resolver retries at 5 s (resolv.conf(5)).
+/// The timeout per attempt. The last attempt ends before a pod's resolver retries after 5 s (resolv.conf(5)).
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of upstreams per query. If all fail, the next query starts with the others.
 const TRIES_MAX: usize = 3;
@@ -57,7 +57,7 @@ pub struct Upstreams {
 pub(crate) struct CacheKey {
     pub(crate) name: Name,
     pub(crate) kind: RecordType,
-    /// The DNSSEC flags DO and CD.
+    /// The DNSSEC flags DO (DNSSEC OK) and CD (checking disabled).
     pub(crate) signatures: (bool, bool),
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct Forwarder {
     in_flight: Quota<IpAddr>,
 }
 
-/// One upstream configuration and its cache. Late responses from a previous configuration do not enter it.
+/// One upstream configuration and its cache. Late responses to a previous configuration are not cached here.
 #[derive(Default)]
 struct Routes {
     upstreams: Upstreams,

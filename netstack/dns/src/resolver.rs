@@ -284,7 +284,7 @@ fn record(name: Name, data: RData) -> Record {
     Record::from_rdata(name, TTL_SECONDS, data)
 }
 
-/// One more record than fits in the response, so that truncation is flagged.
+/// The number of records to look up: one more than fits in the response, so that truncation is detected.
 fn records_max(question: &DnsQuery) -> usize {
     usize::from(question.max_response_bytes) / RECORD_BYTES_MIN + 1
 }

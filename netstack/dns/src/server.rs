@@ -13,7 +13,8 @@ use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::tcp;
 use crate::wire::{DATAGRAM_BYTES, Transport};
 
-/// The receive buffer size: about 2,500 queries. A dropped query costs its pod five seconds, and the kernel allocates only what is used.
+/// The receive buffer size: about 2,500 queries. A dropped query delays its pod by five seconds, and the kernel allocates only what is
+/// used.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 /// A fatal error of the DNS server.

@@ -19,7 +19,7 @@ pub struct DnsStats {
 /// The origin of a DNS response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The cluster zone, or a local refusal.
+    /// The cluster zone answered the query, or this server refused it.
     Cluster,
     Cache,
     /// An upstream's response or timeout.
@@ -127,7 +127,7 @@ impl DnsStats {
 }
 
 impl Upstream {
-    /// Merges the statistics of the same server for another domain.
+    /// Adds the statistics of `other`, which is the same server in use for another domain.
     fn add(&mut self, other: &Self) {
         self.domains.extend_from_slice(&other.domains);
         self.domains.sort();

@@ -47,9 +47,10 @@ pub(crate) struct DnsQuery {
 
 /// The handling of a message that is not a supported query.
 pub(crate) enum InvalidQuery {
-    /// A truncated header, or a response. Answering responses could loop between two servers.
+    /// A message that gets no response: it has a truncated header, or is itself a response. Answering responses could loop between two
+    /// servers.
     Ignored,
-    /// An unparsed message, answered with an error code.
+    /// A message that was not parsed, which is answered with an error code.
     Refused(Metadata, ResponseCode),
     /// A parsed but unsupported query, answered with an error code.
     Declined(Box<DnsQuery>, ResponseCode),
@@ -107,7 +108,7 @@ impl DnsQuery {
         }
     }
 
-    /// The DO and CD flags (RFC 4035, 3.2).
+    /// The DNSSEC flags DO (DNSSEC OK) and CD (checking disabled); see RFC 4035, 3.2.
     pub(crate) fn signatures(&self) -> (bool, bool) {
         (self.edns == Some(true), self.metadata.checking_disabled)
     }

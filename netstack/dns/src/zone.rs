@@ -25,23 +25,23 @@ use std::sync::Arc;
 use self::service::Entry;
 pub use self::service::{Backend, Port, Service, ServiceKind};
 
-/// The specification version published in the `dns-version` record.
+/// The version of the Kubernetes DNS specification, published in the `dns-version` record.
 const SCHEMA_VERSION: &str = "1.1.0";
 
 /// The data of a record other than A or AAAA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordData {
-    /// CNAME.
+    /// A CNAME record.
     Alias(String),
-    /// PTR.
+    /// A PTR record.
     Pointer(String),
-    /// SRV, and the addresses that its target has.
+    /// An SRV record, with the addresses of its target.
     Server { port: u16, target: String, addresses: Arc<[IpAddr]> },
-    /// TXT.
+    /// A TXT record.
     Text(&'static str),
-    /// NS.
+    /// An NS record.
     NameServer(String),
-    /// SOA.
+    /// An SOA record.
     Authority,
 }
 
@@ -52,12 +52,12 @@ pub(crate) enum QueryType {
     V6,
     Alias,
     Pointer,
-    /// SRV, with the maximum number of records that fit in the response.
+    /// An SRV query, with the maximum number of records that fit in the response.
     Servers(usize),
     Text,
     NameServer,
     Authority,
-    /// Anything else: the name may exist, but has no such records.
+    /// Any other record type. The name may exist, but the zone has no records of that type.
     Other,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum Answer<'a> {
     Records(Vec<RecordData>),
     /// A CNAME whose target must be looked up next.
     Alias(&'a str),
-    /// The name exists without such records.
+    /// The name exists but has no records of the queried type.
     NoData,
     /// The name does not exist.
     NoSuchName,
@@ -85,9 +85,9 @@ pub struct Zone {
     domain: String,
     /// The Services that have DNS records, by `name.namespace`.
     services: HashMap<Box<str>, Entry>,
-    /// The number of such Services in each namespace.
+    /// The number of Services with DNS records in each namespace.
     namespaces: HashMap<Box<str>, usize>,
-    /// PTR targets, without the suffix from `.svc` on.
+    /// Each address with its PTR target name, shortened to the part before `.svc`.
     pointers: BTreeSet<(IpAddr, Box<str>)>,
     /// The cluster's CIDRs as network and prefix length.
     ranges: Vec<(IpAddr, u8)>,
@@ -120,7 +120,7 @@ impl Zone {
         self.ranges = ranges;
     }
 
-    /// Adds a service, or replaces the one of that name.
+    /// Adds a Service, or replaces the Service with the same namespace and name.
     pub fn replace(&mut self, service: Service) {
         self.remove(&service.namespace, &service.name);
         let key = format!("{}.{}", service.name, service.namespace);
@@ -223,7 +223,7 @@ pub(crate) fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// The part of `name` before the domain; `None` if it is outside. Empty for the domain itself.
+/// The part of `name` before `domain`: empty for the domain itself, and `None` if the name is not in the domain.
 fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let before = name.strip_suffix(domain)?;
     if before.is_empty() { Some("") } else { before.strip_suffix('.') }

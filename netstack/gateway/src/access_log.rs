@@ -10,7 +10,7 @@ use podium_telemetry::{Exposition, Histogram};
 
 use crate::lock;
 
-/// The log capacity: at most about 2 MiB.
+/// The maximum number of log entries, which take at most about 2 MiB.
 const LINES_MAX: usize = 4096;
 /// The limit on the combined length of method, host and path.
 const REQUEST_LINE_BYTES_MAX: usize = 256;

@@ -62,7 +62,7 @@ impl Pool {
         Self { tls, ..Self::default() }
     }
 
-    /// Returns whether the pool's connections were verified with these settings.
+    /// Returns whether the pool's connections were verified with these TLS settings.
     pub(crate) fn uses(&self, tls: Option<&Arc<Connector>>) -> bool {
         self.tls.as_ref().map(|it| &it.spec) == tls.map(|it| &it.spec)
     }
@@ -118,7 +118,7 @@ impl Pool {
         Err(Failure::Broken)
     }
 
-    /// Sends a request with its own HTTP version and waits for the response headers.
+    /// Sends a request to an endpoint in the request's HTTP version, and waits for the response headers.
     pub(crate) async fn send(
         &self,
         mut request: Request<Body>,
@@ -279,7 +279,7 @@ impl Endpoint {
     }
 }
 
-/// An HTTP/1.1 connection that is delivering a response. Dropping it closes it.
+/// An HTTP/1.1 connection that is delivering a response. It is closed on drop.
 pub(crate) struct PooledConnection {
     endpoint: Arc<Endpoint>,
     sender: http1::SendRequest<Body>,

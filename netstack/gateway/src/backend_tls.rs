@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::table::BackendTls;
 
-/// A backend gets as long for its handshake as a client does.
+/// The TLS handshake timeout for backends, the same as for clients.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The operating system's CAs. The gateway process reads them before it loses access to the file system.

@@ -30,14 +30,14 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request from the node daemon to the gateway process.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Calls [`Proxy::serve`] and returns [`Proxy::listener_errors`]. After a table without ports, the process exits when its last connection
+    /// Calls [`Proxy::serve`] and returns [`Proxy::listener_errors`]. If the table has no ports, the process exits when its last connection
     /// closes.
     Serve(Box<Table>, Endpoints),
     /// Calls [`Proxy::update_endpoints`] and returns [`Proxy::listener_errors`].
     Place(Endpoints),
-    /// [`Proxy::metrics`].
+    /// Requests the text of [`Proxy::metrics`].
     Metrics,
-    /// [`Proxy::log`].
+    /// Requests the text of [`Proxy::log`].
     Log,
 }
 

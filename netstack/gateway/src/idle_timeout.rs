@@ -34,7 +34,7 @@ pub(crate) struct Activity {
     displaced: Notify,
 }
 
-/// Closes its connection, if it holds one, when dropped.
+/// A guard that closes the connection, if there is one, when dropped.
 pub(crate) struct Closer(pub(crate) Option<Arc<Activity>>);
 
 impl Drop for Closer {
@@ -62,7 +62,7 @@ impl Activity {
         self.is_tunnel.store(true, Relaxed);
     }
 
-    /// Waits until the connection must be closed. `unit` is the duration of one second in the timeouts.
+    /// Waits until the connection must be closed. The timeouts are multiples of `unit`, normally one second.
     pub(crate) async fn overdue(&self, unit: Duration) {
         let mut timeouts = IdleTimeouts::default();
         while timeouts.lasts(self) {

@@ -21,7 +21,7 @@ use crate::{Options, Proxy, backend_tls, control};
 /// The first argument, which selects gateway mode.
 pub const ROLE: &str = "gateway";
 
-/// The divisor that gives the memory limit from the machine's memory.
+/// The gateway's memory limit is the machine's memory divided by this number.
 const MEMORY_PART: u64 = 4;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
 /// The memory of a busy client connection and its backend connection, including TLS.
@@ -34,7 +34,7 @@ const WORKERS_MAX: usize = 8;
 const BLOCKING_THREADS_MAX: usize = 2;
 /// The interval between calls of [`Proxy::maintain`].
 const ROUND: Duration = Duration::from_secs(2);
-/// The number of intervals for which connections may drain after the last route is removed.
+/// The number of maintenance intervals for which connections may drain after the last route is removed.
 const LAST_ROUNDS: u32 = 15;
 
 /// Serves with `user` as UID and GID until no longer needed. Must be called before any other thread starts.

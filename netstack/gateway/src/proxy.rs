@@ -35,7 +35,7 @@ pub struct Options {
     /// The connection limit. Above it, the client with the most connections loses its oldest. HTTP/2 streams are limited likewise to half
     /// this number, and evicting one closes its connection.
     pub connections: usize,
-    /// The duration of one second in client timeouts.
+    /// The unit of the client timeouts, normally one second.
     pub second: Duration,
 }
 

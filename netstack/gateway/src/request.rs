@@ -24,8 +24,8 @@ use crate::table::{ACME_PATH, ACME_PORT, Backend, Filter, TlsMode};
 
 /// The timeout of a mirrored request.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
-/// The header count limit. In HTTP/2 a header costs the sender one byte and the proxy a hundred. It exceeds HTTP/1.1's 100 because each
-/// cookie is a separate header.
+/// The header count limit. In HTTP/2 a header can cost the sender one byte and the proxy a hundred. The limit exceeds the 100 for HTTP/1.1,
+/// because in HTTP/2 each cookie is a separate header.
 const HEADERS_MAX: usize = 256;
 
 /// A request with its matching rule.

@@ -134,7 +134,7 @@ impl Routing {
         self.tls_configs.get(certificate_ids).cloned()
     }
 
-    /// The action for TLS passthrough connections.
+    /// The action of a virtual host's first rule, which handles TLS passthrough connections.
     pub(crate) fn first(&self, virtual_host: &VirtualHost) -> Option<Arc<Action>> {
         self.actions.get(self.rules.get(*virtual_host.rules.first()?)?.action).cloned()
     }
@@ -191,12 +191,13 @@ impl Routing {
 }
 
 impl Action {
-    /// The next number of a golden-ratio sequence, which is evenly distributed even over few samples.
+    /// Returns the next sample for weighted backend selection. The samples form a golden-ratio sequence, which is evenly distributed even
+    /// when short.
     pub(crate) fn draw(&self) -> u32 {
         self.sequence.fetch_add(0x9E37_79B9, Ordering::Relaxed)
     }
 
-    /// Selects a target by weight for a sequence number.
+    /// Selects a target by weight, using a `sample` that is evenly distributed over all `u32` values.
     pub(crate) fn target(&self, sample: u32) -> Option<&Target> {
         let total = self.spec.targets.iter().fold(0, |sum, it| it.weight.saturating_add(sum));
         let (point, mut behind) = (below(total, sample), 0);
@@ -222,7 +223,7 @@ impl Action {
     }
 }
 
-/// Scales a sequence number to `0..bound`.
+/// Scales `sample` from the whole `u32` range to `0..bound`.
 pub(crate) fn below(bound: u32, sample: u32) -> u32 {
     (u64::from(bound).saturating_mul(u64::from(sample)) >> 32) as u32
 }

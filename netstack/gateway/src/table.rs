@@ -23,11 +23,11 @@ pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
 pub struct Table {
     /// The HTTP and TLS listeners by port.
     pub ports: BTreeMap<u16, Port>,
-    /// The action for all connections to each TCP port. These ports are not in `ports`.
+    /// The index of the action for all connections to each TCP port. These ports are not in `ports`.
     pub tcp_ports: BTreeMap<u16, usize>,
-    /// The action for all datagrams to each UDP port.
+    /// The index of the action for all datagrams to each UDP port.
     pub udp_ports: BTreeMap<u16, usize>,
-    /// The port that clients connect to, for each local port behind a Service that translates it.
+    /// Maps a local port to the port that clients connect to, where a Service in front of the gateway translates it.
     pub public_ports: BTreeMap<u16, u16>,
     pub rules: Vec<Rule>,
     pub actions: Vec<Action>,
@@ -124,7 +124,7 @@ pub struct Action {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub weight: u32,
-    /// If `None`, the response is 500.
+    /// The Service port to forward to. If `None`, the response is 500.
     pub backend: Option<Backend>,
     /// Filters applied after those of the action.
     pub filters: Vec<Filter>,
@@ -202,7 +202,7 @@ pub struct Redirect {
     pub status: u16,
     /// Selects `https` or `http`; `None` keeps the request's scheme.
     pub is_secure: Option<bool>,
-    /// Defaults to the standard port of an explicit scheme, otherwise to the listener's port.
+    /// The port to redirect to. Defaults to the standard port of an explicit scheme, otherwise to the listener's port.
     pub port: Option<u16>,
     /// The new host and path.
     pub place: UrlRewrite,
@@ -211,7 +211,7 @@ pub struct Redirect {
 /// A chain of certificates and its key, in PEM.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The leaf certificate comes first.
+    /// The certificate chain in PEM, leaf certificate first.
     pub chain: Vec<u8>,
     /// The private key.
     pub key: Vec<u8>,

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::table::Certificate;
 
-/// The ClientHello size limit. One with post-quantum key shares has 2 KiB.
+/// The ClientHello size limit. A ClientHello with post-quantum key shares takes 2 KiB.
 const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, String> {

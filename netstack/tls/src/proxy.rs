@@ -13,12 +13,13 @@ use reqwest::Url;
 pub struct Proxy {
     http: String,
     https: String,
-    /// Comma-separated.
+    /// The hosts that bypass the proxy, comma-separated as in `NO_PROXY`.
     except: String,
 }
 
 impl Proxy {
-    /// One proxy for HTTP and HTTPS. `except` lists hosts and domains (each with an optional port), CIDR networks, or `*`.
+    /// Uses one proxy for both HTTP and HTTPS. `except` lists what bypasses it: hosts and domains (each with an optional port), CIDR
+    /// networks, or `*`.
     #[must_use]
     pub fn new(url: &str, except: &[String]) -> Self {
         Self { http: url.to_owned(), https: url.to_owned(), except: except.join(",") }

@@ -25,7 +25,7 @@ use x509_parser::extensions::GeneralName;
 /// The server certificates that a client accepts. The default accepts none.
 #[derive(Clone, Debug, Default)]
 pub struct TrustStore {
-    /// Clones share the certificates.
+    /// The trusted certificates, which clones share.
     certificates: Arc<Vec<CertificateDer<'static>>>,
     skip_verify: bool,
     /// If not empty, the certificate must have one of these names instead of the server name.
@@ -96,8 +96,8 @@ impl TrustStore {
     }
 }
 
-/// With `skip_verify`, handshake signatures are not checked either: a signature by an unknown key proves nothing, and checking it
-/// would reject the X.509 v1 certificates that `openssl x509 -req` produces.
+/// The server certificate verifier. With `skip_verify`, handshake signatures are not checked either: a signature by an unknown key proves
+/// nothing, and checking it would reject the X.509 v1 certificates that `openssl x509 -req` produces.
 #[derive(Debug)]
 struct Verifier {
     trust: TrustStore,
@@ -167,7 +167,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user to trust it.
+/// Replaces a misleading error: webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user to
+/// trust it.
 fn clarify(error: Error, leaf: &[u8]) -> Error {
     let is_self_signed_ca = x509_parser::parse_x509_certificate(leaf)
         .is_ok_and(|(_, leaf)| leaf.is_ca() && leaf.subject() == leaf.issuer());

@@ -22,7 +22,7 @@ const CAPABILITIES: u8 = 2;
 const MULTIPROTOCOL: u8 = 1;
 const FOUR_BYTES: u8 = 65;
 
-/// The flags and the type of an attribute.
+/// The flags and type codes of BGP path attributes.
 mod attribute {
     pub(super) const ORIGIN: [u8; 2] = [0x40, 1];
     pub(super) const AS_PATH: [u8; 2] = [0x40, 2];
@@ -39,7 +39,7 @@ mod attribute {
 pub(super) enum PeerMessage {
     Open(Open),
     Keepalive,
-    /// An UPDATE, or a ROUTE-REFRESH although that capability was not advertised.
+    /// An UPDATE, or a ROUTE-REFRESH, which is accepted even though this speaker does not advertise that capability.
     Other,
     /// The error code and subcode.
     Notification([u8; 2]),
@@ -48,10 +48,10 @@ pub(super) enum PeerMessage {
 /// The router's OPEN message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Open {
-    /// `None` if the router does not support 4-byte ASNs.
+    /// The router's ASN from its 4-byte ASN capability; `None` if the router lacks that capability.
     pub(super) asn: Option<u32>,
     pub(super) hold_seconds: u16,
-    /// AFI and SAFI values, encoded as by [`family`].
+    /// The router's address families: AFI and SAFI values, encoded as by [`family`].
     pub(super) families: Vec<[u8; 3]>,
 }
 

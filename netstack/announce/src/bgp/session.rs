@@ -44,7 +44,7 @@ pub struct Session {
     peer: Peer,
     next_hop: IpAddr,
     state: State,
-    /// The hold time; `None` if the router disabled keepalives.
+    /// The negotiated hold time; `None` if the router disabled keepalives.
     hold: Option<Duration>,
     received: Duration,
     last_sent: Duration,

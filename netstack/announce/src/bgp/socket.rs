@@ -24,8 +24,8 @@ enum Failure {
     Ended(#[from] CloseReason),
 }
 
-/// Advertises `routes` to a router until the future is dropped, which closes the connection and so withdraws them. `report` receives `None`
-/// when a session is established and the error when one fails.
+/// Advertises `routes` to a router until the future is dropped. Dropping closes the connection, which withdraws the routes. `report`
+/// receives `None` when a session is established, and the error when a session fails.
 pub async fn speak(
     peer: Peer,
     mut routes: watch::Receiver<Routes>,

@@ -9,7 +9,7 @@ const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 const ADVERTISEMENT_BYTES: u8 = 32;
 
-/// Gratuitous ARP (RFC 5227, 3), or an unsolicited neighbour advertisement (RFC 4861, 7.2.6).
+/// Builds a gratuitous ARP frame (RFC 5227, 3) for IPv4, or an unsolicited neighbour advertisement (RFC 4861, 7.2.6) for IPv6.
 pub(super) fn gratuitous(mac: [u8; 6], address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => announcement(mac, address),

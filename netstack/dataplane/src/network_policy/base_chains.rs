@@ -41,16 +41,16 @@ pub(super) const METADATA: &str = "metadata";
 pub(super) const INGRESS: &str = "ingress";
 /// The map from a pod address to its egress rules.
 pub(super) const EGRESS: &str = "egress";
-/// A set that holds only the current generation.
+/// The set that holds only the current rule generation: the conntrack mark of connections that the current rules allowed.
 const GENERATION: &str = "generation";
 
-/// After defragmentation and before the raw chains, so that a spoofed packet cannot affect a conntrack entry.
+/// The hook priority after defragmentation and before the raw chains, so that a spoofed packet cannot affect a conntrack entry.
 const BEFORE_CONNTRACK: i32 = -310;
-/// `NF_IP_PRI_MANGLE`: after conntrack and before DNAT.
+/// The hook priority `NF_IP_PRI_MANGLE`: after conntrack and before DNAT.
 const BEFORE_SERVICES: i32 = -150;
-/// After the service proxy's filter chain, which rejects traffic to deleted pods.
+/// The hook priority after the Service proxy's filter chain, which rejects traffic to deleted pods.
 const AFTER_REJECTS: i32 = 10;
-/// Before the service proxy's SNAT.
+/// The hook priority before the Service proxy's SNAT.
 const BEFORE_MASQUERADE: i32 = 90;
 
 /// Cloud metadata endpoints, which serve the machine config as user data: the common IPv4 address, Azure's agent, and the IPv6 addresses of
@@ -62,7 +62,7 @@ const METADATA_SERVICES: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
 ];
-/// All TCP ports except DNS. Some clouds serve DNS and NTP at the metadata address.
+/// The blocked ports of a metadata address: all TCP ports except DNS. Some clouds serve DNS and NTP at that address.
 const METADATA_PORTS: [Ports; 2] = [
     Ports { protocol: Protocol::Tcp, first: 0, last: 52 },
     Ports { protocol: Protocol::Tcp, first: 54, last: u16::MAX },
@@ -97,7 +97,7 @@ impl BaseChains<'_> {
         self.write_generation(generation);
     }
 
-    /// Rewrites the chains that depend on the generation.
+    /// Rewrites the chains that depend on the rule generation, the conntrack mark of allowed connections.
     pub(super) fn write_generation(&mut self, generation: u32) {
         self.mark_chain(generation);
         let Some(own) = self.own() else { return };
@@ -139,8 +139,8 @@ impl BaseChains<'_> {
         chain.otherwise(Verdict::Goto("judged"));
     }
 
-    /// Drops packets whose evaluation overlapped a transaction. A packet keeps its initial rules but sees the current sets at each lookup,
-    /// so it could combine an old egress verdict with a new ingress verdict.
+    /// Writes the chain that marks allowed connections. It drops a packet if the rules changed during its evaluation: a packet keeps its
+    /// initial rules but sees the current sets, so it could combine an old egress verdict with a new ingress verdict.
     fn mark_chain(&mut self, generation: u32) {
         let (table, key) = (table_of(self.family).name, generation.to_ne_bytes());
         self.change.batch.delete(Kind::DeleteElement, |it| {
@@ -258,7 +258,8 @@ impl BaseChains<'_> {
         }
     }
 
-    /// Keeps pod traffic in the tunnel. A host on the LAN could inject a more specific route by router advertisement or DHCP.
+    /// Writes the rules that keep pod traffic in the overlay tunnel. Without them, a host on the LAN could divert it by injecting a more
+    /// specific route by router advertisement or DHCP.
     fn departing(&mut self) {
         let (networks, family) = (self.networks, self.family);
         let Some(tunnel) = networks.overlay.link() else { return };
@@ -342,7 +343,7 @@ impl BaseChains<'_> {
         chain.otherwise(DropReason::Closed.verdict());
     }
 
-    /// Gives the gateway a dedicated source address, so that other nodes can identify its packets.
+    /// Gives the gateway (the Ingress proxy) a dedicated source address, so that other nodes can identify its packets.
     fn gateway(&mut self, own: Cidr) {
         let (networks, family) = (self.networks, self.family);
         self.change.chain("gateway");

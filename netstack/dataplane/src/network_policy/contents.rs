@@ -18,7 +18,7 @@ use crate::nft::message::Kind;
 use crate::nft::transaction::{SetType, Transaction, Value, data_type};
 
 const DNS_PORT: u16 = 53;
-/// A message's list holds 64 KiB, and a range takes at most 64 bytes.
+/// The most address ranges per netlink message. A message's element list holds 64 KiB, and a range takes at most 64 bytes.
 const RANGES_PER_MESSAGE: usize = 512;
 
 type Ranges = Arc<[(IpAddr, IpAddr)]>;
@@ -98,7 +98,8 @@ impl Contents {
         contents
     }
 
-    /// Returns the group members missing from `other`, by set, for the sets that exist in both `self` and `within`.
+    /// Returns the pod group members that `self` has and `other` lacks, by set name. Only sets that exist in both `self` and `within`
+    /// count.
     fn members_missing_from(
         &self,
         other: &Self,
@@ -140,7 +141,7 @@ fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
     }
 }
 
-/// Each part of a key starts at a multiple of four bytes.
+/// Encodes a group member as a set key. Each part of a key starts at a multiple of four bytes.
 fn key_of(member: &Member) -> Vec<u8> {
     let mut key = octets(member.address);
     if let Some((protocol, port)) = member.port {
@@ -159,7 +160,7 @@ pub(super) struct TableDiff<'a> {
 }
 
 impl TableDiff<'_> {
-    /// Writes the difference and returns whether it may revoke any access.
+    /// Writes the changes from `old` to `new`, and returns whether they may revoke any access.
     pub(super) fn write(&mut self, old: &Contents, new: &Contents) -> bool {
         for (name, set) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
             self.add_set(name, set);

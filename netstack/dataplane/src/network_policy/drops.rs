@@ -16,7 +16,7 @@ pub(super) const RECENT: &str = "dropped";
 /// The set of counters keyed by drop reason.
 pub(super) const TOTALS: &str = "totals";
 
-/// The capacity of the set of recent drops: a few hundred kilobytes of kernel memory. Overflow still counts in the totals.
+/// The capacity of the set of recent drops: a few hundred kilobytes of kernel memory. Drops that do not fit still count in the totals.
 const RECENT_MAX: u32 = 1024;
 /// The retention of recent drops: long enough for a user to notice a hang and investigate.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -110,7 +110,7 @@ pub struct DroppedFlow {
 pub struct Drops {
     /// Drops in the last ten minutes, newest first.
     pub recent: Vec<DroppedFlow>,
-    /// Packets since the machine booted.
+    /// The number of dropped packets for each reason since the machine booted.
     pub totals: [(DropReason, u64); DropReason::ALL.len()],
 }
 

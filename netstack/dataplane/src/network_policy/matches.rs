@@ -14,19 +14,19 @@ use crate::nft::expression::{Expressions, Header, Register, Verdict};
 use crate::nft::transaction::{TableId, Transaction, data_type};
 use crate::{Family, Protocol};
 
-/// `IFNAMSIZ`.
+/// The size of an interface name (`IFNAMSIZ`).
 pub(super) const LINK_BYTES: usize = 16;
 pub(super) const ICMPV6: u8 = 58;
 const FIRST: Register = Register(0);
 
-/// `nft_meta_keys`.
+/// The packet metadata keys of the kernel's `nft_meta_keys`.
 mod meta {
     pub(super) const IIFNAME: u32 = 6;
     pub(super) const OIFNAME: u32 = 7;
     pub(super) const SKUID: u32 = 10;
 }
 
-/// `nft_ct_keys`.
+/// The conntrack keys of the kernel's `nft_ct_keys`.
 mod ct {
     pub(super) const STATE: u32 = 0;
     pub(super) const DIRECTION: u32 = 1;
@@ -37,7 +37,7 @@ mod ct {
     pub(super) const SRC_IP6: u32 = 21;
 }
 
-/// `enum ip_conntrack_dir`.
+/// The direction of a connection's first packet, in the kernel's `enum ip_conntrack_dir`.
 const ORIGINAL: u8 = 0;
 const REPLY: u8 = 1;
 
@@ -68,7 +68,7 @@ pub(super) fn address_type(family: Family) -> (u32, u32) {
     if family == Family::V4 { (data_type::IPV4, 4) } else { (data_type::IPV6, 16) }
 }
 
-/// The bytes of the next address, if there is one.
+/// Returns the bytes of `address` plus one, or `None` for the highest address.
 pub(super) fn after(address: IpAddr) -> Option<Vec<u8>> {
     Some(match address {
         IpAddr::V4(address) => address.to_bits().checked_add(1)?.to_be_bytes().to_vec(),

@@ -13,7 +13,7 @@ use crate::overlay::OverlayMode;
 /// Network settings that rarely change. A change rewrites the filter's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkRanges {
-    /// The node's pod CIDRs. The gateway sends from the network address, and the next address is the node's.
+    /// The node's pod CIDRs. In each, the gateway (the Ingress proxy) sends from the network address, and the next address is the node's.
     pub node_pods: Vec<Cidr>,
     /// The cluster CIDRs.
     pub cluster_pods: Vec<Cidr>,
@@ -22,7 +22,8 @@ pub struct NetworkRanges {
     /// The cluster's DNS address.
     pub dns: IpAddr,
     pub overlay: OverlayMode,
-    /// The gateway's UID. Its traffic is subject to ingress policies; all other traffic from the node is allowed.
+    /// The Unix user ID of the gateway (the Ingress proxy). Its traffic is subject to ingress policies; all other traffic from the node is
+    /// allowed.
     pub gateway_user: u32,
 }
 
@@ -33,8 +34,8 @@ pub struct Rules {
     pub nodes: Arc<BTreeSet<IpAddr>>,
     /// This node's pods. Traffic of an unlisted pod interface is denied in both directions.
     pub pods: BTreeMap<IpAddr, PodRules>,
-    /// The members of the referenced pod groups, in partitions with disjoint addresses. A partition whose `Arc` is unchanged is not
-    /// compared.
+    /// The members of the pod groups that the rules reference, split into named partitions with disjoint addresses. An update skips a
+    /// partition whose `Arc` is unchanged.
     pub members: BTreeMap<Arc<str>, Arc<BTreeSet<Member>>>,
 }
 
@@ -69,7 +70,7 @@ pub enum AllowRule {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Peers {
     Any,
-    /// A member of a group.
+    /// Any pod in this group.
     Group(Group),
     /// Inclusive address ranges, sorted and neither overlapping nor adjacent.
     Ranges(Arc<[(IpAddr, IpAddr)]>),
@@ -92,6 +93,6 @@ pub struct Group(pub u64);
 pub struct Member {
     pub group: Group,
     pub address: IpAddr,
-    /// Set only for groups used by [`AllowRule::Listeners`].
+    /// The protocol and port on which the pod accepts connections. Set only for groups used by [`AllowRule::Listeners`].
     pub port: Option<(Protocol, u16)>,
 }

@@ -12,7 +12,7 @@ use super::message::{Attributes, FAMILY_IPV6};
 pub(crate) struct Register(pub(crate) u32);
 
 impl Register {
-    /// `NFT_REG32_00` is 8.
+    /// The kernel's number for this register; `NFT_REG32_00` is 8.
     pub(crate) fn number(self) -> u32 {
         8 + self.0
     }
@@ -191,7 +191,7 @@ impl Expressions<'_> {
         })
     }
 
-    /// A random number below `count`, in host order.
+    /// Loads a random number below `count` into a register, in host byte order.
     pub(crate) fn random(&mut self, to: Register, count: u32) -> &mut Self {
         const RANDOM: u32 = 1;
         self.push("numgen", |it| {

@@ -1,6 +1,6 @@
 //! Netlink encoding of nf_tables headers, attributes and messages.
 
-/// `NFNL_SUBSYS_NFTABLES`.
+/// The netlink subsystem ID of nf_tables (`NFNL_SUBSYS_NFTABLES`).
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
@@ -9,14 +9,14 @@ pub(crate) const ACK: u16 = 0x04;
 pub(crate) const DUMP: u16 = 0x300;
 const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
-/// `NLA_F_NESTED`.
+/// The flag of a nested attribute (`NLA_F_NESTED`).
 const NESTED: u16 = 0x8000;
-/// `NFPROTO_IPV4`.
+/// The netfilter family number of IPv4 (`NFPROTO_IPV4`).
 pub(crate) const FAMILY_IPV4: u8 = 2;
-/// `NFPROTO_IPV6`.
+/// The netfilter family number of IPv6 (`NFPROTO_IPV6`).
 pub(crate) const FAMILY_IPV6: u8 = 10;
 
-/// `nf_tables_msg_types`.
+/// An nf_tables message type (`nf_tables_msg_types`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub(crate) enum Kind {
@@ -191,7 +191,7 @@ pub(crate) fn received(mut bytes: &[u8]) -> impl Iterator<Item = ReceivedMessage
     })
 }
 
-/// The attributes in `bytes`, with the flags of their kinds removed.
+/// Iterates over the type and payload of each netlink attribute in `bytes`. Flag bits are removed from the type.
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(*bytes.first_chunk()?));
@@ -202,7 +202,7 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
-/// The first attribute of a kind.
+/// Returns the payload of the first attribute of type `kind`.
 pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
 }

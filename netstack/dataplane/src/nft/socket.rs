@@ -93,7 +93,7 @@ impl NftSocket {
         }
     }
 
-    /// Sends one request outside a transaction. It must set [`ACK`](super::message::ACK).
+    /// Sends one request outside a transaction. The request must set [`ACK`](super::message::ACK).
     pub(crate) fn execute(&self, request: &[u8]) -> Result<(), NftError> {
         self.send(request)?;
         loop {

@@ -4,7 +4,7 @@ use super::expression::{Expressions, Verdict};
 use super::message::{self, Attributes, Batch, Kind, attribute, attributes};
 use super::socket::{NftError, NftSocket};
 
-/// An attribute holds 64 KiB, and an element with the longest key and value takes less than 200 bytes.
+/// The most set elements per netlink message. An attribute holds 64 KiB, and an element takes less than 200 bytes.
 const ELEMENTS_PER_MESSAGE: usize = 256;
 
 /// The data types that `nft list` uses to print a set. The kernel ignores all but the verdict type.
@@ -23,7 +23,7 @@ pub(crate) mod data_type {
     }
 }
 
-/// `enum nf_inet_hooks`.
+/// A netfilter hook (`enum nf_inet_hooks`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Hook {
     Prerouting = 0,
@@ -62,7 +62,7 @@ pub(crate) enum Value<'a> {
 #[derive(Debug)]
 pub(crate) struct Element {
     pub(crate) key: Vec<u8>,
-    /// Empty for sets and for maps to verdicts.
+    /// The element's map value; empty for plain sets and for verdict maps.
     pub(crate) value: Vec<u8>,
 }
 

@@ -9,7 +9,7 @@ use podium_link::netlink::Route;
 use super::plan::{Tables, Tunnel};
 use super::{OverlayError, OverlayMode, OverlayPeer, first};
 
-/// NAT mappings for UDP last at least 30 seconds. This interval tolerates one lost keepalive.
+/// The WireGuard keepalive interval. NAT mappings for UDP last at least 30 seconds, so one keepalive may be lost.
 const KEEPALIVE_SECONDS: u16 = 14;
 
 /// This node's end of the overlay.

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// The length of both keys.
+/// The length of a private or public key.
 const KEY_BYTES: usize = 32;
 
 /// A WireGuard private key. Its `Debug` output omits the secret.

@@ -42,7 +42,7 @@ pub enum WireGuardError {
     InvalidReply(&'static str),
 }
 
-/// A connection to WireGuard of the network namespace in which it was opened.
+/// A netlink client for WireGuard in the network namespace in which it was opened.
 #[derive(Debug)]
 pub(super) struct WireGuard {
     socket: Socket,
@@ -95,7 +95,7 @@ impl WireGuard {
         Ok(true)
     }
 
-    /// The link's peers.
+    /// Reads the peers of a WireGuard interface.
     pub(super) fn tunnels(
         &mut self,
         link: u32,
@@ -152,7 +152,6 @@ impl WireGuard {
         self.set(link, vec![peers], "setting the WireGuard keepalive")
     }
 
-    /// Removes a peer.
     pub(super) fn remove_tunnel(
         &mut self,
         link: u32,

@@ -41,7 +41,7 @@ pub(super) enum Set {
     Allowed,
 }
 
-/// The data type and byte length of a concatenation.
+/// The nftables data type and byte length of a key or value that concatenates these fields.
 pub(super) fn joined(family: Family, parts: &[&[u32]]) -> (u32, u32) {
     let parts = parts.concat();
     let words = |part: &u32| if *part == address_type(family) { Packet(family).words() } else { 1 };

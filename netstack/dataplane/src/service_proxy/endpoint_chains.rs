@@ -15,7 +15,7 @@ use crate::nft::expression::{Expressions, Register, Verdict};
 use crate::nft::socket::{NftError, NftSocket};
 use crate::nft::transaction::{SetType, Transaction, Value, data_type};
 
-/// The map from a shape to its chain.
+/// The map from an endpoint count and session affinity timeout to the chain that selects an endpoint for them.
 pub(super) const SHAPES: &str = "shapes";
 /// The session affinity map from client and Service to endpoint. It is created on demand and filled by packets, up to the kernel's limit of
 /// 65,535 elements.
@@ -141,7 +141,7 @@ impl EndpointChain {
     }
 }
 
-/// Loads a random one of the first `among` endpoints into the tail registers.
+/// Picks one of the Service's first `among` endpoints at random, and loads it into the registers after the Service key.
 fn choose(it: &mut Expressions<'_>, packet: Packet, among: u32) {
     it.random(packet.tail(), among).value_by_map(
         Set::Endpoints.name(),
@@ -150,7 +150,7 @@ fn choose(it: &mut Expressions<'_>, packet: Packet, among: u32) {
     );
 }
 
-/// Applies DNAT to the endpoint in the tail registers.
+/// Applies DNAT to the endpoint in the registers after the Service key.
 fn rewrite(it: &mut Expressions<'_>, packet: Packet) {
     let address = packet.tail();
     it.destination(packet.0.number(), address, Register(address.0 + packet.words()));

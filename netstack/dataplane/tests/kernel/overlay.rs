@@ -84,7 +84,7 @@ impl Lan {
         Self(lan)
     }
 
-    /// Plugs a machine in, with an address.
+    /// Connects a machine to the LAN, with an address that ends in `last`.
     fn plug(&self, machine: &Namespace, last: u8) {
         let port = format!("port{last}");
         self.0.run(|| {

@@ -8,7 +8,7 @@ use podium_dataplane::{Endpoint, Family, ServiceAddress, ServiceRow, ServiceTabl
 use crate::namespace::{LIMIT, Namespace};
 use crate::topology::{CLUSTER_IP, PORT, Topology, at, pod, row, tcp};
 
-/// Concurrent connections; fewer than the listen backlog.
+/// The number of concurrent connections, which is below the listen backlog.
 const AT_ONCE: usize = 100;
 
 /// Opens connections, and counts how many each listener gets.

@@ -19,7 +19,7 @@ fn ask(client: &Namespace, to: ServiceAddress) -> (String, IpAddr) {
     client.ask(to.address, to.port).unwrap_or_else(|error| panic!("{to:?}: {error}"))
 }
 
-/// A node port and a load balancer or external IP.
+/// Two externally reachable Service addresses: a node port, and a load balancer or external IP.
 fn published(family: Family) -> [ServiceAddress; 2] {
     [tcp(family, NODE, 30_080), tcp(family, BALANCER, 80)]
 }

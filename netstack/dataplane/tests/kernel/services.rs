@@ -25,7 +25,7 @@ fn uid(last: u8) -> String {
     format!("{last:08x}-0000-4000-8000-000000000000")
 }
 
-/// A node with pods .2, .3, ….
+/// A test node whose pods have addresses that end in .2, .3 and so on.
 struct Node {
     namespace: Namespace,
     pods: Vec<Namespace>,

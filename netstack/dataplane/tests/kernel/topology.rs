@@ -25,7 +25,7 @@ use crate::namespace::{Namespace, route_packets, write_setting};
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 pub(crate) const OUTSIDE: [u8; 4] = [192, 0, 2, 9];
 pub(crate) const NODE: [u8; 4] = [192, 0, 2, 1];
-/// The near node's own address in its pod CIDR.
+/// The first test node's own address in its pod CIDR.
 pub(crate) const NODE_POD_ADDRESS: [u8; 4] = [10, 244, 0, 1];
 pub(crate) const FAR_POD: [u8; 4] = [10, 244, 1, 2];
 pub(crate) const CLUSTER_IP: [u8; 4] = [10, 96, 0, 50];
@@ -47,7 +47,7 @@ pub(crate) fn range(family: Family, bytes: [u8; 4], length: u8) -> Cidr {
     Cidr::new(at(family, bytes), length + if family == Family::V6 { 96 } else { 0 })
 }
 
-/// The address of the near node's pod of this number.
+/// The address of the pod with this number on the first test node (`near`).
 pub(crate) fn pod(number: u8) -> [u8; 4] {
     [10, 244, 0, 2 + number]
 }
@@ -85,7 +85,7 @@ pub(crate) struct Topology {
     pub(crate) near: Namespace,
     pub(crate) pods: Vec<Namespace>,
     pub(crate) far_pod: Namespace,
-    /// The near node's dataplane.
+    /// The dataplane of the first test node (`near`).
     pub(crate) dataplane: Dataplane,
     _far: Namespace,
 }

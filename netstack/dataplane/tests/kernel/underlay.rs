@@ -19,7 +19,7 @@ const IPV6: Address = |number| cidr(&format!("fd77::{number}/64"));
 struct Node {
     number: u8,
     mode: Mode,
-    /// The underlay's IP families; the first carries the tunnel.
+    /// The node's underlay address in each IP family; the first carries the tunnel.
     cable: &'static [Address],
     namespace: Namespace,
     overlay: Overlay,

@@ -14,7 +14,7 @@ use hickory_resolver::proto::rr::RData;
 use super::CacheKey;
 use crate::wire::Reply;
 
-/// The capacity of each generation: about 1,300 typical responses.
+/// The capacity of each of the cache's two generations (young and old): about 1,300 typical responses.
 const GENERATION_BYTES: usize = 512 * 1024;
 /// The overhead per entry beyond its response and name, including spare map capacity.
 const ENTRY_BYTES: usize = 256;
@@ -40,7 +40,7 @@ impl Default for CachedResponse {
 }
 
 impl CachedResponse {
-    /// `message` must be the parsed form of `bytes`.
+    /// Wraps a response for the cache. `message` must be the parsed form of `bytes`.
     pub(super) fn new(bytes: &[u8], message: &Message) -> Self {
         let code = match message.metadata.response_code {
             code @ (ResponseCode::NoError | ResponseCode::NXDomain) => code,

@@ -16,7 +16,7 @@ use super::CacheKey;
 use super::cache::CachedResponse;
 use crate::wire;
 
-/// Some servers exceed the advertised UDP payload size.
+/// The receive buffer size. It is generous because some servers exceed the advertised UDP payload size.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 /// Limits concurrent TCP exchanges, which are rare and may need 64 KiB each.
 static STREAMS: Semaphore = Semaphore::const_new(16);

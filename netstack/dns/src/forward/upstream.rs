@@ -23,9 +23,9 @@ use crate::wire;
 
 /// The probe timeout. A server can answer the first probe of a round without recursion.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay between probe rounds. It bounds both the time to notice recovery and how often a slow server regains first place.
+/// The delay between probe rounds. It bounds the time to notice a recovery, and how often a slow server can become the first choice again.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Failed rounds before a server is marked down. A single failure may be packet loss or a local stall.
+/// The number of failed probe rounds before a server is marked down. A single failure may be packet loss or a local stall.
 const ROUNDS_TO_SILENCE: u32 = 2;
 
 /// An upstream DNS server and its health state.
@@ -51,7 +51,7 @@ struct State {
     failed_rounds: u32,
     silent_since: Option<Instant>,
     loops: bool,
-    /// True if the loop marker returned in this round.
+    /// True if the loop detection query of this probe round came back to this node.
     loop_detected: bool,
     /// A pod's recent query, reused as a probe because some servers answer only for their own names.
     sample_query: Option<CacheKey>,
@@ -159,7 +159,8 @@ impl UpstreamServer {
         }
     }
 
-    /// Runs one probe round: a query that any server answers or refuses immediately, the loop marker, and a pod's recent query.
+    /// Runs one probe round of three queries: one that any server answers or refuses immediately, the loop detection query, and a pod's
+    /// recent query.
     async fn probe(&self) {
         let sample_query = {
             let mut state = lock(&self.state);

@@ -21,7 +21,7 @@ pub struct Service {
 pub enum ServiceKind {
     /// The cluster IPs.
     Cluster(Vec<IpAddr>),
-    /// The endpoint addresses.
+    /// A headless Service, whose name resolves to the endpoint addresses.
     Headless,
     /// The CNAME target of an ExternalName Service.
     External(String),
@@ -40,7 +40,7 @@ pub struct Backend {
 /// A port that has an SRV record if it has a name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
-    /// May be empty.
+    /// The port name, which may be empty.
     pub name: String,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: &'static str,
@@ -61,7 +61,7 @@ pub(super) struct Hosts {
     addresses: Box<[IpAddr]>,
     /// The ports with SRV records: those of the Service or, if it is headless, of its endpoints.
     ports: Box<[Port]>,
-    /// Sorted by hostname, then by address.
+    /// The endpoints, sorted by hostname and then by address.
     backends: Box<[Backend]>,
 }
 
@@ -102,7 +102,7 @@ impl Entry {
         own.map(|address| (*address, key.into())).chain(pods).collect()
     }
 
-    /// Looks up `before.base`, where `base` is the Service's fully qualified name.
+    /// Looks up the name `{before}.{base}`. `base` is the Service's fully qualified name, and `before` may be empty.
     pub(super) fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
         match self {
             Self::Alias(_) if !before.is_empty() => Answer::NoSuchName,
@@ -219,14 +219,14 @@ fn servers<'a>(
     numbers.into_iter().take(limit).map(server).collect()
 }
 
-/// An address as one label, which neither begins nor ends with a dash.
+/// Formats an address as one DNS label, such as `10-1-2-3`. The label neither begins nor ends with a dash.
 fn dashed(address: IpAddr) -> String {
     let label = address.to_string().replace(['.', ':'], "-");
     let zero = |is_needed| if is_needed { "0" } else { "" };
     format!("{}{label}{}", zero(label.starts_with('-')), zero(label.ends_with('-')))
 }
 
-/// Parses a dashed label as an address.
+/// Parses a label such as `10-1-2-3` as an address.
 pub(super) fn undashed(label: &str) -> Option<IpAddr> {
     if !label.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit()) {
         return None;

@@ -11,7 +11,7 @@ use crate::table::{Filter, HeaderEdit, NewPath, Redirect};
 /// The status for an invalid filter, which only an unvalidated table can contain.
 const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 
-/// Applies request filters. Returns the status and location if one redirects.
+/// Applies request filters. Returns the status and location if a filter redirects.
 pub(super) fn apply_to_request(
     filters: [&[Filter]; 2],
     head: &mut Parts,
