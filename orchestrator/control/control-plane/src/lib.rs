@@ -29,7 +29,7 @@ pub use planner::PlanRunner;
 /// The API server's port on every node.
 pub const API_PORT: u16 = 6443;
 
-/// A member's replica of the store.
+/// A control-plane machine's replica of the Raft store (the counterpart of etcd).
 pub type RaftStore = Store<TokioRuntime>;
 
 /// The store settings that differ between members.
@@ -38,7 +38,7 @@ pub struct StoreOptions {
     pub member: MemberId,
     /// Multiplies the heartbeat interval and the election timeouts (`timings.factor`).
     pub factor: u32,
-    /// The creation time of a blank store's first key, in Unix seconds. With `None` a blank store starts unencrypted.
+    /// The creation time, in Unix seconds, of the first encryption key of a new, empty store. With `None`, a new store starts unencrypted.
     pub first_key_seconds: Option<u64>,
 }
 

@@ -17,13 +17,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::timeout;
 
-/// The time limit of one plan, and of its wait for earlier plans.
+/// The time limit for one simulation, and also for its wait until earlier simulations have finished.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for simulating the failure of each machine.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a reader waits for a running check before it gets the previous result.
+/// How long a reader waits for a running fault tolerance check before it gets the previous result.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
-/// A check's result is reused for this multiple of its duration, so that checks take at most 5% of a core.
+/// A fault tolerance check's result is reused for this multiple of its duration, so that checks take at most 5% of a core.
 const REUSE_FACTOR: u32 = 20;
 const NICENESS: i32 = 10;
 

@@ -174,7 +174,7 @@ impl Harness {
         (self.spent, self.longest) = (Duration::ZERO, Duration::ZERO);
     }
 
-    /// A Service for the pods of a Deployment.
+    /// Creates a Service for the pods of a Deployment.
     fn publish(&mut self, name: &str) {
         let ports = json!([{"port": 80, "targetPort": 8080, "protocol": "TCP"}]);
         let spec = json!({"clusterIP": "10.96.0.7", "selector": {"app": name}, "ports": ports});

@@ -40,7 +40,7 @@ pub struct Autoscaler;
 pub(crate) struct Recommendation {
     /// The HPA's generation. The recommendation is ignored once the HPA changes.
     generation: Option<i64>,
-    /// The observed replica count. Once the count differs, the recommendation has been applied or is stale.
+    /// The replica count when the metrics were read. Once the workload's count differs, the recommendation has been applied or is stale.
     from: i32,
     to: i32,
     /// The target's `scale` subresource, if the target is a custom resource.
@@ -49,7 +49,7 @@ pub(crate) struct Recommendation {
     metrics: Vec<Value>,
     /// The reason why some or all metrics are unavailable.
     failure: Option<ConditionReason>,
-    /// The reason why the replica count that the metrics call for was limited.
+    /// The reason why the recommendation was limited, if it differs from the replica count that the metrics call for.
     limit: Option<ConditionReason>,
 }
 

@@ -66,19 +66,19 @@ pub struct ObjectEvent {
 }
 
 impl ObjectEvent {
-    /// The object was created or changed; `json` is the stored form.
+    /// An event for an object that was created or changed; `json` is the stored form.
     #[must_use]
     pub fn put(key: ObjectKey, revision: u64, json: &[u8]) -> Self {
         Self::shared(key, revision, Bytes::copy_from_slice(json))
     }
 
-    /// A put that shares the store's buffer, so that retained bytes need no extra memory.
+    /// An event for a created or changed object that shares the store's buffer, so that keeping the bytes takes no extra memory.
     #[must_use]
     pub fn shared(key: ObjectKey, revision: u64, json: Bytes) -> Self {
         Self { revision, key, stored: Some(json) }
     }
 
-    /// The object was deleted.
+    /// An event for an object that was deleted.
     #[must_use]
     pub fn delete(key: ObjectKey, revision: u64) -> Self {
         Self { revision, key, stored: None }
@@ -91,9 +91,9 @@ pub struct Change {
     pub key: Arc<ObjectKey>,
     /// The revision of the event.
     pub revision: u64,
-    /// The object before; `None` if it was not known.
+    /// The object before the change; `None` if it was not cached.
     pub before: Option<Object>,
-    /// The object after; `None` if it is gone.
+    /// The object after the change; `None` if it was deleted.
     pub after: Option<Object>,
 }
 
@@ -148,7 +148,7 @@ pub struct Cache {
     shared: Interner,
     index: Index,
     judgements: BTreeMap<String, NodeAssessment>,
-    /// Objects of which only the metadata is cached, because the rest caused a panic.
+    /// Objects of which only the metadata is cached, because decoding or indexing the rest caused a panic.
     pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
     /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their groups.
     pub(crate) quarantined_pods: Vec<Arc<Pod>>,
@@ -216,7 +216,7 @@ impl Cache {
         Some((object, self.typed(object)?))
     }
 
-    /// The object of that kind, namespace (empty: cluster scope) and name.
+    /// The object of kind `T` with this namespace and name. The namespace is empty for a cluster-scoped object.
     #[must_use]
     pub fn named<T: Typed>(&self, namespace: &str, name: &str) -> Option<&Arc<T>> {
         self.get(&ObjectKey::new(T::RESOURCE, namespace, name))
@@ -233,7 +233,7 @@ impl Cache {
         objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
     }
 
-    /// All objects of any resource, by namespace and name.
+    /// All objects of the given resource, sorted by namespace and name.
     pub fn of<'a>(
         &'a self,
         resource: &GroupResource,
@@ -249,7 +249,7 @@ impl Cache {
         self.objects.of_in(&T::RESOURCE, namespace)
     }
 
-    /// The objects of any resource in a namespace, by name.
+    /// The objects of the given resource in a namespace, sorted by name.
     pub(crate) fn of_in<'a>(
         &'a self,
         resource: &GroupResource,
@@ -258,7 +258,7 @@ impl Cache {
         self.objects.of_in(resource, namespace)
     }
 
-    /// The object with a uid.
+    /// The object with this UID.
     #[must_use]
     pub fn by_uid(&self, uid: &str) -> Option<&Object> {
         self.objects.get(self.index.by_uid.get(uid)?)
@@ -330,7 +330,7 @@ impl Cache {
         self.index.nodes.named(node).into_iter().flat_map(NodeInfo::pods)
     }
 
-    /// The pod groups of a namespace, with their counts.
+    /// The pod counts of a namespace, for each group of pods with the same controller and labels.
     pub fn tallies<'a>(
         &'a self,
         namespace: &str,
@@ -338,8 +338,8 @@ impl Cache {
         self.index.tallies.from(&PodClass::first(namespace, ""))
     }
 
-    /// Returns the pod groups that may have all these labels, at a cost proportional to the result. The result can include groups that do
-    /// not have them.
+    /// Returns the pod groups (pods with the same controller and labels) that may have all these labels, at a cost proportional to the
+    /// result. The result can include groups that do not have them.
     pub fn tallies_with<'a>(
         &'a self,
         namespace: &str,
@@ -350,7 +350,7 @@ impl Cache {
         marked.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
-    /// The pod groups of the controller with this UID, or of unmanaged pods if it is empty.
+    /// The pod counts, grouped by labels, of the controller with this UID. An empty UID selects the pods without a controller.
     pub fn tallies_of<'a>(
         &'a self,
         namespace: &str,
@@ -392,7 +392,7 @@ impl Cache {
         self.index.events.iter().map(|(_, key)| key)
     }
 
-    /// EndpointSlices that carry a service's name.
+    /// The EndpointSlices that are labelled with this Service's name.
     pub fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.slices_by_service.get(&(namespace.to_owned(), service.to_owned())))
     }

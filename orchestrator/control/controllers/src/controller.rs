@@ -45,10 +45,10 @@ use crate::volume_snapshot::{SnapshotController, SnapshotProtection};
 
 /// A reconciler: a pure function from the controller cache to a plan of API writes.
 pub trait Controller: Send + Sync {
-    /// Lower-case, with hyphens; in logs, metrics and the user name `system:controller:<name>`.
+    /// The controller's name, in lower case with hyphens. It appears in logs, metrics and the user name `system:controller:<name>`.
     fn name(&self) -> &'static str;
 
-    /// The keys to reconcile after a change that `world` already includes. Extra keys cost time; a missing key is a bug.
+    /// The keys to reconcile after a change, which the cache `world` already includes. Extra keys cost time; a missing key is a bug.
     fn keys_for(&self, world: &Cache, change: &Change) -> Vec<ObjectKey>;
 
     /// The keys to reconcile when the leader's health assessment of a node changes.
@@ -71,20 +71,19 @@ pub trait Controller: Send + Sync {
     /// Reconciles a key. A key that no longer exists yields [`Plan::nothing`].
     fn plan(&self, world: &Cache, key: &ObjectKey, now: Now) -> Plan;
 
-    /// The key's family (serialization group). Plans of one family run one at a time across controllers, and each sees all writes of the
-    /// earlier ones. Keys that share a limit, such as a Deployment and its ReplicaSets with the surge, form one family.
+    /// Returns the key's family: a group of keys that are reconciled one at a time, across controllers, each seeing all writes of the
+    /// earlier ones. Keys that share a limit form one family, such as a Deployment and its ReplicaSets, which share `maxSurge`.
     fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         let _ = world;
         key.clone()
     }
 
-    /// Whether running workloads depend on this controller for availability. Under backlog its keys precede those of controllers that only
-    /// add.
+    /// Whether running workloads depend on this controller for availability. If so, its keys go first when the work queue is long.
     fn is_high_priority(&self) -> bool {
         false
     }
 
-    /// The number of items that every reconcile of this key scans. Keys with thousands are rate-limited.
+    /// The number of items that every reconcile of this key scans. Keys that scan thousands of items are rate-limited.
     fn scan_size(&self, world: &Cache, key: &ObjectKey) -> usize {
         let _ = (world, key);
         0
@@ -120,9 +119,10 @@ pub struct Settings {
     pub terminated_pods: usize,
     /// Events are removed this long after they last occurred.
     pub event_ttl: std::time::Duration,
-    /// The eviction delay of the machine config. It overrides the one that the cluster has stored.
+    /// The time from a node's last heartbeat until its pods are evicted, as set in the machine config. It overrides the delay that the
+    /// cluster has stored.
     pub eviction_seconds: Option<u32>,
-    /// Whether the leader runs on a detected cloud, which selects a new cluster's default eviction delay.
+    /// Whether the leader runs on a detected cloud, which selects a new cluster's default delay before a failed node's pods are evicted.
     pub on_cloud: bool,
 }
 

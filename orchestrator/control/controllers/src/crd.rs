@@ -18,10 +18,10 @@ use crate::object::{Object, Typed};
 use crate::plan::Plan;
 use crate::workload::status;
 
-/// Maximum deletions per plan. The deletions trigger the next plan.
+/// The most custom objects deleted per reconcile. The deletions trigger the next reconcile.
 const DELETE_BATCH_SIZE: usize = 512;
 
-/// The CRD controller.
+/// The controller that accepts a CRD's names and deletes a deleted CRD's custom objects.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CrdController;
 

@@ -84,7 +84,7 @@ struct NodeDaemons<'a> {
     new: Option<DaemonPod<'a>>,
     /// The pod of an older template.
     old: Option<DaemonPod<'a>>,
-    /// A pod is terminating. Its replacement would conflict with it over host ports and files.
+    /// Whether one of the pods is terminating. A replacement would conflict with that pod over host ports and files.
     has_terminating_pod: bool,
 }
 
@@ -94,7 +94,7 @@ struct DaemonPod<'a> {
     available: bool,
 }
 
-/// Keyed by node name.
+/// A DaemonSet's pods, by node name.
 type DaemonsByNode<'a> = BTreeMap<&'a str, NodeDaemons<'a>>;
 
 /// The pods to create and delete.

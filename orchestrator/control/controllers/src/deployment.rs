@@ -154,8 +154,8 @@ fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut
     }
 }
 
-/// Writes the new ReplicaSet's revision on the Deployment. It comes after the status, and without resourceVersion, so that
-/// both can be in one plan. The status subresource leaves the generation unchanged.
+/// Returns the step that copies the new ReplicaSet's revision annotation to the Deployment. The step follows the status update and has no
+/// resourceVersion, so that both fit in one plan. It uses the status subresource, which leaves the generation unchanged.
 fn number(object: &Object, deployment: &Deployment, sets: &ReplicaSets) -> Option<Step> {
     let revision = sets.new.as_ref()?.annotations.get(revision::REVISION)?;
     let notes = deployment.metadata.annotations.as_ref();

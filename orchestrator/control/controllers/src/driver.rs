@@ -79,20 +79,21 @@ use quarantine::Quarantine;
 pub use backlog::Backlog;
 pub use work_queue::{TaskKey, WorkQueue};
 
-/// Maximum concurrent runs: enough to fill a group commit of the store, few enough that a new plan is applied soon.
+/// The most reconciles whose API calls are in flight: enough to fill a group commit of the store, few enough that a new plan is applied
+/// soon.
 const MAX_RUNS: usize = 64;
-/// Maximum runs waiting for a webhook that are exempt from the concurrency limit. Each keeps its objects in memory.
+/// The most reconciles that may wait for a webhook without counting towards the concurrency limit. Each keeps its objects in memory.
 const MAX_WAITING: usize = 512;
 
-/// Maximum plans, and approximate maximum calls, per step: a few milliseconds of work.
+/// The most reconciles, and roughly the most API calls, that one driver step plans: a few milliseconds of work.
 const MAX_PLANS: usize = 512;
 
-/// The scan size at which a plan takes milliseconds and its key is rate-limited.
+/// The number of scanned items at which a reconcile takes milliseconds and its key is rate-limited.
 const LARGE_SCAN: usize = 2_000;
 /// Cooldown per scanned item: several times the scan's cost, or 50 ms for 10,000 items.
 const COOLDOWN_PER_ITEM: Duration = Duration::from_micros(5);
 
-/// Maximum Normal Events per run and object, as in Kubernetes.
+/// The most Normal Events per reconcile and object, as in Kubernetes.
 const MAX_EVENTS_PER_OBJECT: usize = 25;
 
 /// Multiplier for deferral times under overload, when making progress matters more than reporting it.
@@ -107,18 +108,19 @@ pub struct RunId(pub u64);
 pub enum Input {
     /// Events of the store's watch, in order.
     Observed {
-        /// The events; may be empty.
+        /// The watch events, which may be none.
         events: Vec<ObjectEvent>,
         /// All events up to this revision have been delivered.
         through: u64,
     },
-    /// A run has ended.
+    /// All API calls of one reconcile have finished.
     Finished {
         run: RunId,
         /// One result per call.
         results: Vec<CallResult>,
     },
-    /// A run has started or stopped waiting for an external server. A waiting run frees its slot, since it puts no load on the store.
+    /// A reconcile has started or stopped waiting for an external server, such as a webhook. While waiting it does not count towards the
+    /// concurrency limit, since it puts no load on the store.
     Waiting {
         run: RunId,
         /// Whether the run is now waiting.
@@ -130,15 +132,15 @@ pub enum Input {
         /// The revision that was read.
         revision: u64,
     },
-    /// The response to [`Action::Consult`].
+    /// The scheduler extenders' response to [`Action::Consult`].
     Consulted(ExtenderResponse),
     /// The response to [`Action::SelectDevices`].
     DevicesSelected(SelectorResponse),
     /// A node heartbeat. It is only recorded, so it is very cheap.
     Heartbeat(Heartbeat),
-    /// The response to [`Action::Measure`], omitting nodes that did not respond.
+    /// The nodes' usage statistics in response to [`Action::Measure`], omitting nodes that did not respond.
     Measured(Summaries),
-    /// The response to [`Action::Inquire`].
+    /// An HPA's metrics and target scale, in response to [`Action::Inquire`].
     Found(Box<MetricsResponse>),
     /// The timer from [`Driver::next_wake`] has fired.
     Woken,
@@ -157,7 +159,7 @@ pub enum CallResult {
         /// The message of the API's Status.
         message: String,
     },
-    /// A Bind in which some pods were rejected and the rest were bound.
+    /// A batch of pod bindings in which some pods were rejected and the rest were bound.
     Partly {
         /// The revision of the last binding; 0 if all were rejected.
         revision: u64,
@@ -172,7 +174,7 @@ pub enum CallResult {
     Skipped,
 }
 
-/// One API call.
+/// One API call of a reconcile, with its prerequisite.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     pub step: Step,
@@ -219,7 +221,7 @@ pub enum Action {
 struct Run {
     task: TaskKey,
     verbs: Vec<Verb>,
-    /// Events to record once their steps succeed.
+    /// Kubernetes Events to record once their API calls succeed.
     reports: Vec<Report>,
     revision: u64,
     outcome: Outcome,
@@ -239,7 +241,7 @@ pub struct Driver {
     controllers: Vec<Box<dyn Controller>>,
     queue: WorkQueue,
     runs: BTreeMap<RunId, Run>,
-    /// The runs that are waiting for an external server.
+    /// The reconciles that are waiting for an external server, such as a webhook.
     waiting: BTreeSet<RunId>,
     last_run: u64,
     /// Whether the last step left keys unreconciled.
@@ -254,7 +256,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Starts from a snapshot: every object in `world` counts as new.
+    /// Creates a driver that reconciles every object in the cache `world` as if it were new.
     #[must_use]
     pub fn new(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
         let mut driver = Self::resume(controllers, world);
@@ -264,7 +266,7 @@ impl Driver {
         driver
     }
 
-    /// Starts from a snapshot that is already reconciled, so that only later changes cause work.
+    /// Creates a driver for a cache that is already reconciled, so that only later changes cause work.
     #[must_use]
     pub fn resume(controllers: Vec<Box<dyn Controller>>, world: Cache) -> Self {
         let urgent = (0..controllers.len()).filter(|index| controllers[*index].is_high_priority());
@@ -634,7 +636,7 @@ fn enqueue_keys(
     }
 }
 
-/// Whether a step, or the pod of a Bind, was done.
+/// Whether the referenced API call succeeded or, in a batch of bindings, the referenced pod was bound.
 fn is_done(deed: StepRef, results: &[CallResult]) -> bool {
     match results.get(deed.step) {
         Some(CallResult::Done { .. }) => true,

@@ -29,7 +29,7 @@ pub enum EndpointState {
     Absent,
     /// The pod receives new connections, or soon may.
     Open,
-    /// Service tables at this revision no longer route to the pod.
+    /// Nodes whose Service rules have reached this store revision no longer route to the pod.
     Withdrawn(u64),
 }
 
@@ -39,9 +39,10 @@ pub struct PodEndpoints {
     pod_uid: String,
     labels: Labels,
     is_deleted: bool,
-    /// For each slice that lists or listed the pod, whether it still routes to it.
+    /// For each EndpointSlice that lists or listed the pod, whether that slice still routes to the pod.
     slices: BTreeMap<String, bool>,
-    /// The latest revision of any slice. A slice without the pod may have dropped it in that change, before tracking began.
+    /// The latest revision of any EndpointSlice. A slice that does not list the pod may have dropped it at that revision, before tracking
+    /// began.
     latest: u64,
 }
 
@@ -120,13 +121,13 @@ impl PodEndpoints {
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
-    /// The number of live nodes' tables at each revision.
+    /// The number of live nodes whose Service rules are at each revision.
     counts: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct ProxyRevision {
-    /// Zero until the node has reported.
+    /// The revision of the node's Service rules; zero until the node has reported.
     revision: u64,
     /// Whether the Node exists and is not considered dead.
     counts: bool,

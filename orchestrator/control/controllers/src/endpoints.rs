@@ -164,7 +164,8 @@ struct Group<'a> {
     not_ready: LowestAddresses<'a>,
 }
 
-/// The lowest addresses of a list, up to the limit plus one to detect truncation. The rest are never copied.
+/// The numerically lowest IP addresses of a list. It keeps one more than the Endpoints limit, to detect truncation. The rest are never
+/// copied.
 #[derive(Default)]
 struct LowestAddresses<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
 

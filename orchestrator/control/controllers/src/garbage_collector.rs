@@ -34,7 +34,7 @@ pub const FOREGROUND: &str = "foregroundDeletion";
 /// The finalizer for a deletion that orphans the dependents.
 pub const ORPHAN: &str = "orphan";
 
-/// The garbage collector.
+/// The controller that deletes objects whose owners are gone, and carries out foreground and orphan deletion.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GarbageCollector;
 
@@ -190,7 +190,8 @@ fn blocking<'a>(world: &'a Cache, object: &'a Object) -> impl Iterator<Item = &'
     world.dependents(object.uid()).filter(blocks)
 }
 
-/// Whether an object is in an ownership cycle, with nothing in or below the cycle that can be deleted first.
+/// Whether an object's foreground deletion is blocked by an ownership cycle: no object in the cycle, and none of their dependents, can be
+/// deleted first.
 fn waits_for_itself(world: &Cache, object: &Object) -> bool {
     let (mut seen, mut ahead) = (BTreeSet::new(), vec![object]);
     while let Some(next) = ahead.pop() {

@@ -47,7 +47,8 @@ fn key_of(service: &AnnouncedService) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, service.namespace.clone(), service.name.clone())
 }
 
-/// Returns the Announcements allocated to a Service of this name, or to the API server for `None`.
+/// Returns the Announcements (address allocation records) of the addresses allocated to a Service of this name, or to the API server for
+/// `None`.
 fn allocated_to<'a>(
     world: &'a Cache,
     service: Option<&'a ObjectKey>,
@@ -62,13 +63,13 @@ fn keys<T: Typed + 'static>(world: &Cache) -> Vec<ObjectKey> {
     world.all::<T>().map(|(key, _)| (**key).clone()).collect()
 }
 
-/// Whether a pool was created or deleted, or its spec or restore hold changed.
+/// Whether a pool was created or deleted, or changed its spec or its hold (a block on announcements after a backup restore).
 fn pool_changed(change: &Change) -> bool {
     change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
         != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
 }
 
-/// Whether a restore hold keeps all nodes from announcing the pool's addresses.
+/// Whether the pool is on hold after a backup restore, which keeps all nodes from announcing its addresses.
 fn is_on_hold(pool: &AddressPool) -> bool {
     pool.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(restore_hold::LABEL))
 }

@@ -51,7 +51,8 @@ pub use timings::Timings;
 
 use assessment::{AssessmentPass, PeerObserver};
 
-/// The minimum number of late nodes that indicates congestion; they must also be one in [`JAM_SHARE`]. Fewer may be independent faults.
+/// The minimum number of late nodes that indicates congestion; at least one node in [`JAM_SHARE`] must also be late. Fewer late nodes may
+/// be independent faults.
 const CONGESTION_MIN_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
 
@@ -68,9 +69,9 @@ pub fn eviction_delay(world: &Cache) -> Duration {
 pub enum Liveness {
     /// Heartbeats arrive, or have not yet timed out.
     Alive,
-    /// Silent, along with most other nodes. The node keeps its pods and traffic.
+    /// The node's heartbeats have stopped, but so have those of most other nodes. The node keeps its pods and traffic.
     Doubted,
-    /// Silent, as confirmed by peers.
+    /// The node's heartbeats have stopped, as confirmed by its peers.
     Dead,
     /// Sending heartbeats again after being dead, but not yet schedulable.
     Returning,
@@ -83,11 +84,11 @@ pub struct NodeAssessment {
     pub life: Liveness,
     /// The readiness that the node last reported.
     pub ready: bool,
-    /// The node is alive but has reported NotReady for [`Timings::unready`].
+    /// Whether the node is alive but has reported NotReady for [`Timings::unready`].
     pub long_unready: bool,
-    /// The cluster has an [`eviction_delay`], and the node has not exceeded it.
+    /// Whether the node's pods stay even if it is dead: the cluster has an [`eviction_delay`], and the node has not exceeded it.
     pub keeps_pods: bool,
-    /// The node has been dead for [`Timings::given_up`] beyond the eviction delay.
+    /// Whether the node has been dead for [`Timings::given_up`] beyond the eviction delay, so that its replicated volumes may fail over.
     pub given_up: bool,
     /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
     pub tainted: BTreeMap<String, Duration>,
@@ -276,7 +277,7 @@ impl NodeHealth {
         self.reports.clear();
     }
 
-    /// Whether more than half of the non-dead nodes are overdue.
+    /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
     fn storm(&self, now: Duration) -> bool {
         let living = self.nodes.iter().filter(|(_, known)| known.life != Liveness::Dead);
         let (mut all, mut quiet) = (0_usize, 0_usize);

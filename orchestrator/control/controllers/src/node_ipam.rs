@@ -51,7 +51,7 @@ fn pods_of(range: &ServiceCIDR) -> Option<Cidr> {
     pod_range_of(range.metadata.annotations.as_ref()?.get(POD_CIDR)?)
 }
 
-/// Both pod CIDRs of a node that lists only one.
+/// Returns the IPv4 and IPv6 pod CIDRs for a node whose spec lists only one of them.
 fn dual_stack_cidrs(world: &Cache, node: &Node) -> Option<[Cidr; 2]> {
     let [first] = node.spec.as_ref()?.pod_cidrs.as_deref()? else { return None };
     let pods = world.all::<ServiceCIDR>().find_map(|(_, range)| pods_of(range))?;

@@ -58,7 +58,7 @@ pub const ROOT_CA: &str = "kube-root-ca.crt";
 /// An object's `apiVersion` and `kind`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TypeMeta {
-    /// `group/version`.
+    /// The API version, as `group/version`.
     pub api_version: String,
     pub kind: String,
 }
@@ -123,13 +123,13 @@ pub enum TypedView {
     Capacity(Arc<storage::Capacity>),
     Allotment(Arc<Allotment>),
     ReplicatedVolume(Arc<ReplicatedVolume>),
-    /// A custom resource of [`crate::volume_snapshot`].
+    /// A VolumeSnapshot, VolumeSnapshotContent or VolumeSnapshotClass; see [`crate::volume_snapshot`].
     Snapshotting(Arc<serde_json::Value>),
     /// A DeviceClass, ResourceClaim, ResourceClaimTemplate or ResourceSlice.
     Devices(Arc<serde_json::Value>),
     /// A CustomResourceDefinition.
     Outline(Arc<CrdSummary>),
-    /// A Secret or any other ConfigMap.
+    /// A Secret, or a ConfigMap other than `kube-root-ca.crt`.
     Values(Arc<Values>),
     /// Any other kind, or an object that failed to decode as its kind.
     Bare(Arc<TypeMeta>),
@@ -177,7 +177,7 @@ pub trait Typed: Sized {
     const RESOURCE: GroupResource;
     /// The kind's name in object references.
     const KIND: &'static str;
-    /// The object, if a view holds this kind.
+    /// Returns the typed object if `view` holds this kind.
     fn of(view: &TypedView) -> Option<&Arc<Self>>;
 }
 
@@ -344,7 +344,7 @@ impl Object {
         object(Arc::new(Metadata::new(metadata, shared)), view, decode_error)
     }
 
-    /// The object with only its metadata, after reading or indexing the rest has panicked.
+    /// Builds an object with only its metadata, for use when decoding or indexing the rest has panicked.
     pub(crate) fn opaque(
         key: &Arc<ObjectKey>,
         revision: u64,
@@ -369,7 +369,7 @@ impl Object {
         self.metadata.terminating
     }
 
-    /// `(apiVersion, kind)`.
+    /// The object's `apiVersion` and `kind`.
     #[must_use]
     pub fn type_names(&self) -> (&str, &str) {
         let known = kinds::stored(&self.key.resource).map(|resource| &resource.kind);

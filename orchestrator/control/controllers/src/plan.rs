@@ -13,15 +13,15 @@ use crate::scheduler::extenders::ExtenderWork;
 /// The result of reconciling one key: API calls, Events and a requeue delay.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// Calls to make. Steps that name the same object are applied in this order, and a later one is dropped if an earlier
-    /// one failed; steps on different objects are independent and may overlap.
+    /// The API calls to make. Steps that name the same object are applied in this order, and a later one is dropped if an earlier one
+    /// failed; steps on different objects are independent and may overlap.
     pub steps: Vec<Step>,
     /// Events to record, fire-and-forget.
     pub reports: Vec<Report>,
     /// Requeue the key after this delay, even without a change.
     pub wake_after: Option<Duration>,
-    /// The time for which the steps may be deferred, from when they were first planned; the key is then reconciled again. A counter that
-    /// changes 1,000 times per second is thus written twice.
+    /// How long the steps may be deferred, measured from when they were first planned; the key is then reconciled again. With a delay of
+    /// 500 ms, a counter that changes 1,000 times per second is written twice per second.
     pub may_wait: Option<Duration>,
     /// Asynchronous requests to scheduler extenders.
     pub extender_requests: Option<Box<ExtenderWork>>,
@@ -32,7 +32,7 @@ pub struct Plan {
 /// An Event to record, and the step of the plan on whose outcome it depends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The Event.
+    /// The Kubernetes Event to record.
     pub notice: EventRecord,
     /// The step that must succeed first. With `None`, the Event is recorded immediately.
     pub of: Option<StepRef>,
@@ -41,9 +41,9 @@ pub struct Report {
 /// A reference to one step of a plan, or to one pod of a step that binds several pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepRef {
-    /// Index of the step.
+    /// The step's index in the plan.
     pub step: usize,
-    /// The pod's index within a Bind; otherwise 0.
+    /// The pod's index within a step that binds several pods; otherwise 0.
     pub place: usize,
 }
 

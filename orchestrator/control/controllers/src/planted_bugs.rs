@@ -10,7 +10,7 @@ podium_types::switched_bugs! {
     AdoptForeignPod,
     /// The scheduler counts a terminating pod's resources as free.
     ForgetTerminatingPods,
-    /// A pod is terminated after the first node, instead of the last, has removed it from its service table.
+    /// A pod is terminated as soon as one node, instead of every node, has removed it from its Service rules.
     FirstTableSpeaksForAll,
     /// A voter is replaced after being down for only a few seconds.
     ReplaceWhoReboots,
@@ -30,9 +30,9 @@ podium_types::switched_bugs! {
     ForgetWhatWasBefore,
     /// A StatefulSet reuses the name of a pod that is still terminating.
     ReuseNameOfEndingPod,
-    /// A DaemonSet ignores its own pod until the pod is bound.
+    /// A DaemonSet ignores its own pod until the pod is bound to a node.
     OverlookWaitingDaemon,
-    /// A Job releases a finished pod without counting it.
+    /// A Job removes its finalizer from a finished pod without counting the pod.
     ReleaseUncounted,
     /// A CronJob infers its past runs only from the Jobs that still exist.
     ForgetLastRun,

@@ -36,7 +36,7 @@ pub struct Pod {
     /// The pod's resourceVersion.
     pub revision: u64,
     pub metadata: Arc<Metadata>,
-    /// The grouping key used for counting and selection.
+    /// The pod's namespace, controller and labels, by which pods are grouped for counting and selection.
     pub likeness: Arc<PodClass>,
     /// The spec fields relevant to scheduling.
     pub spec: Arc<Spec>,
@@ -67,7 +67,7 @@ pub struct PodClass {
 /// `status.phase`, in scale-down order: earlier phases are deleted first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// Not all containers have started; also before anything is reported.
+    /// Not all containers have started, or no phase has been reported yet.
     #[default]
     Pending,
     /// The node has lost track of the pod.
@@ -82,7 +82,7 @@ pub enum Phase {
 /// The details of a pod's `PodScheduled=False` condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unschedulable {
-    /// `Unschedulable`, `SchedulingGated`.
+    /// The condition's reason: `Unschedulable` or `SchedulingGated`.
     pub reason: String,
     pub message: String,
     /// `status.nominatedNodeName`: the node where preemption is freeing capacity.
@@ -125,7 +125,7 @@ pub struct Exit {
 }
 
 impl PodClass {
-    /// The lowest key with this namespace and controller.
+    /// The key that sorts first among those with this namespace and controller, for range queries.
     #[must_use]
     pub fn first(namespace: &str, controller: &str) -> Self {
         let labels = Arc::default();
@@ -249,7 +249,7 @@ impl Pod {
         Step::Patch { key: (*self.key).clone(), subresource: Some("status"), patch }
     }
 
-    /// Whether the pod contributes to replica counts exactly as `before` did.
+    /// Whether the pod contributes to replica counts exactly as its earlier version `before` did.
     #[must_use]
     pub fn counts_as(&self, before: &Self) -> bool {
         let state = |pod: &Self| (pod.finished(), pod.ready_since, pod.terminating());

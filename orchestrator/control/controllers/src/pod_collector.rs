@@ -27,7 +27,7 @@ pub struct PodCollector {
 }
 
 impl PodCollector {
-    /// The key under which the finished-pod limit is enforced.
+    /// The work queue key whose reconcile enforces the limit on finished pods.
     fn all() -> ObjectKey {
         ObjectKey::new(resources::PODS, "", "")
     }

@@ -94,7 +94,7 @@ fn has_policies(world: &Cache) -> bool {
     world.of(&NetworkPolicy::RESOURCE).next().is_some()
 }
 
-/// Whether a pod belongs in a roster. A finished pod's status still lists IPs that it no longer holds.
+/// Whether a pod belongs in its node's PodRoster. A finished pod does not: its status lists IPs that it no longer holds.
 fn is_listed(pod: &Pod) -> bool {
     pod.bound() && !pod.finished() && !pod.network.addresses.is_empty()
 }

@@ -106,7 +106,7 @@ fn movable<'a>(world: &'a Cache, deployment: &'a Deployment, now: Now) -> Option
     (counts == [usize::try_from(spec.replicas?).ok()?; 2]).then_some(tally)
 }
 
-/// The oldest pod on the most loaded node and its target node, if it should move.
+/// Returns the oldest pod on the most loaded node, and the node to move it to, if a move is worthwhile.
 fn find_move<'a>(
     world: &'a Cache,
     tally: &'a PodCounts,

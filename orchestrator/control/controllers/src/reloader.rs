@@ -22,7 +22,7 @@ use crate::plan::Plan;
 use crate::workload::annotation;
 
 const COMPONENT: &str = "reloader";
-/// Workload annotation with the fingerprints, as JSON.
+/// The workload annotation that holds the hashes of the ConfigMaps and Secrets that its pods use, as JSON.
 pub(crate) const SEEN: &str = "podium.dev/configuration-seen";
 /// Pod template annotation with the revision of the change that triggered the last rollout.
 const ROLLED: &str = "podium.dev/configuration-revision";

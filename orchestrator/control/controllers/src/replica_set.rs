@@ -50,7 +50,7 @@ impl Controller for ReplicaSetController {
         object.view.replica_set().map(|set| plan(world, object, set, now)).unwrap_or_default()
     }
 
-    /// A Deployment and its ReplicaSets share its surge.
+    /// Serializes a ReplicaSet with its Deployment and the Deployment's other ReplicaSets, because they share `maxSurge`.
     fn family(&self, world: &Cache, key: &ObjectKey) -> ObjectKey {
         match world.object(key).and_then(|object| object.metadata.controller()) {
             Some(owner) if owner.kind == "Deployment" => {
@@ -140,7 +140,7 @@ fn scale(
     }
 }
 
-/// Per-node counts of the workload's active pods: across all ReplicaSets of this one's owner, or in this one alone.
+/// The number of active pods on each node, counted across all ReplicaSets of the owner of `set`, or in `set` alone if it has no owner.
 fn pods_per_node(world: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| world.dependents(uid));

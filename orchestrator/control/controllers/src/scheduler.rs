@@ -104,7 +104,7 @@ impl Controller for Scheduler {
     }
 }
 
-/// The node that another pod like this would get. `None` for bin-packing profiles and pods that need extenders.
+/// The node that the scheduler would choose for another copy of this pod. `None` for bin-packing profiles and pods that need extenders.
 pub(crate) fn next_node<'a>(world: &'a Cache, pod: &'a Pod) -> Option<&'a NodeInfo> {
     profile::Profile::of(world, &pod.spec)
         .filter(|it| !it.packs && it.lane(&pod.spec).is_none())?;

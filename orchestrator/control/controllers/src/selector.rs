@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-/// The labels of an object, or none.
+/// The labels of an object, which may be empty.
 pub type Labels = BTreeMap<String, String>;
 
 /// Whether a selector selects these labels. An empty selector selects everything.

@@ -25,7 +25,7 @@ use crate::plan::Plan;
 
 const READY: &str = "Ready";
 
-/// The ServiceCIDR controller.
+/// The controller that maintains each ServiceCIDR's `Ready` condition and finalizes deleted ranges.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServiceCidrController;
 

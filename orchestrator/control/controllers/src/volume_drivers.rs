@@ -56,7 +56,7 @@ pub use snapshotter::Snapshotter;
 use backing::BackingVolume;
 
 const DRIVERS: [&str; 3] = [LOCAL_DRIVER, REPLICATED_DRIVER, NFS_DRIVER];
-/// Finalizer that keeps an Allotment until its data is erased.
+/// The finalizer that keeps an Allotment (the storage behind a built-in volume) until its data is erased.
 const BYTES_PROTECTION: &str = "podium.dev/bytes";
 /// Finalizer that keeps a PV until its reclaim policy has been applied. Same name as in Kubernetes' external-provisioner.
 const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -88,7 +88,7 @@ fn allotment<'a>(world: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotm
     world.get_with_object::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
 }
 
-/// The name of a PV's Allotment, if the PV uses a built-in driver.
+/// The name of a PV's Allotment (the storage behind it), if the PV uses a built-in driver.
 fn handle_of(volume: &Volume) -> Option<&str> {
     volume.csi.as_ref().filter(|(driver, _)| is_built_in(driver)).map(|(_, handle)| handle.as_str())
 }
@@ -103,7 +103,8 @@ fn unique_names(handle: &str) -> impl Iterator<Item = String> {
     DRIVERS.into_iter().map(move |driver| format!("kubernetes.io/csi/{driver}^{handle}"))
 }
 
-/// The backing objects that a change may affect: the changed one, or those of a node that was added, removed or changed readiness.
+/// The Allotments and ReplicatedVolumes (the storage behind built-in PVs) that a change may affect: the changed one, or those of a node
+/// that was added, removed or changed readiness.
 fn affected<'a>(world: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
     let name = change.key.name.as_str();
     let mut all: Vec<_> =
@@ -127,7 +128,7 @@ fn readiness_changed(change: &Change) -> bool {
     ready(change.before()) != ready(change.after())
 }
 
-/// Chooses the node that creates and removes NFS directories: any Ready node, preferably a voter.
+/// Chooses the node that creates and removes NFS directories: any Ready node, preferably a control-plane machine.
 fn nfs_provisioning_node(world: &Cache) -> Option<&str> {
     let ready = world.all::<Node>().filter(|(_, node)| filter::ready(node));
     let votes = |node: &Node| {
@@ -139,7 +140,7 @@ fn nfs_provisioning_node(world: &Cache) -> Option<&str> {
     ready.min_by_key(|(_, node)| !votes(node)).map(|(key, _)| key.name.as_str())
 }
 
-/// The step that creates an Allotment or a ReplicatedVolume.
+/// The step that requests storage for a built-in volume, by creating an Allotment or a ReplicatedVolume.
 fn order<Kind: Typed>(name: &str, spec: &impl Serialize) -> Step {
     let object = json!({
         "apiVersion": "podium.dev/v1", "kind": Kind::KIND,

@@ -26,19 +26,19 @@ pub use protection::SnapshotProtection;
 
 /// The API group of the three snapshot kinds.
 pub const GROUP: &str = "snapshot.storage.k8s.io";
-/// VolumeSnapshots.
+/// The API resource of VolumeSnapshots.
 pub const SNAPSHOTS: GroupResource = GroupResource::new(GROUP, "volumesnapshots");
-/// VolumeSnapshotContents.
+/// The API resource of VolumeSnapshotContents.
 pub const CONTENTS: GroupResource = GroupResource::new(GROUP, "volumesnapshotcontents");
-/// VolumeSnapshotClasses.
+/// The API resource of VolumeSnapshotClasses.
 pub const CLASSES: GroupResource = GroupResource::new(GROUP, "volumesnapshotclasses");
 
-/// Finalizer that keeps a content until the driver has applied its deletion policy. The driver removes it.
+/// The finalizer that keeps a VolumeSnapshotContent until the driver has applied its deletion policy. The driver removes the finalizer.
 pub(crate) const CONTENT_PROTECTION: &str =
     "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
 /// Finalizer that keeps a PVC until its snapshots have been taken.
 const SOURCE_PROTECTION: &str = "snapshot.storage.kubernetes.io/pvc-as-source-protection";
-/// Annotation on a content whose snapshot has been deleted.
+/// The annotation on a VolumeSnapshotContent whose VolumeSnapshot has been deleted.
 const RELEASED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
 
 /// Whether objects of a resource are kept as [`TypedView::Snapshotting`].
@@ -81,7 +81,7 @@ impl<'a> Snapshot<'a> {
         text(self.json, &["spec", "source", "persistentVolumeClaimName"])
     }
 
-    /// The key of the bound or expected content. Once the snapshot is bound, `spec.source` is ignored.
+    /// The key of the bound or expected VolumeSnapshotContent. Once the snapshot is bound, `spec.source` is ignored.
     fn content_key(&self) -> ObjectKey {
         let named =
             self.bound_name().or(text(self.json, &["spec", "source", "volumeSnapshotContentName"]));
@@ -94,7 +94,7 @@ impl<'a> Snapshot<'a> {
         text(self.json, &["status", "boundVolumeSnapshotContentName"])
     }
 
-    /// The snapshot's content, if the two reference each other.
+    /// The snapshot's VolumeSnapshotContent, if the two reference each other.
     pub(crate) fn bound(&self, world: &'a Cache) -> Option<Content<'a>> {
         let content = Content::of(world.object(&self.content_key())?)?;
         (content.snapshot_uid() == Some(self.object.uid())).then_some(content)

@@ -56,9 +56,9 @@ pub struct Member {
 pub struct Members {
     /// The leader's member ID.
     pub leader: u64,
-    /// Keyed by member ID.
+    /// All members, by member ID.
     pub all: BTreeMap<u64, Member>,
-    /// Whether a previous leader left the cluster in a joint configuration.
+    /// Whether a previous leader left the cluster in Raft's joint configuration, halfway through a membership change.
     pub unsettled: bool,
 }
 
@@ -103,7 +103,7 @@ pub struct VoterTimeouts {
     pub away: Duration,
     /// The downtime after which a cordoned voter, which is under planned maintenance, is replaced.
     pub maintenance: Duration,
-    /// The stable period required before a healthy voter is moved, which is never urgent.
+    /// How long the cluster must be stable before a healthy voter is swapped for another machine, which is never urgent.
     pub steady: Duration,
     /// The grace period for a new learner, which restarts its daemon and is briefly unreachable.
     pub entering: Duration,
@@ -127,11 +127,11 @@ const MAX_VOTERS: usize = 5;
 #[derive(Debug, Clone)]
 pub struct VoterSelector {
     timeouts: VoterTimeouts,
-    /// A voter is never replaced before its pods are evicted.
+    /// The time from a node's last heartbeat until its pods are evicted. A voter is never replaced sooner.
     eviction_delay: Duration,
     /// The maximum number of voters.
     max_voters: usize,
-    /// By identity key.
+    /// Each machine's availability, by identity key.
     availability: BTreeMap<String, Presence>,
 }
 
@@ -174,7 +174,7 @@ impl VoterSelector {
         .next()
     }
 
-    /// Merges members and machines, each with the duration of its current availability state.
+    /// Joins the Raft members with the machines, and notes how long each has been in its current availability state.
     fn participants(
         &mut self,
         members: &Members,

@@ -9,7 +9,7 @@ use podium_controllers::scheduler::device_selectors::{
 use podium_types::object::list_at;
 use serde_json::{Map, Value, json};
 
-/// This expression builds the values of the variable `device`, whose versions and quantities have no JSON form.
+/// The CEL expression that builds the values of the variable `device`. It is needed because versions and quantities have no JSON form.
 const DEVICES: &str = "devices.map(it, {
     'index': it.index, 'driver': it.driver, 'allowMultipleAllocations': it.allowMultipleAllocations,
     'attributes': it.attributes.transformMap(domain, entries, entries.transformMap(name, entry,

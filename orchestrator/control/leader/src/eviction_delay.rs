@@ -8,10 +8,11 @@ use podium_types::namespace::SYSTEM;
 use podium_types::{ObjectKey, Step};
 use serde_json::json;
 
-/// Twice the 30 s for which clouds pause a VM during host maintenance; the rest is for reconnecting.
+/// The default delay on clouds: twice the 30 s for which they pause a VM during host maintenance, which leaves time to reconnect.
 const CLOUD_DEFAULT_SECONDS: u32 = 60;
 
-/// Stores the configured delay, or the default of a new cluster. Must run before bootstrap: a cluster is new while it has no `kube-system`.
+/// Stores the configured pod eviction delay, or the default for a new cluster. Must run before the default objects are created: a cluster
+/// is new while it has no `kube-system`.
 pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<(), Status> {
     let default = settings.on_cloud.then_some(CLOUD_DEFAULT_SECONDS);
     let Some(seconds) = settings.eviction_seconds.or(default) else { return Ok(()) };

@@ -15,7 +15,7 @@ use podium_controllers::driver::{Input, RunId};
 use podium_types::validation::Cause;
 use serde_json::Value;
 
-/// Wraps the pipeline for one run, to report when the run starts and stops waiting.
+/// Wraps the API pipeline for one reconcile, to report when it starts and stops waiting for a webhook or a CEL expression.
 pub(crate) fn with_wait_tracking(
     pipeline: Pipeline,
     run: RunId,

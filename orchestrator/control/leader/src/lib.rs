@@ -62,7 +62,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The dependencies of the controller manager.
 #[derive(Clone)]
 pub struct ControllerManager {
-    /// This member's store.
+    /// This control-plane machine's replica of the Raft store.
     pub store: Arc<dyn StoreHandle>,
     /// The API pipeline. Its store is replaced by one that writes only in the current term.
     pub pipeline: Pipeline,
@@ -70,7 +70,7 @@ pub struct ControllerManager {
     pub settings: Settings,
     /// The port at which the API is served.
     pub port: u16,
-    /// Voter management. With `None`, the membership is never changed.
+    /// The management of Raft voters (control-plane machines). With `None`, the membership is never changed.
     pub seats: Option<VoterManager>,
 }
 
@@ -85,7 +85,7 @@ pub trait LeaderEnv: Send + Sync {
     /// Completes when [`LeaderEnv::servers`] differs from `known`.
     fn servers_other_than(&self, known: Vec<IpAddr>) -> BoxFuture<'static, ()>;
 
-    /// Configures a term's driver before its first step, for example with health monitoring.
+    /// Configures the controller driver of a new leadership term before its first step, for example to enable node health monitoring.
     fn prepare(&self, driver: Driver, _now: Now) -> Driver {
         driver
     }
@@ -118,7 +118,7 @@ pub trait LeaderEnv: Send + Sync {
     /// Reports an object that failed to decode and is invisible to controllers.
     fn unreadable(&self, key: &ObjectKey, reason: &str);
 
-    /// Receives, after every step, whether this member is the leader with idle controllers.
+    /// Called after every driver step with whether this machine is the leader and its controllers are idle.
     fn at_rest(&self, at_rest: bool);
 
     /// Simulates the CPU time of a step with this many inputs and actions. On a real machine it completes immediately.

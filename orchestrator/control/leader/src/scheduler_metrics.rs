@@ -9,7 +9,7 @@ use podium_types::{Step, object};
 /// The results of one scheduling cycle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SchedulingAttempts {
-    /// Pods that are bound.
+    /// The number of pods that were bound.
     pub scheduled: usize,
     /// Pods newly marked unschedulable, or with a changed reason.
     pub unschedulable: usize,
@@ -27,7 +27,7 @@ pub(crate) struct SchedulingCycle {
 }
 
 impl SchedulingCycle {
-    /// `None` if these are the calls of another controller.
+    /// Starts tracking a scheduling cycle's API calls. Returns `None` if `controller` is not the scheduler.
     pub(crate) fn of(controller: &str, calls: &[Call]) -> Option<Self> {
         let binds = |call: &Call| if let Step::Bind { pods } = &call.step { pods.len() } else { 0 };
         let refuses = |call: &&Call| {

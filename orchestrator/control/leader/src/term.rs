@@ -52,7 +52,7 @@ pub(crate) struct Term<'a> {
     told: Peekable<BoxStream<'static, Input>>,
     /// The driver's in-flight actions.
     in_flight: FuturesUnordered<BoxFuture<'static, TaskResult>>,
-    /// The channel on which runs report that they are waiting.
+    /// The channel on which reconciles report that they are waiting for an external server, such as a webhook.
     waiting: (UnboundedSender<Input>, UnboundedReceiver<Input>),
     /// Completes when the term ends or the API server addresses change.
     over: Fuse<BoxFuture<'static, ()>>,
@@ -149,8 +149,8 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Waits for the next event. External inputs have the lowest priority, since [`Term::listen`] drains them anyway, and so cannot starve
-    /// other sources.
+    /// Waits for the next event. External inputs have the lowest priority, so that they cannot starve other sources; [`Term::listen`]
+    /// drains them anyway.
     async fn next(&mut self) -> TermEvent {
         let now = self.pipeline.now().monotonic;
         let seats = self.seats.as_ref().and_then(|seats| seats.next_reconcile(self.driver.world()));

@@ -33,7 +33,7 @@ impl StoreHandle for TermStore {
         self.store.transact_in(term, transaction)
     }
 
-    /// Never forwards: the next leader must not carry out this leader's decision.
+    /// Submits a transaction without ever forwarding it, because the next leader must not carry out this leader's decision.
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         self.transact(transaction)
     }

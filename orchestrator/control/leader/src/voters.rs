@@ -25,7 +25,7 @@ const MACHINES_PER_INTERVAL: usize = 2_000;
 /// The dependencies and settings of voter management.
 #[derive(Clone)]
 pub struct VoterManager {
-    /// This member's store.
+    /// The interface through which this machine's store changes the Raft membership.
     pub electorate: Arc<dyn MembershipAdmin>,
     /// Generates a never-used member ID for the named machine.
     pub ids: Arc<dyn Fn(&str) -> MemberId + Send + Sync>,
@@ -40,7 +40,7 @@ pub(crate) struct TermVoters {
     seats: VoterManager,
     council: VoterSelector,
     next_reconcile: Duration,
-    /// Alive while a membership change is in progress.
+    /// A weak reference that is alive while a membership change is in progress.
     in_progress: Weak<()>,
 }
 

@@ -134,7 +134,8 @@ fn write(
     block_on(fork.pipeline.patch(user, &target, &patch, &options)).map(drop)
 }
 
-/// Sets the fields that only `previous` has to null, outside lists. Returns whether a list differs in more than container images.
+/// Sets the fields that `previous` has and `patch` lacks to null in `patch`, except inside lists. Returns whether any list differs in more
+/// than container images.
 fn mark_removed_fields(previous: &Value, patch: &mut Value) -> bool {
     match (previous, patch) {
         (Value::Object(previous), Value::Object(patch)) => {

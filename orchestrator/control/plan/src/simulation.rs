@@ -29,7 +29,8 @@ use crate::nodes::SimulatedNodes;
 
 /// The first clock step after a write. Each step without a write is twice as long as the previous one.
 const FIRST_TICK: Duration = Duration::from_millis(250);
-/// The cluster has converged after this long without a write, plus its eviction delay. It outlasts the usual toleration of 300 s.
+/// The time without a write, in addition to the cluster's pod eviction delay, after which the simulation has converged. It outlasts the
+/// usual toleration of 300 s.
 const QUIET_PERIOD: Duration = Duration::from_secs(360);
 /// The limit on the growth of the forked store.
 const MAX_GROWTH_BYTES: usize = 16 << 20;

@@ -106,7 +106,7 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// Sums the ready pods that have a value and, separately, the rest. Ignores readings for pods outside the workload.
+/// Returns two totals: for the ready pods that have a metric value, and for all other pods. Ignores readings for pods outside the workload.
 fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[UsageSum; 2], String> {
     let values: BTreeMap<&str, i64> = readings.iter().map(|it| (&*it.of, it.value_milli)).collect();
     let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];

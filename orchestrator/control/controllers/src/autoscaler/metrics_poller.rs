@@ -39,7 +39,7 @@ pub(crate) struct MetricsPoller {
     /// Whether node queries are in flight.
     is_polling: bool,
     due: Duration,
-    /// Keyed by HPA UID.
+    /// The recommendation history of each HPA, by UID.
     histories: BTreeMap<Arc<str>, History>,
     /// HPAs with API queries in flight.
     inquiring: BTreeSet<ObjectKey>,
@@ -49,7 +49,7 @@ pub(crate) struct MetricsPoller {
     summaries: Summaries,
     /// The last `scale` subresource read by each HPA that targets a custom resource.
     scales: BTreeMap<ObjectKey, (ObjectRef, Scale)>,
-    /// The uids of workloads that have more than one autoscaler.
+    /// The UIDs of workloads that more than one HPA targets.
     contested: BTreeSet<Arc<str>>,
     /// Autoscalers whose last evaluation panicked. Each round retries them.
     pub(crate) panics: BTreeMap<ObjectKey, Panic>,
@@ -140,7 +140,7 @@ impl MetricsPoller {
         }
     }
 
-    /// [`MetricsPoller::evaluate`] inside a panic boundary.
+    /// Runs [`MetricsPoller::evaluate`], and catches and records a panic.
     fn advise(
         &mut self,
         world: &Cache,

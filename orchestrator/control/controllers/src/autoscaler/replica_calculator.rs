@@ -30,7 +30,7 @@ pub(super) struct TargetPods<'a> {
 
 struct Metric<'a> {
     resource: &'a str,
-    /// `None` for the whole pod.
+    /// The container to measure; `None` for the whole pod.
     container: Option<&'a str>,
     target: &'a MetricTarget,
 }
@@ -79,7 +79,7 @@ impl TargetPods<'_> {
         most.unwrap_or(advice.from)
     }
 
-    /// Sums the pods that have metrics and, separately, the rest.
+    /// Returns two usage totals: for the pods that have metrics, and for all other pods.
     fn sums(&self, metric: &Metric<'_>) -> Result<[UsageSum; 2], String> {
         let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
         for pod in &self.pods {

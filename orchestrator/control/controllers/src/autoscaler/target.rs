@@ -15,7 +15,7 @@ use crate::pod::Pod;
 pub(super) struct Workload<'a> {
     pub(super) object: &'a Object,
     pub(super) replicas: i32,
-    /// Set only for a custom resource.
+    /// The target's `scale` subresource; set only for a custom resource.
     pub(super) scale: Option<&'a Scale>,
 }
 

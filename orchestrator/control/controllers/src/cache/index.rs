@@ -31,20 +31,21 @@ type LabelPair = (String, String);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    /// Never iterated, so unordered. A tree of a million random strings would cost twenty CPU cache misses per lookup.
+    /// Object keys by UID. A hash map suffices because it is never iterated; a tree of a million random strings would cost twenty CPU cache
+    /// misses per lookup.
     pub(super) by_uid: HashMap<Arc<str>, Arc<ObjectKey>>,
     pub(super) dependents: BTreeMap<Arc<str>, Keys>,
-    /// ReplicaSets and ControllerRevisions without a controller. (Pods without one have tallies.)
+    /// ReplicaSets and ControllerRevisions without a controller. Pods without a controller are found through the pod counts instead.
     pub(super) unowned: BTreeMap<NamespacedResource, Keys>,
-    /// Objects with label selectors, each under one required label pair, or under `None` if it requires none.
+    /// Objects that have a label selector, each indexed under one label that the selector requires, or under `None` if it requires none.
     pub(super) selecting: BTreeMap<(NamespacedResource, Option<LabelPair>), Keys>,
     pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
     /// Workloads that opted in to restarts on configuration changes.
     pub(super) rolling: BTreeMap<NamespacedResource, Keys>,
     pub(super) linked: BTreeMap<IndexKey, Keys>,
-    /// Ordered by last occurrence.
+    /// Events, ordered by last occurrence.
     pub(super) events: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
-    /// Ordered by creation time.
+    /// Succeeded and Failed pods, ordered by creation time.
     pub(super) finished_pods: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
     pub(super) nodes: Nodes,
     pub(super) tallies: PodCountIndex,
@@ -197,7 +198,7 @@ fn slice_place(object: &Object) -> Option<(String, String)> {
     Some((object.key.namespace.clone(), service.clone()))
 }
 
-/// `None` for an object that selects nothing.
+/// The key under which an object's label selector is indexed; `None` for an object that selects nothing.
 fn selecting_place(object: &Object) -> Option<(NamespacedResource, Option<LabelPair>)> {
     let of = |selector: &LabelSelector| {
         let asks = !crate::selector::is_empty(selector);

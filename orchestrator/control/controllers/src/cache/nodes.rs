@@ -37,14 +37,14 @@ impl NodeId {
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
     pub name: Arc<str>,
-    /// `None` if pods are bound to this name but no Node exists.
+    /// The Node object; `None` if pods are bound to this name but no Node exists.
     pub node: Option<Arc<Node>>,
     /// Whether the node accepts any pod: Ready, not cordoned and untainted.
     pub open: bool,
     pub allocatable: Resources,
     /// The requests of the node's unfinished pods.
     pub usage: Usage,
-    /// The node's hostname domain and, if labelled, its zone domain.
+    /// The node's topology domains: its hostname and, if it is labelled, its zone.
     pub places: [Option<Domain>; 2],
     pods: Pods,
     /// The sizes of the node's images, by normalized name.
@@ -81,7 +81,7 @@ pub struct Nodes {
     order: Vec<NodeId>,
     /// The nodes that accept any pod, ordered by unfinished pod count.
     loads: BTreeSet<(usize, NodeId)>,
-    /// The domains of [`HOSTNAME`] and [`ZONE`].
+    /// The topology domains (distinct values) of the labels [`HOSTNAME`] and [`ZONE`].
     places: [Domains; 2],
     /// The number of bound, unfinished pods at each priority.
     priorities: BTreeMap<i32, usize>,
@@ -160,7 +160,7 @@ impl Nodes {
         self.held.get(namespace)
     }
 
-    /// The bound pods with required anti-affinity, by group and spec.
+    /// The bound pods with required anti-affinity, grouped by namespace, controller, labels and spec.
     pub(crate) fn anti_affine_pods(
         &self,
     ) -> impl Iterator<Item = (&PodClass, &Spec, impl Iterator<Item = &Arc<Pod>>)> {

@@ -12,7 +12,7 @@ use podium_types::{GroupResource, ObjectKey};
 
 use crate::object::Object;
 
-/// A key within its resource and namespace: ordered and found by its name.
+/// An object key that is compared by name only, for use within one resource and namespace.
 #[derive(Debug, Clone)]
 struct Name(Arc<ObjectKey>);
 

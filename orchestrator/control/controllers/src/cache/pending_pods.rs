@@ -33,7 +33,7 @@ impl PodQueue {
         self.pods.len()
     }
 
-    /// Always false for a queue in the cache.
+    /// Whether the queue has no pods; always false for a queue in the cache.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pods.is_empty()

@@ -16,14 +16,15 @@ use super::nodes::NodeId;
 use crate::pod::{DeletionRank, Pod, PodClass, elapsed};
 use crate::selector::Labels;
 
-/// The pods and counts of one group. Finished pods are not counted, and terminating pods count only as terminating.
+/// The pods with the same namespace, controller and labels, and their counts. Finished pods are not counted, and terminating pods count
+/// only as terminating.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PodCounts {
-    /// Neither finished nor terminating.
+    /// The number of pods that are neither finished nor terminating.
     pub active: usize,
-    /// Active and ready.
+    /// The number of active pods that are Ready.
     pub ready: usize,
-    /// Terminating, but not finished.
+    /// The number of pods that are terminating but not finished.
     pub terminating: usize,
     /// A hash that changes whenever a pod is added or removed.
     pub fingerprint: u64,
@@ -65,7 +66,6 @@ impl PodCounts {
         (self.ready - lately.map(|(_, count)| count).sum::<usize>(), next)
     }
 
-    /// Adds a pod.
     pub(crate) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_add(hash(&pod.metadata.uid));
         self.pods.insert(DeletionRank::of(pod, node), Arc::clone(pod));
@@ -101,7 +101,7 @@ impl PodCounts {
     }
 }
 
-/// FNV-1a: deterministic across machines, and an attacker gains nothing from a collision.
+/// Hashes with FNV-1a, which is deterministic across machines. An attacker gains nothing from a collision.
 fn hash(text: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
@@ -119,7 +119,7 @@ pub(super) fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
 /// A namespace, and a label with its value.
 type LabelKey = (Arc<str>, String, String);
 
-/// All pod groups.
+/// The counts of all pod groups. A group is the pods with the same namespace, controller and labels.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PodCountIndex {
     all: BTreeMap<Arc<PodClass>, PodCounts>,
@@ -161,7 +161,8 @@ impl PodCountIndex {
         }
     }
 
-    /// The namespace's groups that have the rarest of these labels; `None` if `labels` is empty.
+    /// The namespace's pod groups that have the least common of these labels, a superset of those that have all. `None` if `labels` is
+    /// empty.
     pub(super) fn marked<'a>(
         &'a self,
         namespace: &str,
@@ -173,7 +174,7 @@ impl PodCountIndex {
         Some(rarest.into_iter().flatten().filter_map(|likeness| self.all.get_key_value(likeness)))
     }
 
-    /// The namespace's groups, starting at `first`.
+    /// The pod groups in the namespace of `first`, in key order from `first` on.
     pub(super) fn from<'a>(
         &'a self,
         first: &PodClass,

@@ -15,7 +15,7 @@ use crate::pod::Pod;
 const NODES: [&str; 4] = ["n0", "n1", "n2", "n3"];
 const NAMESPACES: [&str; 2] = ["a", "b"];
 
-/// Draws small numbers from one large one, so that a case shrinks to few traits.
+/// Derives small test values from one large number, so that a failing case shrinks to a simple one.
 struct Generator(u64);
 
 impl Generator {

@@ -42,7 +42,7 @@ impl Cache {
         self.objects.get(key).cloned()
     }
 
-    /// Replaces a half-updated index with a new one. Objects for which `insert` panics become opaque.
+    /// Rebuilds the index after a panic left it half updated. Objects for which `insert` panics keep only their metadata.
     fn reindex(&mut self, insert: impl Fn(&mut Index, &Object)) {
         loop {
             self.index = Index::default();
@@ -59,7 +59,7 @@ impl Cache {
         }
     }
 
-    /// The typed view of an object. Fails the current plan if the object is opaque.
+    /// The typed view of an object. Fails the current reconcile if only the object's metadata is cached, after a panic.
     pub(super) fn typed<'a, T: Typed>(&self, object: &'a Object) -> Option<&'a Arc<T>> {
         let view = T::of(&object.view);
         if view.is_none() && object.key.resource == T::RESOURCE {
@@ -68,7 +68,7 @@ impl Cache {
         view
     }
 
-    /// Fails the current plan if `owner` controls an opaque object and is not being deleted.
+    /// Fails the current reconcile if `owner` is not being deleted and controls an object that could not be cached because of a panic.
     pub(crate) fn require_dependents(&self, owner: &ObjectKey) {
         let owner_of = |key: &ObjectKey| self.by_uid(&self.object(key)?.metadata.controller()?.uid);
         self.require_cached(|key| {
@@ -76,7 +76,7 @@ impl Cache {
         });
     }
 
-    /// Fails the current plan with the panic of an opaque object that it needs.
+    /// Fails the current reconcile if an object that `is_needed` selects could not be cached because of a panic.
     pub(super) fn require_cached(&self, is_needed: impl Fn(&ObjectKey) -> bool) {
         if let Some((_, panic)) = self.opaque.iter().find(|(key, _)| is_needed(key))
             && panic_containment::is_inside()

@@ -9,7 +9,7 @@ use crate::volume_drivers::replicated;
 /// The pods to evict before a machine reboots: those that a controller recreates elsewhere.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DrainState {
-    /// The number still on the node.
+    /// The number of pods to evict that are still on the node.
     pub(super) left: usize,
     /// Pods that may all be evicted now, with their UIDs.
     pub(super) free: Vec<(ObjectKey, String)>,

@@ -7,7 +7,7 @@ use podium_types::kinds::podium::cluster_upgrade::{DAYS, OsWindow, minute_of_day
 
 const DAY: i64 = 24 * 60;
 const WEEK: i64 = 7 * DAY;
-/// The first of January 1970 was a Thursday.
+/// The weekday of 1 January 1970, a Thursday, counting Monday as 0.
 const FIRST_DAY: i64 = 3;
 
 /// The time until the next window opens; zero inside a window or if none is configured.

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::object::Object;
 use crate::workload::status;
 
-/// Annotation `FROM/TO,FROM/TO`: the intervals in which nothing has run.
+/// The annotation that lists the time intervals in which no Job has run, as `FROM/TO,FROM/TO`.
 const GAPS: &str = "podium.dev/not-run-between";
 /// Annotation with the start of the history, set if the clock has read earlier than the CronJob's creation time.
 const SINCE: &str = "podium.dev/scheduled-since";
@@ -55,7 +55,7 @@ impl ScheduleHistory {
         time <= self.last.unwrap_or(self.created) && self.gap_around(time).is_none()
     }
 
-    /// The scheduled time to run now. A gap applies only while the clock is inside it.
+    /// The scheduled time to run now, if any. A time in a recorded gap is run only while the clock is inside that gap.
     pub(super) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let time = schedule.latest(now)?;
         let is_behind = self.gap_around(time).is_some_and(|place| self.gaps[place].1 <= now);
@@ -77,7 +77,7 @@ impl ScheduleHistory {
         self.open(left);
     }
 
-    /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait for it.
+    /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait until that time.
     pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
         let since = self.since.unwrap_or(self.created);
         let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };

@@ -28,7 +28,7 @@ pub(super) enum NodeEligibility {
 pub(super) struct Placement<'a> {
     pub(super) template: Value,
     spec: Spec,
-    /// `nodeName`
+    /// The template's `nodeName`, which restricts the DaemonSet to one node.
     only: Option<&'a String>,
 }
 

@@ -19,7 +19,8 @@ use crate::pod::{Pod, remaining_delay};
 
 const COMPONENT: &str = "node-startup-controller";
 
-/// Long enough to pull large images. The timeout keeps any tenant's broken DaemonSet from blocking the node.
+/// The time after which the startup taint is removed regardless; long enough to pull large images. The timeout keeps any tenant's broken
+/// DaemonSet from blocking the node.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The node startup controller, keyed by Node.

@@ -14,7 +14,7 @@ use crate::object::{Object, Typed};
 use crate::selector::Labels;
 use crate::workload::counts::Counts;
 
-/// One ReplicaSet.
+/// The current and desired state of one ReplicaSet.
 #[derive(Debug, Clone)]
 pub(super) struct PlannedReplicaSet {
     pub(super) key: ObjectKey,

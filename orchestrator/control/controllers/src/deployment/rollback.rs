@@ -27,9 +27,9 @@ use crate::workload::annotation;
 use crate::workload::ownership::{Owner, reference_to};
 
 const COMPONENT: &str = "deployment-fallback";
-/// ReplicaSet annotation that holds [`LastGoodRevision`] as JSON.
+/// The ReplicaSet annotation that marks a completed rollout. It holds [`LastGoodRevision`] as JSON.
 pub(super) const SERVED: &str = "podium.dev/served";
-/// The label on ConfigMap copies.
+/// The label on the ConfigMap copies that are kept for a rollback.
 const COPY: &str = "podium.dev/copy-for-fallback";
 
 /// The automatic rollback controller.
@@ -189,7 +189,7 @@ impl RollbackSync<'_> {
         Plan::of(spare.map(|copy| copy.delete(Propagation::Background)).collect())
     }
 
-    /// Name and content that a copy of a ConfigMap would have now.
+    /// Returns the name and content that a copy of this ConfigMap would have if it were made now.
     fn copy_of(&self, name: &str) -> Option<(String, &Values)> {
         let content = self.config_map(name).filter(|it| !is_copy(it))?.view.values()?;
         let digest = derived::digest(&[self.object.uid(), name, content.digest()]);

@@ -37,7 +37,7 @@ pub(super) fn has_timed_out(deployment: &Deployment, set: &str) -> bool {
         && progress.message.as_ref().is_some_and(|message| message.contains(&format!("\"{set}\"")))
 }
 
-/// Adds the step that brings the status up to date, and the wake time of the progress deadline.
+/// Adds the status update to the plan, and requeues the Deployment for its progress deadline.
 pub(super) fn report(
     object: &Object,
     deployment: &Deployment,
@@ -252,7 +252,7 @@ fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCo
     status.conditions.iter().flatten().find(|condition| condition.type_.as_deref() == Some(kind))
 }
 
-/// Sets a condition unless status and reason are as they were; the transition time moves with the status only.
+/// Sets a condition, unless its status and reason are unchanged. The transition time changes only when the status does.
 fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     let kind = condition.type_.as_deref().unwrap_or_default();
     if let Some(current) = find(status, kind) {

@@ -17,7 +17,8 @@ use crate::pod::elapsed;
 use crate::workload::annotation;
 use crate::{leader_lease, scheduler};
 
-/// A smaller backlog is not overload, however old: it is blocked elsewhere, or there was no leader.
+/// The smallest backlog, in objects, that counts as overload. A smaller one does not, however old: it is blocked elsewhere, or there was no
+/// leader.
 const MIN_OVERLOAD_BACKLOG: usize = 100;
 /// The lag at which Normal Events are dropped. An Event costs about as much as the work that it reports.
 const DROP_EVENTS_LAG: Duration = Duration::from_secs(2);
@@ -29,9 +30,9 @@ const REPORT_LAG: Duration = Duration::from_secs(5);
 pub struct Backlog {
     /// The number of queued keys.
     pub keys: usize,
-    /// Unscheduled pods of the built-in schedulers: active, gated and unschedulable.
+    /// The numbers of unscheduled pods of the built-in schedulers: active, gated and unschedulable.
     pub pods: [usize; 3],
-    /// The wait time of the oldest key or untried pod.
+    /// How long the oldest queued key, or pod that the scheduler has not tried yet, has been waiting.
     pub behind: Duration,
     /// The number of Events dropped in this term to shed load.
     pub dropped_events: u64,
@@ -60,7 +61,7 @@ impl Backlog {
 pub(super) struct BacklogPublisher {
     /// The earliest time of the next write.
     next: Duration,
-    /// Whether the annotation was present at the last check.
+    /// Whether the Lease had the overload annotation at the last check.
     is_noted: bool,
 }
 

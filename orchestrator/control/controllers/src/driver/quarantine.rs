@@ -26,7 +26,7 @@ use crate::plan::Plan;
 use crate::pod::Pod;
 use crate::{leader_lease, scheduler};
 
-/// The first back-off; it doubles up to [`RETRY_INTERVAL`]. Short, because a panic may depend on a passing state.
+/// The first back-off; it doubles up to [`RETRY_INTERVAL`]. Short, because a panic may depend on a transient state.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
 
 /// The work that panicked.
@@ -34,13 +34,13 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 enum Stage {
     /// Decoding or indexing. The cache retries at the object's next event.
     Cache,
-    /// An autoscaler's evaluation. The meter retries in each round.
+    /// An HPA's evaluation. The metrics poller retries in each round.
     Metrics,
-    /// `keys_for` of the controller with this index.
+    /// The `keys_for` method of the controller with this index.
     Keys(usize),
-    /// A plan or one of its calls. The task is suspended.
+    /// A reconcile or one of its API calls. The work queue key is suspended.
     Plan(TaskKey),
-    /// One pod of a scheduling cycle. The task continues without that pod.
+    /// The scheduling of one pod. The scheduling cycle continues without that pod.
     Batch(TaskKey),
 }
 
@@ -61,7 +61,7 @@ struct Entry {
     _counted: QuarantineToken,
 }
 
-/// The quarantined objects of one term. Normally empty, so it has no indexes.
+/// The objects that are not reconciled because they caused a panic in this leadership term. Normally empty, so it has no indexes.
 #[derive(Default)]
 pub(super) struct Quarantine {
     entries: BTreeMap<(ObjectKey, Stage), Entry>,
@@ -99,7 +99,7 @@ impl Quarantine {
         }
     }
 
-    /// Whether a task may be planned now. If so, this is the retry of its entries that are due.
+    /// Returns whether a task may be reconciled now. Marks its quarantine entries that are due as being retried.
     fn admit(&mut self, task: &TaskKey) -> bool {
         let (mut is_suspended, mut is_due) = (false, false);
         for ((_, stage), entry) in &mut self.entries {
@@ -136,7 +136,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The plan of a task and its breadth; `None` if the task is suspended or panics.
+    /// Reconciles a task, and returns its plan and the number of items scanned. Returns `None` if the task is suspended or panics.
     pub(super) fn plan(&mut self, task: &TaskKey, now: Now) -> Option<(Plan, usize)> {
         if !self.quarantine.admit(task) {
             return None;
@@ -170,7 +170,7 @@ impl Driver {
         }
     }
 
-    /// Releases the objects whose retry in this task has not panicked.
+    /// Ends the quarantine of the objects that this task has retried without a panic.
     pub(super) fn survived(&mut self, task: &TaskKey) {
         let tried = |stage: &Stage, entry: &Entry| {
             entry.state == State::Trying && stage.task() == Some(task)
@@ -180,7 +180,7 @@ impl Driver {
         }
     }
 
-    /// Retries what is due, and takes over new panics from the cache and the meter.
+    /// Retries the quarantined objects that are due, and quarantines those that newly panicked in the cache or the HPA metrics poller.
     pub(super) fn retry_quarantined(&mut self) {
         let now = self.quarantine.now;
         let mut due =
@@ -211,7 +211,7 @@ impl Driver {
         self.skip_pods();
     }
 
-    /// Records the Events of this step, also while the leader is overloaded.
+    /// Records the Events of this step, even while the leader is overloaded.
     pub(super) fn report_quarantined(&mut self, now: Now) -> Option<Action> {
         let notices = std::mem::take(&mut self.quarantine.notices);
         let steps = notices.iter().map(|notice| record(&self.world, notice, now));

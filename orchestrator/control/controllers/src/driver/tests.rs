@@ -14,7 +14,7 @@ use crate::plan::Plan;
 mod overload;
 mod panics;
 
-/// A stub controller that patches each node below revision 100. All nodes are one family.
+/// A stub controller that patches each node below revision 100. All its keys are reconciled one at a time.
 struct Counter;
 
 impl Controller for Counter {

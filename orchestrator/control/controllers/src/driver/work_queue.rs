@@ -31,13 +31,13 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// The queue length at which urgent keys go first: more than the driver reconciles in one step.
 const LONG: usize = 512;
-/// Added to the queue position of every non-urgent key.
+/// An offset added to the queue position of every non-urgent key, so that it sorts after the urgent ones.
 const BEHIND_URGENT: u64 = 1 << 63;
 
 /// An entry of the work queue: a controller and the key of the object to reconcile.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskKey {
-    /// Index of the controller.
+    /// The controller's index in the driver's list.
     pub controller: usize,
     pub key: ObjectKey,
 }
@@ -49,9 +49,9 @@ enum State {
     Idle,
     /// In `queued` at this position.
     Queued { place: u64 },
-    /// In a family's parked set; returns to this position later.
+    /// Waiting until a related key has finished or the cache shows its writes. The key then returns to this queue position.
     Parked { place: u64 },
-    /// Being planned and applied.
+    /// Being planned and applied. `asked` is set if the key was enqueued again meanwhile.
     Running { family: ObjectKey, asked: bool },
     /// In backoff or cooldown until its timer fires.
     Delayed,
@@ -84,9 +84,9 @@ pub struct WorkQueue {
     tasks: BTreeMap<TaskKey, Task>,
     queued: BTreeMap<u64, TaskKey>,
     timers: BTreeSet<(Duration, TaskKey)>,
-    /// Only families that run or wait for their barrier.
+    /// The families (groups of keys that run one at a time) that are running, or waiting for the cache to show their last write.
     families: BTreeMap<ObjectKey, ControllerTasks>,
-    /// Waiting families, ordered by barrier revision.
+    /// The groups of related keys that wait for the cache, ordered by the revision that it must reach.
     barriers: BTreeSet<(u64, ObjectKey)>,
     last_position: u64,
     /// The number of tasks that are not [`State::Idle`].
@@ -291,7 +291,8 @@ impl WorkQueue {
         Some(dirty)
     }
 
-    /// Drops a family that is neither running nor waiting, and requeues its parked keys at their old positions.
+    /// Drops a family (a group of keys that run one at a time) that is neither running nor waiting for the cache, and requeues its waiting
+    /// keys at their old positions.
     fn release(&mut self, name: &ObjectKey) {
         let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
         for task in parked {
@@ -316,7 +317,7 @@ impl WorkQueue {
         self.queued.insert(position, task);
     }
 
-    /// Performs every state transition.
+    /// Moves a task to a new state. Every state transition goes through here.
     fn enter(&mut self, task: &TaskKey, state: State) {
         let Some(entry) = self.tasks.get_mut(task) else { return };
         self.non_idle += usize::from(state != State::Idle);

@@ -32,7 +32,7 @@ struct Slice<'a> {
     changed: bool,
 }
 
-/// The steps that make the Service's slices contain `wanted`.
+/// Returns the API calls that make the Service's EndpointSlices contain exactly the endpoints in `wanted`.
 pub(super) fn pack<'a>(
     world: &'a Cache,
     service: &Object,
@@ -214,7 +214,8 @@ impl SliceFactory<'_> {
     }
 }
 
-/// Generates a slice name for a Service or its Endpoints from the existing slices and the count of those `made` since.
+/// Generates an unused EndpointSlice name for a Service or its Endpoints. The name derives from the existing slices and from `made`, the
+/// number of names generated so far.
 pub(crate) fn new_name(world: &Cache, owner: &Object, made: &mut usize) -> String {
     let (namespace, base) = (&owner.key.namespace, &owner.key.name);
     let present = world.slices_of(namespace, base);

@@ -45,7 +45,7 @@ impl JobResult {
         Some(Self { success: is_success, reason: reason.to_owned(), message })
     }
 
-    /// The interim condition type used while pods remain.
+    /// The condition type that announces the Job's result while pods are still running.
     pub(super) fn target(&self) -> &'static str {
         if self.success { SUCCEEDING } else { FAILING }
     }

@@ -13,9 +13,9 @@ pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// A pod of a Job.
 pub(super) struct JobPod<'a> {
     pub(super) pod: &'a Pod,
-    /// `None` if the Job is not Indexed or the index is out of range.
+    /// The pod's completion index; `None` if the Job is not Indexed or the index is out of range.
     pub(super) index: Option<u32>,
-    /// `None` until the outcome is known.
+    /// How the pod's termination counts for the Job; `None` until that is known.
     pub(super) outcome: Option<Outcome>,
 }
 

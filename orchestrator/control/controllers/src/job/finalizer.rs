@@ -51,7 +51,7 @@ pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
     Step::Patch { key: (*pod.key).clone(), subresource: None, patch }
 }
 
-/// Whether an object is a Job that still counts its pods.
+/// Whether an object is a Job that still counts its finished pods in its status.
 fn counts(object: &Object) -> bool {
     !object.terminating()
         && Job::of(&object.view).is_some_and(|job| terminal_condition(job).is_none())

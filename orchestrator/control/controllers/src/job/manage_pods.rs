@@ -63,7 +63,7 @@ impl JobSync<'_> {
         needed.min(size(self.spec.parallelism))
     }
 
-    /// Deletes a pod without counting it.
+    /// Deletes a pod without counting it as succeeded or failed.
     fn delete_uncounted(&self, pod: &Pod, plan: &mut Plan) {
         plan.steps.extend(is_tracked(pod).then(|| track(pod, false)));
         self.workload.delete(pod, plan);
@@ -106,8 +106,8 @@ impl JobSync<'_> {
         }
     }
 
-    /// Whether this pod's eviction from the template's `nodeName` delays the next pod, which would be evicted too. The pod is kept during
-    /// the delay as the only record of the eviction time.
+    /// Whether this pod was evicted from the node that the template's `nodeName` names, and its replacement, which would be evicted too,
+    /// must still wait. The pod is kept during the delay as the only record of the eviction time.
     pub(super) fn delays_replacement(
         &self,
         worker: &JobPod<'_>,

@@ -38,7 +38,7 @@ struct TerminatedPods<'a> {
     counted: usize,
     /// UIDs that are, or are about to be, in `uncountedTerminatedPods`.
     listed: BTreeSet<&'a str>,
-    /// The number of pods that do not fit in that list yet.
+    /// The number of pods that do not fit in `uncountedTerminatedPods` yet.
     waiting: usize,
 }
 

@@ -38,7 +38,7 @@ const ROUTES_MAX: usize = 32;
 
 #[derive(Debug, Clone, Default)]
 pub struct Announcers {
-    /// The leader node. It is chosen last, because detecting its failure also takes an election.
+    /// The name of the Raft leader's node. It is the last choice as an announcer, because detecting its failure also takes an election.
     pub leader: String,
 }
 
@@ -199,7 +199,8 @@ fn can_announce(world: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
         && AnnounceCapabilities::of(&node.metadata).is_some_and(reaches)
 }
 
-/// Maps each node with a serving endpoint to whether it has a ready one. `None` if endpoint location is irrelevant.
+/// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the Service's external
+/// traffic policy is Local.
 fn endpoints<'a>(
     world: &'a Cache,
     service: &ObjectKey,

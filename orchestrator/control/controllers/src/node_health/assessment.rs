@@ -12,9 +12,9 @@ use super::{Liveness, NodeEntry, Timings};
 /// A node that reports on its peers.
 pub(super) struct PeerObserver<'a> {
     pub(super) name: &'a str,
-    /// The time since the witness last heard from each peer.
+    /// The time since this node last heard from each peer.
     pub(super) hears: &'a BTreeMap<String, Duration>,
-    /// Whether the witness is currently sending heartbeats. If not, its report may be out of date.
+    /// Whether this node is currently sending heartbeats. If not, its report may be out of date.
     pub(super) reports: bool,
 }
 
@@ -22,26 +22,26 @@ pub(super) struct PeerObserver<'a> {
 pub(super) struct AssessmentPass<'a> {
     pub(super) timings: Timings,
     pub(super) now: Duration,
-    /// More than half of the non-dead nodes are overdue.
+    /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
     pub(super) storm: bool,
-    /// Many live nodes' heartbeats are arriving late.
+    /// Whether many live nodes' heartbeats are arriving late, which indicates congestion.
     pub(super) jam: bool,
-    /// A full timeout has passed since monitoring started and since most nodes were last overdue.
+    /// Whether nodes may be declared dead: a full timeout has passed since monitoring started and since most nodes were last overdue.
     pub(super) may_die: bool,
-    /// Excludes the leader and dead nodes.
+    /// The nodes that report on their peers, excluding the leader and dead nodes.
     pub(super) witnesses: Vec<PeerObserver<'a>>,
 }
 
 /// The aggregated peer reports about one node.
 #[derive(Default)]
 struct PeerReports {
-    /// Witnesses that know the node.
+    /// The number of peers whose last report lists the node.
     witnesses: usize,
-    /// Witnesses that know the node and are currently reporting.
+    /// The number of peers that list the node and are currently sending heartbeats.
     reports: usize,
-    /// Reporting witnesses that heard from the node recently.
+    /// The number of currently reporting peers that heard from the node recently.
     heard: usize,
-    /// Reporting witnesses for which the node has timed out.
+    /// The number of currently reporting peers for which the node has timed out.
     silent: usize,
 }
 
@@ -71,7 +71,7 @@ impl AssessmentPass<'_> {
             && self.is_heard(name, known)
     }
 
-    /// Whether the leader, or a majority of the reporting witnesses, heard from the node recently.
+    /// Whether the leader, or a majority of the reporting peers, heard from the node recently.
     fn is_heard(&self, name: &str, known: &NodeEntry) -> bool {
         known.has_recent_heartbeat(&self.timings, self.now) || {
             let peer_reports = self.testimony(name);
@@ -79,7 +79,7 @@ impl AssessmentPass<'_> {
         }
     }
 
-    /// Whether the node has timed out for both the leader and a majority of the reporting witnesses.
+    /// Whether the node has timed out for both the leader and a majority of the reporting peers.
     fn is_silent(&self, name: &str, known: &NodeEntry) -> bool {
         let age = self.now.saturating_sub(known.heard);
         let timeout = if self.jam { self.timings.jam } else { self.timings.silence };

@@ -59,7 +59,7 @@ struct Fixture {
     /// Every liveness transition.
     log: Vec<(u64, String, Liveness)>,
     lives: BTreeMap<String, Liveness>,
-    /// The number of deaths that cost a node its pods.
+    /// The number of times that a node was declared dead and lost its pods.
     falls: usize,
 }
 
@@ -362,7 +362,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     /// With 20 % message loss and occasional 2 s pauses, no node is declared dead. Loss is bounded, or some seed would exceed the timeout:
-    /// at most nine consecutive heartbeats are lost, and a pause (seven) starts only after at most two losses.
+    /// at most nine consecutive heartbeats are lost, and a pause, which skips seven, starts only after at most two losses.
     #[test]
     fn packet_loss_and_short_pauses_cause_no_false_deaths(seed: u64, nodes in 3..8_usize, voters in 2..4_usize) {
         const AT_ONCE: u64 = 9;

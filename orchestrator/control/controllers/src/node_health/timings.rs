@@ -17,11 +17,11 @@ pub struct Timings {
     /// Heartbeat timeout, after which a node is declared dead if its peers agree. Long enough for a 2 s pause or an election; short enough
     /// that traffic avoids the node within 5 s. Longer pauses are covered by the cluster's [eviction delay](super::eviction_delay).
     pub silence: Duration,
-    /// Maximum wait for peer confirmation when a silent node has witnesses but none is reporting. After three timeouts, the witnesses have
-    /// recovered or are dead themselves.
+    /// The longest wait for peers to confirm that a node is silent, when none of the peers that know it is reporting. After three heartbeat
+    /// timeouts, those peers have recovered or are dead themselves.
     pub alone: Duration,
-    /// Replaces [`Timings::silence`] while many heartbeats are late. Ten timeouts: about Kubernetes' fixed grace period, and the most that
-    /// deliberately late nodes can gain.
+    /// The heartbeat timeout that replaces [`Timings::silence`] while many heartbeats are late. It is ten times as long: about Kubernetes'
+    /// fixed grace period, and the longest delay that deliberately late nodes can cause.
     pub jam: Duration,
     /// The time after which a node counts as overdue in mass-outage detection. Half of [`Timings::silence`], so that simultaneous failures
     /// are seen together regardless of heartbeat phase.
@@ -31,16 +31,17 @@ pub struct Timings {
     /// A check delayed by more than this means that the leader was paused, so missed heartbeats are disregarded. Shorter than
     /// [`Timings::quiet`], so that a pause alone never makes a node overdue; longer than scheduling latency on a busy machine.
     pub stall: Duration,
-    /// The time after which a dead node's pods with replicated volumes fail over. A partitioned node kills them after [`Timings::silence`]
-    /// without contact with the voters, about when it is declared dead; this gives it time to do so, even under load.
+    /// The time after which a dead node's pods with replicated volumes fail over. A partitioned node kills those pods after
+    /// [`Timings::silence`] without contact with the control plane, about when it is declared dead. This delay lets it finish, even under
+    /// load.
     pub given_up: Duration,
     /// The time for which a recovered node must send heartbeats before it gets pods again. By then it has finished terminating old pods,
     /// and a stray heartbeat is not mistaken for recovery.
     pub probation: Duration,
-    /// The cap on the probation, which doubles with each failure within [`Timings::flap_memory`]. More would penalize a machine that was
-    /// manually rebooted five times.
+    /// The cap on the time for which a recovered node gets no pods. That time doubles with each failure within [`Timings::flap_memory`]. A
+    /// higher cap would penalize a machine that was manually rebooted five times.
     pub probation_max: Duration,
-    /// The time without a failure after which the probation resets to its minimum.
+    /// The time without a failure after which a node's probation (its wait for new pods after a recovery) resets to the minimum.
     pub flap_memory: Duration,
     /// The time for which a reachable but NotReady node keeps its pods, which usually still run. Matches Kubernetes' default toleration of
     /// 300 s.

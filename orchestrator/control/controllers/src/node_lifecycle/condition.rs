@@ -15,7 +15,7 @@ const SELF_REPORTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PI
 const REASON: &str = "NodeStatusUnknown";
 const MESSAGE: &str = "Kubelet stopped posting node status.";
 
-/// One condition of a node.
+/// Returns the node's condition of type `kind`.
 #[must_use]
 pub fn of<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     node.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == kind)

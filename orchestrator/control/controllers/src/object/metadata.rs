@@ -16,7 +16,7 @@ pub struct Metadata {
     /// Empty if the object has no UID.
     pub uid: Arc<str>,
     pub labels: Arc<Labels>,
-    /// `ownerReferences`.
+    /// The object's `ownerReferences`.
     pub owners: Arc<Vec<OwnerReference>>,
     pub finalizers: Vec<String>,
     /// `creationTimestamp`; the epoch if unset.
@@ -24,7 +24,7 @@ pub struct Metadata {
     pub generation: Option<i64>,
     /// Whether the object is deleted and waiting for its finalizers or grace period.
     pub terminating: bool,
-    /// `deletionGracePeriodSeconds`.
+    /// The object's `deletionGracePeriodSeconds`.
     pub grace_seconds: Option<i64>,
 }
 

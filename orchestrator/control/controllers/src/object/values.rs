@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 #[derive(Debug)]
 pub struct Values {
     stored: Bytes,
-    /// Cached, because many workloads may request it on every change.
+    /// A hash of the data. It is cached because many workloads may request it on every change.
     digest: OnceLock<String>,
 }
 

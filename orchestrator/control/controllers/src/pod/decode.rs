@@ -323,13 +323,13 @@ impl StoredSpec {
         PodRequests { requests, host_ports: host_ports.collect() }
     }
 
-    /// Containers, and then sidecars.
+    /// The regular containers, followed by the sidecar containers.
     fn lasting(&self) -> impl Iterator<Item = &Container> {
         let sidecars = self.init_containers.iter().flatten().filter(|it| it.is_sidecar());
         self.containers.iter().flatten().chain(sidecars)
     }
 
-    /// Named ports.
+    /// The named ports of the pod's containers.
     fn ports(&self) -> Vec<Port> {
         let all = self.lasting().flat_map(Container::ports);
         let named = all.filter_map(|port| {

@@ -20,7 +20,7 @@ pub struct Spec {
     pub priority: i32,
     /// Whether the pod may preempt lower-priority pods.
     pub preempts: bool,
-    /// `schedulerName`; empty for the default scheduler.
+    /// The pod's `schedulerName`; empty for the default scheduler.
     pub scheduler: String,
     /// Whether the pod has scheduling gates.
     pub gated: bool,
@@ -30,7 +30,7 @@ pub struct Spec {
     /// Node affinity and inter-pod affinity.
     pub affinity: RawJson<Affinity>,
     pub tolerations: RawJson<Vec<Toleration>>,
-    /// `topologySpreadConstraints`.
+    /// The pod's `topologySpreadConstraints`.
     pub spread: RawJson<Vec<TopologySpreadConstraint>>,
     /// The named container ports.
     pub ports: Vec<Port>,
@@ -58,7 +58,7 @@ pub struct ResourceClaimUse {
 pub struct ClaimUse {
     /// The PVC's name, in the pod's namespace.
     pub name: String,
-    /// Set for a generic ephemeral volume.
+    /// The template and owner of the PVC, if it belongs to a generic ephemeral volume.
     pub made: Option<EphemeralClaim>,
 }
 
@@ -94,7 +94,7 @@ impl Spec {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
     pub name: String,
-    /// `TCP`, `UDP`, `SCTP`.
+    /// The protocol: `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
     pub number: i32,
 }

@@ -16,11 +16,11 @@ use crate::cache::{Cache, NodeId, NodeInfo, PodCounts};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, PodClass};
 
-/// A candidate node.
+/// A node that the scheduling cycle may place pods on.
 #[derive(Clone)]
 pub(super) struct Candidate<'a> {
     pub(super) book: &'a NodeInfo,
-    /// The node's usage, once this cycle has changed it.
+    /// The node's resource usage, if this cycle has changed it; `None` while the cached usage applies.
     usage: Option<Box<Usage>>,
 }
 
@@ -114,7 +114,7 @@ impl<'a> Candidates<'a> {
         self.indexes[id.index()].map(|place| place as usize)
     }
 
-    /// Adds to the work counter.
+    /// Adds to the number of nodes and pods examined in this cycle.
     pub(super) fn count(&self, examined: usize) {
         self.examined.set(self.examined.get() + examined);
     }

@@ -34,8 +34,8 @@ use extender_pods::ExtenderState;
 /// cycle for the rest.
 const BATCH: usize = 1000;
 
-/// Maximum nodes and pods examined in a cycle that has made progress: a few milliseconds of work. Work on pods that remain unchanged is
-/// excluded, or they could limit each cycle to one placement. If that work exceeds the limit, the other pods get as much.
+/// The most nodes and pods that a cycle examines once it has made progress: a few milliseconds of work. Work on pods that stay
+/// unschedulable is not counted, or they could limit each cycle to one placement. If the uncounted work is larger, it becomes the limit.
 const MAX_EXAMINED: usize = 100_000;
 
 /// The queue sort key: highest priority, then the tenant with the smallest share, then the oldest pod.
@@ -96,14 +96,14 @@ struct Queue<'a> {
     likeness: &'a Arc<PodClass>,
     spec: &'a Arc<Spec>,
     line: &'a PodQueue,
-    /// The extender set that the pods need, if any.
+    /// The scheduler extenders that the pods need, if any.
     lane: Option<ExtenderChain>,
     left: usize,
     pods: Peekable<QueuedPod<'a>>,
 }
 
 impl<'a> Queue<'a> {
-    /// Returns `None` for another scheduler's pods.
+    /// Creates the queue of a pod group. Returns `None` if the pods belong to another scheduler.
     fn new(
         world: &Cache,
         (likeness, spec, line): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
@@ -122,7 +122,7 @@ impl<'a> Queue<'a> {
 struct SchedulingCycle<'a> {
     candidates: Candidates<'a>,
     now: Now,
-    /// The groups with pods remaining, by queue index.
+    /// The scheduling state of each group that still has pending pods, by queue index.
     groups: BTreeMap<usize, PodGroup<'a>>,
     /// Specs known to be unschedulable in any namespace.
     refusals: BTreeMap<&'a Arc<Spec>, Unschedulable>,

@@ -14,9 +14,9 @@ use serde_json::Value;
 use crate::cache::Cache;
 use crate::object::{Object, TypedView};
 
-/// Selectors may occupy half of the CEL workers. Admission needs the others.
+/// The most concurrent selector evaluations: half of the CEL workers, because admission needs the others.
 const IN_FLIGHT_MAX: usize = 2;
-/// Above this many selector lists, those that no pending pod uses are dropped.
+/// The number of cached selector lists above which those that no pending pod uses are dropped.
 const CACHED_MAX: usize = 256;
 /// An aborted evaluation is repeated after this delay, because the cause may have been load.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -74,7 +74,7 @@ impl<'a> AssumedClaims<'a> {
         }
     }
 
-    /// Gives up the reservations of an unschedulable pod.
+    /// Removes an unschedulable pod from the `reservedFor` lists of its ResourceClaims.
     pub(super) fn unreserve(&mut self, cache: &'a Cache, pod: &Pod) {
         for claim in crate::resource_claim::references(pod).filter_map(|key| cache.object(&key)) {
             if includes(reservations(claim), pod) {
@@ -105,7 +105,7 @@ pub(super) struct Claims<'a> {
     requests: Vec<Request<'a>>,
     /// The reason why the pods can run on no node, if there is one.
     pub(super) obstacle: Option<String>,
-    /// This is true if a claim or a selector result is about to arrive, so that a failure is not worth reporting.
+    /// Whether a ResourceClaim or a selector result is about to arrive, so that a scheduling failure is not worth reporting.
     pub(super) is_undecided: Cell<bool>,
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::scheduler_profile::Extender;
 
-/// The timeout for an extender's binding to appear in the cache.
+/// How long to wait for a binding made by an extender to appear in the cache.
 const BINDING_TIME: Duration = Duration::from_secs(10);
 
 /// The set of extenders that a pod needs, from one generation of a SchedulerProfile. Pods that need the same set are processed one at a
@@ -39,7 +39,7 @@ pub struct ExtenderRequest {
     pub pod: ObjectKey,
     /// The pod's UID.
     pub uid: Arc<str>,
-    /// The extender set that the pod needs.
+    /// The scheduler extenders that the pod needs.
     pub lane: ExtenderChain,
     /// The extenders to call and the operation.
     pub task: ExtenderVerb,

@@ -16,10 +16,11 @@ use crate::cache::Cache;
 use crate::pod::Pod;
 use crate::workload::annotation;
 
-/// The whole cluster's share at weight 1. Precise enough for one millicore among 10,000 nodes at the maximum weight.
+/// The fixed-point share of a tenant of weight 1 that uses the whole cluster. It is precise enough for one millicore among 10,000 nodes at
+/// the maximum weight.
 const WHOLE: i128 = 1 << 60;
 
-/// Tenant usage, including the current cycle's decisions.
+/// The resource usage of each tenant (a namespace with a fair-share weight), including the current cycle's decisions.
 #[derive(Default)]
 pub(super) struct FairShares<'a> {
     offered: Resources,
@@ -53,7 +54,7 @@ impl<'a> FairShares<'a> {
         shares
     }
 
-    /// The share of a namespace, if it is a tenant.
+    /// A namespace's weighted dominant resource share, or `None` if it has no fair-share weight.
     pub(super) fn of(&self, namespace: &str) -> Option<i128> {
         self.after(namespace, |_| {})
     }
@@ -72,7 +73,8 @@ impl<'a> FairShares<'a> {
         }
     }
 
-    /// Whether it is fair for `pod` to preempt `holder` in addition to `others`.
+    /// Whether `pod` may preempt `holder`, in addition to the victims in `others`, without its tenant's share exceeding that of the
+    /// holder's tenant.
     pub(super) fn yields(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
         let lender = &holder.key.namespace;
         let going = others.iter().chain([&holder]).filter(|it| it.key.namespace == *lender);

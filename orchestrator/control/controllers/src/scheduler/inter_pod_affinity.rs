@@ -90,7 +90,7 @@ impl<'a> InterPodAffinity<'a> {
         }
     }
 
-    /// Whether no required term excludes any node.
+    /// Whether the required affinity and anti-affinity terms allow every node.
     pub(super) fn allows_all(&self) -> bool {
         self.bonds.iter().all(|bond| matches!(bond.force, AffinityKind::Preferred(_)))
             && self.banned.is_empty()
@@ -169,7 +169,7 @@ impl<'a> AffinityTerm<'a> {
         }
     }
 
-    /// The matching pods in a node's topology domain; `None` if the node lacks the label.
+    /// The number of matching pods in a node's topology domain; `None` if the node lacks the topology label.
     fn near(&self, book: &NodeInfo) -> Option<i64> {
         Some(self.pods.get(book.label(&self.term.topology_key)?).copied().unwrap_or_default())
     }

@@ -22,7 +22,7 @@ type Entry = (i64, Reverse<usize>);
 pub(super) struct NodeRanking(BTreeMap<Vec<NodeDomain>, BinaryHeap<Entry>>);
 
 impl NodeRanking {
-    /// Builds a shortlist of the first `most` feasible nodes.
+    /// Ranks the first `most` feasible nodes among `nodes`.
     pub(super) fn new(
         group: &PodGroup<'_>,
         candidates: &Candidates<'_>,

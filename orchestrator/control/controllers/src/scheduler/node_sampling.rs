@@ -8,9 +8,9 @@
 use super::candidates::Candidates;
 use crate::pod::Spec;
 
-/// Clusters of up to this many nodes are always scanned in full.
+/// Clusters of up to this many nodes are always scanned in full, without sampling.
 const SMALL: usize = 1_000;
-/// The minimum number of feasible nodes in a sample, which also has at least [`EACH`] per pending pod.
+/// The minimum number of feasible nodes in a sample. A sample also has at least [`EACH`] nodes per pending pod.
 const MIN_SAMPLE: usize = 128;
 const EACH: usize = 4;
 /// The number of emptiest nodes that are checked first.
@@ -24,7 +24,7 @@ pub(super) fn size(candidates: &Candidates<'_>, pods: usize) -> Option<usize> {
     (nodes > SMALL && size < nodes / 2).then_some(size)
 }
 
-/// All candidates in sampling order, which varies by group and cycle. The first few appear twice.
+/// All candidate nodes in sampling order, which varies by pod group and cycle. The emptiest nodes come first, and appear again later.
 pub(super) fn order<'c>(candidates: &'c Candidates<'_>) -> impl Iterator<Item = usize> + 'c {
     let (world, nodes) = (candidates.world, candidates.nodes.len());
     let emptiest = world.nodes().emptiest().take(EMPTIEST).filter_map(|id| candidates.index_of(id));

@@ -34,10 +34,10 @@ pub(super) struct PodGroup<'a> {
     company: InterPodAffinity<'a>,
     pub(super) volumes: Volumes<'a>,
     pub(super) devices: Claims<'a>,
-    /// The candidates to consider: one or all.
+    /// The indexes of the candidate nodes to consider: a single node or all nodes.
     pub(super) among: Range<usize>,
     shortlist: Option<NodeRanking>,
-    /// Whether the shortlist was built from a sample.
+    /// Whether the node ranking was built from a sample of the nodes.
     is_sampled: bool,
 }
 
@@ -190,7 +190,7 @@ impl<'a> PodGroup<'a> {
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
     }
 
-    /// Computes a node's position under each spread constraint.
+    /// Finds a node's topology domain under each spread constraint.
     pub(super) fn locate(
         &self,
         candidates: &Candidates<'_>,

@@ -18,7 +18,7 @@ use crate::disruption::EvictionBudget;
 use crate::planted_bugs::{self, Bug};
 use crate::pod::Pod;
 
-/// Maximum searches per cycle; each scans all pods. The evictions trigger another cycle.
+/// The most searches for preemption victims per cycle; each scans all pods. The evictions trigger another cycle.
 const MAX_SEARCHES: usize = 16;
 /// After this many failed searches, lower-priority groups wait for capacity without preempting.
 const MAX_FAILED_SEARCHES: usize = 64;
@@ -35,7 +35,7 @@ pub(super) struct Preemption<'a> {
 /// A node on which the pod fits once the victims and terminating pods are gone.
 pub(super) struct PreemptionCandidate<'a> {
     pub(super) node: usize,
-    /// Highest priority first.
+    /// The pods to evict, highest priority first.
     pub(super) victims: Vec<&'a Pod>,
 }
 

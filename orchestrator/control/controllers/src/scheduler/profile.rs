@@ -56,7 +56,7 @@ impl<'a> Profile<'a> {
         })
     }
 
-    /// The extender set that a pod spec needs, if any.
+    /// The scheduler extenders that a pod spec needs, if any.
     pub(super) fn lane(&self, spec: &Spec) -> Option<ExtenderChain> {
         let object = self.object?;
         let extenders: Vec<usize> = self.extenders(spec).map(|(place, _)| place).collect();

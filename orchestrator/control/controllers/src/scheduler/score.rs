@@ -10,7 +10,7 @@ use crate::pod::Spec;
 use podium_pod_lifecycle::resources::Resources;
 
 pub(super) const FULL: i64 = 10_000;
-/// The largest weight of one preference of a pod.
+/// The largest weight that a preferred affinity term can have.
 const STRONGEST: i64 = 100;
 /// The image locality score for [`LARGE_BYTES`] of cached images. It is low because a pull happens once, while a placement lasts.
 const IMAGES_WORTH: i64 = FULL / 10;
@@ -55,7 +55,7 @@ pub(super) fn of_pod_affinity(profile: &Profile<'_>, liking: i64) -> i64 {
     profile.weights.pod_affinity.saturating_mul(liking).saturating_mul(FULL / 1000)
 }
 
-/// The extender score. Ten points equal one full component, as in Kubernetes.
+/// Converts extender points to a node score. Ten points equal the maximum of one score plugin, as in Kubernetes.
 pub(super) fn of_points(points: i64) -> i64 {
     points.saturating_mul(FULL / 10)
 }

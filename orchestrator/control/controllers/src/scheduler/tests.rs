@@ -28,7 +28,7 @@ fn machine() -> impl Strategy<Value = Machine> {
     )
 }
 
-/// `spec.topologySpreadConstraints`
+/// Generates random values of `spec.topologySpreadConstraints`.
 fn constraints() -> impl Strategy<Value = Value> {
     let key =
         prop::sample::select(vec!["kubernetes.io/hostname", "topology.kubernetes.io/zone", "rack"]);
@@ -88,7 +88,7 @@ impl Fixture {
     }
 }
 
-/// Builds a cluster of 8-CPU nodes, each with one pod of set `a` except node `new`.
+/// Builds a cluster of 8-CPU nodes. Each runs one pod of the ReplicaSet `a`, except the node with index `new`.
 fn large(nodes: usize, new: usize) -> Fixture {
     let mut cache = Fixture(Cache::new(), 0);
     for index in 0..nodes {
@@ -102,7 +102,7 @@ fn large(nodes: usize, new: usize) -> Fixture {
     cache
 }
 
-/// Places `count` such pods. Returns their nodes and the number of nodes and pods examined.
+/// Places `count` copies of `pod`. Returns their nodes and the number of nodes and pods examined.
 fn placed(cache: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize) {
     cache.put(ObjectKey::new(resources::PODS, "default", "next"), pod);
     let pod = cache.0.named::<Pod>("default", "next").expect("there");
@@ -181,7 +181,8 @@ fn unschedulable_pods_do_not_starve_later_pods() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
-    /// Two workloads place pods alternately on partly filled nodes. Each shortlist must still choose the same node as a full scan.
+    /// Two workloads place pods alternately on partly filled nodes. Each workload's incremental node ranking must still choose the same
+    /// node as a full scan.
     #[test]
     fn shortlist_matches_full_scan(
         machines in prop::collection::vec(machine(), 1..60),

@@ -20,7 +20,8 @@ use crate::cache::{Domain, Domains, HOSTNAME, ZONE};
 use crate::pod::{PodClass, Spec};
 use crate::selector::{is_empty, selects};
 
-/// Larger domains are tracked by identity instead of by pod count; otherwise each placement would reclassify all their nodes.
+/// The node count above which a topology domain is tracked by identity instead of by pod count. Otherwise each placement would reclassify
+/// all of its nodes.
 const LARGE_DOMAIN: usize = 16;
 
 /// The pods that a constraint counts.
@@ -47,24 +48,24 @@ impl SpreadSelector {
     }
 }
 
-/// The domain that each candidate is in.
+/// The topology domain of each candidate node.
 enum Topology {
-    /// A topology key that the cache indexes, by its index.
+    /// The hostname or zone label, for which the cache already has domains. The value is the label's index there.
     Known(usize),
     /// Any other topology key, resolved per node.
     Label(Vec<Option<Domain>>),
 }
 
-/// A node's position under a spread constraint.
+/// A node's topology domain under one spread constraint, as far as it affects the node's score.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum NodeDomain {
     /// The node lacks the topology label.
     Unlabelled,
     /// The node is excluded from the calculation.
     Uncounted,
-    /// In a domain with many nodes.
+    /// The node is in this domain, which has many nodes.
     In(Domain),
-    /// In a small domain with this many matching pods.
+    /// The node is in a small domain that has this many matching pods.
     With(usize),
 }
 
@@ -74,7 +75,7 @@ pub(super) struct TopologySpread {
     topology: Topology,
     /// Marks the excluded candidates; empty if there are none.
     uncounted: Vec<bool>,
-    /// Included nodes per domain; empty if the cache's counts apply.
+    /// The number of included nodes in each domain; empty if the cache's counts apply.
     nodes: Vec<u32>,
     /// Matching pods per domain.
     pods: Vec<u32>,
@@ -87,7 +88,8 @@ pub(super) struct TopologySpread {
     counts_itself: bool,
 }
 
-/// A pod's explicit constraints or, if it has none and `spread_anyway` is set, the workload defaults.
+/// Builds a pod's explicit spread constraints. If it has none and `spread_anyway` is set, builds the default constraints that spread a
+/// workload's pods.
 pub(super) fn of(
     candidates: &Candidates<'_>,
     likeness: &Arc<PodClass>,
@@ -264,7 +266,7 @@ impl TopologySpread {
         self.label(candidates, node).filter(|_| !out)
     }
 
-    /// A candidate's current position.
+    /// A candidate node's topology domain, with the current pod counts.
     pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
         match self.domain(candidates, node) {
             Some(domain) if self.nodes_in(candidates, domain) > LARGE_DOMAIN => {
@@ -301,7 +303,7 @@ impl TopologySpread {
         }
     }
 
-    /// The reason why the constraint rejects a node in this position, if it does.
+    /// The reason why the constraint rejects a node in this topology domain, if it does.
     pub(super) fn objection(&self, standing: NodeDomain) -> Option<&'static str> {
         let max_skew = self.max_skew?;
         if standing == NodeDomain::Unlabelled {

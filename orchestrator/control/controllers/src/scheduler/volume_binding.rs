@@ -61,7 +61,7 @@ struct ClaimRequirement<'a> {
     /// The nodes of other pods that use the PVC; empty if it is shareable.
     holders: BTreeSet<&'a str>,
     state: State<'a>,
-    /// Set if the volume is replicated.
+    /// The ReplicatedVolume behind the PVC, if the volume is replicated.
     copies: Option<&'a ReplicatedVolume>,
 }
 
@@ -305,7 +305,7 @@ fn driver_and_id<'a>(world: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a
     }
 }
 
-/// Whether a change may let a pod with claims be placed.
+/// Whether a change may make a pending pod with PVCs schedulable.
 pub(super) fn matters(world: &Cache, change: &Change) -> bool {
     let is_of_storage = change.sides().next().is_some_and(|object| match &object.view {
         TypedView::Claim(_) | TypedView::Volume(_) | TypedView::Class(_) => true,

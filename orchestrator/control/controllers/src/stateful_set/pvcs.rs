@@ -123,7 +123,8 @@ impl<'a> Claims<'a> {
         Some(reference_to(owner))
     }
 
-    /// The step that replaces the set's and the pod's owner references with `owner`. A PVC that has another controller only loses them.
+    /// The step that replaces a PVC's owner references to the StatefulSet and the pod with `owner`. If the PVC has another controller,
+    /// those references are only removed.
     fn set_owner(
         &self,
         claim: &Object,

@@ -75,7 +75,7 @@ impl Controller for AttachDetachController {
         dock.plan
     }
 
-    /// Serializes all nodes, so that each attachment decision sees all earlier ones.
+    /// Serializes the reconciles of all nodes, so that each attachment decision sees all earlier ones.
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
         ObjectKey::new(Attachment::RESOURCE, "", "")
     }

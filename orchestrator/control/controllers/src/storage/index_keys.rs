@@ -22,13 +22,13 @@ pub(crate) enum IndexKey {
     ReservedFor(ObjectKey),
     /// PVs of a StorageClass that have no `claimRef`.
     Free(String),
-    /// PVs with this unique name. Several may refer to the same storage.
+    /// PVs with this unique volume name, as used in a Node's `volumesAttached`. Several PVs may refer to the same storage.
     Called(String),
     /// PVCs and PVs of a VolumeAttributesClass.
     AttributesClass(String),
-    /// Attachments of a volume.
+    /// VolumeAttachments of a PV.
     Attaches(String),
-    /// Attachments to a node.
+    /// VolumeAttachments to a node.
     AttachesTo(String),
     /// Nodes that list this unique name in `volumesAttached`.
     Lists(String),
@@ -36,7 +36,7 @@ pub(crate) enum IndexKey {
     CapacityFor(String),
     /// ReplicatedVolumes with a replica on a node.
     Keeps(String),
-    /// Allotments and ReplicatedVolumes cloned from this handle.
+    /// The backing objects of built-in volumes (Allotments and ReplicatedVolumes) that are cloned from this volume handle.
     CopyOf(String),
 }
 

@@ -68,7 +68,7 @@ pub(crate) struct Provisioning {
     pub(crate) provisioner: Option<String>,
     /// The selected node.
     pub(crate) node: Option<String>,
-    /// See [`TRIED`].
+    /// The last selected node and the time of its selection, from the annotation [`TRIED`].
     pub(crate) tried: Option<(String, Timestamp)>,
 }
 
@@ -95,13 +95,13 @@ pub struct Volume {
     /// Whether the controller, rather than a user, set `claimRef`.
     pub(crate) bound_by_controller: bool,
     pub(crate) was_provisioned: bool,
-    /// Whether a restore hold keeps all nodes from using the PV.
+    /// Whether the PV is on hold after a backup restore, which keeps all nodes from using it.
     pub(crate) is_on_hold: bool,
     /// Whether the reclaim policy is `Delete`.
     pub(crate) is_deleted_after: bool,
-    /// Driver and handle.
+    /// The CSI driver name and volume handle.
     pub(crate) csi: Option<(String, String)>,
-    /// See [`storage::unique_name`].
+    /// The volume's name in a Node's `volumesAttached`; see [`storage::unique_name`].
     pub(crate) unique_name: Option<String>,
     /// The node affinity terms; empty for all nodes.
     pub(crate) places: Vec<NodeSelectorTerm>,
@@ -112,7 +112,7 @@ pub struct Volume {
 #[derive(Debug)]
 pub struct Class {
     pub(crate) name: String,
-    /// `None` for static provisioning.
+    /// The provisioner's name; `None` for static provisioning.
     pub(crate) provisioner: Option<String>,
     /// Whether the binding mode is `WaitForFirstConsumer`.
     pub(crate) waits: bool,
@@ -161,7 +161,7 @@ pub struct NodeDrivers(pub(crate) Vec<(String, Option<usize>)>);
 #[derive(Debug)]
 pub struct Capacity {
     pub(crate) class: String,
-    /// `None` selects no node.
+    /// The selector of the nodes that can use this capacity; `None` selects no node.
     pub(crate) nodes: Option<LabelSelector>,
     pub(crate) free: Option<Quantity>,
     /// `maximumVolumeSize`.
@@ -178,7 +178,7 @@ macro_rules! views {
             }
         })*
 
-        /// Reads an object of one of these kinds; `None` for other kinds.
+        /// Decodes a storage object (PVC, PV, StorageClass, VolumeAttachment or CSI object); `None` for other kinds.
         pub(crate) fn read(key: &Arc<ObjectKey>, revision: u64, json: &[u8]) -> Option<Result<TypedView, serde_json::Error>> {
             $(if key.resource == $view::RESOURCE {
                 return Some(serde_json::from_slice(json).and_then(|object: Value| {
@@ -455,7 +455,8 @@ impl Attachment {
         })
     }
 
-    /// The attachment's PV, if the attachment has the controller-generated name. Others are left to their creators.
+    /// The attachment's PV, if the attachment has the name that the attach/detach controller generates. Other attachments are left to their
+    /// creators.
     pub(crate) fn of_cluster<'a>(&self, world: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = world.named::<Volume>("", &self.volume)?;
         (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)

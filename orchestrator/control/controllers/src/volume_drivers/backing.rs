@@ -9,7 +9,7 @@ use super::has_left;
 use crate::cache::Cache;
 use crate::object::{Object, Typed, TypedView};
 
-/// The backing object of a built-in volume.
+/// The object that represents the storage behind a built-in driver's PV.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum BackingVolume<'a> {
     /// One local file or one NFS directory.

@@ -19,9 +19,9 @@ const SMALLEST_BYTES: u64 = 16 * MIB;
 
 /// The state of a data source.
 pub(super) enum DataSource {
-    /// The Allotment to copy, and its node.
+    /// The name of the Allotment (allocated storage) to copy, and its node.
     At(String, String),
-    /// The source must be created first, by this step or by the nodes.
+    /// The source is not ready yet. The step, if there is one, creates it; otherwise the nodes are preparing it.
     Coming(Option<Step>),
 }
 

@@ -108,8 +108,8 @@ fn is_held(world: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
         || contents.any(|content| snapshotter::holds(&content, name))
 }
 
-/// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume, but it stays
-/// in `volumesAttached` until it has left `volumesInUse`, or the node is fenced.
+/// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume, but the volume
+/// stays in `volumesAttached` until it has left `volumesInUse` or the node is fenced.
 fn is_attached(world: &Cache, handle: &str) -> bool {
     unique_names(handle).any(|name| world.linked::<Node>(&IndexKey::Lists(name)).next().is_some())
 }

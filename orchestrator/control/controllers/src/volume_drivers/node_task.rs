@@ -3,7 +3,7 @@
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
 
-/// The next operation on an Allotment.
+/// A node's next operation on an Allotment (the storage allocated to a built-in volume or snapshot).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
     /// Create the volume: the node has never reported it created.
@@ -34,7 +34,7 @@ pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     }
 }
 
-/// The status after a task that returned this size or error.
+/// Returns the Allotment's new status after a task that returned this size or error.
 #[must_use]
 pub fn next_status(
     before: &AllotmentStatus,

@@ -137,7 +137,7 @@ struct ProvisionRequest<'a> {
     claim: &'a Claim,
     class: &'a Class,
     driver: &'a str,
-    /// The name of the Allotment and the PV.
+    /// The name of both the PV and its Allotment (the storage behind it).
     name: String,
 }
 
@@ -204,7 +204,7 @@ impl<'a> ProvisionRequest<'a> {
         Ok(Some(order::<Allotment>(&self.name, &spec)))
     }
 
-    /// The step that requests an equivalent ReplicatedVolume, with its first replica on `first`.
+    /// The step that creates a ReplicatedVolume with the size and source of `like`, and its first replica on the node `first`.
     fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
         let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
         let Policy { copies: replicas, min_in_sync, .. } = Policy::of(self.class)?;
@@ -258,7 +258,7 @@ impl<'a> ProvisionRequest<'a> {
             .ok_or(format!("no machine has {} of free space", self.claim.shape.size))
     }
 
-    /// Acts on the Allotment's status. The error explains why the PVC is still pending.
+    /// Acts on the status of the Allotment (the storage request to a node). The error explains why the PVC is still pending.
     fn follow(&self, object: &Object, allotment: &Allotment) -> Result<Plan, String> {
         let Allotment { spec, status, .. } = allotment;
         let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());

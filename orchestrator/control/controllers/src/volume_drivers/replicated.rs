@@ -114,14 +114,14 @@ pub(crate) fn record_of<'a>(world: &'a Cache, volume: &Volume) -> Option<&'a Rep
     world.named::<ReplicatedVolume>("", handle).map(|it| &**it)
 }
 
-/// Whether the in-sync set changed, which may let a pod run on another node.
+/// Whether a change alters which replicas of a volume are in sync, which may let a pod run on another node.
 pub(crate) fn sync_changed(change: &Change) -> bool {
     let ids = |volume: &ReplicatedVolume| volume.in_sync().map(|it| it.id).collect::<Vec<_>>();
     change.before::<ReplicatedVolume>().map(|it| ids(it))
         != change.after::<ReplicatedVolume>().map(|it| ids(it))
 }
 
-/// The PVCs that could not accept writes without this node until another replica has caught up.
+/// The PVCs whose volumes need this node's replica to accept writes, until another replica has caught up.
 pub(crate) fn waiting_for<'a>(world: &'a Cache, node: &'a str) -> impl Iterator<Item = &'a str> {
     let is_alone = move |volume: &&ReplicatedVolume| {
         let others = || volume.spec.members().filter(|it| it.node_name != node);

@@ -21,7 +21,7 @@ const RESIZING: &str = "Resizing";
 const CANNOT_GROW: &str = "ControllerResizeError";
 const LOST: &str = "VolumeLost";
 
-/// The type and message of a true condition.
+/// The type and message of a PVC condition whose status is True.
 type Condition = (&'static str, String);
 
 #[derive(Debug, Clone, Copy, Default)]

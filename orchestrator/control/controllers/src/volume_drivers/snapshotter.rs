@@ -47,12 +47,12 @@ impl Controller for Snapshotter {
     }
 }
 
-/// The current or future name of a content's Allotment.
+/// The current or future name of the Allotment (allocated storage) that holds a VolumeSnapshotContent's data.
 pub(super) fn allotment_of(content: &Content<'_>) -> String {
     content.handle().map_or_else(|| format!("snapshot-{}", content.object.uid()), str::to_owned)
 }
 
-/// Whether a content retains this Allotment's data.
+/// Whether a VolumeSnapshotContent still needs the data of the Allotment (allocated storage) with this name.
 pub(super) fn holds(content: &Content<'_>, name: &str) -> bool {
     is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
 }
@@ -90,7 +90,7 @@ fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
     }
 }
 
-/// Builds the Allotment spec for a snapshot of volume `handle`, requested by the content with this UID.
+/// Builds the storage request (Allotment spec) for a snapshot of volume `handle`, on behalf of the VolumeSnapshotContent with this UID.
 fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
     match BackingVolume::named(world, handle).filter(|(object, _)| !object.terminating()) {
         Some((_, BackingVolume::Single(it)))

@@ -20,7 +20,7 @@ use crate::storage::{Claim, Volume, claim_key};
 
 const COMPONENT: &str = "snapshot-controller";
 const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
-/// Finalizers that keep a snapshot while a volume is restored from it, and until its content is deleted.
+/// The finalizers that keep a VolumeSnapshot while a volume is restored from it, and until its VolumeSnapshotContent is deleted.
 const FINALIZERS: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection",
     "snapshot.storage.kubernetes.io/volumesnapshot-bound-protection",
@@ -104,7 +104,7 @@ fn bind(world: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
     }
 }
 
-/// Whether a content was pre-provisioned for a snapshot of this name and has never been bound.
+/// Whether a VolumeSnapshotContent was pre-provisioned for a snapshot of this name and has never been bound.
 fn is_meant_for(content: Content<'_>, snapshot: Snapshot<'_>) -> bool {
     let is_free = content.snapshot_uid().is_none() && !content.object.terminating();
     is_free && content.volume_handle().is_none() && content.snapshot_key() == *snapshot.object.key

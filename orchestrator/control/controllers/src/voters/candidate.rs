@@ -24,7 +24,7 @@ pub struct VoterCandidate {
     pub name: String,
     /// The Machine's public identity key.
     pub key: String,
-    /// The eligibility set by an administrator or the join token. Always denied behind NAT.
+    /// Whether the machine may be a voter, as set by an administrator or the join token. A machine behind NAT is always denied.
     pub voting: Option<VoterEligibility>,
     /// The machine's zone; empty if unset.
     pub zone: String,

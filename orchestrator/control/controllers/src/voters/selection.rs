@@ -12,7 +12,7 @@ use crate::planted_bugs::{self, Bug};
 /// The minimum number of voters that tolerates a failure.
 const MIN_FAULT_TOLERANT: usize = 3;
 
-/// A machine, a member of the store, or both.
+/// An input to voter selection: a machine, a Raft member, or both.
 #[derive(Debug, Clone)]
 pub(super) struct Participant {
     pub(super) name: String,
@@ -28,7 +28,7 @@ pub(super) struct Participant {
     pub(super) votes: bool,
     pub(super) follows: bool,
     pub(super) leads: bool,
-    /// The time since a member last started or stopped following, or a machine's health last changed.
+    /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last changed.
     pub(super) span: Duration,
 }
 
@@ -55,7 +55,7 @@ impl Participant {
         }
     }
 
-    /// A member whose Machine does not exist yet or was deleted.
+    /// Creates the participant for a Raft member whose Machine does not exist yet or was deleted.
     pub(super) fn without_machine(member: &Member) -> Self {
         Self::of(&VoterCandidate {
             name: format!("key {}", member.key),
@@ -195,7 +195,8 @@ impl<'a> Selection<'a> {
         odd(here, self.most).max(kept).max(claims.len().min(MIN_FAULT_TOLERANT).min(self.most))
     }
 
-    /// Whether to switch to `then`: it tolerates more failures, or fixes another problem and tolerates at least one.
+    /// Whether to replace the voters `now` with the voters `then`: the new set tolerates more failures, or fixes another problem and
+    /// tolerates at least one.
     fn is_better(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
         let leaves = |it: &&&Participant| !has(then, it);
         let (before, after) = (fault_tolerance(now), fault_tolerance(then));
@@ -204,7 +205,7 @@ impl<'a> Selection<'a> {
         after > before || (after >= 1 && self.is_wrong(now, then)) || (after >= 0 && expels)
     }
 
-    /// Whether the current voters violate a size or preference rule that `then` would satisfy.
+    /// Whether the current voters violate a size or preference rule that the proposed voters `then` would satisfy.
     fn is_wrong(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
         let too_many = now.len() > self.most || (now.len() > 2 && now.len().is_multiple_of(2));
         let mut leave = now.iter().filter(|it| !has(then, it));
@@ -271,7 +272,7 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// An unneeded learner. An eligible one is kept until the cluster is stable.
+    /// The member ID of a learner to remove. A learner that is eligible to vote is kept until the cluster is stable.
     fn unneeded_learner(&self, now: &Voters<'_>) -> Option<u64> {
         let calm = self.is_stable(now);
         let is_idle = |it: &&Participant| {
@@ -295,7 +296,7 @@ fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
     voters.iter().find(|it| it.follows && is_welcome(it))?.member
 }
 
-/// The largest odd voter count for this many machines. Two stay two, since a single voter would hold the only copy.
+/// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only copy of the store.
 fn odd(machines: usize, most: usize) -> usize {
     match machines.min(most) {
         few @ 0..=2 => few,
@@ -322,7 +323,7 @@ fn has(voters: &Voters<'_>, person: &Participant) -> bool {
     voters.iter().any(|it| it.key == person.key)
 }
 
-/// The sorted names in `of` that are not in `without`.
+/// The sorted names of the voters that are in `of` but not in `without`.
 fn names(of: &Voters<'_>, without: &Voters<'_>) -> Vec<String> {
     let names: BTreeSet<&String> =
         of.iter().filter(|it| !has(without, it)).map(|it| &it.name).collect();

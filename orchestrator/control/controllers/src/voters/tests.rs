@@ -8,10 +8,10 @@ use proptest::prelude::*;
 
 use super::{Change, Member, Members, VoterCandidate, VoterSelector, VoterTimeouts};
 
-/// The time that a learner takes to catch up.
+/// The time that a learner takes to catch up, in seconds.
 const CATCHES_UP: u64 = 7;
 const MINUTE: u64 = 60;
-/// The reconcile interval.
+/// The reconcile interval, in seconds.
 const RECONCILE_INTERVAL: u64 = 2;
 
 struct TestMachine {

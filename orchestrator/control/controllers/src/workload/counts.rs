@@ -13,13 +13,13 @@ use crate::pod::{Pod, remaining_delay};
 /// A snapshot of pod counts. Finished pods are excluded, and terminating pods count only as terminating.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    /// Neither finished nor terminating.
+    /// The number of pods that are neither finished nor terminating.
     pub(crate) active: i32,
-    /// Active and ready.
+    /// The number of active pods that are Ready.
     pub(crate) ready: i32,
-    /// Ready for at least `minReadySeconds`.
+    /// The number of pods that have been Ready for at least `minReadySeconds`.
     pub(crate) available: i32,
-    /// Terminating, but not finished.
+    /// The number of pods that are terminating but not finished.
     pub(crate) terminating: i32,
     /// The time until the next ready pod becomes available.
     pub(crate) next: Option<Duration>,
@@ -78,7 +78,7 @@ pub(crate) fn share(amount: Option<&IntOrString>, total: usize) -> Option<usize>
     usize::try_from(resolve(&amount, number(total).into(), Rounding::Up)?).ok()
 }
 
-/// Converts an API field in seconds.
+/// Converts an API field that counts seconds to a duration.
 pub(crate) fn seconds(count: impl TryInto<u64>) -> Duration {
     Duration::from_secs(count.try_into().unwrap_or_default())
 }

@@ -29,7 +29,7 @@ pub(crate) struct Revision<'a> {
 pub(crate) struct History<'a> {
     /// The revision of the current template.
     pub(crate) latest: Revision<'a>,
-    /// The oldest first.
+    /// The revisions of earlier templates, oldest first.
     earlier: Vec<Revision<'a>>,
 }
 

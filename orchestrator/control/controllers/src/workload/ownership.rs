@@ -38,17 +38,17 @@ enum Relation {
 
 /// A workload's pods, in groups.
 pub(crate) struct OwnedPods<'a> {
-    /// Owned now, or after the steps.
+    /// The pod groups that the workload owns now, or will own once `steps` are applied.
     pub(crate) tallies: Vec<(&'a Arc<PodClass>, Cow<'a, PodCounts>)>,
-    /// Adoptions and releases.
+    /// The API calls that adopt and release pods.
     pub(crate) steps: Vec<Step>,
 }
 
 /// A workload's owned objects other than pods.
 pub(crate) struct OwnedObjects<'a, T> {
-    /// Owned now, or after the steps.
+    /// The objects that the workload owns now, or will own once `steps` are applied.
     pub(crate) objects: Vec<(&'a Arc<ObjectKey>, &'a Arc<T>)>,
-    /// Adoptions and releases.
+    /// The API calls that adopt and release objects.
     pub(crate) steps: Vec<Step>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn concerned<T: Typed + 'static>(world: &Cache, change: &Change) -> V
     keys
 }
 
-/// The workload of a kind that owns an object, or those that may adopt it.
+/// The workload of kind `T` that owns an object, or the workloads that may adopt it.
 pub(crate) fn claimants<T: Typed + 'static>(world: &Cache, object: &Object) -> Vec<ObjectKey> {
     let (namespace, labels) = (&object.key.namespace, &object.metadata.labels);
     if let Some(owner) = object.metadata.controller() {
@@ -139,7 +139,7 @@ impl<'a> Owner<'a> {
         owned
     }
 
-    /// Classifies the objects of another kind.
+    /// Classifies the namespace's objects of kind `T` as owned, to adopt or to release.
     pub(crate) fn objects<'w, T: Typed + 'static>(&self, world: &'w Cache) -> OwnedObjects<'w, T> {
         let namespace = &self.object.key.namespace;
         let candidates: Vec<&Object> = if planted_bugs::active(Bug::AdoptForeignPod) {

@@ -19,7 +19,8 @@ pub(crate) const BURST: usize = 500;
 /// Minimum interval for recreating a pod that its node rejects, to avoid a hot loop.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The maximum number of pods per plan for a template. Each is a copy in the leader's memory before any quota check.
+/// The maximum number of pods per plan for a template. Each pod is a copy of the template in the leader's memory, made before any quota
+/// check.
 pub(crate) fn burst_of(template: &Value) -> usize {
     const PLAN_BYTES: usize = 1 << 20;
     (PLAN_BYTES / template.to_string().len()).clamp(1, BURST)
@@ -33,8 +34,8 @@ pub(crate) struct Workload<'a> {
 }
 
 impl Workload<'_> {
-    /// Generates unused pod names with the prefix `base`. The same shortfall yields the same names; `pods` is a fingerprint of the current
-    /// pods.
+    /// Generates unused pod names with the prefix `base`. `pods` is a hash of the current pods; the names repeat until it or the workload
+    /// changes.
     pub(crate) fn fresh_names(
         self,
         world: &Cache,
@@ -76,7 +77,7 @@ impl Workload<'_> {
         plan.push_with_event(Step::Create { resource: resources::PODS, object: pod }, notice);
     }
 
-    /// Deletes a pod.
+    /// Deletes one of the workload's pods.
     pub(crate) fn delete(self, pod: &Pod, plan: &mut Plan) {
         let notice = self.notice("SuccessfulDelete", format!("Deleted pod: {}", pod.key.name));
         plan.push_with_event(pod.delete(), notice);

@@ -20,7 +20,7 @@ fn autoscaler(name: &str) -> Value {
     })
 }
 
-/// Two replicas, each at its target usage of 50m.
+/// Creates an HPA and a Deployment of two replicas, each at its target CPU usage of 50m.
 fn balanced(spec: Value) -> (Cluster, ObjectKey) {
     let mut cluster = cluster(2);
     cluster.put(objects::deployment("web", 2, "image:1"));
@@ -120,7 +120,7 @@ fn inactive_hpa_reports_reason() {
     assert_eq!(reasons(&cluster, &key)[0], "FailedGetScale");
 }
 
-/// The spec of an autoscaler with one metric `jobs` of a type.
+/// Builds an HPA spec with one metric named `jobs`, of the type `kind`.
 fn by(kind: &str, target: &Value) -> Value {
     let metric = json!({"name": "jobs", "selector": {"matchLabels": {"queue": "a"}}});
     let mut source = json!({"metric": metric, "target": target});

@@ -27,7 +27,7 @@ fn status(cluster: &Cluster) -> PodDisruptionBudgetStatus {
     budget.status.expect("a status")
 }
 
-/// Expected, desired, healthy, allowed.
+/// The PDB's expected, desired healthy and currently healthy pods, and its allowed disruptions.
 fn counts(cluster: &Cluster) -> [i32; 4] {
     let status = status(cluster);
     let all = [

@@ -31,7 +31,7 @@ fn end(cluster: &mut Cluster, codes: &[i32], seconds: u64) {
     cluster.settle_for(Duration::from_secs(seconds));
 }
 
-/// `TYPE REASON SUCCEEDED/FAILED`, by its last condition.
+/// Formats a Job's last condition and pod counts as `TYPE REASON SUCCEEDED/FAILED`.
 fn verdict(cluster: &Cluster, job: &ObjectKey) -> String {
     assert_at_rest(cluster);
     let status = cluster.status(job);

@@ -28,7 +28,7 @@ fn offer(cluster: &mut Cluster, node: &str, offer: Option<Value>) {
     cluster.settle();
 }
 
-/// Three nodes on 192.0.2.0/24, and the pool `lan` of .200 to .202.
+/// Creates three nodes on 192.0.2.0/24, and the AddressPool `lan` with 192.0.2.200 to 192.0.2.202.
 fn cluster() -> Cluster {
     let mut cluster = crate::cluster(3);
     for node in ["n1", "n2", "n3"] {

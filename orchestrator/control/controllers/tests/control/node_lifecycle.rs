@@ -17,7 +17,7 @@ use crate::{assert_at_rest, cluster};
 
 const FIVE: Duration = Duration::from_secs(5);
 
-/// A cluster led from `n1` that has run for a while.
+/// Creates a cluster whose leader is `n1`, and runs it for ten seconds.
 fn led(nodes: usize) -> Cluster {
     let mut cluster = cluster(nodes);
     cluster.lead("n1");
@@ -442,7 +442,7 @@ proptest! {
     }
 }
 
-/// Six pods behind a Service in a cluster with an eviction delay of 60 s.
+/// Creates six pods behind a Service, in a cluster that evicts a dead node's pods after 60 s.
 fn with_eviction_delay() -> Cluster {
     let mut cluster = led(3);
     let mut system = objects::namespace("kube-system");

@@ -8,7 +8,7 @@ use crate::support::cluster::Cluster;
 use crate::support::objects::{self, pod_key};
 use crate::{assert_at_rest, cluster};
 
-/// The roster identities of the only node, excluding the gateway.
+/// The pod identities in the only node's PodRoster, excluding that of the gateway (the Ingress proxy).
 fn identities(cluster: &Cluster) -> Option<Vec<Value>> {
     let roster = cluster.api.get(&ObjectKey::new(resources::POD_ROSTERS, "", "n1"))?;
     let all = roster["identities"].as_array().cloned().unwrap_or_default();

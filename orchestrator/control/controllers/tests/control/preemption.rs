@@ -4,7 +4,7 @@ use crate::support::cluster::Cluster;
 use crate::support::objects;
 use crate::{assert_at_rest, cluster};
 
-/// Two nodes that are full: `a` (priority 1) and `b` (2) on n1, `c` and `d` (2) on n2.
+/// Creates two full nodes: n1 runs the pods `a` (priority 1) and `b` (priority 2), and n2 runs `c` and `d` (priority 2).
 fn full() -> Cluster {
     let mut cluster = cluster(2);
     for (name, value) in [("low", 1), ("middle", 2), ("high", 3), ("polite", 3)] {

@@ -183,7 +183,7 @@ fn ephemeral_volume_pvc_lives_as_long_as_its_pod() {
     assert_at_rest(&cluster);
 }
 
-/// The set `db` of two pods, with a volume for each.
+/// Creates the StatefulSet `db` with two pods, each with its own PVC.
 fn database(policy: Value) -> (Cluster, podium_types::ObjectKey) {
     let mut cluster = cluster(2);
     (0..3).for_each(|index| cluster.put(volume(&format!("v{index}"), "", "1Gi")));

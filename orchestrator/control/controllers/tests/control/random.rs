@@ -58,8 +58,8 @@ fn some_pod(cluster: &Cluster, which: usize) -> Option<ObjectKey> {
     pods.get(which % pods.len().max(1)).map(|(key, _)| key.clone())
 }
 
-/// All nodes have the same size. A node that returns smaller under the same name could get a pod sized for the old one, which its agent
-/// rejects (`OutOfcpu`); no scheduler can prevent that race.
+/// Builds a Node. All nodes have the same size: a node that returns smaller under the same name could get a pod sized for the old one,
+/// which its agent rejects (`OutOfcpu`); no scheduler can prevent that race.
 fn machine(number: u8) -> serde_json::Value {
     objects::node(&format!("n{number}"), 1000, 5)
 }

@@ -18,7 +18,7 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// Creates machines `n2`… in these zones. The class `two` rebuilds replicas after 30 s.
+/// Creates machines `n2`… in these zones. The StorageClass `two` rebuilds replicas after 30 s.
 fn machines(zones: &[&str]) -> ReplicatedCluster {
     let mut cluster = cluster(1);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -67,7 +67,8 @@ impl ReplicatedCluster {
         self.cluster.put(of_storage("StorageClass", name, class));
     }
 
-    /// Creates three PVCs of class `now` and opens each by expanding it. Before first use, a blank replica is trivially in sync.
+    /// Creates three PVCs of the class `now`, and expands each so that its volume is opened. Until a volume is first opened, its blank
+    /// replicas count as in sync.
     fn three_used_claims(&mut self) -> [&'static str; 3] {
         let names = ["a", "b", "c"];
         names.iter().for_each(|name| self.cluster.put(claim(name, "now", "1Gi")));
@@ -86,7 +87,7 @@ impl ReplicatedCluster {
         its.next().map(|(_, it)| (**it).clone()).unwrap_or_default()
     }
 
-    /// The nodes of the volume's member replicas.
+    /// The nodes that hold the replicas of a PVC's volume.
     fn copies(&self, claim: &str) -> Vec<String> {
         let mut nodes: Vec<_> =
             self.volume(claim).spec.members().map(|it| it.node_name.clone()).collect();

@@ -33,7 +33,7 @@ pub(super) fn set_os(cluster: &mut Cluster, name: &str, os: &Value) {
     cluster.patch(&machine_key(name), Some("status"), patch);
 }
 
-/// Three machines that run 0.1.0 and vote.
+/// Creates three control-plane machines that run version 0.1.0.
 fn machines() -> Cluster {
     let mut cluster = cluster(3);
     for name in MACHINES {
@@ -53,7 +53,7 @@ pub(super) fn request_upgrade(cluster: &mut Cluster, version: &str) {
     }));
 }
 
-/// Simulates one upgrade step on a machine. Returns whether there was one.
+/// Simulates one upgrade step on a machine. Returns whether the machine had a step to take.
 pub(super) fn step_machine(cluster: &mut Cluster, name: &str, fails: bool) -> bool {
     let machine = cluster.api.get(&machine_key(name)).expect("a machine");
     let order = &machine["spec"]["os"];
@@ -89,7 +89,7 @@ fn finish(cluster: &mut Cluster, fails: &str) {
     panic!("it does not end: {:?}", cluster.api.get(&upgrade_key()));
 }
 
-/// The version of each machine; none may be cordoned.
+/// Returns each machine's running version, and asserts that no node is cordoned.
 fn versions(cluster: &Cluster) -> [String; 3] {
     MACHINES.map(|name| {
         let node = cluster.api.get(&node_key(name)).expect("a node");

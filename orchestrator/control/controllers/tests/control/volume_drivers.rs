@@ -11,7 +11,8 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// n1 has 4 GiB free and n2 has 8 GiB. The class `local` is WaitForFirstConsumer; `now` and `kept` are Immediate.
+/// Creates a cluster in which n1 has 4 GiB free and n2 has 8 GiB. The class `local` is WaitForFirstConsumer; `now` and `kept` are
+/// Immediate.
 pub(super) fn with_disks() -> Cluster {
     let mut cluster = cluster(2);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -57,7 +58,7 @@ pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value
     ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", name)
 }
 
-/// Simulates the nodes completing all Allotment tasks until none is left.
+/// Simulates the nodes creating, expanding and erasing volumes until no Allotment (storage request) has work left.
 pub(super) fn run_nodes(cluster: &mut Cluster) {
     loop {
         cluster.settle();

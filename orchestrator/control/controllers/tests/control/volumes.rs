@@ -14,7 +14,7 @@ use crate::support::storage::{
 };
 use crate::{assert_at_rest, cluster};
 
-/// Three nodes, and the claim `data` with the volume `v`, both in this mode.
+/// Creates three nodes, and the PVC `data` bound to the PV `v`, both with this access mode.
 fn bound(mode: &str, driver: Value) -> Cluster {
     let mut cluster = cluster(3);
     cluster.put(of_storage("CSIDriver", DRIVER, json!({"spec": driver})));
@@ -35,7 +35,7 @@ fn ask(cluster: &mut Cluster, name: &str, size: &str) {
     cluster.put(user(name, name));
 }
 
-/// The only attachment, and its node.
+/// Returns the only VolumeAttachment and its node.
 fn attachment(cluster: &Cluster) -> (ObjectKey, Value) {
     let mut all = cluster.api.list(&VOLUME_ATTACHMENTS);
     assert_eq!(all.len(), 1, "{all:?}");

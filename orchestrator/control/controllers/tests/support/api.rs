@@ -104,7 +104,7 @@ impl Api {
         std::mem::take(&mut self.events)
     }
 
-    /// Makes one call.
+    /// Makes one API call as `user`.
     pub fn make(&mut self, user: &User, step: Step) -> CallResult {
         let result = match step {
             Step::Bind { pods } => bound(&self.bind(user, &pods)),

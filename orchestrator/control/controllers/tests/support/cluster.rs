@@ -23,7 +23,7 @@ use super::invariants::{Invariant, InvariantChecker};
 use super::nodes::{Nodes, Task};
 use super::objects;
 
-/// A run in progress.
+/// A reconcile whose API calls are in progress.
 struct InFlightRun {
     run: RunId,
     controller: &'static str,
@@ -35,7 +35,7 @@ struct InFlightRun {
 /// A fake metrics server.
 type Metrics = dyn Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult;
 
-/// The whole cluster.
+/// A test cluster: the API, all controllers and fake nodes.
 pub struct Cluster {
     /// The store and its API.
     pub api: Api,
@@ -46,7 +46,7 @@ pub struct Cluster {
     undelivered: VecDeque<ObjectEvent>,
     invariants: InvariantChecker,
     nodes: Nodes,
-    /// `None` while the metrics server does not respond.
+    /// The fake metrics server; `None` while it does not respond.
     metrics: Option<Box<Metrics>>,
     /// Queries waiting for the metrics server.
     pub inquiries: Vec<MetricsRequest>,
@@ -64,7 +64,7 @@ impl Cluster {
         Self::with(&settings(""))
     }
 
-    /// An empty cluster with other settings.
+    /// An empty cluster with the given controller settings.
     pub fn with(settings: &Settings) -> Self {
         Self {
             api: Api::default(),
@@ -132,7 +132,7 @@ impl Cluster {
         self.api.now()
     }
 
-    /// Lets time pass on both clocks.
+    /// Advances the monotonic clock and the wall clock.
     pub fn pass(&self, time: Duration) {
         self.api.clock().pass(time);
     }
@@ -156,7 +156,7 @@ impl Cluster {
         }
     }
 
-    /// A user creates an object, or replaces it if it is there.
+    /// Creates an object as a user, or replaces it if it exists.
     pub fn put(&mut self, object: Value) {
         let key = objects::key_of(&object);
         let step = match self.api.world().object(&key) {
@@ -166,7 +166,7 @@ impl Cluster {
         self.call(step).expect("the API takes the object");
     }
 
-    /// A user changes an object by a merge patch.
+    /// Applies a merge patch to an object as a user.
     pub fn patch(&mut self, key: &ObjectKey, subresource: Option<&'static str>, patch: Value) {
         let step = Step::Patch { key: key.clone(), subresource, patch };
         self.call(step).expect("the API takes the patch");
@@ -196,7 +196,7 @@ impl Cluster {
         true
     }
 
-    /// Delivers, makes calls and lets nodes work until nothing is left to do, in the order in which things came up.
+    /// Delivers watch events, makes API calls and lets the nodes act, oldest work first, until nothing is left to do.
     pub fn settle(&mut self) {
         self.run(true);
     }
@@ -206,7 +206,7 @@ impl Cluster {
         self.run(false);
     }
 
-    /// As [`Cluster::settle`], and then through all wake times within `time`.
+    /// As [`Cluster::settle`], and then advances the clock by `time`, settling again at each timer.
     pub fn settle_for(&mut self, time: Duration) {
         let end = self.now().monotonic + time;
         self.settle();
@@ -265,7 +265,7 @@ impl Cluster {
         panic!("the cluster does not settle");
     }
 
-    /// Delivers the next events, in order; a revision is complete when its last one is.
+    /// Delivers the next `count` watch events in order. A revision is complete once its last event is delivered.
     fn deliver(&mut self, count: usize) {
         let events = self.undelivered.drain(..count).collect();
         let next = self.undelivered.front().map(|event| event.revision - 1);
@@ -299,7 +299,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the next call of one of the runs.
+    /// Makes the next API call of the reconcile that `which` selects.
     fn apply_one(&mut self, which: usize) {
         let index = which % self.underway.len();
         let run = &self.underway[index];

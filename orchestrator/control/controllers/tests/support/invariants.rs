@@ -30,7 +30,7 @@ pub enum Invariant {
 #[derive(Debug, Clone, Default)]
 pub struct InvariantChecker {
     broken: Vec<Invariant>,
-    /// The steps completed in each key's last run.
+    /// The API calls that succeeded in each key's last reconcile.
     done: BTreeMap<(&'static str, ObjectKey), Vec<Step>>,
     /// Whether to check `maxUnavailable`.
     pub availability: bool,
@@ -166,7 +166,7 @@ fn owner(key: &ObjectKey, world: &Cache) -> Option<String> {
     world.object(key)?.metadata.controller().map(|owner| owner.uid.to_string())
 }
 
-/// `spec.replicas` plus or minus an absolute bound of the rolling update; a quarter where none is given.
+/// Returns `spec.replicas` plus or minus (by `sign`) the rolling update's `field`. A limit that is not an absolute number counts as 25%.
 fn bound(deployment: &Deployment, field: &str, sign: i64) -> i64 {
     let value = serde_json::to_value(&deployment.spec.strategy).unwrap_or_default();
     let bound = value["rollingUpdate"][field].as_i64();

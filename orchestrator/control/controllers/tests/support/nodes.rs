@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::objects;
 
-/// All nodes of the cluster.
+/// The fake nodes of the test cluster.
 #[derive(Default)]
 pub struct Nodes {
     pub load_milli_cpu: u64,

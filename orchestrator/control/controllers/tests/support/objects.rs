@@ -4,7 +4,7 @@ use podium_types::kind::resources;
 use podium_types::{Now, ObjectKey, kinds, object};
 use serde_json::{Value, json};
 
-/// The key of an object, by its own `kind`.
+/// The key of an object, derived from its `kind` and metadata.
 pub fn key_of(value: &Value) -> ObjectKey {
     let text = |field: &str| value[field].as_str().unwrap_or_default();
     let (group, version) = text("apiVersion").rsplit_once('/').unwrap_or(("", text("apiVersion")));
@@ -13,32 +13,32 @@ pub fn key_of(value: &Value) -> ObjectKey {
     object::key_of(resource, value)
 }
 
-/// `namespaces name`
+/// The key of the Namespace with this name.
 pub fn namespace_key(name: &str) -> ObjectKey {
     ObjectKey::new(resources::NAMESPACES, "", name)
 }
 
-/// `nodes name`
+/// The key of the Node with this name.
 pub fn node_key(name: &str) -> ObjectKey {
     ObjectKey::new(resources::NODES, "", name)
 }
 
-/// `pods namespace/name`
+/// The key of the Pod with this namespace and name.
 pub fn pod_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(resources::PODS, namespace, name)
 }
 
-/// `deployments.apps namespace/name`
+/// The key of the Deployment with this namespace and name.
 pub fn deployment_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(resources::DEPLOYMENTS, namespace, name)
 }
 
-/// `services namespace/name`
+/// The key of the Service with this namespace and name.
 pub fn service_key(namespace: &str, name: &str) -> ObjectKey {
     ObjectKey::new(resources::SERVICES, namespace, name)
 }
 
-/// A namespace.
+/// Builds a Namespace object with this name.
 pub fn namespace(name: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
 }
@@ -76,7 +76,7 @@ pub fn pod(name: &str, app: &str, milli_cpu: u32) -> Value {
     })
 }
 
-/// A Deployment in `default` whose pods have the label `app` with its name.
+/// A Deployment in `default` whose pods have the label `app` set to the Deployment's name.
 pub fn deployment(name: &str, replicas: i32, image: &str) -> Value {
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment",
@@ -113,7 +113,7 @@ pub fn job(name: &str) -> Value {
     })
 }
 
-/// A Service in `default` that sends port 80 to the port named `web` of the pods with this `app`.
+/// A Service in `default` that selects pods by the label `app` and forwards port 80 to their port named `web`.
 pub fn service(name: &str, app: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service",

@@ -30,9 +30,9 @@ pub struct ReplicatedCluster {
     /// Nodes on which file creation fails.
     pub broken: BTreeSet<String>,
     off: BTreeSet<String>,
-    /// By node and handle.
+    /// The state of each replica, by node and volume handle.
     kept: BTreeMap<(String, String), ReplicaState>,
-    /// The Allotments that have been populated from a replica.
+    /// The names of the Allotments (allocated storage) that have been filled with a snapshot of a replica.
     filled: BTreeSet<String>,
     offers: u32,
 }
@@ -240,7 +240,7 @@ impl ReplicatedCluster {
         Ok(())
     }
 
-    /// Marks Allotments Ready once populated, and Erased on request.
+    /// Marks Allotments (allocated storage) Ready once populated, and Erased on request.
     fn keep_allotments(&mut self) {
         for (key, it) in self.cluster.api.list(&ALLOTMENTS) {
             let phase = if it["spec"]["erase"] == true { "Erased" } else { "Ready" };

@@ -55,13 +55,13 @@ fn contained_panic_counts_as_a_fault() {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Depth {
-    /// Pass 1 tries the highest extreme of each field and one that the seed chooses.
+    /// Tries each field alone with its highest extreme and with one other that the seed chooses.
     Quick,
-    /// Pass 1 tries every extreme, and pass 2 more combinations.
+    /// Tries each field alone with every extreme, and more combinations of fields.
     Full,
 }
 
-/// See `scenarios.yaml`.
+/// A small working cluster from `scenarios.yaml`, whose objects' fields are varied.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Scenario {
@@ -240,7 +240,8 @@ impl Run {
         })
     }
 
-    /// Pass 1. `empty` is the scenario without its subjects, and `cluster` a working copy of `running`.
+    /// Pass 1: varies one field at a time. `empty` is the scenario without the objects under test, and `cluster` is a working copy of
+    /// `running`.
     fn single_fields(
         &mut self,
         name: &str,
@@ -321,7 +322,8 @@ impl Run {
         }
     }
 
-    /// Pass 2. Round 0 sets every field to the highest extreme that is accepted; later rounds choose fields and values at random.
+    /// Pass 2: varies many fields at once. Round 0 sets every field to the highest extreme that is accepted; later rounds choose fields and
+    /// values at random.
     fn combination(&mut self, scenario: &Scenario, empty: &Cluster, round: u32) {
         let mut cluster = Cluster::start(Some(empty));
         for example in &scenario.subjects {
@@ -381,7 +383,7 @@ impl Run {
     }
 }
 
-/// Pass 3. Any rejection is a valid answer.
+/// Pass 3: sends extreme values in request bodies that are not stored, such as DeleteOptions and Eviction. Any rejection is valid.
 fn requests(running: &Cluster, handle: &Handle) {
     let has = |subresource| handle.resource.subresource(subresource).is_some();
     if has("scale") {

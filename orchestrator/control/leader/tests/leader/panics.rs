@@ -10,7 +10,7 @@ use podium_types::{Step, object};
 
 use super::*;
 
-/// Panics on a ReplicaSet with the image `poison`.
+/// An admission plugin that panics on the creation of a ReplicaSet with the image `poison`.
 struct Faulty;
 
 impl ValidatingPlugin for Faulty {

@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 pub(crate) struct Cluster(pub(crate) Pipeline);
 
 impl Cluster {
-    /// Creates the machines `n1`, `n2` and so on, with four CPUs each. The first three are voters; odd ones are in the zone `z1`.
+    /// Creates the machines `n1`, `n2` and so on, with four CPUs each. The first three are control-plane machines; odd-numbered ones are in
+    /// the zone `z1`.
     pub(crate) fn new(machines: usize) -> Self {
         let config = Config { store_bytes: Some(1 << 30), ..Config::default() };
         let (store, clock) =

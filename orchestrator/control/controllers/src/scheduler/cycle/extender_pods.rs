@@ -36,7 +36,7 @@ pub(super) struct ExtenderState<'a> {
 }
 
 impl<'a> SchedulingCycle<'a> {
-    /// Advances every pod's extender state as far as possible.
+    /// Advances each pod that waits for scheduler extenders as far as their responses allow.
     pub(super) fn follow_cases(&mut self) {
         let world = self.candidates.world;
         for (uid, case) in &world.cases.0 {
@@ -105,8 +105,8 @@ impl<'a> SchedulingCycle<'a> {
         }
     }
 
-    /// Submits the queue's next pod to its extenders, or leaves it waiting. Returns whether the queue continues, or `None` if no node is
-    /// feasible.
+    /// Submits the queue's next pod to its extenders, or leaves it waiting. Returns whether to continue with the queue's other pods, or
+    /// `None` if no node is feasible.
     pub(super) fn take_for_extenders(
         &mut self,
         queue: &mut Queue<'a>,
@@ -206,7 +206,7 @@ impl<'a> SchedulingCycle<'a> {
         self.note(pod, case);
     }
 
-    /// Marks the extender set busy and reserves node capacity for the pod.
+    /// Marks the pod's extenders as busy and reserves node capacity for the pod.
     fn hold(&mut self, pod: &'a Pod, case: &ExtenderPod) {
         self.docket.busy.insert(case.lane.clone());
         if let Some(node) = self.candidates.find(&case.node) {

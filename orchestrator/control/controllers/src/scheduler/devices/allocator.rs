@@ -11,11 +11,11 @@ use crate::resource_claim::json_of;
 use crate::scheduler::device_selectors::Results;
 use crate::scheduler::filter::Reason;
 
-/// The API limits an allocation to this many devices.
+/// The API's limit on the devices in one claim's allocation.
 const DEVICES_PER_CLAIM_MAX: usize = 32;
-/// The search recurses once per device, so this limit bounds its stack.
+/// The most devices allocated to one pod. The search recurses once per device, so this limit bounds its stack.
 const DEVICES_PER_POD_MAX: usize = 256;
-/// The search is exponential in the worst case. This many attempts cover all subsets of twelve devices.
+/// The limit on search attempts, since the search is exponential in the worst case. It covers all subsets of twelve devices.
 const ATTEMPTS_MAX: usize = 5000;
 
 /// One entry of a claim's `spec.devices.requests`.
@@ -27,12 +27,12 @@ pub(super) struct Request<'a> {
 
 /// An exact request or a subrequest.
 pub(super) struct Alternative<'a> {
-    /// The name has the form `request` or `request/subrequest`.
+    /// The request's name, as `request` or `request/subrequest`.
     pub(super) name: String,
     pub(super) spec: &'a Value,
     /// The spec of the DeviceClass.
     pub(super) class: &'a Value,
-    /// This is true if neither the class nor the request has selectors.
+    /// Whether every device matches, because neither the DeviceClass nor the request has selectors.
     pub(super) selects_all: bool,
     pub(super) results: Option<&'a Results>,
 }
@@ -43,7 +43,7 @@ pub(super) enum Failure {
     Rejected(Reason),
 }
 
-/// A device for a request.
+/// A device chosen for a request.
 #[derive(Clone)]
 pub(super) struct Pick<'a> {
     claim: &'a Object,
@@ -53,7 +53,7 @@ pub(super) struct Pick<'a> {
     share: Option<Value>,
 }
 
-/// The devices from which an alternative must take `count`.
+/// The candidate devices for one request or subrequest, of which `count` must be allocated.
 struct Choice<'a> {
     devices: Vec<Pick<'a>>,
     count: usize,
@@ -269,7 +269,7 @@ fn result(index: usize, pick: &Pick<'_>) -> Value {
     result
 }
 
-/// Returns the term for the nodes that can reach all devices, or `None` if every node can.
+/// Returns the node selector term for the nodes that can reach all devices, or `None` if every node can.
 fn node_selector_term(picks: &[&Pick<'_>], node: &Node) -> Option<Value> {
     if picks.iter().any(|it| {
         it.device.json["bindsToNode"] == true

@@ -48,7 +48,7 @@ pub(super) fn shares_fit(device: &Device<'_>, shares: &[&Value]) -> bool {
     })
 }
 
-/// Returns true if the pool's counters suffice for this device together with those in use.
+/// Returns true if the pool's `sharedCounters` cover what this device and the devices already in use consume.
 pub(super) fn counters_fit(device: &Device<'_>, is_used: impl Fn(&Device<'_>) -> bool) -> bool {
     list_at(device.json, &["consumesCounters"]).iter().all(|wanted| {
         let mut sets =

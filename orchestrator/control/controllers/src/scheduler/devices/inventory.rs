@@ -21,7 +21,7 @@ type PoolId<'a> = (&'a str, &'a str);
 pub(super) struct Inventory<'a> {
     /// The slices of each pool's newest generation.
     pools: BTreeMap<PoolId<'a>, Vec<&'a Object>>,
-    /// The pools by the `nodeName` of their slices, which is empty if several nodes can use them.
+    /// The pools, keyed by the `nodeName` of their ResourceSlices. The key is empty for pools that several nodes can use.
     by_node: BTreeMap<&'a str, BTreeSet<PoolId<'a>>>,
     /// The uses of each device, by driver, pool and name: a share's `consumedCapacity`, or `None` for exclusive use.
     used: BTreeMap<[String; 3], Vec<Option<Value>>>,
@@ -95,7 +95,7 @@ impl<'a> Inventory<'a> {
 }
 
 impl<'a> Device<'a> {
-    /// Returns the object that has the device's `nodeName`, `nodeSelector` or `allNodes`.
+    /// Returns the JSON object that holds the device's `nodeName`, `nodeSelector` or `allNodes`: the device itself or its slice's spec.
     pub(super) fn node_scope(&self) -> &'a Value {
         if spec(self.slice)["perDeviceNodeSelection"] == true {
             self.json

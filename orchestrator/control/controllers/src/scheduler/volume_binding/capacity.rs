@@ -15,7 +15,7 @@ use crate::volume_drivers;
 pub(super) struct AvailableStorage<'a> {
     class: &'a Class,
     free: ByLabel<'a, Volume>,
-    /// `None` if the driver does not publish capacity.
+    /// The CSIStorageCapacities of the PVC's class; `None` if the driver does not publish capacity.
     capacities: Option<ByLabel<'a, Capacity>>,
     /// PVCs of the class that are being provisioned. Their space is still reported as free.
     in_flight: Vec<(&'a Claim, &'a Node)>,
@@ -44,8 +44,8 @@ impl<'a> AvailableStorage<'a> {
         }
     }
 
-    /// The smallest available PV that the node can access, or `None` if one can be provisioned there. `chosen` holds the decisions for the
-    /// pod's other PVCs.
+    /// Returns the smallest available PV that the node can access, or `None` if a new volume can be provisioned there instead. `chosen`
+    /// holds the decisions for the pod's other PVCs.
     pub(super) fn choose(
         &self,
         claim: &Claim,

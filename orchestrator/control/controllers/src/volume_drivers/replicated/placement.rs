@@ -30,11 +30,12 @@ pub(super) struct PlacementConstraints<'a> {
     pub(super) disk: &'a str,
     bytes: u64,
     pub(super) pods: Vec<&'a Pod>,
-    /// The other volumes of those pods.
+    /// The other replicated volumes of the pods that use this volume.
     pub(super) siblings: Vec<&'a ReplicatedVolume>,
 }
 
-/// A placement score; higher is better.
+/// A node's score for a replica, higher being better: it is in a separate zone, suits the pod, holds the pod's other volumes, and has few
+/// replicas.
 type PlacementScore = (bool, bool, usize, Reverse<usize>);
 
 impl<'a> PlacementConstraints<'a> {
@@ -78,7 +79,7 @@ impl<'a> PlacementConstraints<'a> {
         (is_apart, suits, self.siblings.iter().filter(has).count(), Reverse(load(world, node)))
     }
 
-    /// The best `free` machine for an additional replica, given replicas on `others`.
+    /// The best machine for an additional replica among those that `free` accepts, given replicas on `others`.
     pub(super) fn best(&self, others: &[&str], free: impl Fn(&str) -> bool) -> Option<&'a str> {
         let books = self.world.nodes().all().map(|(_, book)| book);
         let open = books.filter(|book| free(&book.name) && self.allows(book));

@@ -24,7 +24,7 @@ use crate::pod::remaining_delay;
 
 /// The time a machine must stay Ready before it receives replicas, since it may fail again.
 const PROBATION: Duration = Duration::from_secs(300);
-/// The number of least-loaded candidates per zone. The first may already have a replica or lack space.
+/// The number of least-loaded candidates per zone. The least loaded one may already have a replica or lack space.
 const CANDIDATES_PER_ZONE: usize = 4;
 
 #[derive(Debug, Clone, Copy, Default)]

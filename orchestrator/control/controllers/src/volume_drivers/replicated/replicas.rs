@@ -43,13 +43,13 @@ use crate::storage::Claim;
 use crate::volume_drivers::has_left;
 
 const COMPONENT: &str = "replica-controller";
-/// Volume annotation with the ID of the replica to remove once there is a surplus.
+/// The annotation that marks a replica being moved: the ID of the replica to remove once its replacement gives the volume a surplus.
 const MOVING: &str = "podium.dev/moving-copy";
 /// Maximum replicas per volume: three, plus two replacements.
 const COPIES_MAX: usize = 5;
 /// A stale replica on an available machine starts to resync within seconds. After this long it is considered faulty.
 const STUCK: Duration = Duration::from_secs(60);
-/// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands may become suitable.
+/// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands of machines may become suitable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -174,7 +174,7 @@ impl<'a> VolumeSync<'a> {
         })
     }
 
-    /// Drops the entries of erased replicas. The primary's is kept, because removing it would terminate its pods.
+    /// Removes erased replicas from the volume's spec. The primary's entry is kept, because removing it would terminate the volume's pods.
     fn forget(&self) -> Option<Step> {
         let ReplicatedVolume { spec, status, .. } = self.volume;
         let is_over = |copy: &CopyOrder| {
@@ -241,7 +241,7 @@ impl<'a> VolumeSync<'a> {
         self.add(node, None, "the volume has too few healthy copies")
     }
 
-    /// Adds a replica if the limits allow. `instead` is removed once the new one is in sync.
+    /// Adds a replica on `node` if the limits allow. The replica `instead` is removed once the new one is in sync.
     pub(super) fn add(&self, node: &str, instead: Option<CopyId>, why: &str) -> Option<Plan> {
         let spec = &self.volume.spec;
         if spec.members().count() >= COPIES_MAX || !may_rebuild(self.world, self.volume, node) {

@@ -74,7 +74,8 @@ impl Controller for SnapshotRequests {
 
 const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
-/// Deletes a failed Allotment after the retry interval. Its requester then creates another, possibly on a different replica.
+/// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates another, possibly on a
+/// different replica.
 fn give_up(world: &Cache, target: &Object, why: &str, now: Now) -> Plan {
     let Some(rest) = remaining_delay(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
@@ -86,7 +87,7 @@ fn give_up(world: &Cache, target: &Object, why: &str, now: Now) -> Plan {
     plan
 }
 
-/// The volume that a changed Allotment is a snapshot of.
+/// The replicated volume whose snapshot a changed Allotment (allocated storage) holds.
 pub(super) fn copied<'a>(
     world: &'a Cache,
     change: &'a Change,
@@ -96,7 +97,7 @@ pub(super) fn copied<'a>(
     handles.filter_map(|handle| world.named::<ReplicatedVolume>("", handle)).map(|it| &**it)
 }
 
-/// The Allotments waiting to be populated from a volume.
+/// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume.
 pub(super) fn waiting_allotments<'a>(
     world: &'a Cache,
     handle: &str,

@@ -26,15 +26,15 @@ use serde_json::{Value, json};
 use super::kubelet::RunningPod;
 use crate::SequentialIds;
 
-/// The leader is polled about once for each batch of events, so a leader that is still busy after this many is in a loop.
+/// The number of polls after which a leader that is still busy counts as looping. It is polled about once per batch of events.
 const MAX_POLLS: usize = 3000;
 
-/// Both clocks, `monotonic` after the start of the test.
+/// The monotonic and wall clock readings at the time `monotonic` after the start of the test.
 pub(super) fn time_at(monotonic: Duration) -> Now {
     Now { monotonic, wall: time::parse_time("2026-11-21T10:00:00Z").expect("a time") + monotonic }
 }
 
-/// A rejection is a valid answer to an extreme value, but an internal error is not.
+/// Returns the API's response, and fails the test on an internal error. A rejection is a valid response to an extreme value.
 fn checked<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     block_on(answer).inspect_err(|status| assert!(status.code < 500, "{}", status.message))
 }
@@ -44,7 +44,7 @@ fn checked<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Stat
 struct Environment {
     seconds: Arc<AtomicU64>,
     woken: AtomicBool,
-    /// The pods that controllers have tried to create since the cluster was last at rest.
+    /// The pods that controllers have tried to create since the cluster was last idle.
     pod_creations: AtomicU64,
     pods: Mutex<Vec<Value>>,
 }
@@ -55,7 +55,8 @@ impl Clock for Environment {
     }
 }
 
-/// Allows everything but a burst of pods. The quota would reject those too, but only after the whole cost of admission.
+/// Allows every request except a controller's pod creations beyond a small burst. The quota would reject those too, but only after the
+/// whole cost of admission.
 impl Authorizer for Environment {
     fn authorize<'a>(&'a self, request: Attributes<'a>, _: View) -> BoxFuture<'a, Decision> {
         let is_pod = matches!(request.subject, Subject::Object { resource, subresource: "", .. } if resource.names == PODS);
@@ -167,7 +168,7 @@ pub(super) struct Cluster {
     pub(super) pipeline: Pipeline,
     environment: Arc<Environment>,
     leader: LocalBoxFuture<'static, ()>,
-    /// The revision of each pod that the node has last seen.
+    /// The revision at which the node last saw each pod.
     seen: BTreeMap<Arc<str>, u64>,
 }
 

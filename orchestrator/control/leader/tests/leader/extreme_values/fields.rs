@@ -19,7 +19,7 @@ pub(super) enum Type {
 }
 
 impl Type {
-    /// The extremes in descending order. Those in between overflow a narrower type, the calendar, or a product.
+    /// The extreme values of this type, in descending order. The intermediate ones overflow a narrower type, the calendar, or a product.
     pub(super) fn extremes(self) -> Vec<Value> {
         let values = match self {
             Self::Int32 => json!([i32::MAX, 65_535, 0, -1, i32::MIN]),
@@ -55,7 +55,7 @@ impl Type {
         serde_json::from_value(values).expect("a list")
     }
 
-    /// The schema calls these strings, so the example's value decides.
+    /// Infers the type of a field that the schema declares as a string from its value in the example.
     fn of_text(text: &str) -> Option<Self> {
         let is_number = |text: &str| text.parse::<i64>().is_ok();
         if is_number(text) {
@@ -71,10 +71,10 @@ impl Type {
 /// A field of one object.
 #[derive(Debug, Clone)]
 pub(super) struct Field {
-    /// Keys and list indexes.
+    /// The path to the field, as object keys and list indexes.
     pub(super) path: Vec<String>,
     pub(super) ty: Type,
-    /// Whether the example has the object or list around it. If not, required siblings are usually missing.
+    /// Whether the example has the object or list that contains the field. If not, required sibling fields are usually missing.
     pub(super) has_parent: bool,
 }
 
@@ -116,7 +116,7 @@ pub(super) fn of(schemas: &Value, definition: &str, example: &Value) -> Vec<Fiel
 struct Walk<'a> {
     schemas: &'a Value,
     path: Vec<String>,
-    /// The definitions above the current one, because `JSONSchemaProps` contains itself.
+    /// The schema definitions that enclose the current one, tracked because `JSONSchemaProps` contains itself.
     entered: Vec<&'a str>,
     found: Vec<Field>,
 }
