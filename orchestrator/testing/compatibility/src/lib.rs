@@ -18,7 +18,7 @@ const FULL: &[&str] = &["fd8940a/full"];
 /// A writable copy of `/var/lib/podium` of the machine `n1`. All methods panic on failure.
 pub struct Fixture {
     pub name: &'static str,
-    /// The responses of the release's API and CLI just before the machine shut down.
+    /// The responses of the earlier release's API and CLI just before the machine shut down.
     pub report: Value,
     state: TempDir,
 }
@@ -36,7 +36,7 @@ impl Fixture {
         FULL.contains(&self.name)
     }
 
-    /// The path of a file beside the STATE archive.
+    /// The path of a fixture file that lies next to the archive of the machine's STATE (data) partition.
     pub fn file(&self, name: &str) -> PathBuf {
         directory(self.name).join(name)
     }
@@ -46,7 +46,7 @@ impl Fixture {
         self.state.path().join(relative)
     }
 
-    /// The objects that the release listed, with their URL paths.
+    /// The objects that the earlier release's API listed, with their URL paths.
     pub fn objects(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.report["objects"].as_object().expect("the report has objects").iter()
     }
@@ -80,7 +80,8 @@ impl Fixture {
     }
 }
 
-/// Asserts that an object equals the reported one. If it was written again before the shutdown, only its identity must match.
+/// Asserts that an object equals the one that the earlier release reported. If the object was written again before the shutdown, only its
+/// identity must match.
 pub fn assert_same_object(found: &Value, reported: &Value) {
     let version = |it: &Value| it["metadata"]["resourceVersion"].as_str()?.parse::<u64>().ok();
     assert_eq!(found["metadata"]["uid"], reported["metadata"]["uid"], "{found} is not {reported}");

@@ -14,7 +14,7 @@ pub(crate) const PAGE: &str = "docs/reference/formats.md";
 #[derive(Default)]
 pub(crate) struct Fixture {
     pub(crate) shape: Shape,
-    /// Part names, each with hexadecimal digits or JSON.
+    /// The name of each part of the format, with a sample in hexadecimal digits or JSON.
     pub(crate) samples: Vec<(String, String)>,
 }
 

@@ -20,7 +20,7 @@ const EXEMPT_PACKAGES: [&str; 4] = [
     "podium-gateway",
 ];
 
-/// The members of other types that need no traced fixture.
+/// The serialized types that need no fixture of their own, each identified by its list of field or variant names.
 const EXEMPT_TYPES: &[&str] = &[
     // Flattened; `ca-keys` and `token-keys` have samples.
     "key, stage",
@@ -177,7 +177,7 @@ fn member_names(body: &str) -> Vec<&str> {
     names
 }
 
-/// Ignores the order, and the spelling that `rename_all` changes.
+/// Normalizes a type's field or variant names for comparison, ignoring their order and the spelling that `rename_all` changes.
 fn signature<'a>(members: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     members.into_iter().map(|it| it.replace(['_', '-'], "").to_lowercase()).collect()
 }

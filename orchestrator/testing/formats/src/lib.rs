@@ -59,7 +59,7 @@ impl Format {
         }
     }
 
-    /// Marks a protocol whose two ends always come from one image, so that earlier versions need not be readable.
+    /// Marks a protocol whose two ends always run the same OS image, so that earlier versions need not be readable.
     pub fn within_one_image(self) -> Self {
         Self { reads_older: false, ..self }
     }
@@ -84,7 +84,8 @@ impl Format {
         self.add(part, Part::Json(json_round_trip::<T>), samples.collect())
     }
 
-    /// Adds a JSON type by example, because `flatten` cannot be traced. Add the types of its fields with [`Self::json`].
+    /// Adds a JSON type by example, because the structure of a type that uses `flatten` cannot be discovered automatically. Add the types
+    /// of its fields with [`Self::json`].
     pub fn json_sample<T: Serialize + DeserializeOwned>(
         self,
         part: &'static str,
@@ -166,7 +167,7 @@ impl Format {
         }
     }
 
-    /// Lists what the current types would misread or drop in data of `old`.
+    /// Lists what the current types would misread or drop in data written in the format of the fixture `old`.
     fn incompatibilities(&self, old: &Fixture) -> Vec<String> {
         let changed = old.shape.iter().filter_map(|(path, was)| {
             let now = self.description(path).unwrap_or("absent");

@@ -35,7 +35,7 @@ fn recorded(format: &Format) -> TempDir {
     directory
 }
 
-/// Allows writing, which must not help.
+/// Asserts that the format check fails with the `expected` message, even when it is allowed to write fixtures.
 #[track_caller]
 fn assert_rejected(format: &Format, directory: &TempDir, expected: &str) {
     let message = format.verify(directory.path(), "", true).unwrap_err();

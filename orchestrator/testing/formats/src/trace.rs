@@ -12,16 +12,16 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer as _, 
 
 pub(crate) type Shape = BTreeMap<String, String>;
 
-/// Tried in order for types that parse their string.
+/// Sample strings, tried in order until a type that parses its string accepts one.
 const STRINGS: [&str; 4] = [
     "text",
     "2026-01-02T03:04:05.000000006Z",
     "192.0.2.1",
     "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
 ];
-/// Anything longer is taken for an array, whose elements share one path.
+/// The longest tuple. A longer one is treated as an array, whose elements share one path.
 const TUPLE_LENGTH_MAX: usize = 11;
-/// Only a recursive type has a longer path.
+/// The limit on the length of a field path. Only a recursive type exceeds it.
 const PATH_BYTES_MAX: usize = 400;
 
 /// Returns the shape of `T` below `root`, and values that together contain every enum variant.
@@ -51,12 +51,12 @@ struct State {
     shape: Shape,
     /// The variant to take at each path in this pass; the first by default.
     variants: BTreeMap<String, usize>,
-    /// The variants of the remaining passes.
+    /// The enum variant choices for each remaining pass.
     pending: VecDeque<BTreeMap<String, usize>>,
     /// Indexes into [`STRINGS`], by path.
     strings: BTreeMap<String, usize>,
     last_path: String,
-    /// Gives adjacent numbers different values.
+    /// A counter that gives adjacent numeric fields different values.
     counter: u8,
 }
 
@@ -88,7 +88,7 @@ macro_rules! methods {
     )*};
 }
 
-/// Values near the maximum exercise the full width of a variable-length integer.
+/// Defines the deserializer methods for integers. They supply large values, to exercise the full width of a variable-length integer.
 macro_rules! integers {
     ($($name:ident $visit:ident $kind:ident),*) => {methods! { self, visitor; $($name() {
         self.record(stringify!($kind));

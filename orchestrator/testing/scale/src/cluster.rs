@@ -17,7 +17,7 @@ use crate::process::Process;
 
 /// Poll interval. Each poll costs the processes 0.1 ms, on threads that are not measured.
 const POLL: Duration = Duration::from_millis(10);
-/// The controllers count as idle after this long without a write: several reaction times on a busy host.
+/// The controllers count as idle after this long without a write: several times their reaction time on a busy host.
 const QUIET: Duration = Duration::from_millis(300);
 
 /// The dimensions of a test cluster.
@@ -25,14 +25,14 @@ const QUIET: Duration = Duration::from_millis(300);
 pub(crate) struct Size {
     pub(crate) members: usize,
     pub(crate) nodes: usize,
-    /// The `timings.factor`.
+    /// The multiplier for timeouts and intervals (`timings.factor`).
     pub(crate) factor: u32,
 }
 
 /// A running test cluster. Dropping it kills its processes and removes their files.
 pub(crate) struct Cluster {
     pub(crate) size: Size,
-    /// Nodes with a lower index are alive.
+    /// The number of live hollow (simulated) nodes; they are those with the lowest indexes.
     pub(crate) living: usize,
     /// Public keys of all nodes.
     pub(crate) keys: Vec<Vec<u8>>,
@@ -51,7 +51,7 @@ pub(crate) struct ClusterSnapshot {
 
 /// Cumulative CPU time.
 pub(crate) struct CpuUsage {
-    /// CPU time of each member.
+    /// The CPU time of each control-plane member.
     pub(crate) members: Vec<CpuTime>,
     /// CPU time of the hollow nodes, in milliseconds.
     pub(crate) hollow: f64,
@@ -123,7 +123,7 @@ impl Cluster {
         self.hollow.iter().try_for_each(|process| process.ask(&nodes::NodesCommand::Live))
     }
 
-    /// Sends admin requests with this concurrency.
+    /// Sends API requests as an administrator, `at_once` at a time.
     pub(crate) fn call(&self, steps: Vec<Step>, at_once: usize) -> anyhow::Result<()> {
         let calls: Option<Vec<WorkerRequest>> =
             steps.into_iter().map(WorkerRequest::call).collect();
@@ -133,7 +133,7 @@ impl Cluster {
         ))
     }
 
-    /// Stops the failed nodes and returns their running pod counts by Deployment.
+    /// Stops the hollow nodes from index `living` on, and returns their running pod counts by Deployment.
     pub(crate) fn silence(&self) -> anyhow::Result<Vec<(String, usize)>> {
         let mut pods = Vec::new();
         for process in &self.hollow {

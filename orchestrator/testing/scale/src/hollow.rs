@@ -23,7 +23,7 @@ pub const PODS_MAX: usize = 110;
 
 /// Status update attempts on conflict, as in the node daemon.
 const ATTEMPTS: usize = 5;
-/// Pods' addresses are in 10.128.0.0/9.
+/// The start of the pod address range, 10.128.0.0/9.
 const ADDRESSES: u32 = 0x0a80_0000;
 const ADDRESS_BITS: u32 = 0x007f_ffff;
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";

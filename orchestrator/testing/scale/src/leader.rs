@@ -13,7 +13,7 @@ use podium_leader::LeaderEnv;
 use podium_types::{Now, ObjectKey};
 use serde::{Deserialize, Serialize};
 
-/// A machine that may lead.
+/// The environment in which a control-plane member runs the controllers while it is the Raft leader.
 pub struct Leader {
     name: String,
     timings: Timings,

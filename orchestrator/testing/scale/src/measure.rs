@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Cluster, ClusterSnapshot, CpuUsage};
 use crate::member::{Latency, MemberCommand};
 
-/// One report row. CPU time and writes are per counted item.
+/// One report row. CPU time and writes are per item that the scenario counts, such as a pod.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Measurement {
@@ -27,7 +27,7 @@ pub(crate) struct Measurement {
     /// CPU time of the busiest member.
     pub(crate) busiest_milliseconds: f64,
     pub(crate) hollow_milliseconds: f64,
-    /// Committed transactions, without those of the probe.
+    /// The number of committed transactions, excluding those of the latency probe.
     pub(crate) writes: f64,
     /// ConfigMap creation latency during the operation.
     pub(crate) latency: Option<Latency>,
@@ -38,7 +38,7 @@ pub(crate) struct Measurement {
     pub(crate) notes: Vec<String>,
 }
 
-/// A measurement that is under way.
+/// A measurement in progress.
 pub(crate) struct Stopwatch<'a> {
     cluster: &'a Cluster,
     /// The cluster status at the start.

@@ -69,7 +69,7 @@ pub(crate) enum MemberCommand {
     Enrol(Vec<Vec<u8>>),
     /// Run the controllers.
     Lead,
-    /// Send admin requests with this concurrency.
+    /// Send these API requests as an administrator, this many at a time.
     Call(Vec<WorkerRequest>, usize),
     /// Start the latency probe.
     Probe,
@@ -91,7 +91,7 @@ pub(crate) struct MemberReport {
     pub(crate) machines: usize,
     /// Live nodes that were ever suspected or declared dead.
     pub(crate) doubted: usize,
-    /// Failed nodes that are declared dead.
+    /// The number of stopped nodes that are declared dead.
     pub(crate) dead: usize,
 }
 
@@ -219,7 +219,7 @@ impl Member {
     }
 }
 
-/// Joins and registers machines. Members are not registered, so they get no pods.
+/// Joins and registers machines. Control-plane members are not registered, so they get no pods.
 async fn enrol(
     pipeline: podium_api::Pipeline,
     index: usize,

@@ -35,7 +35,7 @@ const PLOTS: [PlotSpec; 5] = [
     }),
 ];
 
-/// All rows so far.
+/// All measurements so far, from this run and earlier ones.
 pub(crate) struct Report {
     folder: PathBuf,
     rows: Vec<Measurement>,

@@ -14,12 +14,12 @@ use crate::cluster::Cluster;
 use crate::measure::{Measurement, Stopwatch};
 use crate::member::MemberCommand;
 
-/// The first Deployment.
+/// The name of the Deployment that the scenario `pods` creates.
 const WEB: &str = "web";
-/// Deployments with one pod per node, which cannot be rescheduled after a node failure.
+/// The names of the Deployments with one pod per node, whose pods cannot be rescheduled after a node failure.
 const SPREAD: &str = "spread";
 const APART: &str = "apart";
-/// Names for the Service scenarios.
+/// The names used in the Service scenarios.
 const SHOP: &str = "shop";
 const CHANGING: &str = "changing";
 /// Number of concurrent user requests.
@@ -321,7 +321,7 @@ impl ScenarioRunner {
         self.cluster.ask(&MemberCommand::Keys(ObjectKey::prefix(&resource, namespace) + name))
     }
 
-    /// A pod of a Deployment that runs, and its uid.
+    /// Returns the key and UID of a running pod of a Deployment.
     fn pod(&self, namespace: &str, deployment: &str) -> anyhow::Result<(ObjectKey, String)> {
         let prefix = ObjectKey::prefix(&resources::PODS, Some(namespace)) + deployment;
         let (name, uid): (String, String) = self.cluster.ask(&MemberCommand::Pod(prefix))?;

@@ -35,17 +35,17 @@ use serde_json::Value;
 const NODES: usize = 20;
 const PODS: usize = 200;
 
-/// One transaction per pod for its status; the leader batches creations, bindings and Events. The constant covers the Deployment, its
-/// ReplicaSet, an Event, two patches and three statuses of each.
+/// The transaction budget: one per pod for its status; the leader batches creations, bindings and Events. The constant covers the
+/// Deployment, its ReplicaSet, an Event, two patches and three statuses of each.
 const TRANSACTIONS_MAX: usize = PODS + 22;
 
-/// Per pod: create, bind, two Events, and the node's read and status update.
+/// The API call budget. Each pod takes a create, a bind, two Events, and the node's read and status update.
 const CALLS_MAX: usize = 6 * PODS + 11;
 
 /// Counts of API calls and store transactions.
 #[derive(Debug, Default)]
 struct Counts {
-    /// By verb and resource.
+    /// The number of API calls, by verb and resource.
     calls: BTreeMap<String, usize>,
     transactions: usize,
 }

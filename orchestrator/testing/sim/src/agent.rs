@@ -28,7 +28,7 @@ use crate::executor;
 use crate::runtime::Sleep;
 use host::Host;
 
-/// How long the agent sleeps when no pod asks to be woken.
+/// How long the agent sleeps when no pod has a timer.
 const IDLE: Duration = Duration::from_secs(3_600);
 
 /// The state of one node's agent.
@@ -39,7 +39,7 @@ pub(crate) struct Agent {
     node: NodePods,
     answers: mpsc::UnboundedSender<(String, CommandResult)>,
     reports: report::Reports,
-    /// The pods for which a serial command is under way.
+    /// The pods that have a command in progress which must finish before their next one starts.
     building: BTreeSet<String>,
 }
 
@@ -127,7 +127,7 @@ impl Agent {
         });
     }
 
-    /// The pod, if it is bound to this node.
+    /// Decodes the pod in a store record, if it is bound to this node.
     fn bound(&self, record: &Record) -> Option<Arc<Pod>> {
         // Stored JSON is canonical, so a substring check avoids decoding other nodes' pods.
         let bound = format!("\"nodeName\":\"{}\"", self.name);
@@ -171,7 +171,7 @@ impl Agent {
     }
 }
 
-/// A duration between two bounds, drawn from the seed.
+/// Returns a random duration between two bounds, determined by the simulation's seed.
 pub(crate) fn drawn(low_ms: u64, high_ms: u64) -> Duration {
     executor::with(|core| {
         core.between(Duration::from_millis(low_ms), Duration::from_millis(high_ms))

@@ -35,7 +35,7 @@ impl Clock for NodeTime {
     }
 }
 
-/// Both clocks of a node.
+/// Reads a node's monotonic and wall clocks.
 pub(crate) fn now_of(node: u16) -> Now {
     executor::with(|core| {
         let now = core.now();
@@ -43,7 +43,7 @@ pub(crate) fn now_of(node: u16) -> Now {
     })
 }
 
-/// Ids from the seed.
+/// An ID generator that is determined by the simulation's seed.
 struct SeededIds;
 
 impl IdSource for SeededIds {
@@ -52,7 +52,7 @@ impl IdSource for SeededIds {
     }
 }
 
-/// The pipeline of a node over a store.
+/// Builds a node's API request pipeline on top of a store.
 pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>) -> Pipeline {
     let mut config = Config { bugs: cluster.mistakes().api, ..Config::default() };
     // Fully simulated nodes report their own addresses.
@@ -64,46 +64,46 @@ pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>
         .with_registry(cluster.registry(node))
 }
 
-/// One call of the API.
+/// An API request.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// POST to a collection.
+    /// A POST that creates an object.
     Create { resource: GroupResource, object: Value },
-    /// GET of one.
+    /// A GET of one object.
     Get { key: ObjectKey },
-    /// PUT.
+    /// A PUT that replaces an object, or its subresource `part`.
     Update { key: ObjectKey, part: Option<&'static str>, object: Value },
-    /// PATCH, as a merge.
+    /// A merge PATCH of an object, or of its subresource `part`.
     Patch { key: ObjectKey, part: Option<&'static str>, patch: Value },
-    /// DELETE.
+    /// A DELETE of one object.
     Delete {
         key: ObjectKey,
         uid: Option<String>,
         grace_seconds: Option<i64>,
         propagation: Option<Propagation>,
     },
-    /// POST of bindings.
+    /// A POST that binds these pods to a node.
     Bind { pods: Vec<(ObjectKey, String)>, node: String },
 }
 
-/// What came of a call.
+/// The result of an API request.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
-    /// It was done.
+    /// The request succeeded.
     Done {
-        /// What is there now.
+        /// The object in the response.
         object: Value,
     },
-    /// It was refused, and nothing happened.
+    /// The request was rejected and had no effect.
     Refused {
-        /// In whose words.
+        /// The API server's error.
         status: Status,
     },
-    /// It may have happened.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
-/// Does a call here and now.
+/// Runs a request directly in the API pipeline, without crossing the simulated network.
 pub(crate) async fn perform(pipeline: &Pipeline, user: &User, request: Request) -> Outcome {
     let result = attempt(pipeline, user, request).await;
     match result {
@@ -155,7 +155,7 @@ async fn attempt(pipeline: &Pipeline, user: &User, request: Request) -> Result<V
     }
 }
 
-/// All pods are bound, or the first refusal counts for the step.
+/// Binds pods to a node. Returns the first rejection if any pod was not bound.
 async fn bind(
     pipeline: &Pipeline,
     user: &User,
@@ -180,7 +180,7 @@ fn target<'a>(
     }
 }
 
-/// A way to the API from somewhere, as somebody. Clones are the same way.
+/// An API client with a fixed network address and user. Clones are equivalent.
 #[derive(Clone)]
 pub(crate) struct ApiClient {
     cluster: Cluster,
@@ -193,12 +193,12 @@ impl ApiClient {
         Self { cluster, from, user }
     }
 
-    /// The clocks of whoever asks.
+    /// Reads the client's monotonic and wall clocks.
     pub(crate) fn now(&self) -> Now {
         now_of(self.from)
     }
 
-    /// Makes one call, once.
+    /// Sends one request, without retries.
     pub(crate) async fn call(&self, request: Request) -> Outcome {
         let node = self.server();
         let (cluster, user) = (self.cluster.clone(), self.user.clone());

@@ -38,7 +38,7 @@ pub(crate) fn line(report: &Report) -> String {
     )
 }
 
-/// Runs all seeds, prints failures as they come and the coverage in the end.
+/// Runs all seeds. Prints each failure immediately, and the fault coverage at the end.
 pub(crate) fn run_many(many: &BatchArgs) -> ExitCode {
     let mistakes = match mistakes_of(many.bug.as_deref()) {
         Ok(mistakes) => mistakes,

@@ -27,17 +27,18 @@ pub(crate) use discovery::Discovery;
 pub(crate) use liveness::live;
 pub(crate) use scenario::form;
 
-/// How many machines form the cluster.
+/// The number of initial members that bootstrap the cluster.
 const EXPECT: u32 = 3;
 
-/// With more nodes, two initial member sets could be disjoint.
+/// The most nodes in a bootstrap run. With more, two sets of initial members could be disjoint.
 pub(crate) const MOST_NODES: u16 = 2 * EXPECT as u16 - 1;
 
 /// Hello interval and peer timeout, as in `podium_peer::PeerTimeouts`.
 const HELLO: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Returns the allowed disk replacements. With fewer than twice the expected machines in total, two clusters are always a bug.
+/// Returns how many disks may be replaced; each replacement counts as a new machine. With fewer than twice the expected machines in total,
+/// two clusters are always a bug.
 fn disks_to_spare(nodes: u16) -> u16 {
     MOST_NODES.saturating_sub(nodes)
 }

@@ -31,13 +31,13 @@ use crate::runtime::{SimRuntime, Sleep};
 use crate::upgrade::Fleet;
 use crate::versions::Versions;
 
-/// The store as the simulator runs it.
+/// The production Raft store on the simulated runtime.
 pub type SimStore = Arc<Store<SimRuntime>>;
 
 /// First network address of the clients, which are not members.
 pub const FIRST_CLIENT: u16 = 1_000;
 
-/// A cluster and everything around it. Clones are the same cluster.
+/// A simulated cluster with its network, disks and checkers. Clones share state.
 #[derive(Clone)]
 pub struct Cluster {
     nodes: Arc<Mutex<BTreeMap<u16, Node>>>,
@@ -48,7 +48,7 @@ pub struct Cluster {
     census: Arc<Mutex<BootstrapChecker>>,
     followers: Arc<Mutex<Followers>>,
     fleet: Arc<Mutex<Fleet>>,
-    /// The latest recovery epoch; see [`podium_store::era`].
+    /// The latest recovery epoch, which each forced quorum recovery advances; see [`podium_store::era`].
     era: Arc<AtomicU64>,
     /// Node versions for store-only runs. Other runs use the current version everywhere.
     versions: Arc<Mutex<Versions>>,
@@ -74,7 +74,7 @@ pub struct Setup {
 pub enum WorkloadKind {
     /// Only the store, which clients use directly.
     Store,
-    /// The leader's controllers and scheduler, and an agent on each node: users use the API.
+    /// The API, the controllers, the scheduler and an agent (kubelet) on each node, driven by simulated API users.
     Orchestrator,
     /// The orchestrator with StatefulSets, DaemonSets, Jobs and CronJobs.
     Workloads,
@@ -91,7 +91,7 @@ pub enum WorkloadKind {
 }
 
 impl WorkloadKind {
-    /// Whether nodes have agents.
+    /// Whether each node runs an agent (kubelet) in this workload.
     pub(crate) fn runs_pods(self) -> bool {
         matches!(self, Self::Orchestrator | Self::Workloads | Self::Tenants | Self::Claims)
     }
@@ -114,14 +114,14 @@ impl fmt::Display for WorkloadKind {
 
 struct Node {
     disk: SimDisk,
-    /// The machine's identity directory, on the same drive.
+    /// The machine's identity directory, which is on the same simulated drive as its store.
     identity: SimDisk,
     /// Number of disk replacements.
     generation: u16,
     /// Discovery sessions of the current boot.
     meeting: Option<Discovery>,
     host: Option<Host>,
-    /// Whether this node leads and its driver has nothing to do.
+    /// Whether this node is the leader and its controllers are idle.
     idle: bool,
     life: Option<Incarnation>,
     store: Option<SimStore>,
@@ -140,7 +140,7 @@ struct MemberProgress {
 }
 
 impl Cluster {
-    /// `count` nodes with empty disks, all off.
+    /// Creates a cluster of `count` powered-off nodes with empty disks.
     #[must_use]
     pub fn new(count: u16, setup: Setup) -> Self {
         let coverage = Coverage::default();
@@ -200,7 +200,7 @@ impl Cluster {
         Some(slot.generation)
     }
 
-    /// Puts a new drive into a node that is off.
+    /// Replaces the disk of a powered-off node with an empty one.
     pub(crate) fn replace_disk(&self, node: u16) {
         let Some(generation) = self.forget_store(node) else { return };
         tracing::info!(node, generation, "a new disk");
@@ -213,7 +213,7 @@ impl Cluster {
         self.census.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which version each node runs.
+    /// Returns the software version that each node runs, for version skew runs.
     fn versions(&self) -> MutexGuard<'_, Versions> {
         self.versions.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -223,7 +223,7 @@ impl Cluster {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which versions machines have, and run.
+    /// Returns the OS versions that the machines have installed and run, for upgrade runs.
     pub(crate) fn fleet(&self) -> MutexGuard<'_, Fleet> {
         self.fleet.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -275,7 +275,7 @@ impl Cluster {
         }
     }
 
-    /// Whether the leader's driver has nothing to do.
+    /// Whether there is a leader and its controllers are idle.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let leader = self.leader();
@@ -293,14 +293,14 @@ impl Cluster {
         self.ledger().recovered(revision.0);
     }
 
-    /// Records an audit watcher's initial view.
+    /// Records the initial view of a watcher that feeds the consistency checker.
     fn begun(&self, who: &str, view: &View) {
         if self.ledger().begun(who, view) {
             *self.rules() = Invariants::of_survivor(view);
         }
     }
 
-    /// Records a complete revision from an audit watcher.
+    /// Records all changes of one revision, from a watcher that feeds the consistency checker.
     fn delivered(&self, who: &str, revision: u64, facts: Vec<KeyChange>) {
         tracing::trace!(who, revision, ?facts, "delivered");
         let mut ledger = self.ledger();
@@ -358,7 +358,7 @@ impl Cluster {
         self.lock().get(&node).map(|node| node.identity.clone())
     }
 
-    /// The member id of a node as it is now.
+    /// Returns a node's current Raft member ID.
     pub(crate) fn member(&self, node: u16) -> MemberId {
         member_of(node, self.lock().get(&node).map_or(0, |node| node.generation))
     }
@@ -382,7 +382,7 @@ impl Cluster {
         self.lock().get(&node).map(|node| node.registry.clone()).unwrap_or_default()
     }
 
-    /// The nodes that run.
+    /// The numbers of the running nodes.
     #[must_use]
     pub fn running(&self) -> Vec<u16> {
         self.numbers().into_iter().filter(|node| self.life(*node).is_some()).collect()
@@ -403,7 +403,7 @@ impl Cluster {
         self.ledger().terms_led() == 0
     }
 
-    /// The node that leads, as far as the nodes themselves know.
+    /// The node that considers itself the leader; of several, the one with the highest term.
     #[must_use]
     pub fn leader(&self) -> Option<u16> {
         let stores = self.numbers().into_iter().filter_map(|node| Some((node, self.store(node)?)));
@@ -423,7 +423,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Checks a member's status against the ledger.
+    /// Checks a member's Raft status with the consistency checker.
     pub fn observe(&self, node: u16) {
         let Some(store) = self.store(node) else { return };
         let (standing, applied) = (store.standing(), store.local().revision().0);
@@ -505,7 +505,8 @@ impl Cluster {
         start::start(self.clone(), life);
     }
 
-    /// Most clocks are good. Some run up to 1 % off, ten times what cheap crystals do; some are years away.
+    /// Draws a random node clock. Most are accurate; some drift by up to 1 %, ten times as much as cheap crystals, and some are wrong by
+    /// years.
     fn draw_clock(&self) -> NodeClock {
         executor::with(|core| {
             let drift = if core.one_in(4) {
@@ -597,7 +598,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// One line for each node.
+    /// Describes the state of each node, one per line.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut lines = Vec::new();

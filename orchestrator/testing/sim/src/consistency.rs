@@ -28,9 +28,9 @@ pub enum Violation {
     #[error("term {term} has two leaders, {first} and {second}")]
     TwoLeaders {
         term: u64,
-        /// The first leader observed.
+        /// The first leader observed in the term.
         first: MemberId,
-        /// The second leader observed.
+        /// The second leader observed in the term.
         second: MemberId,
     },
     /// Two observations of one revision differ.
@@ -41,7 +41,7 @@ pub enum Violation {
         who: String,
         /// The new observation.
         claimed: String,
-        /// The canonical history's version.
+        /// What the canonical history has at that revision.
         known: String,
     },
     /// A watcher got events out of order, twice, or not at all.
@@ -59,12 +59,12 @@ pub enum Violation {
     Stale {
         /// The responding member.
         who: String,
-        /// The revision of the answer.
+        /// The revision of the response.
         answered: u64,
         /// The minimum allowed revision.
         promised: u64,
     },
-    /// One transaction happened twice.
+    /// One transaction was committed twice.
     #[error("the transaction of {tag} happened at revision {first} and again at {second}")]
     Repeated {
         /// The transaction's unique value.
@@ -97,7 +97,7 @@ pub enum Violation {
     Stuck(String),
 }
 
-/// The real-time lower bound for a response, captured when the request is sent.
+/// The lowest revision that a linearizable response may have, captured when the request is sent.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBound {
     /// The highest revision that any client had observed.
@@ -106,7 +106,7 @@ pub struct ReadBound {
     recoveries: usize,
 }
 
-/// The record of one run.
+/// The checker that compares all observations of the store in one run with a canonical history.
 #[derive(Default)]
 pub struct ConsistencyChecker {
     history: History,
@@ -116,7 +116,7 @@ pub struct ConsistencyChecker {
     waiting: BTreeMap<u64, Vec<Observation>>,
     acknowledged: BTreeMap<u64, (u128, String)>,
     recoveries: usize,
-    /// A recovery survivor's revision, until its new initial view is recorded.
+    /// The revision of the member from which the cluster was forcibly recovered, until its first view after the recovery is recorded.
     survived: Option<u64>,
     violation: Option<Violation>,
     checks: u64,
@@ -135,7 +135,7 @@ impl ConsistencyChecker {
         self.checks
     }
 
-    /// The established history.
+    /// The canonical history: the changes of each revision, as first delivered by a watcher.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
@@ -161,13 +161,13 @@ impl ConsistencyChecker {
         }
     }
 
-    /// How many terms had a leader.
+    /// The number of Raft terms that had a leader.
     #[must_use]
     pub fn terms_led(&self) -> usize {
         self.leaders.len()
     }
 
-    /// Captures the lower bound for a request that is sent now.
+    /// Captures the lowest revision that the response to a request sent now may have.
     #[must_use]
     pub fn ask(&self) -> ReadBound {
         ReadBound { promised: self.promised, recoveries: self.recoveries }
@@ -197,12 +197,12 @@ impl ConsistencyChecker {
         true
     }
 
-    /// Returns whether a request was sent in the current recovery epoch.
+    /// Returns whether a request was sent after the latest forced recovery, so that its response must be checked.
     fn counts(&self, asked: ReadBound) -> bool {
         asked.recoveries == self.recoveries
     }
 
-    /// A watcher of everything delivered all of `revision`.
+    /// Records all changes of `revision`, as delivered by a watcher of all keys.
     pub fn delivered(&mut self, who: &str, revision: u64, facts: Vec<KeyChange>) {
         let verdict = self.history.deliver(who, revision, facts);
         self.judge(verdict);
@@ -259,7 +259,8 @@ impl ConsistencyChecker {
         );
     }
 
-    /// As [`ConsistencyChecker::answered`] for a transaction that was sent once: real time binds its revision.
+    /// Checks that a transaction that was sent only once committed above every revision observed before it was sent. Complements
+    /// [`ConsistencyChecker::answered`].
     pub fn answered_first_try(&mut self, who: &str, asked: ReadBound, outcome: &Outcome) {
         if let Outcome::Committed { revision } = outcome
             && self.counts(asked)
@@ -268,7 +269,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// A linearizable read was answered.
+    /// Checks the response to a linearizable read.
     pub fn read(&mut self, who: &str, asked: ReadBound, view: &View) {
         if !self.counts(asked) {
             return;
@@ -279,7 +280,7 @@ impl ConsistencyChecker {
         self.viewed(who, view);
     }
 
-    /// A view was taken that promises nothing but to be the state at its revision.
+    /// Checks a possibly stale view, which only has to equal the history at its own revision.
     pub fn viewed(&mut self, who: &str, view: &View) {
         self.observe(
             view.revision().0,
@@ -309,7 +310,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// The run is over and every member has been read to its end: nothing may be left unexplained.
+    /// Ends the run, after every member's changes have been delivered. Any observation that the history does not contain is a violation.
     pub fn close(&mut self) {
         self.settle();
         if let Some((revision, observations)) = self.waiting.first_key_value() {
@@ -328,7 +329,7 @@ fn not_older(who: &str, revision: Revision, promised: u64) -> Result<(), Violati
     Err(Violation::Stale { who: who.to_owned(), answered: revision.0, promised })
 }
 
-/// A record as the history would have it, to compare with one that was handed out.
+/// Whether a record returned by the store equals the key's state in the canonical history.
 pub(crate) fn same_record(record: &Record, known: &history::KeyState) -> bool {
     record.value == known.value
         && record.mod_revision.0 == known.modified
@@ -354,7 +355,7 @@ mod tests {
         Transaction { id: TransactionId(id), guards, operations }
     }
 
-    /// Member 1 deletes a key, refuses who needs it, and loses power before anybody sees how far it got.
+    /// Member 1 deletes a key, rejects a transaction that requires the key, and loses power before its applied revision is observed.
     #[test]
     fn refusal_of_a_member_that_crashed_meanwhile_is_explained() {
         let (key, value) = ("/a/1", Bytes::from("#1.0"));
@@ -382,10 +383,10 @@ mod tests {
         )
     }
 
-    /// The first revision of a store that was founded anew.
+    /// The first revision after a forced recovery.
     const FOUNDED: u64 = 1_000_000_001;
 
-    /// What a survivor goes on with that had revision 1 only.
+    /// Builds the view after a forced recovery from a member that had only revision 1, which wrote `value`.
     fn left(value: &'static str) -> View {
         let (create_revision, mod_revision) = (Revision(1), Revision(1));
         let (key, value) = ("/a/1".into(), Bytes::from(value));

@@ -153,7 +153,7 @@ fn records(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     })
 }
 
-/// Each Service with a selector has exactly the ready addresses of the pods that it selects.
+/// Checks that each Service with a selector has exactly the ready addresses of the pods that it selects.
 fn endpoints(rules: &Invariants) -> Option<String> {
     rules.of("services").find_map(|(key, service)| {
         let selector = service.pointer("/spec/selector").and_then(Value::as_object)?;

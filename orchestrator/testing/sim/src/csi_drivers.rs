@@ -20,12 +20,12 @@ use crate::executor;
 use crate::invariants::{Invariants, is_deleting, is_over, text};
 use crate::runtime::Sleep;
 
-/// A driver whose volumes need attachment and are reachable from all nodes.
+/// The name of a simulated CSI driver whose volumes need attachment and are reachable from all nodes.
 pub(crate) const FAR: &str = "far.sim";
-/// A driver whose volumes need no attachment.
+/// The name of a simulated CSI driver whose volumes need no attachment.
 pub(crate) const NEAR: &str = "near.sim";
 
-/// Provisioner and attacher of both drivers.
+/// Runs the provisioner and attacher of both simulated CSI drivers.
 pub(crate) async fn serve(cluster: Cluster, access: ApiClient) {
     loop {
         Sleep::after(drawn(200, 2_000)).await;

@@ -57,13 +57,13 @@ struct File {
 /// The active disk faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiskFaults {
-    /// Each operation takes up to this long on top of its own time.
+    /// The maximum extra latency added to each operation.
     pub slowness: Duration,
     /// Writes that extend a file fail.
     pub full: bool,
     /// File creation fails.
     pub files_used_up: bool,
-    /// One changing operation in this many loses power in its middle (0: never).
+    /// On average, one modifying operation in this many is interrupted by a power loss; 0 means never.
     pub cut_one_in: u64,
 }
 
@@ -140,8 +140,8 @@ impl SimDisk {
         state.drop_nameless();
     }
 
-    /// Flips one bit of what is durable in a file whose name `eligible` accepts, within the first `within` bytes that are
-    /// not the zeros of a reservation; false when there is none.
+    /// Flips one random bit of durable data in a file whose name `eligible` accepts, sparing preallocated zeros at the end. Returns false
+    /// if no such file has data.
     pub fn flip_bit(&self, core: &Core, eligible: impl Fn(&str) -> bool) -> bool {
         let mut state = self.state();
         let candidates: Vec<u64> = state

@@ -28,20 +28,21 @@ use task::{NextTask, ReadyQueue, TaskTable};
 pub use timers::TimerKey;
 use timers::Timers;
 
-/// Polls after which virtual time is forced forward. A healthy cluster stays far below this; see [`Core::spins`].
+/// The number of polls at one instant after which virtual time is forced forward. A healthy cluster stays far below this; see
+/// [`Core::spins`].
 const POLLS_OF_AN_INSTANT: u64 = 100_000;
 
-/// One boot of one node. Node 0 is the harness: it has the perfect clock and is never crashed.
+/// One boot of one node. Node 0 is the test harness, which has an exact clock and is never crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Incarnation {
     /// The node's number, from 1.
     pub node: u16,
-    /// Which boot of that node, from 1; 0 for the harness.
+    /// The node's boot count, from 1; 0 for the test harness.
     pub boot: u32,
 }
 
 impl Incarnation {
-    /// The harness itself.
+    /// The test harness, which runs outside all simulated nodes.
     pub const HARNESS: Self = Self { node: 0, boot: 0 };
 }
 
@@ -82,13 +83,13 @@ pub fn with<R>(f: impl FnOnce(&Rc<Core>) -> R) -> R {
     try_with(f).expect("a simulation must be running on this thread")
 }
 
-/// As [`with`], or `None` outside a simulation (drops that run after it ended).
+/// As [`with`], but returns `None` outside a simulation, as in a destructor that runs after the simulation has ended.
 pub fn try_with<R>(f: impl FnOnce(&Rc<Core>) -> R) -> Option<R> {
     // Only `enter` changes it, outside of every task.
     CURRENT.try_with(|current| current.borrow().as_ref().map(f)).ok().flatten()
 }
 
-/// A simulation that may be entered. Dropping it drops every task, in task order.
+/// The executor of one simulation. Dropping it drops every task, in task order.
 pub struct Executor {
     core: Rc<Core>,
 }
@@ -150,7 +151,7 @@ impl Executor {
         }
     }
 
-    /// The core, to read clocks and counters from outside.
+    /// The simulation's state, for reading its clocks and counters from outside.
     #[must_use]
     pub fn core(&self) -> &Rc<Core> {
         &self.core
@@ -200,13 +201,13 @@ impl Core {
         self.current.get()
     }
 
-    /// The hash of everything that happened so far.
+    /// The hash of the execution trace so far.
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
         self.trace.get()
     }
 
-    /// Polls so far.
+    /// The number of task polls so far.
     #[must_use]
     pub fn polls(&self) -> u64 {
         self.polls.get()
@@ -218,23 +219,23 @@ impl Core {
         self.spins.get()
     }
 
-    /// Mixes a fact into the trace hash.
+    /// Mixes a value into the hash of the execution trace.
     pub fn trace(&self, fact: u64) {
         let mixed = (self.trace.get() ^ fact).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         self.trace.set(mixed ^ (mixed >> 29));
     }
 
-    /// The next number of the seed's stream.
+    /// Returns the next pseudo-random number, determined by the seed.
     pub fn random(&self) -> u64 {
         self.rng.borrow_mut().next_u64()
     }
 
-    /// Fills `bytes` from the seed's stream.
+    /// Fills `bytes` with pseudo-random data, determined by the seed.
     pub fn fill(&self, bytes: &mut [u8]) {
         self.rng.borrow_mut().fill_bytes(bytes);
     }
 
-    /// A number below `bound` (0 for a bound of 0). The bias of the multiplication is far below what a fault rate means.
+    /// Returns a random number below `bound`, or 0 if `bound` is 0. Its bias is negligible compared with any fault rate.
     pub fn below(&self, bound: u64) -> u64 {
         let wide = u128::from(self.random()) * u128::from(bound);
         u64::try_from(wide >> 64).unwrap_or(0)
@@ -245,13 +246,13 @@ impl Core {
         n > 0 && self.below(n) == 0
     }
 
-    /// A duration between the two bounds.
+    /// Returns a random duration between the two bounds.
     pub fn between(&self, low: Duration, high: Duration) -> Duration {
         let span = u64::try_from(high.saturating_sub(low).as_nanos()).unwrap_or(u64::MAX);
         low + Duration::from_nanos(self.below(span.saturating_add(1)))
     }
 
-    /// Starts `future` as a task of `life`. A dead life's future is dropped unrun.
+    /// Starts `future` as a task of the node boot `life`. If that boot has ended, the future is dropped without being polled.
     pub fn spawn(&self, life: Incarnation, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
         if self.is_dead(life) {
             drop(future);
@@ -266,12 +267,12 @@ impl Core {
         self.timers.borrow_mut().set(at, waker)
     }
 
-    /// Replaces the waker of a timer that has not fired; false when it has.
+    /// Replaces a timer's waker. Returns false if the timer has already fired.
     pub fn renew_timer(&self, key: TimerKey, waker: &Waker) -> bool {
         self.timers.borrow_mut().renew(key, waker)
     }
 
-    /// Forgets a timer.
+    /// Cancels a timer.
     pub fn clear_timer(&self, key: TimerKey) {
         let waker = self.timers.borrow_mut().clear(key);
         drop(waker);
@@ -298,7 +299,7 @@ impl Core {
         Incarnation { node, boot }
     }
 
-    /// Whether this life is over (or never began).
+    /// Whether this boot of a node has ended, or never began.
     #[must_use]
     pub fn is_dead(&self, life: Incarnation) -> bool {
         if self.halted.get() {
@@ -313,13 +314,13 @@ impl Core {
             .is_none_or(|state| !state.alive || state.boot != life.boot)
     }
 
-    /// Asks for the crash of a node, carried out before the next poll of any task. Callable from the node's own tasks:
-    /// a disk that loses power in the middle of a write calls this and never answers.
+    /// Requests a node's crash, which happens before any task is polled again. The node's own tasks may call it: a disk that loses power
+    /// during a write does so, and never completes the write.
     pub fn request_crash(&self, node: u16) {
         self.crash_requests.borrow_mut().push_back(node);
     }
 
-    /// Polls no task of `node` for `pause`.
+    /// Suspends all tasks of `node` for the duration `pause`.
     pub fn freeze(&self, node: u16, pause: Duration) {
         if let Some(state) = self.nodes.borrow_mut().get_mut(&node) {
             state.frozen_until = self.now.get() + pause;

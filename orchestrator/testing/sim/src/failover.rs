@@ -29,7 +29,7 @@ use crate::run::set_running;
 use crate::runtime::{Sleep, spawn_in};
 use crate::users::Users;
 
-/// A guarantee of the default timings.
+/// A failover guarantee that must hold at the default timings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Guarantee {
     /// Pods of a dead machine are bound elsewhere within five seconds.
@@ -144,17 +144,17 @@ impl fmt::Display for Guarantee {
     }
 }
 
-/// How long a cluster may take to start, or to replace what was lost.
+/// How long a cluster may take to start, or to recover from a failure.
 const PATIENCE: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_millis(10);
-/// How long a node is silent at a time, and how long that goes on.
+/// The length of each short node outage, and the total time for which such outages are injected.
 const SILENCE: Duration = Duration::from_secs(2);
 const SILENCES: Duration = Duration::from_secs(60);
 /// Write interval and duration of the overload, which lasts three times the node timeout.
 const WRITES: Duration = Duration::from_millis(50);
 const OVERWORK: Duration = Duration::from_secs(32);
 
-/// Runs one seed with so many machines.
+/// Runs one seed of a machine failure in a cluster of `nodes` machines.
 fn lose(
     seed: u64,
     nodes: u16,

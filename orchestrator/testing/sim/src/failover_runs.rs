@@ -28,7 +28,7 @@ fn guarantee_of(name: &str) -> Result<Guarantee, String> {
     found.ok_or_else(|| format!("no guarantee is called {name}"))
 }
 
-/// Runs all seeds of the guarantees; prints failures as they come, and for each guarantee how long it took.
+/// Runs all seeds for each guarantee. Prints each failure immediately, and the times measured for each guarantee.
 pub(crate) fn run(losses: &FailoverRuns) -> ExitCode {
     let guarantees = losses.guarantee.map_or(Guarantee::ALL.to_vec(), |guarantee| vec![guarantee]);
     let (seeds, bug) = (losses.seeds.drawn(), losses.bug.unwrap_or_default());
@@ -37,7 +37,7 @@ pub(crate) fn run(losses: &FailoverRuns) -> ExitCode {
     conclude(&failures)
 }
 
-/// Returns the command that repeats each failed run.
+/// Checks one guarantee with all seeds, and returns the command that repeats each failed run.
 fn prove(guarantee: Guarantee, seeds: SelectedSeeds, bug: PlantedBugs) -> Vec<String> {
     let began = Instant::now();
     let outcomes = seeds.run(|seed| {

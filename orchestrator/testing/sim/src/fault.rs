@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// A kind of simulated fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A node lost power between two polls.
+    /// A node lost power between two task polls.
     Crash,
     /// A node lost power inside a disk operation.
     CrashInDisk,
@@ -21,7 +21,7 @@ pub enum Fault {
     Partition,
     /// A one-way partition dropped a message.
     OneWayCut,
-    /// A message was late by more than a heartbeat.
+    /// A message was delayed by more than a heartbeat interval.
     Delay,
     /// A message overtook another on the same link.
     Reordering,
@@ -31,19 +31,19 @@ pub enum Fault {
     LostRequest,
     /// A reply was lost.
     LostReply,
-    /// A disk operation took long.
+    /// A disk operation was slow.
     SlowDisk,
     /// A write found the disk full.
     FullDisk,
     /// File creation failed with EMFILE.
     TooManyFiles,
-    /// A power cut kept a part of a write.
+    /// A power loss left a write partly applied.
     TornWrite,
-    /// A power cut kept nothing of a write.
+    /// A power loss discarded a write entirely.
     LostWrite,
-    /// A power cut undid a change of names in the directory.
+    /// A power loss undid a change to the directory, such as a rename.
     LostRename,
-    /// A bit at rest changed.
+    /// A bit of stored data was flipped.
     FlippedBit,
     /// A wall clock jumped ahead.
     ClockJumpAhead,
@@ -55,11 +55,11 @@ pub enum Fault {
     ReplacedDisk,
     /// Quorum was lost, and the cluster was recovered from one voter.
     LostQuorum,
-    /// A node that is to form the cluster was switched on after others.
+    /// During bootstrap, a node was powered on later than the others.
     LateBoot,
     /// The bootstrap proposer was down while only some machines had accepted.
     HalfAccepted,
-    /// A machine that forms the cluster was seen by some of the others only.
+    /// During bootstrap, a machine was discovered by only some of the others.
     SeenBySome,
     /// A worker had to reconnect its watch stream.
     BrokenStream,
@@ -70,7 +70,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Every kind, for the coverage table.
+    /// Every kind of fault, for the coverage table.
     pub const ALL: [Self; 29] = [
         Self::Crash,
         Self::CrashInDisk,
@@ -141,7 +141,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// How often each kind took effect. Clones count together.
+/// How often each kind of fault took effect. Clones share the counters.
 #[derive(Clone, Debug, Default)]
 pub struct Coverage {
     counts: Arc<Mutex<BTreeMap<Fault, u64>>>,
@@ -171,7 +171,7 @@ impl Coverage {
         }
     }
 
-    /// The kinds that never took effect.
+    /// The kinds of fault that never took effect.
     #[must_use]
     pub fn missing(&self) -> Vec<Fault> {
         Fault::ALL.into_iter().filter(|fault| self.of(*fault) == 0).collect()

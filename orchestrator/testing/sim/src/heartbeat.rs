@@ -17,7 +17,7 @@ use crate::executor::Incarnation;
 use crate::runtime::{Sleep, spawn_in};
 use crate::service_tables::ServiceTables;
 
-/// The name of a node's Node.
+/// The name of the Node object for a simulated node's number.
 pub(crate) fn name_of(node: u16) -> String {
     format!("node-{node}")
 }
@@ -33,7 +33,7 @@ pub(crate) struct Heartbeats {
 struct State {
     inbox: VecDeque<HeartbeatMessage>,
     inbox_waker: Option<Waker>,
-    /// Beats for the leader's driver, while there is one.
+    /// The received heartbeats, queued for the controllers while this node is the leader.
     beats: VecDeque<Heartbeat>,
     beats_waker: Option<Waker>,
     listens: bool,
@@ -42,7 +42,7 @@ struct State {
 enum HeartbeatMessage {
     /// A heartbeat, with the revision of the sender's service table.
     Beat(Heartbeat, u64),
-    /// The answer of this node.
+    /// A heartbeat response from the node with this number.
     Answer(u16),
 }
 
@@ -63,7 +63,7 @@ impl Heartbeats {
         state.beats.clear();
     }
 
-    /// The next beat.
+    /// Waits for the next received heartbeat.
     pub(crate) async fn next(self) -> Heartbeat {
         poll_fn(|context| self.poll_beat(context)).await
     }

@@ -22,7 +22,8 @@ use serde_json::Value;
 
 use crate::consistency::{KeyChange, Violation};
 
-/// Maximum age of a controller's decision: the request timeout plus the driver's fence.
+/// The maximum delay between a controller's decision and its commit: the request timeout plus the barrier write that follows a request with
+/// an unknown outcome.
 pub(crate) const MEMORY: Duration = Duration::from_secs(45);
 
 /// One change of one object.
@@ -33,7 +34,7 @@ pub(crate) struct Change<'a> {
     pub(crate) at: Duration,
 }
 
-/// All objects at one revision, and what the rules remember of the past.
+/// All API objects at one revision, and the history that the invariant checks need.
 #[derive(Default)]
 pub struct Invariants {
     objects: BTreeMap<ObjectKey, Value>,
@@ -46,7 +47,7 @@ pub struct Invariants {
 }
 
 impl Invariants {
-    /// Starts from a recovery survivor's view, without checking it.
+    /// Starts from the surviving member's view after a forced recovery, without checking that view.
     pub(crate) fn of_survivor(view: &View) -> Self {
         let object = |record: &Arc<Record>| {
             let value: Value = serde_json::from_slice(&record.value).ok()?;
@@ -126,7 +127,7 @@ pub(crate) fn number(object: &Value, pointer: &str) -> Option<i64> {
     object.pointer(pointer).and_then(Value::as_i64)
 }
 
-/// The uid of the object that controls this one.
+/// The UID of an object's controller, from its owner references.
 pub(crate) fn controller(object: &Value) -> Option<&str> {
     let owners = object.pointer("/metadata/ownerReferences")?.as_array()?;
     owners.iter().find(|owner| owner["controller"] == true).map(|owner| text(owner, "/uid"))
@@ -149,7 +150,7 @@ pub(crate) fn milli_cpu_of(pod: &Value) -> u64 {
     containers.into_iter().flatten().map(requests).sum()
 }
 
-/// A quantity in thousandths. Only the forms that the workload writes: `250m` and `2`.
+/// Parses a quantity into thousandths. Supports only the forms that the workload writes, such as `250m` and `2`.
 pub(crate) fn milli(quantity: &str) -> u64 {
     match quantity.strip_suffix('m') {
         Some(milli) => milli.parse().unwrap_or(0),

@@ -27,7 +27,7 @@ const API_PORT: u16 = 6443;
 /// Upper bound on one step of the leader loop, whose batches are limited.
 const LONGEST_STEP: Duration = Duration::from_millis(400);
 
-/// Runs the controllers whenever this node's store leads.
+/// Runs the controllers whenever this node is the Raft leader.
 pub(crate) async fn run(cluster: Cluster, node: u16, store: SimStore, pulse: Heartbeats) {
     let seats = (cluster.load() == WorkloadKind::Voters)
         .then(|| voters::seats(&cluster, Arc::clone(&store)));

@@ -17,7 +17,7 @@ impl FormatTime for VirtualTime {
     }
 }
 
-/// Prints what `filter` lets through.
+/// Prints the log lines that match `filter` to standard error.
 pub fn to_standard_error(filter: &str) {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(filter))

@@ -15,7 +15,7 @@ use podium_sim::{Options, PlantedBugs, Report, USUAL_STEPS, run};
 
 use seeds::Seeds;
 
-/// The allocator takes a tenth of a simulation's time.
+/// A fast allocator, because allocation takes a tenth of a simulation's time.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

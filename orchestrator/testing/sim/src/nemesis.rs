@@ -17,7 +17,7 @@ use crate::runtime::{Sleep, spawn_in};
 /// The shortest and longest time that a fault lasts.
 const LASTS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(20));
 
-/// Draws faults for one cluster.
+/// The fault injector of one cluster, which chooses faults at random.
 pub struct Nemesis {
     cluster: Cluster,
     /// The node with a corrupted disk, until it is repaired.
@@ -58,7 +58,7 @@ impl Nemesis {
         later(off, move || cluster.boot(node));
     }
 
-    /// A power cut in the rack: several nodes at once, all of them now and then.
+    /// Simulates a rack power failure: several nodes crash at once, and occasionally all.
     fn crash_many(&self, off: Duration) {
         for node in self.cluster.numbers() {
             let (hit, off) = executor::with(|core| {

@@ -25,7 +25,7 @@ const NOTABLE_DELAY: Duration = Duration::from_millis(300);
 /// Timeout for a connection without a response.
 const LOST_AFTER: Duration = Duration::from_secs(5);
 
-/// Why an exchange has no reply. The work may or may not have been done, except for `Refused`.
+/// The reason why a request got no reply. Except after `Refused`, the request may have been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeliveryError {
     /// The connection was refused, so the request had no effect.
@@ -36,7 +36,7 @@ pub enum DeliveryError {
     Broken,
 }
 
-/// The network between all nodes. Clones are the same network.
+/// The simulated network between all nodes. Clones share state.
 #[derive(Clone)]
 pub struct Network {
     state: Arc<Mutex<State>>,
@@ -65,7 +65,7 @@ struct State {
     arrived: BTreeMap<(u16, u16), u64>,
 }
 
-/// One direction of an exchange.
+/// One direction of a request and reply exchange.
 #[derive(Clone, Copy)]
 struct Hop {
     from: u16,
@@ -97,7 +97,7 @@ impl Network {
         self.state().weather = weather;
     }
 
-    /// Cuts the direction `from` → `to`.
+    /// Drops all messages from `from` to `to`, but not in the other direction.
     pub fn cut(&self, from: u16, to: u16) {
         self.state().cuts.insert((from, to));
     }

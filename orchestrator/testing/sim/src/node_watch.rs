@@ -44,11 +44,11 @@ pub(crate) type Followers = BTreeMap<u16, Follower>;
 pub(crate) struct Follower {
     /// The cache of the current boot.
     mirror: Option<WatchCache>,
-    /// A voter's watch streams, while their reader runs.
+    /// The watch streams that this node serves as a voter (control-plane machine), while their store reader runs.
     feeds: Weak<NodeWatches>,
     /// Cache states that wait for the history to reach their revision.
     held: VecDeque<CachedView>,
-    /// Cache states that the history has not explained yet.
+    /// Cache states that lack an object for which the history has no deletion yet.
     doubtful: Vec<CachedView>,
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn follow(cluster: Cluster, node: u16) {
     }
 }
 
-/// Opens a session with a voter, beginning with the one whose turn it is.
+/// Opens a watch session with a voter (control-plane machine). Tries each in order, starting at index `turn`.
 async fn dial(cluster: &Cluster, node: u16, turn: usize) -> Option<ChannelReceiver<CacheUpdate>> {
     let voters = voters(cluster);
     for voter in voters.iter().cycle().skip(turn % voters.len().max(1)).take(voters.len()) {
@@ -102,7 +102,7 @@ fn voters(cluster: &Cluster) -> Vec<u16> {
     cluster.numbers().into_iter().filter(votes).collect()
 }
 
-/// The voter's side of a session.
+/// Runs the sending side of a watch session, on a voter (control-plane machine).
 async fn serve(cluster: Cluster, voter: u16, node: u16, mut talker: ChannelSender<CacheUpdate>) {
     let Some(feeds) = feeds(&cluster, voter) else { return };
     let Ok(mut feed) = feeds.open(&name_of(node), NodeDetail::Digests).await else { return };
@@ -129,7 +129,7 @@ fn feeds(cluster: &Cluster, voter: u16) -> Option<NodeWatches> {
     Some(feeds)
 }
 
-/// The node's side of a session.
+/// Runs the receiving side of a watch session, on a worker.
 async fn session(
     cluster: &Cluster,
     node: u16,
@@ -220,7 +220,7 @@ pub(crate) async fn settle(cluster: &Cluster) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that workers leave a voter that is partitioned from the quorum but still reachable.
+/// Checks that workers disconnect from a control-plane machine that is partitioned from the quorum but still reachable.
 pub(crate) async fn leave_lost_voter(cluster: &Cluster) -> Result<(), Violation> {
     let voters = voters(cluster);
     let (lost, others) = {

@@ -129,7 +129,7 @@ fn all() -> Vec<(String, PlantedBugs)> {
     store.chain(api).chain(control).chain(forming).chain(lead).chain(pod).collect()
 }
 
-/// `DoubleBind` as `double_bind`.
+/// Converts a name such as `DoubleBind` to `double_bind`.
 #[cfg(feature = "planted-bugs")]
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();

@@ -31,7 +31,7 @@ const PREFIX: &str = "/written/";
 /// An acknowledged write.
 struct AcknowledgedWrite {
     key: String,
-    /// When it was sent.
+    /// The virtual time at which the write was sent.
     sent: Duration,
     revision: Revision,
     by: u16,
@@ -128,7 +128,7 @@ pub(crate) async fn until(
     Ok(())
 }
 
-/// Writes a key at one node; gives the revision if it was acknowledged.
+/// Writes a key through one node. Returns the revision if the write was acknowledged.
 pub(crate) async fn write(cluster: &Cluster, by: u16, key: &str) -> Option<Revision> {
     let id = executor::with(|core| u128::from(core.random()) << 64 | u128::from(core.random()));
     let put = Operation::Put { key: key.into(), value: Bytes::new() };
@@ -146,7 +146,7 @@ pub(crate) async fn write(cluster: &Cluster, by: u16, key: &str) -> Option<Revis
     }
 }
 
-/// Splits the nodes into a minimal majority to fail and the rest.
+/// Splits the nodes into two lists: the smallest possible majority, which will fail, and the survivors.
 fn draw_lost(cluster: &Cluster) -> (Vec<u16>, Vec<u16>) {
     let mut left = cluster.numbers();
     let majority = left.len() / 2 + 1;
@@ -197,7 +197,7 @@ impl Writers {
         self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes somewhere, several times a second, for ever.
+    /// Writes a new key through a random node, several times a second, until the run ends.
     async fn run(self) {
         for number in 0_u64.. {
             Sleep::after(executor::with(|core| core.between(LOOK, LOOK * 20))).await;

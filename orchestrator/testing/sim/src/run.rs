@@ -21,22 +21,23 @@ use crate::users::Users;
 use crate::voters;
 use crate::workload::Clients;
 
-/// How many steps make a run of more than ten virtual minutes.
+/// The default number of steps, which makes a run last more than ten virtual minutes.
 pub const USUAL_STEPS: u64 = 3_000;
 
-/// What a run of [`USUAL_STEPS`] lasts at least, in virtual time.
+/// The minimum virtual duration of a run of [`USUAL_STEPS`] steps.
 pub const USUAL_TIME: Duration = Duration::from_secs(600);
 
-/// Seeds from this value on enable encryption. It changes disk operations, so enabling it for lower seeds would change their runs.
+/// Seeds from this value on enable encryption. Encryption changes the disk operations, so enabling it for lower seeds would change their
+/// runs.
 pub const ENCRYPTED_SEEDS: u64 = 1_000_000_000;
 
 /// The mean time between two steps.
 const STEP: Duration = Duration::from_millis(220);
 
-/// One step in this many is a fault.
+/// On average, one step in this many injects a fault.
 const FAULT_ONE_IN: u64 = 60;
 
-/// How long a healed cluster may take to agree and to take a write.
+/// How long the members may take to agree and to accept a write after all faults have ended.
 const RECOVERY: Duration = Duration::from_secs(120);
 
 /// Convergence timeout. The longest container backoff is five minutes.
@@ -67,7 +68,7 @@ pub struct Report {
     pub trace_hash: u64,
     /// How much virtual time passed.
     pub virtual_time: Duration,
-    /// Polls of tasks.
+    /// The number of task polls.
     pub polls: u64,
     /// Number of checked observations.
     pub checks: u64,
@@ -75,7 +76,7 @@ pub struct Report {
     pub revisions: u64,
     /// Number of terms with a leader.
     pub terms: usize,
-    /// Which faults took effect how often.
+    /// How often each kind of fault took effect.
     pub coverage: Coverage,
     /// The first violation, if any.
     pub violation: Option<Violation>,
@@ -299,7 +300,7 @@ pub(crate) fn check(cluster: &Cluster) -> Result<(), Violation> {
     }
 }
 
-/// Ends all faults, and waits for those under way.
+/// Stops injecting faults, and waits for those in progress to end.
 pub(crate) async fn mend(cluster: &Cluster) {
     // The longest fault that the nemesis may have begun ends by itself within this.
     Sleep::after(Duration::from_secs(25)).await;

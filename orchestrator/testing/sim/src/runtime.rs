@@ -28,7 +28,7 @@ pub use oneshot::SimOneshot;
 pub use sleep::{Elapsed, Sleep, Timeout};
 pub use watch::SimWatch;
 
-/// The simulated runtime. Its value is only needed by openraft's own test suite; the cluster uses the static side.
+/// The simulated async runtime. Only openraft's own test suite needs an instance; the cluster uses the static functions.
 pub struct SimRuntime {
     executor: Executor,
 }
@@ -39,7 +39,7 @@ impl std::fmt::Debug for SimRuntime {
     }
 }
 
-/// Draws from the simulation of this thread.
+/// A random number generator that draws from this thread's simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimRng;
 

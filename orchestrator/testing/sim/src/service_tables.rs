@@ -26,10 +26,10 @@ use crate::runtime::Sleep;
 const LOOK: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_millis(500);
 
-/// The uids of the pods that each slice offers, and its revision.
+/// For each EndpointSlice, its revision and the UIDs of the pods that it routes to.
 type SliceEndpoints = BTreeMap<Arc<str>, (u64, Arc<BTreeSet<String>>)>;
 
-/// One node's service table and its peers' revisions. Clones share them.
+/// One node's Service forwarding table, and the revisions that its peers' tables have reached. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct ServiceTables(Arc<Mutex<State>>);
 
@@ -183,7 +183,7 @@ async fn begin(store: &SimStore, resource: GroupResource) -> Result<(View, Watch
     }
 }
 
-/// Waits for changes, and takes in all that are there.
+/// Waits for an EndpointSlice change, and applies it and all other queued changes to `wanted`.
 async fn take(watch: &mut Watch, wanted: &mut SliceEndpoints) -> Result<(), WatchError> {
     let mut next = Some(watch.next().await);
     while let Some(event) = next {

@@ -17,7 +17,7 @@ use slots::{Slots, UpgradeAction};
 
 pub(crate) use scenario::live;
 
-/// Nodes with higher numbers report as workers.
+/// The number of control-plane machines. Nodes with higher numbers report themselves as workers.
 const VOTERS: u16 = 3;
 
 /// The machines' persistent boot slots and each version's defects.
@@ -28,7 +28,7 @@ pub(crate) struct Fleet {
     fates: BTreeMap<String, VersionFaults>,
 }
 
-/// On which machines a version does not work.
+/// The machines on which an OS version fails, by kind of failure.
 #[derive(Clone, Debug, Default)]
 struct VersionFaults {
     /// Machines that reject the image.
@@ -37,7 +37,7 @@ struct VersionFaults {
     fail: BTreeSet<u16>,
 }
 
-/// The release of this number.
+/// Builds the OS release with the version `0.{number}.0`.
 fn release(number: u64) -> OsRelease {
     let image = OsImage { digest: format!("sha256:{number:064x}"), ..OsImage::default() };
     OsRelease { version: format!("0.{number}.0"), image }

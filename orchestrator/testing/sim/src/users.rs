@@ -23,10 +23,10 @@ use crate::consistency::Violation;
 use crate::executor::{self, Incarnation};
 use crate::runtime::{Sleep, spawn_in};
 
-/// The namespaces that users work in; all but the first come and go.
+/// The namespaces that users work in. All but the first are repeatedly created and deleted.
 const NAMESPACES: [&str; 3] = ["default", "blue", "green"];
 
-/// The users of a cluster.
+/// The simulated API users of a cluster.
 #[derive(Clone)]
 pub struct Users {
     cluster: Cluster,
@@ -34,7 +34,7 @@ pub struct Users {
 }
 
 impl Users {
-    /// Users at an address of their own.
+    /// Creates the users, with their own network address.
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
         let access = ApiClient::new(cluster.clone(), FIRST_CLIENT + 1, User::admin());
@@ -154,7 +154,7 @@ impl Users {
         }
     }
 
-    /// Increases a counter: read, add one, write back what was read.
+    /// Increments a counter in a ConfigMap by a read-modify-write, conditional on the resourceVersion.
     async fn count(&self, namespace: &str) {
         let name = executor::with(|core| format!("count-{}", core.below(2)));
         let key = ObjectKey::new(resources::CONFIG_MAPS, namespace, name.clone());
@@ -186,7 +186,7 @@ impl Users {
         self.access.call(Request::Patch { key, part: None, patch }).await;
     }
 
-    /// Makes every node take pods again.
+    /// Uncordons every node.
     pub async fn uncordon_all(&self) {
         let nodes: Vec<ObjectKey> =
             self.cluster.rules().of("nodes").map(|(key, _)| key.clone()).collect();

@@ -15,7 +15,7 @@ const PROGRAMS: [(FeatureLevel, FeatureLevel); 4] =
 
 /// Maximum version skew and rollback distance.
 const APART: usize = 2;
-/// One restart in so many is as another version.
+/// One restart in this many changes the node's version.
 const CHANGE_ONE_IN: u32 = 2;
 
 /// The version of each node.
@@ -50,7 +50,7 @@ impl Versions {
         true
     }
 
-    /// Makes the settings those of the node's version.
+    /// Adjusts the store config to match the node's version.
     pub(crate) fn apply(&self, node: u16, config: &mut Config) {
         if let Some((supports, offers)) = self.nodes.get(&node).and_then(|it| PROGRAMS.get(*it)) {
             (config.supports, config.offers) = (*supports, *offers);

@@ -18,7 +18,7 @@ pub(crate) struct Volumes {
     trace: bool,
 }
 
-/// Runs all seeds; prints failures as they come, and what has happened in all of them.
+/// Runs all seeds. Prints each failure immediately, and the total event counts at the end.
 pub(crate) fn run(volumes: &Volumes) -> ExitCode {
     let began = Instant::now();
     let reports = volumes.seeds.drawn().run(|seed| {

@@ -43,7 +43,7 @@ pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> VoterManager {
     VoterManager { electorate: store, ids: Arc::new(id), patience: PATIENCE, max_voters: None }
 }
 
-/// The first members.
+/// The initial Raft members.
 fn founders(cluster: &Cluster) -> Vec<Member> {
     let member = |node| Member { id: cluster.member(node), public_key: key_of(node) };
     (1..=FOUNDERS).map(member).collect()

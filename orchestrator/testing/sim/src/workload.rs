@@ -20,23 +20,23 @@ use crate::executor::{self, Core, Incarnation};
 use crate::network::{DeliveryError, Work};
 use crate::runtime::{SimRuntime, Sleep, spawn_in};
 
-/// Few keys, so that transactions conflict.
+/// The number of distinct keys, kept small so that transactions conflict.
 const KEYS: u64 = 24;
 
 /// Client timeout. It is shorter than the store's, so that some responses arrive too late.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// How often a client sends one transaction before it gives up.
+/// How many times a client sends one transaction before it gives up.
 const TRIES: usize = 8;
 
-/// The clients of a cluster.
+/// The simulated clients that use the store directly.
 #[derive(Clone)]
 pub struct Clients {
     cluster: Cluster,
     address: u16,
 }
 
-/// What went wrong with one call, as the client sees it.
+/// The failure of one store request, as the client sees it.
 enum CallFailure {
     /// The outcome is unknown.
     Unknown,
@@ -45,7 +45,7 @@ enum CallFailure {
 }
 
 impl Clients {
-    /// Clients that reach the cluster from one address.
+    /// Creates the clients, which share one network address.
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
         Self { cluster, address: FIRST_CLIENT }
@@ -122,7 +122,7 @@ impl Clients {
         }
     }
 
-    /// Writes through one member and reads it back there; false if either did not work.
+    /// Writes a key through one member and reads it back from the same member. Returns false if either fails.
     pub async fn prove(&self, node: u16) -> bool {
         // Write a value, so that every watcher advances to this revision.
         let id =
@@ -210,7 +210,7 @@ impl Clients {
         }
     }
 
-    /// Any node, or half of the time the one that leads.
+    /// Chooses a random node. With `prefer_leader`, chooses the leader half of the time.
     fn choose(&self, prefer_leader: bool) -> u16 {
         let numbers = self.cluster.numbers();
         let leader = self.cluster.leader();
@@ -232,7 +232,8 @@ fn draw_key(core: &Core) -> Arc<str> {
     format!("/{}/{key:02}", ["a", "b", "c"][usize::try_from(key % 3).unwrap_or(0)]).into()
 }
 
-/// One to four keys; guards mostly true of `basis`, so that about half of the transactions commit.
+/// Draws a transaction on one to four keys. Most of its preconditions hold in the view `basis`, so that about half of the transactions
+/// commit.
 fn draw_transaction(core: &Core, basis: Option<&podium_store::View>) -> Transaction {
     let id = (u128::from(core.random()) << 64) | u128::from(core.random());
     let mut keys: Vec<Arc<str>> = (0..=core.below(4)).map(|_| draw_key(core)).collect();

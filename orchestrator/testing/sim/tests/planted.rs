@@ -17,7 +17,7 @@ enum Scenario {
     Orchestrator,
     Workloads,
     Claims,
-    /// Without faults.
+    /// The fair-share workload, without faults.
     Tenants,
     /// Bootstrap only.
     Forming,
@@ -63,7 +63,7 @@ impl Scenario {
     }
 }
 
-/// Asserts that the bug causes a violation that matches `fits`. The last known seed is tried first.
+/// Asserts that the bug causes a violation that matches `fits`. The seed `last`, which exposed the bug before, is tried first.
 #[track_caller]
 fn found(name: &str, story: Scenario, last: u64, fits: impl Fn(&Violation) -> bool) {
     let mistakes = PlantedBugs::named(name).unwrap_or_else(|error| panic!("{error}"));

@@ -7,10 +7,10 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 use crate::{files, project};
 
-/// The pages whose commands are run.
+/// The directory of the documentation pages whose commands are run by a test.
 pub const TASKS: &str = "docs/guides";
 
-/// A page in Markdown.
+/// A parsed Markdown page.
 #[derive(Debug, Default)]
 pub struct DocPage {
     /// The path, relative to the repository root.
@@ -24,7 +24,7 @@ pub struct DocPage {
     pub blocks: Vec<Block>,
 }
 
-/// A block of code.
+/// A code block of a Markdown page.
 #[derive(Debug)]
 pub struct Block {
     /// The fence's info string; empty if there is none.

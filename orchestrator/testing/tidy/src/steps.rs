@@ -25,7 +25,7 @@ pub struct Step {
     pub fails: bool,
 }
 
-/// The reason that a block gives, if it is not run.
+/// Returns the reason in a block's first line if the block is marked as not run by a test.
 #[must_use]
 pub fn why_not_run(block: &str) -> Option<&str> {
     block.lines().next()?.strip_prefix(NOT_RUN).filter(|reason| !reason.trim().is_empty())
@@ -46,7 +46,7 @@ pub fn of(block: &str) -> anyhow::Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The command that begins with `first`.
+/// Reads the whole command that begins with the line `first`, including continuation lines and a here-document.
 fn whole(first: &str, lines: &mut std::str::Lines<'_>) -> anyhow::Result<String> {
     let mut command = first.to_owned();
     let mut go_on = |command: &mut String| {

@@ -5,7 +5,7 @@ use podium_replicated_volumes::MountRequest;
 use crate::raid::Task;
 use crate::simulation::{Node, Simulation, Time};
 
-/// Timeout for a volume driver call.
+/// The timeout for a volume driver call, in milliseconds.
 const PATIENCE: Time = 20_000;
 
 /// Agent state. Its records and the pod survive a daemon restart, but a pending call does not.

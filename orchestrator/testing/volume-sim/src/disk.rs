@@ -2,10 +2,10 @@
 
 use crate::rng::Rng;
 
-/// Maximum volume size in blocks. One byte of recorded size is one block, with its own dirty bit.
+/// Maximum volume size in blocks. Each byte of the size in the ReplicatedVolume stands for one block, which has its own dirty bit.
 pub(crate) const BLOCKS: usize = 8;
 
-/// What each block holds: a stamp that is higher for a later write. It is even, unless that write was torn.
+/// The content of each block, as a stamp that is higher for a later write. A stamp is odd if its write was torn, and even otherwise.
 pub(crate) type Blocks = [u64; BLOCKS];
 
 #[derive(Debug, Clone)]
@@ -20,14 +20,14 @@ pub(crate) struct File {
     pub(crate) is_linked: bool,
 }
 
-/// A block request from md.
+/// A block request from md (Linux software RAID).
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Request {
     Read(usize),
     Write(usize, u64),
     Flush,
     ReadBits,
-    /// Writes the bitmap, with a preceding flush and FUA.
+    /// Writes the dirty-block bitmap durably, with a preceding flush and FUA (force unit access).
     WriteBits(u8),
 }
 

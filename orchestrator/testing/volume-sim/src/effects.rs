@@ -13,7 +13,7 @@ use crate::invariants::SOURCE;
 use crate::raid::{Array, MemberState, RaidMember, Task};
 use crate::simulation::{Message, NAMES, Node, Simulation};
 
-/// Why some work has failed.
+/// The result of a disk operation, with the reason if it failed.
 type Outcome = Result<(), &'static str>;
 
 impl Simulation {

@@ -3,11 +3,11 @@
 use crate::agent::Agent;
 use crate::simulation::{Event, NAMES, Node, Simulation, Time};
 
-/// Duration of the fault phase.
+/// The duration of the fault phase, in milliseconds.
 const STORM: Time = 90_000;
-/// Recovery timeout: over twice the maximum backoff of a failing replica.
+/// The recovery timeout in milliseconds: over twice the maximum backoff of a failing replica.
 const RECOVERY: Time = 300_000;
-/// A node without heartbeats for this long is declared dead.
+/// A node without heartbeats for this many milliseconds is declared dead.
 const SILENCE: Time = 3_500;
 
 /// A temporary fault.
@@ -33,7 +33,7 @@ pub(crate) enum Fault {
 /// An injected defect in the kernel setup of `podium_disks::replicated`, which the model must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KernelDefect {
-    /// md drops a failed member without holding I/O.
+    /// md (Linux software RAID) drops a failed member without first suspending I/O.
     NoGates,
     /// A broken connection reconnects to the same export.
     Reconnects,
@@ -41,7 +41,7 @@ pub(crate) enum KernelDefect {
     OwnBitsForgotten,
     /// A member is reported in sync before its disk is flushed.
     InSyncUnflushed,
-    /// A seeded replica does not get the blocks that were written while it was seeded.
+    /// A new replica does not get the blocks that were written during its initial copy.
     SeedWithoutRecovery,
 }
 
@@ -148,7 +148,7 @@ impl Simulation {
         one == other || !(is_cut(one) || is_cut(other))
     }
 
-    /// Returns whether the node has lost contact with the voters.
+    /// Returns whether the node has lost contact with the control plane.
     pub(crate) fn is_cut_off(&self, node: Node) -> bool {
         let harms = &self.machines[node].harms;
         self.away()[node] && self.now < harms.cut_until.max(harms.deaf_until)

@@ -5,7 +5,7 @@ use crate::raid::MemberState;
 use crate::simulation::{NAMES, Node, Simulation};
 use crate::store::summary;
 
-/// The block stamp of a volume's source data.
+/// The stamp (content version) of each block of a volume's source data.
 pub(crate) const SOURCE: u64 = 2;
 
 /// The durability guarantees given so far.
@@ -13,9 +13,9 @@ pub(crate) const SOURCE: u64 = 2;
 pub(crate) struct Invariants {
     /// How many times the volume has been opened.
     pub(crate) generation: u64,
-    /// Writes up to this generation were discarded by an accepted loss.
+    /// Writes up to this generation (count of volume opens) were discarded when an administrator accepted data loss.
     forgiven: u64,
-    /// The minimum stamp of each block.
+    /// The stamp (content version) of each block's last acknowledged write. No block may be older.
     pub(crate) acknowledged: Blocks,
     /// The pending snapshot, and the acknowledged state when it was requested.
     pub(crate) snapshot: Option<(String, Blocks)>,
@@ -53,7 +53,7 @@ impl Simulation {
         self.check_copies();
     }
 
-    /// Resets the expectations to this node's stale replica after an accepted loss.
+    /// Resets the expectations to this node's stale replica after an administrator accepted data loss.
     pub(crate) fn forgive_loss(&mut self, node: Node) {
         self.count("losses accepted");
         self.promises.forgiven = self.promises.generation;

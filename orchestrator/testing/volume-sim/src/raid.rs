@@ -13,7 +13,7 @@ use crate::disk::{BLOCKS, Blocks, Request};
 use crate::faults::KernelDefect;
 use crate::simulation::{Event, Node, Simulation, Time};
 
-/// Time after which unread packets are dropped.
+/// The time after which undelivered packets are dropped, in milliseconds.
 const PACKETS_LIVE: Time = 30_000;
 
 #[derive(Default)]
@@ -47,7 +47,7 @@ pub(crate) struct RaidMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MemberState {
     Not,
-    /// Not a member yet: the node copies blocks to it, this one next.
+    /// Not a member yet: the node is copying all blocks to the replica. The value is the next block to copy.
     Seeding(usize),
     /// Out of sync, with the bitmap of blocks to copy.
     Behind(u8),
@@ -64,9 +64,10 @@ pub(crate) enum Task {
     /// The next resync step for this member.
     Resync(CopyId),
     Copy(CopyId, usize, u64),
-    /// The second half of a [`DiskOperation::Seed`] of the process of this id: writes the block that was read.
+    /// The second half of a [`DiskOperation::Seed`], which writes the block that was read. The first value is the ID of the requesting
+    /// process.
     Seed(u64, CopyId, usize, u64),
-    /// An operation of this process that needs the members.
+    /// A disk operation that needs the RAID members, with the ID of the process that requested it.
     Work(u64, DiskOperation),
 }
 

@@ -18,15 +18,15 @@ use crate::raid::{Array, Packet};
 use crate::rng::Rng;
 use crate::store::Store;
 
-/// Milliseconds.
+/// A virtual time or duration, in milliseconds.
 pub(crate) type Time = u64;
-/// A machine, by its place in [`NAMES`].
+/// A machine, identified by its index in [`NAMES`].
 pub(crate) type Node = usize;
 
-/// One more node than a volume has replicas, so that replicas can move.
+/// The node names. There is one more node than a volume has replicas, so that replicas can move.
 pub(crate) const NAMES: [&str; 4] = ["n0", "n1", "n2", "n3"];
 
-/// Interval of a machine's background kernel and pod activity.
+/// The interval of a machine's background kernel and pod activity, in milliseconds.
 const TICK: Time = 250;
 
 /// The state of one simulation.
@@ -38,7 +38,7 @@ pub(crate) struct Simulation {
     numbers: u64,
     pub(crate) machines: [Machine; NAMES.len()],
     pub(crate) store: Store,
-    /// Where the pod should run.
+    /// The node on which the pod should run.
     pub(crate) placed: Option<Node>,
     pub(crate) promises: Invariants,
     pub(crate) flaw: Option<KernelDefect>,
@@ -72,7 +72,7 @@ pub(crate) enum Event {
     Tick,
     /// A message for the process with this ID, if it is still running.
     Process(u64, Message),
-    /// A call of a process reaches the store.
+    /// A request from a node daemon reaches the store.
     Call {
         process: u64,
         number: u64,

@@ -127,7 +127,7 @@ fn concerns(record: &Record, node: Node) -> bool {
     record.volume.spec.copy_on(NAMES[node]).is_some()
 }
 
-/// A record in one line.
+/// Formats a ReplicatedVolume's status as one line.
 pub(crate) fn summary(status: &ReplicatedVolumeStatus) -> String {
     let ReplicatedVolumeStatus { epoch, writer, open, serving, in_sync, bytes, copies } = status;
     let mut line = format!(

@@ -26,7 +26,7 @@ fn no_acknowledged_write_is_lost_under_all_faults() {
     }
 }
 
-/// `PODIUM_VOLUME_SEEDS=1 PODIUM_VOLUME_FIRST=7` shows one seed in detail.
+/// Reads a numeric environment variable. For example, `PODIUM_VOLUME_SEEDS=1 PODIUM_VOLUME_FIRST=7` shows one seed in detail.
 fn env(name: &str, otherwise: u64) -> u64 {
     let given = std::env::var(format!("PODIUM_VOLUME_{name}"));
     given.map_or(otherwise, |it| it.parse().expect("a number"))

@@ -54,7 +54,7 @@ fn local_volume_has_pod_data() {
     }
 }
 
-/// Reads through a clone, because the host's kernel may lack md. `make upgrade-test` assembles old replicas into an array.
+/// Reads through a clone, because the host's kernel may lack md (software RAID). `make upgrade-test` assembles old replicas into an array.
 #[test]
 fn volume_replica_has_pod_data() {
     for fixture in Fixture::full() {

@@ -64,7 +64,7 @@ struct MemberServices {
 }
 
 impl Ports {
-    /// Listens, on the loopback.
+    /// Opens the Raft and node listeners on the loopback interface.
     pub(super) fn open(index: usize, factor: u32, store: &Runtime) -> anyhow::Result<Self> {
         let key = NodeKey::from_pkcs8(&NodeKey::generate()?)?;
         let desk = Arc::new(SessionHandler { voters: Voters::new([]), served: OnceLock::new() });

@@ -245,7 +245,7 @@ impl Node {
     }
 }
 
-/// The name of the Deployment of the pod under a key.
+/// The name of the Deployment that owns the pod with this store key.
 fn deployment(key: &str) -> &str {
     let name = key.rsplit('/').next().unwrap_or_default();
     name.rsplitn(3, '-').last().unwrap_or_default()

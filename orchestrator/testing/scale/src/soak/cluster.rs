@@ -22,7 +22,7 @@ pub(crate) const MEMBERS: usize = 3;
 const FAULT: Duration = Duration::from_secs(3);
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// API access to one run of a member process.
+/// The API connection to a member process, valid until that process restarts.
 #[derive(Clone)]
 pub(crate) struct ApiEndpoint {
     pub(crate) client: reqwest::Client,
@@ -129,7 +129,7 @@ impl MemberProcesses {
         format!("faults: {:?}", self.faults)
     }
 
-    /// Knuth's generator of MMIX.
+    /// Returns a pseudo-random number less than `below`, from Knuth's MMIX linear congruential generator.
     fn draw(&mut self, below: usize) -> usize {
         self.chance = self
             .chance

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use super::cluster::MEMBERS;
 use super::member;
 
-/// The store's history takes six minutes to fill, which must be within the first quarter.
+/// The shortest run in which leaks can be detected. The store's history takes six minutes to fill, which must be within the first quarter.
 const SHORTEST: Duration = Duration::from_secs(24 * 60);
 
 /// A member's resource usage.
@@ -30,7 +30,7 @@ pub(crate) struct Sample {
     pub(crate) waits: Vec<Duration>,
 }
 
-/// Curves of one unit.
+/// A chart of measurements over time that share a unit.
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
     /// Allowed growth: a relative and an absolute margin.

@@ -16,7 +16,7 @@ use tokio::time::{Instant, interval, sleep};
 use super::cluster::{ApiEndpoint, MEMBERS};
 
 const CHANGES_A_SECOND: u32 = 100;
-/// Enough closed-loop writers to sustain the rate at 200 ms per write.
+/// The number of writers: enough to sustain the target rate if each waits 200 ms for every write.
 const WRITERS: u32 = 20;
 /// Live objects per writer, and updates per object.
 const OBJECTS: u64 = 25;

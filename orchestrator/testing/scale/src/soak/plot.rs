@@ -7,7 +7,7 @@ use super::growth::{Chart, Sample, charts, percentile};
 const LEFT: f64 = 50.0;
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 100.0;
-/// Above each chart, for its title.
+/// The space above each chart for its title, in SVG units.
 const GAP: f64 = 36.0;
 /// A colorblind-safe palette.
 const COLOURS: [&str; 3] = ["#0072b2", "#e69f00", "#009e73"];

@@ -23,9 +23,9 @@ use crate::invariants::storage::holder;
 use crate::invariants::{Invariants, text};
 use crate::runtime::Sleep;
 
-/// The StorageClass, and the VolumeSnapshotClass.
+/// The name of both the StorageClass and the VolumeSnapshotClass.
 pub(crate) const LOCAL: &str = "local";
-/// Larger than any total demand, so that only random failures reject a volume.
+/// The disk size. It exceeds any total demand, so that only injected failures reject a volume.
 const DISK_BYTES: u64 = 1 << 40;
 
 /// The files on a machine's volume disk.
@@ -36,7 +36,7 @@ pub(super) struct Files {
     vanished: BTreeSet<String>,
 }
 
-/// Reconciles a node's Allotments and reports its capacity until the node crashes.
+/// Reconciles a node's Allotments (storage requests) and reports its capacity until the node crashes.
 pub(crate) async fn keep(cluster: Cluster, number: u16, host: Host) {
     if !host.files().sizes.is_empty() && host.fails_one_in(10) {
         tracing::info!(node = number, "a new disk for volumes");
@@ -142,7 +142,7 @@ impl AllotmentReconciler {
     }
 }
 
-/// Returns the first `local` volume state that has not converged.
+/// Describes the first `local` volume that has not converged, if any.
 pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> {
     rules.objects().get(&ObjectKey::new(STORAGE_CLASSES, "", LOCAL))?;
     let mut claims = rules.of("persistentvolumeclaims");
@@ -153,7 +153,7 @@ pub(crate) fn unrest(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<
         .or_else(|| unused_file(rules, hosts))
 }
 
-/// Checks that a bound PVC has a file of the requested size, or reports the loss of its disk.
+/// Checks that a bound PVC either has a file of the requested size or has the condition `VolumeLost`. Returns the problem, if any.
 fn unserved(claim: &Value, hosts: &BTreeMap<u16, Host>) -> Option<&'static str> {
     let name = text(claim, "/spec/volumeName");
     if name.is_empty() || storage::class_of(claim) != LOCAL {
@@ -196,7 +196,7 @@ fn snapshots(rules: &Invariants, hosts: &BTreeMap<u16, Host>) -> Option<String> 
     Some(format!("{key} is said to be ready and has no file"))
 }
 
-/// Finds a leaked Allotment. No simulated volume uses the `Retain` policy.
+/// Finds an Allotment (allocated storage) that nothing uses. No simulated volume uses the `Retain` policy.
 fn unused_allotment(rules: &Invariants) -> Option<String> {
     let objects = rules.objects();
     let (key, allotment) = rules.of("allotments").find(|(key, allotment)| {

@@ -25,10 +25,10 @@ use crate::runtime::SimRuntime;
 /// Node CPU capacity in millicores. Pods request 100 to 500.
 pub(crate) const NODE_MILLI_CPU: u64 = 4_000;
 
-/// Which node runs which pod, over all machines.
+/// The number of the node that runs each pod, shared by all machines.
 pub(crate) type RunningPods = Arc<Mutex<BTreeMap<String, u16>>>;
 
-/// One machine's pods. Clones are the same machine.
+/// One machine's simulated container runtime. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Host {
     number: u16,
@@ -49,7 +49,7 @@ struct State {
 }
 
 impl Host {
-    /// The machine of node `number`.
+    /// Creates the runtime of node `number`, with no pods.
     #[must_use]
     pub(crate) fn new(number: u16, running: RunningPods, cluster: Cluster) -> Self {
         Self { number, state: Arc::default(), files: Arc::default(), running, cluster }
@@ -83,19 +83,19 @@ impl Host {
         !self.state().calm && executor::with(|core| core.one_in(n))
     }
 
-    /// The uids of pods with a sandbox here.
+    /// The UIDs of the pods that have a sandbox on this machine.
     #[must_use]
     pub(crate) fn sandboxes(&self) -> Vec<String> {
         self.state().sandboxes.keys().cloned().collect()
     }
 
-    /// The uids of pods that are on record here.
+    /// The UIDs of the pods that have a record on this machine's disk.
     #[must_use]
     pub(crate) fn records(&self) -> Vec<String> {
         self.state().records.keys().cloned().collect()
     }
 
-    /// The containers that run here: pod uid and instance.
+    /// The pod UID and instance of each container that runs on this machine.
     #[must_use]
     pub(crate) fn running_instances(&self) -> Vec<(String, Instance)> {
         let state = self.state();

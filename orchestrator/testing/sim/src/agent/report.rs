@@ -15,7 +15,7 @@ type PendingStatuses = Arc<Mutex<BTreeMap<String, Option<PodStatus>>>>;
 
 pub(super) struct Reports {
     access: ApiClient,
-    /// By uid: the newest status that has not been sent; an entry without one means that a task is sending.
+    /// The newest unsent status of each pod, by UID. An entry without a status means that a task is still sending the previous one.
     waiting: PendingStatuses,
 }
 
@@ -24,7 +24,7 @@ impl Reports {
         Self { access, waiting: Arc::default() }
     }
 
-    /// Writes the status, unless a newer one comes before its turn.
+    /// Writes a pod's status in the background. A newer status replaces one that is not sent yet.
     pub(super) fn status(&self, key: &ObjectKey, uid: &str, status: PodStatus) {
         let sending = {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,7 +61,7 @@ impl Reports {
         drop(spawn(async move { access.call(Request::Create { resource, object }).await }));
     }
 
-    /// Removes the pod's object for good.
+    /// Deletes the Pod object with a zero grace period.
     pub(super) fn delete(&self, key: &ObjectKey, uid: &str) {
         let (access, key, uid) = (self.access.clone(), key.clone(), uid.to_owned());
         let request =

@@ -26,7 +26,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(200);
 const TAKEN: Duration = Duration::from_secs(5);
 
-/// Becomes a part of the cluster. Returns `true` as a member; as a worker, never.
+/// Bootstraps or joins the cluster. Returns `true` once the node is a Raft member; on a worker it never returns.
 pub(crate) async fn run(cluster: &Cluster, life: Incarnation, store: &SimStore) -> bool {
     let node = life.node;
     let (meeting, standing) = loop {

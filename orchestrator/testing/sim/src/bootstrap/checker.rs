@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use podium_bootstrap::{BootstrapState, ClusterId, Fingerprint, Hello, MachineIdentity, MemberSet};
 
-/// One disk that is or was in use.
+/// The checker's record of one machine identity: a disk that is or was in use.
 struct MachineRecord {
     machine: MachineIdentity,
     node: u16,
@@ -23,7 +23,7 @@ struct MachineRecord {
 #[derive(Default)]
 pub(crate) struct BootstrapChecker {
     machines: BTreeMap<Fingerprint, MachineRecord>,
-    /// Which disk is in a node now.
+    /// The identity of the disk that is currently in each node.
     nodes: BTreeMap<u16, Fingerprint>,
     made: BTreeMap<ClusterId, MemberSet>,
     consoles: BTreeMap<u16, String>,
@@ -31,7 +31,7 @@ pub(crate) struct BootstrapChecker {
 }
 
 impl BootstrapChecker {
-    /// A disk was put into a node.
+    /// Records that a node has got a new disk with this machine identity.
     pub(crate) fn install(&mut self, node: u16, machine: MachineIdentity) {
         let key = machine.fingerprint();
         let standing = BootstrapState::Blank { accepted: None };
@@ -45,7 +45,7 @@ impl BootstrapChecker {
         self.machines.get(self.nodes.get(&node)?).map(|known| &known.machine)
     }
 
-    /// Where a machine is, if its disk is still in use.
+    /// Returns the node that has this machine identity, if that disk is still in use.
     pub(crate) fn node_of(&self, key: &Fingerprint) -> Option<u16> {
         let node = self.machines.get(key)?.node;
         (self.nodes.get(&node) == Some(key)).then_some(node)
@@ -61,8 +61,8 @@ impl BootstrapChecker {
         self.made.values().next()
     }
 
-    /// Whether a node's disk may be replaced now that a cluster is formed: enough members stay for a quorum, and too few
-    /// machines are without a cluster to form another.
+    /// Whether a node's disk may be replaced after bootstrap: the remaining members must have a quorum, and the machines outside the
+    /// cluster must be too few to form another.
     pub(crate) fn may_lose(&self, node: u16) -> bool {
         let Some(set) = self.cluster() else { return false };
         let homeless =
@@ -78,7 +78,7 @@ impl BootstrapChecker {
         self.machines.get(key).map(|known| &known.standing)
     }
 
-    /// The last line on a node's console; empty when all is well.
+    /// The last line on a node's console; empty if the node reports no problem.
     pub(crate) fn console(&self, node: u16) -> &str {
         self.consoles.get(&node).map_or("", String::as_str)
     }
@@ -183,7 +183,7 @@ impl BootstrapChecker {
         }
     }
 
-    /// Counts member sets that are newly found partly accepted while their proposer is down.
+    /// Counts the proposed member sets that only some machines have accepted and whose proposer is down, excluding those counted before.
     pub(crate) fn newly_half_accepted(&mut self, running: &[u16]) -> usize {
         let accepted = |known: &MachineRecord| match &known.standing {
             BootstrapState::Blank { accepted: Some(set) } => Some(set.clone()),

@@ -51,7 +51,7 @@ pub(super) fn has_cluster(cluster: &Cluster) -> bool {
     census.cluster().is_some_and(|set| has_quorum(set, &members(&census, set)))
 }
 
-/// The members that are left of a cluster.
+/// The nodes that are still members of the cluster that `set` bootstrapped.
 fn members(census: &BootstrapChecker, set: &MemberSet) -> Vec<u16> {
     let nodes = set.machines.keys().filter_map(|key| census.node_of(key));
     nodes
@@ -63,7 +63,7 @@ fn has_quorum(set: &MemberSet, members: &[u16]) -> bool {
     members.len() * 2 > set.machines.len()
 }
 
-/// Returns the first state that has not converged.
+/// Describes the first node or condition that has not converged, if any.
 fn unrest(census: &BootstrapChecker, numbers: &[u16]) -> Option<String> {
     let made = census.cluster().map(|set| (set, members(census, set)));
     match made.filter(|(_, members)| !members.is_empty()) {
@@ -147,7 +147,7 @@ async fn prove(cluster: &Cluster) -> Result<(), Violation> {
     cluster.wait_until("the whole history is told", LIMIT, told).await
 }
 
-/// One line for each node.
+/// Describes the bootstrap state of each node, one per line.
 fn describe(cluster: &Cluster) -> String {
     let line = |node: u16| {
         let census = cluster.census();

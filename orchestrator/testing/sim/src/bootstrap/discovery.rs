@@ -47,7 +47,7 @@ struct Shared {
 #[derive(Clone)]
 struct ReceivedHellos(Arc<Sender<Hellos>>);
 
-/// A hello on its way.
+/// A discovery hello message in transit.
 type Frame = (Fingerprint, Hello, HelloSequence);
 
 impl Discovery {

@@ -22,16 +22,17 @@ use crate::run::check;
 use crate::runtime::{Sleep, spawn_in};
 use crate::workload::Clients;
 
-/// Mean step interval: twice that of a store run, with half as many steps.
+/// The mean step interval: twice that of a store-only run, which has twice as many steps.
 const STEP: Duration = Duration::from_millis(440);
-/// One step in this many is a fault, and as often a machine is exchanged.
+/// On average, one step in this many injects a fault. Machines are replaced at the same rate.
 const FAULT_ONE_IN: u64 = 24;
 const EXCHANGE_ONE_IN: u64 = 120;
-/// Downtime of a replaced machine, and the delay before its objects are deleted, by when no pod binding is pending.
+/// The maximum downtime of a replaced machine, and the range of the delay before its objects are deleted. After that delay no pod binding
+/// is pending.
 const OFF: Duration = Duration::from_secs(8);
 const FORGET: (Duration, Duration) = (Duration::from_secs(45), Duration::from_secs(75));
 
-/// Runs for the duration of a store run of `steps`, and then clears all faults.
+/// Runs for as long as a store-only run of `steps` steps, and then clears all faults.
 pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation> {
     let mut nemesis = Nemesis::sparing(cluster.clone());
     let (clients, tenants) = (Clients::new(cluster.clone()), Tenants::new(cluster.clone()));

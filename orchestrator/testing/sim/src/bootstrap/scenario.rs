@@ -11,11 +11,11 @@ use crate::fault::Fault;
 use crate::run::check;
 use crate::runtime::Sleep;
 
-/// Steps while machines form.
+/// The number of simulation steps in the bootstrap phase.
 const STEPS: u64 = 150;
 /// Mean step interval.
 const STEP: Duration = Duration::from_millis(200);
-/// One step in this many is a fault.
+/// On average, one step in this many injects a fault.
 const FAULT_ONE_IN: u64 = 4;
 /// Maximum boot delay after the first machine.
 const LATE: Duration = Duration::from_secs(20);
@@ -68,7 +68,7 @@ fn switch_on(cluster: &Cluster, off: &mut Vec<(Duration, u16)>) {
     });
 }
 
-/// Ends all faults, and waits for those under way.
+/// Stops injecting faults, and waits for those in progress to end.
 pub(super) async fn mend(cluster: &Cluster) {
     Sleep::after(Nemesis::longest() + Duration::from_secs(1)).await;
     cluster.network().heal();

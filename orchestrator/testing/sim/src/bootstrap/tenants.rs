@@ -78,7 +78,7 @@ impl Tenants {
         Some(((*key).clone(), object["metadata"]["uid"].as_str()?.to_owned()))
     }
 
-    /// Puts a pod on a node that is known to the cluster; on workers most of the time.
+    /// Builds a request that binds a pending pod to a registered node, usually a worker.
     fn bind(&self) -> Option<Request> {
         let pod = self.some(&resources::PODS, |pod| pod["spec"]["nodeName"].is_null())?;
         let nodes: Vec<u16> = {

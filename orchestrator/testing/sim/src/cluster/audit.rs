@@ -67,7 +67,8 @@ async fn follow(cluster: &Cluster, who: &str, start: Revision, mut watch: Watch)
     }
 }
 
-/// Everything up to `through` has been delivered: `facts` are the last revision's that had events, others had none.
+/// Passes every revision up to `through` to the consistency checker. `facts` are the changes of revision `current`; the other revisions had
+/// none.
 fn finish(
     cluster: &Cluster,
     who: &str,

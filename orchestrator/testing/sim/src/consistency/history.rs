@@ -32,29 +32,29 @@ pub(crate) struct KeyState {
 pub struct History {
     /// The base revision after a forced recovery. Earlier revisions are unknown.
     start: u64,
-    /// The revisions after `start`.
+    /// The changes of each revision after `start`.
     revisions: Vec<Vec<KeyChange>>,
     transactions: u64,
     keys: BTreeMap<Arc<str>, BTreeMap<u64, Option<KeyState>>>,
-    /// Where each unique value was put; values are unique to a transaction.
+    /// The revision that wrote each unique value. Each such value identifies one transaction.
     puts: BTreeMap<Bytes, u64>,
     /// Revisions delivered ahead of a gap, by a watcher that started from a snapshot.
     early: BTreeMap<u64, (String, Vec<KeyChange>)>,
 }
 
 impl History {
-    /// The last revision that is established.
+    /// The last revision in the history.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.start + self.revisions.len() as u64
     }
 
-    /// Returns the base revision of the current recovery epoch.
+    /// Returns the revision at which the history starts, which a forced recovery resets.
     pub(crate) fn start(&self) -> u64 {
         self.start
     }
 
-    /// How many transactions were ever established.
+    /// The number of transactions ever added to the history.
     #[must_use]
     pub fn transactions(&self) -> u64 {
         self.transactions
@@ -110,7 +110,8 @@ impl History {
         });
     }
 
-    /// Restarts the history from a recovery survivor's view, which must include everything up to `had`.
+    /// Restarts the history after a forced recovery, from the surviving member's view. The view must agree with the old history up to
+    /// revision `had`.
     pub(super) fn begin(&mut self, who: &str, view: &View, had: u64) -> Result<(), Violation> {
         let differs = |(key, known): &(&Arc<str>, &KeyState)| {
             let record = view.get(key).filter(|record| record.mod_revision.0 <= had);
@@ -188,7 +189,7 @@ impl History {
         moments
     }
 
-    /// Every key that held something at `revision`, in order, with what it held.
+    /// Every key that existed at `revision`, in key order, with its state at that revision.
     pub(crate) fn state(&self, revision: u64) -> impl Iterator<Item = (&Arc<str>, &KeyState)> {
         self.keys
             .iter()
@@ -203,7 +204,7 @@ fn as_of(versions: &BTreeMap<u64, Option<KeyState>>, revision: u64) -> Option<&K
         .and_then(|(_, known)| known.as_ref())
 }
 
-/// Values that the store's workload makes name their transaction and are put once; objects of the API may repeat.
+/// Whether a value comes from the store workload, whose values identify their transaction and are written once. API objects may repeat.
 fn is_unique(value: &Bytes) -> bool {
     value.starts_with(b"#")
 }

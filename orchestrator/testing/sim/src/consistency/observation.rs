@@ -20,7 +20,7 @@ pub(super) enum Observation {
         from: u64,
         to: u64,
     },
-    /// This is the whole state at the revision.
+    /// A read returned this view as the complete state at the revision.
     View { who: String, view: View },
 }
 

@@ -58,7 +58,7 @@ impl SimDisk {
         Arc::new(SimFile { disk: self.clone(), id })
     }
 
-    /// Does `change` after the time it takes; the power may go just before or just after.
+    /// Applies `change` after the operation's latency. An injected power loss may occur just before or just after the change.
     async fn changing<T>(
         &self,
         takes: Duration,

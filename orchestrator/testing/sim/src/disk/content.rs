@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::executor::Core;
 
-/// A torn write is cut at a multiple of this half of the time: what a device writes atomically.
+/// The unit that a device writes atomically. Half of all torn writes are cut at a multiple of it.
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Clone, Default)]
@@ -16,7 +16,7 @@ pub(super) struct Content {
     pieces: BTreeMap<usize, Bytes>,
     /// The offset after which all bytes are zero.
     stored: usize,
-    /// Never less than `stored`.
+    /// The file length, which is never less than `stored`.
     length: usize,
 }
 
@@ -25,7 +25,7 @@ impl Content {
         self.length
     }
 
-    /// How many bytes may differ from zero.
+    /// The length of the prefix that may hold non-zero bytes.
     pub(super) fn stored(&self) -> usize {
         self.stored
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use podium_types::Now;
 
-/// 2026-01-01T00:00:00Z in seconds: where wall clocks begin when nothing is wrong with them.
+/// 2026-01-01T00:00:00Z in Unix seconds: the start time of a correct wall clock.
 const WALL_EPOCH_SECONDS: i64 = 1_767_225_600;
 
 /// A node's clocks, as a function of virtual time.
@@ -12,7 +12,7 @@ const WALL_EPOCH_SECONDS: i64 = 1_767_225_600;
 pub struct NodeClock {
     /// Virtual instant of the boot.
     booted: Duration,
-    /// Parts per million that the monotonic clock is fast (or slow).
+    /// The monotonic clock's drift in parts per million; negative if it is slow.
     drift_ppm: i32,
     /// Wall clock offset from virtual time, in milliseconds.
     wall_offset_ms: i64,
@@ -63,7 +63,7 @@ impl NodeClock {
         self.wall_offset_ms = 0;
     }
 
-    /// Both clocks at virtual time `now`.
+    /// Reads the monotonic and wall clocks at virtual time `now`.
     #[must_use]
     pub fn read(&self, now: Duration) -> Now {
         let since_epoch = i64::try_from(now.as_millis()).unwrap_or(i64::MAX / 4);

@@ -17,11 +17,11 @@ const THAW: u64 = u64::MAX - 1;
 pub(super) enum NextTask {
     /// The harness's main future.
     Main,
-    /// A task.
+    /// The spawned task with this ID.
     Task(u64),
 }
 
-/// The ids that are ready, unordered: the seed chooses.
+/// The IDs of the tasks that are ready to be polled. The seed determines their order.
 #[derive(Default)]
 pub(super) struct ReadyQueue {
     ids: Mutex<Vec<u64>>,
@@ -36,7 +36,7 @@ impl ReadyQueue {
         self.ids().push(id);
     }
 
-    /// Takes the id that `choose` chooses, if there are several.
+    /// Removes and returns a ready task's ID. If there are several, `choose` gets their number and returns an index.
     pub(super) fn take(&self, choose: impl FnOnce(u64) -> u64) -> Option<u64> {
         let mut ids = self.ids();
         match ids.len() {
@@ -112,7 +112,7 @@ struct Slot {
 
 struct Task {
     life: Incarnation,
-    /// Empty while the task is being polled.
+    /// The task's future; `None` while it is being polled.
     future: Option<TaskFuture>,
     waker: Waker,
     state: Arc<TaskWaker>,
@@ -169,7 +169,7 @@ impl TaskTable {
         slot.task.as_ref().map(|task| task.life)
     }
 
-    /// Takes a task's future out for polling; wake-ups from here on queue it again.
+    /// Takes a task's future out for polling; any later wake-up queues the task again.
     pub(super) fn take(&mut self, id: u64) -> Option<(Incarnation, TaskFuture, Waker)> {
         let task = self.task(id)?;
         task.state.queued.store(false, Ordering::Relaxed);
@@ -177,7 +177,7 @@ impl TaskTable {
         Some((task.life, future, task.waker.clone()))
     }
 
-    /// Puts a polled future back, or returns it when its task is gone meanwhile.
+    /// Puts a polled future back, or returns it if its task was removed meanwhile.
     pub(super) fn put_back(&mut self, id: u64, future: TaskFuture) -> Option<TaskFuture> {
         match self.task(id) {
             Some(task) => {
@@ -202,7 +202,7 @@ impl TaskTable {
         task.future
     }
 
-    /// Removes every task whose life matches and hands its futures out, to be dropped outside any borrow.
+    /// Removes the tasks of every node boot that `of` accepts. Returns their futures, so that they can be dropped outside any borrow.
     pub(super) fn take_all(&mut self, of: &impl Fn(Incarnation) -> bool) -> Vec<TaskFuture> {
         let doomed: Vec<usize> = self
             .slots

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use std::time::Duration;
 
-/// Names one timer.
+/// The identifier of one timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimerKey {
     at: Duration,
@@ -36,12 +36,12 @@ impl Timers {
         self.entries.remove(&key)
     }
 
-    /// The earliest instant.
+    /// The deadline of the earliest timer.
     pub(super) fn next(&self) -> Option<Duration> {
         self.entries.first_key_value().map(|(key, _)| key.at)
     }
 
-    /// Takes a timer of this instant, which is the earliest.
+    /// Removes a timer whose deadline is `at`, which must be the earliest deadline, and returns its waker.
     pub(super) fn take(&mut self, at: Duration) -> Option<Waker> {
         let first = self.entries.first_entry().filter(|first| first.key().at == at)?;
         Some(first.remove())

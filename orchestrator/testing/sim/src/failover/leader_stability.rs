@@ -22,7 +22,7 @@ use crate::runtime::{Sleep, spawn_in};
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 /// Range of the warm-up before the leader stops.
 const BEFORE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(400));
-/// A write sent this long after the stop can only be acknowledged by a new leader.
+/// A write sent this long after the leader stopped can only be acknowledged by a new leader.
 const AFTER: Duration = Duration::from_millis(100);
 /// Duration of the faults in a stability run.
 const TROUBLE: Duration = Duration::from_secs(60);

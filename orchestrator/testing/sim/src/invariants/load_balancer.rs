@@ -39,7 +39,7 @@ fn on_record(key: &ObjectKey, objects: &BTreeMap<ObjectKey, Value>) -> Result<()
     }
 }
 
-/// Returns unconverged state, assuming that all nodes are healthy and schedulable.
+/// Describes a load balancer that has not converged, assuming that all nodes are healthy and schedulable.
 pub(crate) fn unrest(rules: &Invariants) -> Option<String> {
     let pool = |(_, pool): (_, &Value)| podium_types::from_value::<AddressPool>(pool).ok();
     let pools: Vec<AddressPool> = rules.of("addresspools").filter_map(pool).collect();

@@ -91,7 +91,8 @@ fn phase_moves_forward(before: &str, after: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The workload's counters are only ever read, increased by one and written back with the resourceVersion that was read.
+/// Checks that a test counter grew by at most one. Users only read a counter, add one and write it back with the resourceVersion that they
+/// read.
 fn counts_by_one(before: &Value, after: &Value) -> Result<(), String> {
     let count = |object: &Value| text(object, "/data/count").parse::<u64>().ok();
     match (count(before), count(after)) {

@@ -15,7 +15,7 @@ const RESOURCE_QUOTAS: GroupResource = GroupResource::new("", "resourcequotas");
 /// Milli-units by resource name.
 type Amounts = BTreeMap<String, u64>;
 
-/// What each quota counted when its namespace last changed.
+/// The usage of each ResourceQuota when its namespace last changed.
 #[derive(Default)]
 pub(super) struct Quotas(BTreeMap<ObjectKey, Amounts>);
 
@@ -75,7 +75,7 @@ fn amounts(quota: &Value, pointer: &str) -> Amounts {
         .collect()
 }
 
-/// All of one resource in one namespace.
+/// All objects of one resource in one namespace.
 fn those_in<'a>(
     namespace: &'a str,
     resource: &'a GroupResource,

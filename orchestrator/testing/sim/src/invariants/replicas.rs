@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Change, MEMORY, controller, is_deleting, is_over, number, text};
 
-/// A bound that a user may change at any time, and its recent values.
+/// A replica limit that a user may change at any time, with its recent values.
 #[derive(Default)]
 struct Bound {
     /// Values with their start times; the last is current.
@@ -26,7 +26,7 @@ impl Bound {
         }
     }
 
-    /// The highest value that was in force within the memory before `at`.
+    /// The highest value that was in force recently enough before `at` for a controller to still act on it.
     fn highest(&mut self, at: Duration) -> i64 {
         while self.values.get(1).is_some_and(|(since, _)| *since + MEMORY < at) {
             self.values.pop_front();
@@ -37,9 +37,9 @@ impl Bound {
 
 #[derive(Default)]
 pub(super) struct Replicas {
-    /// By uid of a ReplicaSet: how many pods it may have.
+    /// The maximum pod count of each ReplicaSet, by UID.
     sets: BTreeMap<String, Bound>,
-    /// By uid of a Deployment: how many replicas all its sets may have.
+    /// The maximum total replicas of each Deployment's ReplicaSets, by Deployment UID.
     deployments: BTreeMap<String, Bound>,
     /// Active pods by controller UID.
     pods: BTreeMap<String, BTreeSet<ObjectKey>>,

@@ -14,9 +14,9 @@ type Objects = BTreeMap<ObjectKey, Value>;
 
 #[derive(Default)]
 pub(crate) struct Workloads {
-    /// The pods that StatefulSets have ever made, by uid.
+    /// Every pod that a StatefulSet has ever created, by UID.
     members: BTreeMap<String, ObjectKey>,
-    /// By the uid of a Job: the indexes that have succeeded, or the pods where it has none.
+    /// The succeeded indexes of each Job, or its succeeded pods if it is not Indexed, by Job UID.
     successes: BTreeMap<String, BTreeSet<String>>,
     /// The UID of the Job that ran pods, by CronJob UID and Job name.
     runs: BTreeMap<(String, String), Option<String>>,
@@ -69,7 +69,7 @@ impl Workloads {
         Ok(())
     }
 
-    /// Whether a CronJob has ever made a Job for this minute since the epoch.
+    /// Whether a CronJob has ever created a Job for this minute since the epoch.
     pub(crate) fn has_served(&self, cron: &Value, minute: i64) -> bool {
         let job = format!("{}-{minute}", text(cron, "/metadata/name"));
         self.runs.contains_key(&(uid(cron).to_owned(), job))
@@ -131,7 +131,8 @@ fn daemon(key: &ObjectKey, pod: &Value, objects: &Objects) -> Result<(), String>
     twin.map_or(Ok(()), |twin| Err(format!("{key} is a second daemon for the node of {twin}")))
 }
 
-/// Checks anti-affinity and preemption. Test pods repel only their own kind, use one priority class, and are evicted only by the scheduler.
+/// Checks anti-affinity and preemption. Test pods have anti-affinity only to pods like themselves, use one priority class, and are evicted
+/// only by the scheduler.
 fn scheduled(change: &Change<'_>, pod: &Value, objects: &Objects) -> Result<(), String> {
     let is_bound_now =
         change.before.is_some_and(|it| it["spec"]["nodeName"] != pod["spec"]["nodeName"]);

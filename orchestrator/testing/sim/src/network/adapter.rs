@@ -11,7 +11,7 @@ use super::{DeliveryError, Network, Work};
 /// A store's Raft message handler.
 pub type Serve = Arc<dyn Fn(MemberId, Message) -> BoxFuture<'static, Message> + Send + Sync>;
 
-/// Finds the store of a member, if it runs now.
+/// Finds the Raft message handler of a member, if it is running.
 pub type Stores = Arc<dyn Fn(MemberId) -> Option<Serve> + Send + Sync>;
 
 /// Returns the member ID for a node and its disk generation.
@@ -26,7 +26,7 @@ pub fn generation_of(member: MemberId) -> u16 {
     u16::try_from(member.0 >> 16 & 0xffff).unwrap_or(0)
 }
 
-/// The node of a member id.
+/// Returns the node number of a Raft member ID.
 #[must_use]
 pub fn node_of(member: MemberId) -> u16 {
     u16::try_from(member.0 & 0xffff).unwrap_or(0)
@@ -41,7 +41,7 @@ pub struct NodeTransport {
 }
 
 impl NodeTransport {
-    /// The transport of a member.
+    /// Creates the Raft transport of a member.
     #[must_use]
     pub fn new(network: Network, member: MemberId, stores: Stores) -> Self {
         Self { network, member, stores }

@@ -16,7 +16,7 @@ const WINDOW: usize = 2;
 /// Retransmission delay and attempt count.
 const AGAIN: Duration = Duration::from_millis(400);
 const TRIES: usize = 20;
-/// How long a broken connection stays silent for the receiver.
+/// How long the receiver takes to notice that a connection is broken.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// The sending end.
@@ -33,7 +33,7 @@ struct Channel<T> {
     heard: mpsc::Sender<T>,
 }
 
-/// A connection between two nodes.
+/// Opens a one-way connection between two nodes.
 pub(super) fn open<T: Send + 'static>(
     network: &Network,
     from: u16,

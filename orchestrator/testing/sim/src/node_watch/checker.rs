@@ -57,7 +57,7 @@ pub(super) fn judge(view: &View, name: &str, history: &History) -> Verdict {
     }
 }
 
-/// Returns whether this node caches only a trimmed object under the key.
+/// Returns whether the key is another machine's Node or Machine, of which the node `name` caches only a trimmed copy.
 pub(super) fn is_of_another(key: &str, name: &str) -> bool {
     ObjectKey::parse(key).is_some_and(|key| {
         [resources::NODES, resources::MACHINES].contains(&key.resource) && key.name != name

@@ -9,12 +9,12 @@ use futures::channel::oneshot;
 
 use crate::executor::{self, Incarnation};
 
-/// The task was dropped before it ended: its node crashed.
+/// The error for a task that was dropped before it finished, because its node crashed.
 #[derive(Debug, thiserror::Error)]
 #[error("the task's node crashed")]
 pub struct JoinError;
 
-/// The output of a spawned task. Dropping the handle lets the task run on.
+/// A handle for awaiting a spawned task's output. Dropping the handle detaches the task.
 #[derive(Debug)]
 pub struct JoinHandle<T>(oneshot::Receiver<T>);
 
@@ -26,7 +26,7 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Starts `future` as a task of the calling task's life.
+/// Starts `future` as a task of the caller's node. The task is dropped when that node crashes.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -35,7 +35,7 @@ where
     spawn_in(executor::with(|core| core.current()), future)
 }
 
-/// Starts `future` as a task of `life`.
+/// Starts `future` as a task of the node boot `life`.
 pub fn spawn_in<F>(life: Incarnation, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
@@ -48,7 +48,7 @@ where
     JoinHandle(receiver)
 }
 
-/// Runs `future` as a task of `life` and waits for its end, whichever way it comes.
+/// Runs `future` as a task of the node boot `life`, and waits until it completes or the node crashes.
 pub async fn join_in<F>(life: Incarnation, future: F)
 where
     F: Future + Send + 'static,

@@ -27,7 +27,7 @@ fn lock<T>(shared: &Mutex<Queue<T>>) -> MutexGuard<'_, Queue<T>> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Exists as long as any sender does.
+/// A guard that exists as long as any sender does.
 struct SenderGuard<T>(Shared<T>);
 
 impl<T> Drop for SenderGuard<T> {

@@ -7,7 +7,7 @@ use openraft::rt::{Oneshot, OneshotSender};
 /// The oneshot channel of the simulated runtime.
 pub struct SimOneshot;
 
-/// Its sending half.
+/// The sending half of a oneshot channel.
 pub struct Sender<T>(oneshot::Sender<T>);
 
 impl Oneshot for SimOneshot {

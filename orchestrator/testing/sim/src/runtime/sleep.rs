@@ -8,16 +8,16 @@ use std::time::Duration;
 use super::SimInstant;
 use crate::executor::{self, TimerKey};
 
-/// Done when the deadline is reached.
+/// A future that completes at its deadline.
 #[derive(Debug)]
 pub struct Sleep {
-    /// In virtual time, not the node's.
+    /// The deadline in the simulation's virtual time, not on the node's clock.
     deadline: Duration,
     timer: Option<(u64, TimerKey)>,
 }
 
 impl Sleep {
-    /// After `span` of the calling node's clock.
+    /// Sleeps for `span`, as measured by the calling node's clock.
     #[must_use]
     pub fn after(span: Duration) -> Self {
         let deadline = executor::with(|core| {
@@ -27,7 +27,7 @@ impl Sleep {
         Self { deadline, timer: None }
     }
 
-    /// When the calling node's clock reads `deadline`.
+    /// Sleeps until the calling node's clock reaches `deadline`.
     #[must_use]
     pub fn until(deadline: SimInstant) -> Self {
         Self::after(deadline - <SimInstant as openraft::rt::Instant>::now())
@@ -69,7 +69,7 @@ impl Drop for Sleep {
     }
 }
 
-/// The deadline passed first.
+/// The error of a timeout: the deadline passed before the future completed.
 #[derive(Debug, thiserror::Error)]
 #[error("the deadline passed")]
 pub struct Elapsed;

@@ -55,7 +55,7 @@ impl<T> Shared<T> {
     }
 }
 
-/// A borrowed value.
+/// A read guard for the channel's current value.
 pub struct Ref<'a, T>(RwLockReadGuard<'a, T>);
 
 impl<T> Deref for Ref<'_, T> {

@@ -19,7 +19,7 @@ use crate::invariants::{is_deleting, text};
 use crate::leader;
 use crate::runtime::{Sleep, spawn, spawn_in};
 
-/// Poll interval for the upgrade order and pods.
+/// The interval at which a machine polls its upgrade instructions (`spec.os`) and its pods.
 const LOOK: Duration = Duration::from_secs(1);
 /// How long a version must be healthy before it is marked good.
 const STEADY: Duration = Duration::from_secs(30);
@@ -30,7 +30,7 @@ const BOOTS_IN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_
 /// Range of the image download time.
 const COMES_IN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 
-/// Starts everything beside the store.
+/// Starts a machine's tasks other than the store: heartbeats, controllers and the updater.
 pub(crate) fn begin(cluster: &Cluster, node: u16, store: &SimStore) {
     cluster.fleet().power_on(node);
     let pulse = Heartbeats::default();
@@ -105,8 +105,8 @@ impl Machine {
         self.access.ensure_node(&name, node).await;
     }
 
-    /// Reports upgrade progress and returns the next action. A reboot is reported first with a resourceVersion precondition, so a changed
-    /// order cancels it.
+    /// Reports upgrade progress and returns the next action. A reboot is reported first with a resourceVersion precondition, so a change to
+    /// the Machine's `spec.os` cancels the reboot.
     async fn obey(&self, view: &View) -> UpgradeAction {
         let key = ObjectKey::new(resources::MACHINES, "", name_of(self.node));
         let Some(record) = view.get(&key.storage_key()) else { return UpgradeAction::Nothing };
@@ -141,7 +141,7 @@ impl Machine {
         self.cluster.crash(node);
     }
 
-    /// Pods of this node run as soon as they are bound to it, and end when they are told to.
+    /// Marks this node's pods as running once they are bound, and removes them once they are deleted.
     async fn run_pods(&self, view: &View) {
         let name = name_of(self.node);
         let prefix = ObjectKey::prefix(&resources::PODS, None);

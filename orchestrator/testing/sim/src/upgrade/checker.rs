@@ -26,7 +26,7 @@ pub(super) struct UpgradeChecker {
     told: BTreeSet<(i64, String)>,
 }
 
-/// A machine, as its object has it.
+/// The upgrade-related fields of a Machine object.
 pub(super) struct Machine {
     pub(super) name: String,
     pub(super) votes: bool,
@@ -35,7 +35,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// All machines that have an order.
+    /// All Machines that have upgrade instructions (`spec.os`) and an OS status.
     pub(super) fn all(rules: &Invariants) -> Vec<Self> {
         let machine = |(key, machine): (&ObjectKey, &Value)| {
             Some(Self {
@@ -115,7 +115,7 @@ impl UpgradeChecker {
         Ok(())
     }
 
-    /// A pod of a node that has been there for a while and could not have been evicted in that time.
+    /// Finds a pod on the node that a PodDisruptionBudget has protected from eviction for longer than a controller's decision can lag.
     fn stuck_on<'a>(&self, node: &str, rules: &'a Invariants, now: Duration) -> Option<&'a str> {
         let is_old = |since: Option<&Duration>| since.is_some_and(|since| *since + MEMORY < now);
         let is_kept = |(key, pod): &(&ObjectKey, &Value)| {

@@ -25,11 +25,11 @@ use crate::workload::Clients;
 const STEP: Duration = Duration::from_millis(220);
 /// Inverse fault rate. It is lower than in other runs, so that a version can stay healthy for thirty seconds.
 const FAULT_ONE_IN: u64 = 250;
-/// A client of the store does something in one step of so many.
+/// On average, a store client acts in one step out of this many.
 const CLIENT_ONE_IN: u64 = 4;
-/// The leader dies after one in so many of its own steps.
+/// On average, the leader crashes after one in this many of its upgrade steps.
 const DEATH_ONE_IN: u64 = 12;
-/// The administrator looks once in so many steps.
+/// On average, the administrator checks the upgrade in one step out of this many.
 const LOOK_ONE_IN: u64 = 100;
 /// Timeout for a full rollout, three failed boots and a rollback.
 const ENDS: Duration = Duration::from_secs(2_400);
@@ -47,7 +47,7 @@ struct Scenario<'a> {
     newest: u64,
     /// The number of upgrade requests so far.
     asked: u64,
-    /// The leader's upgrade orders so far.
+    /// The upgrade instructions that the leader has given to the machines so far.
     told: Vec<Value>,
 }
 
@@ -147,7 +147,7 @@ impl Scenario<'_> {
         self.cluster.rules().objects().get(&upgrade_key()).cloned()
     }
 
-    /// The request that asks for a version.
+    /// Builds the API request for an upgrade to this release.
     fn wish(&mut self, of: &OsRelease, applies: bool) -> Request {
         self.asked += 1;
         let object = json!({
@@ -191,7 +191,7 @@ impl Scenario<'_> {
         self.ask_api(wish);
     }
 
-    /// A third of all versions are good.
+    /// Draws the defects of a new version. A third of all versions have none.
     fn draw_fate(&self) -> VersionFaults {
         let numbers = self.cluster.numbers();
         let one = numbers.get(usize::try_from(below(numbers.len() as u64)).unwrap_or(0)).copied();
@@ -203,7 +203,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Randomly deletes a blocking PodDisruptionBudget, and recreates it when it blocks nothing.
+    /// Randomly deletes a blocking PodDisruptionBudget, and later recreates it.
     fn unblock(&self, once_in: u64) {
         let waits = self.upgrade().map(|upgrade| upgrade["status"]["waitsFor"].to_string());
         let is_named = waits.is_some_and(|waits| waits.contains(FIXED));
@@ -277,7 +277,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Describes each machine's order and status.
+    /// Describes each machine's upgrade instructions (`spec.os`) and status.
     fn describe(&self) -> String {
         let rules = self.cluster.rules();
         let say = |(key, machine): (&ObjectKey, &Value)| {

@@ -54,7 +54,7 @@ impl Slots {
         }
     }
 
-    /// The machine will come up with what is in the other slot.
+    /// Makes the machine boot the version in the other slot next.
     pub(super) fn prefer_other(&mut self, generation: i64) {
         let before = self.running.clone();
         self.change();
@@ -80,7 +80,7 @@ impl Slots {
         self.failed = false;
     }
 
-    /// Returns the status to report and the action to take for an upgrade order.
+    /// Returns the status to report and the action to take for a Machine's upgrade instructions (`spec.os`).
     pub(super) fn follow(
         &self,
         order: Option<&OsOrder>,

@@ -62,7 +62,7 @@ pub(super) fn deployment(namespace: &str) -> Value {
     })
 }
 
-/// A change of a Deployment: its size, its template, or both.
+/// Generates a Deployment patch that changes its replicas, its template, or both.
 pub(super) fn change() -> Value {
     let replicas = json!({ "spec": { "replicas": below(6) } });
     let image = format!("image-{}:v{}", below(2), below(6));

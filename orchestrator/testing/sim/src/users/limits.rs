@@ -19,7 +19,7 @@ pub(super) const NARROW: &str = "narrow";
 const CROWDED: [GroupResource; 3] = [resources::PODS, resources::CONFIG_MAPS, resources::SERVICES];
 
 impl Users {
-    /// Makes, changes or deletes a quota.
+    /// Creates, changes or deletes a ResourceQuota.
     pub(super) async fn limit(&self, namespace: &str) {
         let (namespace, name, choice) = executor::with(|core| {
             let namespace = if core.one_in(2) { NARROW } else { namespace };
@@ -66,7 +66,7 @@ impl Users {
     }
 }
 
-/// Some of the limits that make sense in a namespace.
+/// Generates a random subset of the quota limits that suit this namespace.
 fn limits(namespace: &str) -> Value {
     let few = |most| executor::with(|core| 1 + core.below(most));
     let hard = if namespace == NARROW {

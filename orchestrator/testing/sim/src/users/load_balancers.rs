@@ -11,7 +11,7 @@ use crate::executor;
 const POOL: &str = "lan";
 
 impl Users {
-    /// Makes the pool.
+    /// Creates the AddressPool for LoadBalancer Services.
     pub async fn make_pool(&self) {
         let object = json!({
             "apiVersion": "podium.dev/v1", "kind": "AddressPool",
@@ -36,7 +36,7 @@ impl Users {
     }
 }
 
-/// Two or three addresses of the network that all nodes offer.
+/// Generates a range of two or three addresses in the subnet to which all nodes are attached.
 fn span() -> String {
     let (first, more) = executor::with(|core| (200 + core.below(3), 1 + core.below(2)));
     format!("192.0.2.{first}-192.0.2.{}", first + more)

@@ -39,7 +39,7 @@ const DEFINITIONS: &str =
 const SNAPSHOT_VERSION: &str = "snapshot.storage.k8s.io/v1";
 
 impl Users {
-    /// Makes the classes, and starts the drivers and the administrator.
+    /// Creates the StorageClasses, and starts the simulated drivers and administrator.
     pub async fn offer_storage(&self) {
         let named = |kind, name| json!({"apiVersion": "storage.k8s.io/v1", "kind": kind, "metadata": {"name": name}});
         // Storage capacity is published in this namespace.
@@ -98,7 +98,7 @@ impl Users {
         }
     }
 
-    /// Some claim of the built-in class that is bound.
+    /// Picks a random bound PVC of the built-in `local` StorageClass.
     fn local_claim(&self) -> Option<ObjectKey> {
         let rules = self.cluster.rules();
         let bound = rules.of("persistentvolumeclaims").filter(|(_, claim)| {

@@ -22,7 +22,7 @@ use crate::runtime::{Sleep, spawn_in};
 const TENANTS: [(&str, u64); 3] = [("ann", 1), ("bob", 1), ("cem", 2)];
 /// CPU request per pod, small enough for shares accurate to 5%.
 const POD_MILLI_CPU: u64 = 200;
-/// The service's alternating load, 20 seconds each. The target per replica is 50m.
+/// The two CPU loads of the autoscaled service, which alternate every 20 seconds. The target per replica is 50m.
 const WAVES_MILLI_CPU: [u64; 2] = [190, 90];
 const ENOUGH_REPLICAS: i64 = 4;
 
@@ -50,7 +50,7 @@ impl Users {
         make(resources::HORIZONTAL_POD_AUTOSCALERS, autoscaler).await;
     }
 
-    /// Gives one of the tenants another weight.
+    /// Changes the fair-share weight of one tenant.
     pub fn reweigh(&self) {
         let (access, (name, _)) = (self.access.clone(), TENANTS[below(3) as usize]);
         drop(spawn_in(Incarnation::HARNESS, async move {
@@ -108,7 +108,7 @@ pub(crate) fn summary(cluster: &Cluster, node: u16) -> Option<Summary> {
     serde_json::from_value(json!({"pods": pods.collect::<Value>()})).ok()
 }
 
-/// The uids of a namespace's pods that have started and are to stay.
+/// The UIDs of a namespace's pods that are Running and not terminating.
 fn placed(cluster: &Cluster, namespace: &str) -> Vec<String> {
     let rules = cluster.rules();
     let own = rules.of("pods").filter(|(key, _)| key.namespace == namespace).map(|(_, pod)| pod);

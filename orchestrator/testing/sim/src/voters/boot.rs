@@ -24,7 +24,7 @@ use crate::runtime::{SimRuntime, Sleep, spawn, spawn_in};
 /// Retry interval.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// Starts everything beside the store.
+/// Initializes the store on an initial member, and starts the machine's other tasks: heartbeats, controllers and registration.
 pub(crate) async fn begin(cluster: &Cluster, node: u16, store: &SimStore) {
     let is_founder =
         || node <= FOUNDERS && store.status().role == Role::Blank && cluster.founding();

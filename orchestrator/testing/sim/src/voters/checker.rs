@@ -47,17 +47,17 @@ fn is_said(cluster: &Cluster, node: u16, words: &[&str]) -> bool {
     machine.is_some_and(|it| words.contains(&text(it, "/spec/voting")))
 }
 
-/// Returns whether a machine should fill a voter vacancy. Reserves do so only until such a machine exists.
+/// Returns whether a machine should fill a voter vacancy. Machines with the eligibility Reserve fill it only until such a machine exists.
 pub(super) fn may_vote(cluster: &Cluster, node: u16) -> bool {
     is_said(cluster, node, &["Allowed", "Preferred"])
 }
 
-/// Whether a machine shall vote before others.
+/// Whether an administrator has marked a machine as a preferred voter.
 pub(super) fn is_preferred(cluster: &Cluster, node: u16) -> bool {
     is_said(cluster, node, &["Preferred"])
 }
 
-/// The machines that run and may vote.
+/// The running machines that are eligible to be voters.
 pub(super) fn able(cluster: &Cluster) -> Vec<u16> {
     (1..=NODES).filter(|node| cluster.life(*node).is_some() && may_vote(cluster, *node)).collect()
 }

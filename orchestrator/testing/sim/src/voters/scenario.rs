@@ -23,9 +23,9 @@ use crate::run::check;
 use crate::runtime::Sleep;
 use crate::workload::Clients;
 
-/// The mean time between two steps, as long as two of a store's run.
+/// The mean time between two steps: twice that of a store-only run.
 const STEP: Duration = Duration::from_millis(440);
-/// A client does something in one step of so many.
+/// On average, a client acts in one step out of this many.
 const CLIENT_ONE_IN: u64 = 2;
 /// Convergence timeout. It allows two replacements, because the first candidate may be partitioned.
 const FINDS_ITS_VOTERS: Duration = Duration::from_secs(300);
@@ -39,7 +39,7 @@ struct Scenario<'a> {
     known: BTreeSet<u16>,
 }
 
-/// Runs for the duration of a store run of `steps`.
+/// Runs for as long as a store-only run of `steps` steps.
 pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation> {
     let mut story = Scenario {
         cluster,
@@ -114,7 +114,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Waits until the right machines vote.
+    /// Waits until the voters are the machines that the selection rules call for.
     async fn settle(&mut self) -> Result<(), Violation> {
         let end = executor::with(|core| core.now()) + FINDS_ITS_VOTERS;
         while let Some(unrest) = self.unrest() {
@@ -168,7 +168,7 @@ impl Scenario<'_> {
         new.or_else(|| (1..=NODES).find(is_free))
     }
 
-    /// Switches on a machine, with a new disk if it has had one.
+    /// Powers a machine on, with a new disk if it has run before.
     fn switch_on(&mut self, node: u16) {
         if self.known.insert(node) {
             self.cluster.boot(node);

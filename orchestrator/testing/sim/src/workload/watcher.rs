@@ -10,7 +10,7 @@ use crate::consistency::Violation;
 use crate::executor;
 use crate::runtime::{SimRuntime, join_in};
 
-/// Watches a random member for a while, as one of its tasks.
+/// Watches a random member's store for a while, in a task that runs on that member.
 pub(super) async fn watch(cluster: Cluster) {
     let numbers = cluster.numbers();
     let (node, prefix, lasts) = executor::with(|core| {
@@ -41,7 +41,7 @@ struct Watcher {
     who: String,
     prefix: &'static str,
     cluster: Cluster,
-    /// Everything up to here was delivered.
+    /// The revision up to which all events were delivered.
     seen: u64,
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// Longer files should be split.
+/// The maximum number of lines in a source file. Longer files should be split.
 const LINES_MAX: usize = 700;
 
 fn root() -> PathBuf {

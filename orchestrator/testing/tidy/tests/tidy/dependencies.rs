@@ -11,7 +11,7 @@ const TEST_DIRECTORIES: [&str; 2] = ["orchestrator/testing", "qemu-tests"];
 
 struct Crate {
     is_for_tests: bool,
-    /// Workspace crates and `tokio`, without dev-dependencies.
+    /// The crate's dependencies on workspace crates and `tokio`, excluding dev-dependencies.
     dependencies: BTreeSet<String>,
 }
 

@@ -83,7 +83,7 @@ fn task_blocks_are_runnable_or_marked_as_not_run() {
     assert!(run > 0, "no page has a command");
 }
 
-/// `a/{b,c}.rs` is `a/b.rs` and `a/c.rs`.
+/// Expands braces: `a/{b,c}.rs` becomes `a/b.rs` and `a/c.rs`.
 fn expanded(path: &str) -> Vec<String> {
     let parts = path.split_once('{').and_then(|(start, it)| Some((start, it.split_once('}')?)));
     let Some((start, (words, end))) = parts else { return vec![path.to_owned()] };

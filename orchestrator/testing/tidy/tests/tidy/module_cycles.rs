@@ -6,7 +6,7 @@ use podium_tidy::{files, project};
 
 const SOURCE: &str = "orchestrator/api/server/src";
 
-/// By module: the modules that it uses, each with one file that does so.
+/// Maps each module to the modules that it uses, each with one file in which the use occurs.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 fn identifier(text: &str) -> &str {
@@ -29,7 +29,7 @@ fn first_segments(path: &str) -> Vec<&str> {
     segments
 }
 
-/// `sources` maps paths relative to `src` to their text.
+/// Builds the module dependency graph. `sources` maps paths relative to `src` to their text.
 fn graph(sources: &BTreeMap<String, String>) -> Graph {
     let mut reexports = BTreeMap::new();
     for path in sources["lib.rs"].split("\npub use ").skip(1) {
