@@ -121,7 +121,7 @@ fn lan() -> (Namespace, Machine, Machine, Namespace) {
 }
 
 #[test]
-fn address_is_announced_on_its_subnet_and_moves_gratuitously() {
+fn address_is_announced_on_its_subnet_and_takeover_updates_client_caches() {
     let (_lan, mut one, mut two, client) = lan();
     let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Sure);
     assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);

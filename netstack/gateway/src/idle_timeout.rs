@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn traffic_extends_requests_but_not_incomplete_headers() {
+    fn traffic_resets_request_timeout_but_not_header_timeout() {
         let trickles = |activity: &Activity| activity.had_traffic.store(true, Relaxed);
         let activity = Activity::default();
         assert_eq!(lasts(&activity, trickles), FIRST);

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn new_connection_survives_until_the_pool_turns_over() {
+    fn new_connection_is_not_evicted_before_older_ones() {
         let pool = UnauthenticatedPool::new(QuotaLimits { all: 64, each: 16 });
         let from = |number: u16| [10, 0, (number >> 8) as u8, number as u8];
         let mut crowd: Vec<_> = (1..300).map(|number| connect(&pool, from(number))).collect();

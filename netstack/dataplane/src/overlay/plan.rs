@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn adding_allowed_ips_does_not_replace_them() {
+    fn new_allowed_ip_is_added_without_replacing_the_existing_ones() {
         let tunnel = |parts: &[u8]| Tunnel {
             endpoint: Some(SocketAddr::from(([10, 77, 0, 1], 51820))),
             allowed: parts.iter().map(|third| part(*third)).collect(),

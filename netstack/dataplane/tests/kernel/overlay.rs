@@ -393,7 +393,7 @@ fn overlay_mtu_follows_the_uplink() {
 }
 
 #[test]
-fn restarts_lose_no_packet_and_change_nothing() {
+fn daemon_restart_loses_no_packets_and_leaves_overlay_unchanged() {
     for mode in modes() {
         let lan = Lan::new();
         let mut nodes = cluster(&lan, 2, mode);

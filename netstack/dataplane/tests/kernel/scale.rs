@@ -46,7 +46,7 @@ fn shares(
 }
 
 #[test]
-fn load_is_even_and_skips_removed_endpoints() {
+fn connections_are_balanced_evenly_and_skip_removed_endpoints() {
     const COUNTED: u16 = 9090;
     let mut site = Topology::new(11);
     let listen = |pod: &Namespace| {

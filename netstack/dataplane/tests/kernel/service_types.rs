@@ -88,7 +88,7 @@ fn host_network_endpoint_sees_external_source() {
 }
 
 #[test]
-fn every_service_type_rejects_without_endpoints() {
+fn service_of_any_type_refuses_connections_without_endpoints() {
     let mut site = Topology::new(1);
     for family in FAMILIES {
         for service in published(family).into_iter().chain([tcp(family, CLUSTER_IP, 80)]) {
@@ -102,7 +102,7 @@ fn every_service_type_rejects_without_endpoints() {
 }
 
 #[test]
-fn source_ranges_drop_other_clients() {
+fn clients_outside_load_balancer_source_ranges_are_dropped() {
     let mut site = Topology::new(2);
     for family in FAMILIES {
         let service = tcp(family, BALANCER, 80);
@@ -205,7 +205,7 @@ fn sctp_is_forwarded_to_its_endpoint() {
 }
 
 #[test]
-fn single_stack_start_preserves_the_other_family() {
+fn ipv4_only_restart_keeps_existing_ipv6_services() {
     let (mut site, family) = (Topology::new(3), Family::V6);
     let service = tcp(family, CLUSTER_IP, 80);
     site.serve(service, row(family, &[pod(1)]));

@@ -231,7 +231,7 @@ fn udp_flow_moves_to_a_current_endpoint() {
 }
 
 #[test]
-fn early_udp_flow_reaches_a_new_host_port() {
+fn udp_flow_that_predates_a_host_port_reaches_its_pod() {
     let node = Node::new(2);
     serve_datagrams(&node.pods[1], "pod");
     let mut dataplane = node.open();
@@ -325,7 +325,7 @@ fn detach_removes_the_pod_and_is_idempotent() {
 }
 
 #[test]
-fn repeated_attach_does_not_restore_an_address_that_a_sandbox_took() {
+fn repeated_attach_does_not_restore_an_address_removed_inside_the_pod() {
     let node = Node::new(1);
     let mut inside = node.pods[0].run(|| Netlink::open().expect("rtnetlink"));
     let link = inside.link("eth0").expect("links").expect("the pod's link").index;

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn flood_is_bounded_and_keeps_recently_used_entries() {
+    fn full_cache_stays_bounded_and_keeps_recently_used_entries() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         let said = response(ResponseCode::NoError, Some(60), None);
         for number in 0..6000 {

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_pods_share_are_walked_once() {
+    fn port_list_shared_by_endpoints_is_iterated_once() {
         let lists = [ports(3), ports(4)];
         let pod = |last: u8| Backend {
             hostname: None,
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn srv_records_are_limited_and_share_addresses() {
+    fn srv_records_are_capped_and_share_one_address_list() {
         let records = servers(ports(100).iter(), "db", &[IpAddr::from([10, 0, 0, 1])], 2);
         let [
             RecordData::Server { addresses: one, .. },

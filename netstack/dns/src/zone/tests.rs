@@ -58,7 +58,7 @@ fn server(port: u16, target: &str, addresses: &[IpAddr]) -> RecordData {
 }
 
 #[test]
-fn service_has_a_srv_and_ptr_records() {
+fn service_has_address_srv_and_ptr_records() {
     let zone = zone(&[redis()]);
     assert_eq!(zone.lookup(REDIS, QueryType::V4), found(&[v4(7)]));
     assert_eq!(zone.lookup(REDIS, QueryType::V6), Answer::NoData);
@@ -221,7 +221,7 @@ proptest! {
     }
 
     #[test]
-    fn nxdomain_name_has_no_descendants(
+    fn names_below_a_nonexistent_name_are_nxdomain_too(
         all in prop::collection::vec(services(), 0..6),
         name in r"(_redis\.)?((_tcp|[a-c]|10-96-0-[0-4])\.)?([a-c]\.)?([ab]\.)?(svc|pod)\.cluster\.local",
     ) {

@@ -162,7 +162,7 @@ async fn down_upstreams_fail_fast_and_recover_despite_ignored_probes() {
 }
 
 #[tokio::test]
-async fn slow_name_is_coalesced_and_does_not_mark_upstream_down() {
+async fn queries_for_one_slow_name_are_coalesced_and_do_not_mark_upstream_down() {
     let is_slow = |question: &Message| question.queries[0].name.to_ascii().starts_with("slow");
     let only =
         FakeUpstream::with_handler(
@@ -192,7 +192,7 @@ async fn refusing_upstreams_are_skipped_and_response_is_cached() {
 }
 
 #[tokio::test]
-async fn mismatched_responses_are_ignored() {
+async fn responses_with_wrong_id_or_name_are_ignored() {
     let forger = FakeUpstream::with_handler(|question| {
         let (mut other_id, mut other_name) = (question.clone(), question.clone());
         other_id.metadata.id ^= 1;

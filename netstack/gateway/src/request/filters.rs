@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_replaced_by_whole_segments() {
+    fn path_prefix_rewrite_replaces_whole_segments() {
         for (path, prefix, new, expected) in [
             ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
             ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),

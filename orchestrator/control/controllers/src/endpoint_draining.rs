@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_for_removal_that_preceded_tracking() {
+    fn drain_waits_for_newest_slice_even_if_it_does_not_list_the_pod() {
         let ending = slice(POD, json!({"ready": false, "terminating": true}));
         let without = slice("another", json!({}));
         assert_eq!(
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_revision_is_minimum_over_live_nodes() {
+    fn service_rules_revision_is_the_minimum_over_live_nodes() {
         let mut tables = ProxyRevisions::default();
         assert_eq!(tables.min_revision(), 0, "nobody is known yet");
         for (name, revision) in [("n1", 12), ("n2", 11), ("n3", 12)] {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_skips_only_dead_nodes() {
+    fn drain_waits_for_every_node_that_is_not_dead() {
         for (ready, taint, counts) in [
             ("True", None, true),
             ("False", None, true),

@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lowest_addresses_are_kept_up_to_limit_plus_one() {
+    fn address_list_keeps_only_the_lowest_1001_addresses() {
         let ip = |number: u32| std::net::Ipv4Addr::from_bits(number).to_string();
         let all: Vec<String> = (0..6_000).map(|number| ip(number * 7 % 3_000)).collect();
         let (endpoint, mut lowest) = (Endpoint::default(), LowestAddresses::default());

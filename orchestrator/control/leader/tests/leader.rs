@@ -143,7 +143,7 @@ fn write_for_another_term_is_rejected() {
 }
 
 #[test]
-fn cloud_eviction_default_applies_only_to_a_new_cluster() {
+fn cloud_default_for_eviction_delay_applies_only_to_a_new_cluster() {
     // Each term: whether the leader is on a cloud, its config, and the stored delay.
     let created_on_cloud =
         [(true, None, Some("60")), (false, None, Some("60")), (true, Some(9), Some("9"))];

@@ -89,7 +89,7 @@ fn only_a_json_value_may_become_optional() {
 }
 
 #[test]
-fn protocol_within_one_image_only_needs_a_new_version() {
+fn protocol_between_binaries_of_one_image_may_change_freely_with_a_new_version() {
     let directory = recorded(&binary::<Original>(1));
     let changed = |version| binary::<Swapped>(version).within_one_image();
     assert_rejected(&changed(1), &directory, "Raise its version to 2");

@@ -357,7 +357,7 @@ mod tests {
 
     /// Member 1 deletes a key, rejects a transaction that requires the key, and loses power before its applied revision is observed.
     #[test]
-    fn refusal_of_a_member_that_crashed_meanwhile_is_explained() {
+    fn checker_accepts_valid_rejection_by_a_member_that_then_crashed() {
         let (key, value) = ("/a/1", Bytes::from("#1.0"));
         let mut ledger = ConsistencyChecker::default();
         let put = Operation::Put { key: key.into(), value: value.clone() };
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_excuses_what_was_acknowledged_before_it_and_nothing_else() {
+    fn checker_allows_losing_only_writes_acknowledged_before_a_forced_recovery() {
         let committed = |revision| Outcome::Committed { revision: Revision(revision) };
         let mut ledger = ConsistencyChecker::default();
         let (kept, lost, next) = (put("#1"), put("#2"), put("#3"));
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn survivor_that_goes_on_with_something_else_than_it_had_is_found() {
+    fn checker_detects_state_that_changed_during_a_forced_recovery() {
         let mut ledger = ConsistencyChecker::default();
         ledger.delivered("node 1", 1, put("#1").1);
         ledger.recovered(1);
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_that_no_revision_explains_is_a_violation() {
+    fn checker_detects_rejection_of_a_precondition_that_held() {
         let (key, value) = ("/a/1", Bytes::from("#1.0"));
         let mut ledger = ConsistencyChecker::default();
         ledger.delivered(

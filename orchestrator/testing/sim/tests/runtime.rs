@@ -68,7 +68,7 @@ fn a_crash_drops_every_task_of_its_node_and_no_other() {
 }
 
 #[test]
-fn a_fast_clock_waits_less_virtual_time() {
+fn sleep_on_node_with_fast_clock_ends_earlier_in_virtual_time() {
     let executor = Executor::new(1);
     executor.block_on(async {
         let fast =

@@ -95,7 +95,7 @@ mod tests {
     use crate::pod::Pod;
 
     #[test]
-    fn object_that_breaks_the_index_is_opaque_but_never_absent() {
+    fn object_whose_indexing_panics_stays_cached_with_metadata_only() {
         panic_containment::enable();
         let key = |name: &str| ObjectKey::new(resources::PODS, "ns", name);
         let put = |name: &str, owner: &str, revision| {

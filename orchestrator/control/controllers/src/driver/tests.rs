@@ -92,7 +92,7 @@ fn key_is_not_replanned_until_own_write_is_observed() {
 }
 
 #[test]
-fn barrier_waits_for_all_events_of_a_revision() {
+fn key_is_not_reconciled_until_all_events_of_its_write_are_observed() {
     let mut driver = driver();
     let run = observe(&mut driver, vec![node("a", 1)], 1)[0];
     driver.step(now(0), Input::Finished { run, results: done(7) });
@@ -101,7 +101,7 @@ fn barrier_waits_for_all_events_of_a_revision() {
 }
 
 #[test]
-fn family_keys_run_one_at_a_time_in_fifo_order() {
+fn related_keys_are_reconciled_one_at_a_time_in_fifo_order() {
     let mut driver = driver();
     let first = observe(&mut driver, vec![node("a", 1), node("b", 2), node("c", 3)], 3);
     assert_eq!(first.len(), 1);
@@ -155,7 +155,7 @@ fn backoff_is_capped_and_reset_on_success() {
 }
 
 #[test]
-fn unknown_outcome_is_fenced_before_the_key_is_planned_again() {
+fn write_with_unknown_outcome_delays_next_reconcile_until_cache_is_current() {
     let mut driver = driver();
     let run = observe(&mut driver, vec![node("a", 1)], 1)[0];
     let results = vec![CallResult::Unknown];

@@ -124,7 +124,7 @@ mod tests {
     use crate::pod::Pod;
 
     #[test]
-    fn endpoint_matches_backend_until_either_changes() {
+    fn backend_matches_its_endpoint_only_while_all_fields_are_equal() {
         let key = Arc::new(ObjectKey::new(resources::PODS, "default", "web-0"));
         let json =
             br#"{"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "hostname": "web-0"}}"#;

@@ -257,7 +257,7 @@ fn paused_node_does_not_report_stale_observations() {
 }
 
 #[test]
-fn majority_outage_defers_death_until_it_ends() {
+fn no_node_is_declared_dead_while_most_nodes_are_silent() {
     let mut cluster = Fixture::new(10, 3);
     cluster.run(10_000);
     for index in 4..10 {
@@ -275,7 +275,7 @@ fn majority_outage_defers_death_until_it_ends() {
 }
 
 #[test]
-fn exactly_half_silent_is_not_a_majority_outage() {
+fn silent_nodes_are_declared_dead_if_they_are_exactly_half() {
     let mut cluster = Fixture::new(4, 3);
     cluster.run(5_000);
     cluster.off.extend([1, 3]);
@@ -316,7 +316,7 @@ fn sporadic_heartbeats_do_not_end_probation() {
 }
 
 #[test]
-fn previous_leader_assessment_holds_until_heartbeat() {
+fn new_leader_keeps_recorded_node_health_until_a_heartbeat_arrives() {
     let now = ms(50_000);
     let mut health = NodeHealth::new(Timings::default(), "n0", now);
     health.observe("n0", Some(&node("n0", "True", false)), now);

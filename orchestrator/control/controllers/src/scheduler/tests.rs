@@ -184,7 +184,7 @@ proptest! {
     /// Two workloads place pods alternately on partly filled nodes. Each workload's incremental node ranking must still choose the same
     /// node as a full scan.
     #[test]
-    fn shortlist_matches_full_scan(
+    fn incremental_node_ranking_picks_same_node_as_full_scan(
         machines in prop::collection::vec(machine(), 1..60),
         asked in [constraints(), constraints()],
         turns in prop::collection::vec(0..2_usize, 1..80),

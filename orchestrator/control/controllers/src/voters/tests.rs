@@ -301,7 +301,7 @@ fn cordoned_voter_is_replaced_only_after_an_hour() {
 }
 
 #[test]
-fn dead_leader_is_replaced_too() {
+fn failed_leader_is_replaced_as_a_voter() {
     let mut cluster = TestCluster::new(4, 3);
     cluster.run(MINUTE);
     cluster.host("n1").on = false;
@@ -310,7 +310,7 @@ fn dead_leader_is_replaced_too() {
 }
 
 #[test]
-fn without_spares_three_voters_stay_and_five_shrink_to_three() {
+fn without_spare_machines_failures_shrink_five_voters_to_three_but_no_further() {
     let mut cluster = TestCluster::new(3, 3);
     cluster.host("n3").on = false;
     cluster.run(90 * MINUTE);
@@ -366,7 +366,7 @@ fn voters_are_spread_over_zones_at_promotion_and_later() {
 }
 
 #[test]
-fn ineligible_machine_is_not_promoted_and_unset_voter_is_kept() {
+fn ineligible_machine_is_not_promoted_and_voter_with_unset_eligibility_is_kept() {
     let mut cluster = TestCluster::new(6, 3);
     cluster.set("n1", None);
     for (name, voting) in [

@@ -35,7 +35,7 @@ fn daemon_set_runs_and_replaces_one_pod_per_node() {
 }
 
 #[test]
-fn daemons_follow_the_labels_and_taints_of_nodes() {
+fn daemon_set_pods_follow_node_label_and_taint_changes() {
     let ((mut cluster, set), node) = (running(json!({})), objects::node_key("n2"));
     cluster.respec(&set, json!({"template": {"spec": {"nodeSelector": {"color": "blue"}}}}));
     let taint = |effect| json!({"spec": {"taints": [{"key": "k", "effect": effect}]}});

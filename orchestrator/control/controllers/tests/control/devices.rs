@@ -159,7 +159,7 @@ fn tainted_device_needs_a_toleration() {
 }
 
 #[test]
-fn shares_are_rounded_up_and_limited_by_capacity() {
+fn shared_device_requests_are_rounded_up_and_limited_by_capacity() {
     let memory = json!({"value": "10", "requestPolicy": {"default": "2", "validRange": {"min": "2", "step": "2"}}});
     let mut cluster = with_devices(
         json!([{"name": "x", "allowMultipleAllocations": true, "capacity": {"memory": memory}}]),
@@ -177,7 +177,7 @@ fn shares_are_rounded_up_and_limited_by_capacity() {
 }
 
 #[test]
-fn partitions_need_a_complete_pool_and_free_counters() {
+fn device_partition_is_allocated_only_from_complete_pool_with_free_counters() {
     let counters = |amount| json!({"memory": {"value": amount}});
     let device = |name, amount| json!({"name": name, "consumesCounters": [{"counterSet": "card", "counters": counters(amount)}]});
     let slices = [

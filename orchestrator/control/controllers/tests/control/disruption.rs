@@ -40,7 +40,7 @@ fn counts(cluster: &Cluster) -> [i32; 4] {
 }
 
 #[test]
-fn pdb_counts_against_desired_replicas() {
+fn pdb_status_is_computed_from_desired_replicas() {
     let mut cluster = cluster(1);
     cluster.put(objects::replica_set("web", 4));
     cluster.put(budget(&json!({"maxUnavailable": "30%"})));

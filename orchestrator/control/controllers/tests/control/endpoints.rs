@@ -134,7 +134,7 @@ fn same_port_with_two_protocols_yields_two_ports() {
 }
 
 #[test]
-fn headless_service_marks_its_slices_and_names_hosts() {
+fn headless_service_slices_have_headless_label_and_pod_hostnames() {
     let mut cluster = cluster(1);
     let mut headless = objects::service("db", "db");
     headless["spec"]["clusterIP"] = json!("None");

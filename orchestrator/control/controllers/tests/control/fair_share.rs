@@ -50,7 +50,7 @@ fn unweighted_namespace_is_exempt_from_fair_sharing() {
 }
 
 #[test]
-fn packing_fills_one_node_after_the_other() {
+fn bin_packing_scheduler_fills_one_node_before_the_next() {
     let mut cluster = cluster(3);
     let mut set = objects::replica_set("web", 6);
     set["spec"]["template"]["spec"] = objects::pod_spec("image:1", 500);

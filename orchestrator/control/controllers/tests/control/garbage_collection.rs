@@ -127,7 +127,7 @@ fn object_with_one_owner_left_loses_only_the_other_reference() {
 }
 
 #[test]
-fn dangling_owner_reference_counts_as_deleted() {
+fn object_whose_owner_does_not_exist_is_deleted() {
     let mut cluster = cluster(0);
     let owners = json!([{"apiVersion": "v1", "kind": "ConfigMap", "name": "x", "uid": "no-such"}]);
     cluster.put(config_map("lost", &owners));
@@ -136,7 +136,7 @@ fn dangling_owner_reference_counts_as_deleted() {
 }
 
 #[test]
-fn owner_in_another_namespace_does_not_count() {
+fn object_whose_owner_is_in_another_namespace_is_deleted() {
     let mut cluster = cluster(0);
     cluster.put(objects::namespace("other"));
     put(&mut cluster, "a", &[]);

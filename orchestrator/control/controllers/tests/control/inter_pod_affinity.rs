@@ -30,7 +30,7 @@ fn anti_affine_pods_get_separate_nodes_or_report_failure() {
 }
 
 #[test]
-fn existing_anti_affinity_applies_in_its_namespaces() {
+fn anti_affinity_of_running_pod_applies_only_to_namespaces_it_selects() {
     for (reach, node) in [
         (json!({}), "n1"),
         (json!({"namespaces": ["default"]}), ""),

@@ -115,7 +115,7 @@ fn indexed_job_exposes_index_to_each_pod() {
 }
 
 #[test]
-fn index_fails_by_per_index_limit_or_fail_index_rule() {
+fn job_index_fails_on_per_index_backoff_limit_or_fail_index_rule() {
     let (mut cluster, job) =
         indexed(json!({"backoffLimitPerIndex": 1, "podFailurePolicy": on_code(42, "FailIndex")}));
     let first = cluster.active().remove(0);
@@ -244,7 +244,7 @@ fn job_adopts_and_releases_pods_by_their_labels() {
 }
 
 #[test]
-fn large_template_is_not_copied_for_all_pods_at_once() {
+fn job_with_large_template_creates_pods_in_small_batches() {
     let (mut cluster, mut job) = (cluster(0), objects::job("sum"));
     job["spec"]["template"]["spec"]["containers"][0]["args"] = json!(["x".repeat(300_000)]);
     let job = cluster.make_with(job, json!({"parallelism": 500}));

@@ -64,7 +64,7 @@ fn announcers(cluster: &Cluster, address: &str) -> Vec<String> {
 }
 
 #[test]
-fn address_is_exclusive_stable_and_reused_after_release() {
+fn load_balancer_address_is_unique_stable_and_reused_after_release() {
     let mut cluster = cluster();
     let own = json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.201"}]}});
     cluster.patch(&node_key("n1"), Some("status"), own);

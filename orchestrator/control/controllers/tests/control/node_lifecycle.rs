@@ -343,7 +343,7 @@ fn not_ready_node_keeps_its_pods_for_a_grace_period() {
 }
 
 #[test]
-fn cordon_and_pressure_taint_node_and_block_scheduling() {
+fn cordoned_or_disk_pressured_node_is_tainted_and_gets_no_pods() {
     let mut cluster = led(3);
     cluster.patch(&node_key("n2"), None, json!({"spec": {"unschedulable": true}}));
     let conditions =

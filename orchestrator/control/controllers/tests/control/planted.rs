@@ -43,31 +43,31 @@ fn broken_by(bug: Bug) -> Vec<Invariant> {
 }
 
 #[test]
-fn double_bind_is_found() {
+fn invariants_detect_injected_double_binding() {
     let broken = broken_by(Bug::DoubleBind);
     assert!(broken.iter().any(|p| matches!(p, Invariant::BoundOnce(_))), "{broken:?}");
 }
 
 #[test]
-fn exceeded_surge_is_found() {
+fn invariants_detect_injected_max_surge_violation() {
     let broken = broken_by(Bug::ExceedSurge);
     assert!(broken.iter().any(|p| matches!(p, Invariant::WithinSurge(_))), "{broken:?}");
 }
 
 #[test]
-fn adoption_of_a_foreign_pod_is_found() {
+fn invariants_detect_injected_adoption_of_another_controllers_pod() {
     let broken = broken_by(Bug::AdoptForeignPod);
     assert!(broken.iter().any(|p| matches!(p, Invariant::OwnerStays(_))), "{broken:?}");
 }
 
 #[test]
-fn forgotten_terminating_pod_is_found() {
+fn invariants_detect_overcommit_when_scheduler_ignores_terminating_pods() {
     let broken = broken_by(Bug::ForgetTerminatingPods);
     assert!(broken.iter().any(|p| matches!(p, Invariant::NodeNotOverfull(_))), "{broken:?}");
 }
 
 #[test]
-fn nothing_is_found_without_a_bug() {
+fn invariants_hold_without_an_injected_bug() {
     // The control case, with no bug injected.
     plant(None);
     let mut cluster = cluster(2);

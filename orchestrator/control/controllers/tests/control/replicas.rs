@@ -126,7 +126,7 @@ fn matching_orphan_pod_is_adopted() {
 }
 
 #[test]
-fn foreign_pod_is_left_alone() {
+fn pod_with_another_controller_is_not_adopted() {
     let mut cluster = cluster(1);
     let mut foreign = objects::pod("foreign", "web", 100);
     foreign["metadata"]["ownerReferences"] = json!([{

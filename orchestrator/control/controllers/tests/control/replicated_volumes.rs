@@ -228,7 +228,7 @@ fn stale_replica_is_not_opened_until_loss_is_accepted() {
 }
 
 #[test]
-fn unused_accepted_loss_is_cleared_on_recovery() {
+fn data_loss_acceptance_is_cleared_from_a_healthy_volume() {
     let mut world = with_database(&["", ""]);
     let volume = world.volume(DATA);
     let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
@@ -319,7 +319,7 @@ fn expansion_requires_space_on_all_replicas() {
 }
 
 #[test]
-fn snapshot_uses_secondary_and_clones_are_replicated() {
+fn snapshot_is_taken_from_secondary_replica_and_clones_are_replicated() {
     let mut world = machines(&["", "", ""]);
     with_kinds_of_snapshots(&mut world.cluster);
     let metadata = json!({"name": "two", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
@@ -347,7 +347,7 @@ fn snapshot_uses_secondary_and_clones_are_replicated() {
 }
 
 #[test]
-fn min_in_sync_blocks_degraded_volume_until_lowered() {
+fn volume_with_too_few_in_sync_replicas_mounts_only_after_minimum_is_lowered() {
     let mut world = machines(&["", ""]);
     world.class("strict", &json!({"minInSyncCopies": "2"}));
     world.cluster.put(claim("data", "strict", "1Gi"));

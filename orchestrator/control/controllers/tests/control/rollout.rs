@@ -87,7 +87,7 @@ fn higher_min_ready_seconds_leaves_old_pods_available() {
 }
 
 #[test]
-fn first_rollout_reports_what_kubectl_waits_for() {
+fn first_rollout_sets_status_that_kubectl_rollout_status_expects() {
     let cluster = rolled_out(3, 1, 0);
     let found = deployment(&cluster);
     let status = found.status.clone().expect("a status");
@@ -122,7 +122,7 @@ fn first_rollout_reports_what_kubectl_waits_for() {
 }
 
 #[test]
-fn set_and_pods_carry_the_template_hash() {
+fn replica_set_and_its_pods_have_the_template_hash_label() {
     let cluster = rolled_out(1, 1, 0);
     let (key, set) = cluster.api.typed::<ReplicaSet>().remove(0);
     let labels = set.metadata.labels.expect("labels");

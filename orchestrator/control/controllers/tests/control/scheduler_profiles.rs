@@ -188,7 +188,7 @@ fn preemption_precedes_extender_call_and_reserves_capacity() {
 }
 
 #[test]
-fn extender_binding_is_trusted_only_once_observed() {
+fn pod_bound_by_extender_counts_as_scheduled_only_once_binding_is_observed() {
     let mut cluster = extended(2, json!({"bindVerb": "bind"}));
     make(&mut cluster, "a", 100, "mine");
     answer(&mut cluster, "a", advice(&[("n2", 0)]));

@@ -188,7 +188,7 @@ fn each_filter_reports_its_reason() {
 }
 
 #[test]
-fn tolerations_open_tainted_cordoned_and_unready_nodes() {
+fn pod_tolerating_all_taints_is_scheduled_on_cordoned_unready_node() {
     let mut cluster = cluster(1);
     let closed = json!({"spec": {"unschedulable": true, "taints": [
         {"key": "k", "value": "v", "effect": "NoSchedule"}, {"key": "soft", "effect": "PreferNoSchedule"},
@@ -312,7 +312,7 @@ fn terminating_pod_holds_its_resources_until_removed() {
 }
 
 #[test]
-fn gated_and_foreign_pods_are_left_alone() {
+fn gated_pods_and_pods_of_other_schedulers_are_not_scheduled() {
     let mut cluster = cluster(1);
     cluster.put(with(objects::pod("gated", "a", 100), json!({"schedulingGates": [{"name": "g"}]})));
     cluster.put(with(objects::pod("foreign", "b", 100), json!({"schedulerName": "mine"})));

@@ -102,7 +102,7 @@ fn pod_with(cluster: &mut Cluster, claim: &str) {
 }
 
 #[test]
-fn pod_is_placed_by_capacity_and_data_is_erased_before_pv() {
+fn local_volume_goes_to_node_with_space_and_is_erased_before_its_pv_is_removed() {
     let mut cluster = with_disks();
     assert_eq!(cluster.names(&CSI_STORAGE_CAPACITIES).len(), 6);
     let key = claim(
@@ -148,7 +148,7 @@ fn pvc_is_rescheduled_when_node_lacks_space() {
 }
 
 #[test]
-fn data_is_erased_only_when_unreferenced_and_requested() {
+fn volume_data_is_erased_only_on_request_and_when_no_pv_uses_it() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "kept", &json!({}));
     run_nodes(&mut cluster);

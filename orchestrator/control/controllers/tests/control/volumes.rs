@@ -188,7 +188,7 @@ fn provisioning_retries_nodes_in_order_with_delay() {
 }
 
 #[test]
-fn selected_node_is_cleared_on_deletion_and_set_by_bound_pod() {
+fn pvc_selected_node_changes_on_node_deletion_and_follows_a_bound_pod() {
     let mut cluster = cluster(3);
     cluster.put(late_class("late"));
     cluster.put(claim("data", "late", "1Gi"));

@@ -46,7 +46,7 @@ mod extended {
 }
 
 #[test]
-fn contained_panic_counts_as_a_fault() {
+fn harness_reports_a_panic_even_if_tested_code_catches_it() {
     let mut faults = Faults::default();
     assert!(faults.guard("healthy", || ()));
     assert!(!faults.guard("contained", || drop(panic::catch_unwind(|| panic!("a bug")))));

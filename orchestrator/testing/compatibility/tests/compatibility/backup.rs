@@ -15,7 +15,7 @@ use crate::string;
 use crate::volumes::Volumes;
 
 #[tokio::test]
-async fn backup_has_reported_objects_and_volume_data() {
+async fn backup_from_earlier_release_yields_its_objects_and_volume_data() {
     for fixture in Fixture::full() {
         let key = Key::parse(&fs::read(fixture.file("backup.key")).expect("read")).expect("a key");
         let file = File::open(fixture.file("cluster.backup")).expect("open");

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::string;
 
 #[test]
-fn pod_records_match_reported_status() {
+fn pod_records_from_earlier_release_match_their_pod_status() {
     for fixture in Fixture::all() {
         assert!(fixture.pods().count() >= 3);
         for pod in fixture.pods() {
@@ -62,7 +62,7 @@ async fn stored_image_is_usable_without_a_pull() {
 }
 
 #[test]
-fn flight_recorder_has_reported_log() {
+fn boot_log_from_earlier_release_is_readable() {
     for fixture in Fixture::full() {
         let boots = flight_recorder::boots(&fixture.path("recorder"));
         let machine = &fixture.report["objects"]["/apis/podium.dev/v1/machines/n1"];
@@ -77,7 +77,7 @@ fn flight_recorder_has_reported_log() {
 }
 
 #[test]
-fn machine_keys_match_reported_public_keys() {
+fn private_keys_from_earlier_release_match_their_public_keys() {
     for fixture in Fixture::all() {
         let spec = &fixture.report["objects"]["/apis/podium.dev/v1/machines/n1"]["spec"];
         let identity = fs::read(fixture.path("identity/node.key")).expect("read the key");

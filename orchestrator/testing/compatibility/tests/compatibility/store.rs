@@ -16,7 +16,7 @@ pub(crate) fn storage_key(path: &str, object: &Value) -> String {
 }
 
 #[tokio::test]
-async fn store_has_every_reported_object() {
+async fn store_from_earlier_release_yields_all_its_objects() {
     for fixture in Fixture::all() {
         let store = fixture.store().await;
         assert_eq!(store.key().is_some(), fixture.is_full(), "encryption");

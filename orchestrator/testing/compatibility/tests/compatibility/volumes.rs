@@ -44,7 +44,7 @@ impl Drop for Volumes {
 }
 
 #[test]
-fn local_volume_has_pod_data() {
+fn local_volume_from_earlier_release_keeps_its_data() {
     for fixture in Fixture::full() {
         let reported = &fixture.report["volumes"]["local"];
         assert_eq!(
@@ -56,7 +56,7 @@ fn local_volume_has_pod_data() {
 
 /// Reads through a clone, because the host's kernel may lack md (software RAID). `make upgrade-test` assembles old replicas into an array.
 #[test]
-fn volume_replica_has_pod_data() {
+fn volume_replica_from_earlier_release_keeps_its_data() {
     for fixture in Fixture::full() {
         let (volumes, reported) =
             (Volumes::open(&fixture), &fixture.report["volumes"]["replicated"]);

@@ -58,7 +58,7 @@ fn every_page_is_in_the_index() {
 }
 
 #[test]
-fn task_blocks_are_runnable_or_marked_as_not_run() {
+fn code_blocks_in_guides_are_runnable_or_marked_as_not_run() {
     let all = markdown::all().expect("the pages");
     let (mut run, mut wrong) = (0, Vec::new());
     for page in all.iter().filter(|page| page.path.starts_with(TASKS)) {

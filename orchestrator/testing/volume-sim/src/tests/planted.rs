@@ -34,7 +34,7 @@ fn each_injected_bug_damages_a_volume() {
 }
 
 #[test]
-fn each_kernel_flaw_damages_a_volume() {
+fn simulation_detects_each_injected_kernel_defect() {
     for flaw in [
         KernelDefect::NoGates,
         KernelDefect::Reconnects,

@@ -72,7 +72,7 @@ fn hung_replica_stalls_writes_for_two_seconds() {
 }
 
 #[test]
-fn short_unrecorded_partition_heals_without_resync() {
+fn short_partition_during_quorum_loss_heals_without_resync() {
     story(3, |world| {
         world.harm(0, Fault::Overlay, 7_000);
         world.harm(0, Fault::NoQuorum, 7_000);
@@ -95,7 +95,7 @@ fn isolated_primary_kills_its_pod_and_rejoins_as_replica() {
 }
 
 #[test]
-fn losing_only_the_voters_kills_no_pod() {
+fn pod_survives_when_primary_loses_only_the_control_plane() {
     story(2, |world| {
         world.harm(0, Fault::Deaf, 60_000);
         world.pass(50_000);
@@ -105,7 +105,7 @@ fn losing_only_the_voters_kills_no_pod() {
 }
 
 #[test]
-fn without_a_quorum_a_healthy_volume_runs_and_a_failure_freezes_it() {
+fn volume_without_control_plane_quorum_accepts_writes_until_a_replica_fails() {
     story(2, |world| {
         world.harm(0, Fault::NoQuorum, 70_000);
         world.pass(30_000);
@@ -290,7 +290,7 @@ fn mount_of_a_used_volume_stops_waiting_for_an_unreachable_replica() {
 }
 
 #[test]
-fn volume_below_its_minimum_takes_snapshots_but_no_writes_until_rebuilt() {
+fn volume_below_min_in_sync_allows_snapshots_but_no_writes_until_rebuilt() {
     story(2, |world| {
         world.set_min_in_sync(2);
         world.harm(1, Fault::PowerCut, FOR_GOOD);
@@ -306,7 +306,7 @@ fn volume_below_its_minimum_takes_snapshots_but_no_writes_until_rebuilt() {
 }
 
 #[test]
-fn volume_at_its_minimum_heals_a_short_partition_and_detaches_no_replica() {
+fn volume_at_min_in_sync_survives_short_partition_and_rejects_snapshots() {
     story(3, |world| {
         world.set_min_in_sync(2);
         world.harm(2, Fault::PowerCut, FOR_GOOD);

@@ -112,7 +112,7 @@ fn overload_is_reported_drops_normal_events_and_clears_itself() {
 }
 
 #[test]
-fn key_with_large_scan_is_rate_limited() {
+fn key_whose_reconcile_scans_many_items_is_rate_limited() {
     let broad = BusyController { keeps_alive: false, breadth: 10_000 };
     let mut driver = Driver::new(vec![Box::new(broad)], Cache::new());
     let mut plans = 0;
