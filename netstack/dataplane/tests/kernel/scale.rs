@@ -8,7 +8,7 @@ use podium_dataplane::{Endpoint, Family, ServiceAddress, ServiceRow, ServiceTabl
 use crate::namespace::{LIMIT, Namespace};
 use crate::topology::{CLUSTER_IP, PORT, Topology, at, pod, row, tcp};
 
-/// Concurrent connections; fewer than the listen backlog.
+/// The number of concurrent connections, which is below the listen backlog.
 const AT_ONCE: usize = 100;
 
 /// Opens connections, and counts how many each listener gets.
@@ -46,7 +46,7 @@ fn shares(
 }
 
 #[test]
-fn load_is_even_and_skips_removed_endpoints() {
+fn connections_are_balanced_evenly_and_skip_removed_endpoints() {
     const COUNTED: u16 = 9090;
     let mut site = Topology::new(11);
     let listen = |pod: &Namespace| {

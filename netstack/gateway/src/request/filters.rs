@@ -11,7 +11,7 @@ use crate::table::{Filter, HeaderEdit, NewPath, Redirect};
 /// The status for an invalid filter, which only an unvalidated table can contain.
 const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 
-/// Applies request filters. Returns the status and location if one redirects.
+/// Applies request filters. Returns the status and location if a filter redirects.
 pub(super) fn apply_to_request(
     filters: [&[Filter]; 2],
     head: &mut Parts,
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_replaced_by_whole_segments() {
+    fn path_prefix_rewrite_replaces_whole_segments() {
         for (path, prefix, new, expected) in [
             ("/foo/bar", "/foo", "/xyz", "/xyz/bar"),
             ("/foo/bar", "/foo", "/xyz/", "/xyz/bar"),

@@ -29,7 +29,7 @@ pub enum EndpointState {
     Absent,
     /// The pod receives new connections, or soon may.
     Open,
-    /// Service tables at this revision no longer route to the pod.
+    /// Nodes whose Service rules have reached this store revision no longer route to the pod.
     Withdrawn(u64),
 }
 
@@ -39,9 +39,10 @@ pub struct PodEndpoints {
     pod_uid: String,
     labels: Labels,
     is_deleted: bool,
-    /// For each slice that lists or listed the pod, whether it still routes to it.
+    /// For each EndpointSlice that lists or listed the pod, whether that slice still routes to the pod.
     slices: BTreeMap<String, bool>,
-    /// The latest revision of any slice. A slice without the pod may have dropped it in that change, before tracking began.
+    /// The latest revision of any EndpointSlice. A slice that does not list the pod may have dropped it at that revision, before tracking
+    /// began.
     latest: u64,
 }
 
@@ -120,13 +121,13 @@ impl PodEndpoints {
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
-    /// The number of live nodes' tables at each revision.
+    /// The number of live nodes whose Service rules are at each revision.
     counts: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct ProxyRevision {
-    /// Zero until the node has reported.
+    /// The revision of the node's Service rules; zero until the node has reported.
     revision: u64,
     /// Whether the Node exists and is not considered dead.
     counts: bool,
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_for_removal_that_preceded_tracking() {
+    fn drain_waits_for_newest_slice_even_if_it_does_not_list_the_pod() {
         let ending = slice(POD, json!({"ready": false, "terminating": true}));
         let without = slice("another", json!({}));
         assert_eq!(
@@ -291,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_revision_is_minimum_over_live_nodes() {
+    fn service_rules_revision_is_the_minimum_over_live_nodes() {
         let mut tables = ProxyRevisions::default();
         assert_eq!(tables.min_revision(), 0, "nobody is known yet");
         for (name, revision) in [("n1", 12), ("n2", 11), ("n3", 12)] {
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn drain_skips_only_dead_nodes() {
+    fn drain_waits_for_every_node_that_is_not_dead() {
         for (ready, taint, counts) in [
             ("True", None, true),
             ("False", None, true),

@@ -59,7 +59,7 @@ struct Fixture {
     /// Every liveness transition.
     log: Vec<(u64, String, Liveness)>,
     lives: BTreeMap<String, Liveness>,
-    /// The number of deaths that cost a node its pods.
+    /// The number of times that a node was declared dead and lost its pods.
     falls: usize,
 }
 
@@ -257,7 +257,7 @@ fn paused_node_does_not_report_stale_observations() {
 }
 
 #[test]
-fn majority_outage_defers_death_until_it_ends() {
+fn no_node_is_declared_dead_while_most_nodes_are_silent() {
     let mut cluster = Fixture::new(10, 3);
     cluster.run(10_000);
     for index in 4..10 {
@@ -275,7 +275,7 @@ fn majority_outage_defers_death_until_it_ends() {
 }
 
 #[test]
-fn exactly_half_silent_is_not_a_majority_outage() {
+fn silent_nodes_are_declared_dead_if_they_are_exactly_half() {
     let mut cluster = Fixture::new(4, 3);
     cluster.run(5_000);
     cluster.off.extend([1, 3]);
@@ -316,7 +316,7 @@ fn sporadic_heartbeats_do_not_end_probation() {
 }
 
 #[test]
-fn previous_leader_assessment_holds_until_heartbeat() {
+fn new_leader_keeps_recorded_node_health_until_a_heartbeat_arrives() {
     let now = ms(50_000);
     let mut health = NodeHealth::new(Timings::default(), "n0", now);
     health.observe("n0", Some(&node("n0", "True", false)), now);
@@ -362,7 +362,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     /// With 20 % message loss and occasional 2 s pauses, no node is declared dead. Loss is bounded, or some seed would exceed the timeout:
-    /// at most nine consecutive heartbeats are lost, and a pause (seven) starts only after at most two losses.
+    /// at most nine consecutive heartbeats are lost, and a pause, which skips seven, starts only after at most two losses.
     #[test]
     fn packet_loss_and_short_pauses_cause_no_false_deaths(seed: u64, nodes in 3..8_usize, voters in 2..4_usize) {
         const AT_ONCE: u64 = 9;

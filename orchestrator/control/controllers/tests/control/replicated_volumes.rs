@@ -18,7 +18,7 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// Creates machines `n2`… in these zones. The class `two` rebuilds replicas after 30 s.
+/// Creates machines `n2`… in these zones. The StorageClass `two` rebuilds replicas after 30 s.
 fn machines(zones: &[&str]) -> ReplicatedCluster {
     let mut cluster = cluster(1);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -67,7 +67,8 @@ impl ReplicatedCluster {
         self.cluster.put(of_storage("StorageClass", name, class));
     }
 
-    /// Creates three PVCs of class `now` and opens each by expanding it. Before first use, a blank replica is trivially in sync.
+    /// Creates three PVCs of the class `now`, and expands each so that its volume is opened. Until a volume is first opened, its blank
+    /// replicas count as in sync.
     fn three_used_claims(&mut self) -> [&'static str; 3] {
         let names = ["a", "b", "c"];
         names.iter().for_each(|name| self.cluster.put(claim(name, "now", "1Gi")));
@@ -86,7 +87,7 @@ impl ReplicatedCluster {
         its.next().map(|(_, it)| (**it).clone()).unwrap_or_default()
     }
 
-    /// The nodes of the volume's member replicas.
+    /// The nodes that hold the replicas of a PVC's volume.
     fn copies(&self, claim: &str) -> Vec<String> {
         let mut nodes: Vec<_> =
             self.volume(claim).spec.members().map(|it| it.node_name.clone()).collect();
@@ -227,7 +228,7 @@ fn stale_replica_is_not_opened_until_loss_is_accepted() {
 }
 
 #[test]
-fn unused_accepted_loss_is_cleared_on_recovery() {
+fn data_loss_acceptance_is_cleared_from_a_healthy_volume() {
     let mut world = with_database(&["", ""]);
     let volume = world.volume(DATA);
     let key = ObjectKey::new(REPLICATED_VOLUMES, "", volume.metadata.name.unwrap_or_default());
@@ -318,7 +319,7 @@ fn expansion_requires_space_on_all_replicas() {
 }
 
 #[test]
-fn snapshot_uses_secondary_and_clones_are_replicated() {
+fn snapshot_is_taken_from_secondary_replica_and_clones_are_replicated() {
     let mut world = machines(&["", "", ""]);
     with_kinds_of_snapshots(&mut world.cluster);
     let metadata = json!({"name": "two", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
@@ -346,7 +347,7 @@ fn snapshot_uses_secondary_and_clones_are_replicated() {
 }
 
 #[test]
-fn min_in_sync_blocks_degraded_volume_until_lowered() {
+fn volume_with_too_few_in_sync_replicas_mounts_only_after_minimum_is_lowered() {
     let mut world = machines(&["", ""]);
     world.class("strict", &json!({"minInSyncCopies": "2"}));
     world.cluster.put(claim("data", "strict", "1Gi"));

@@ -11,7 +11,8 @@ use crate::{assert_at_rest, cluster};
 
 const GIB: u64 = 1 << 30;
 
-/// n1 has 4 GiB free and n2 has 8 GiB. The class `local` is WaitForFirstConsumer; `now` and `kept` are Immediate.
+/// Creates a cluster in which n1 has 4 GiB free and n2 has 8 GiB. The class `local` is WaitForFirstConsumer; `now` and `kept` are
+/// Immediate.
 pub(super) fn with_disks() -> Cluster {
     let mut cluster = cluster(2);
     if cluster.api.get(&objects::namespace_key("kube-system")).is_none() {
@@ -57,7 +58,7 @@ pub(super) fn claim(cluster: &mut Cluster, name: &str, class: &str, spec: &Value
     ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "default", name)
 }
 
-/// Simulates the nodes completing all Allotment tasks until none is left.
+/// Simulates the nodes creating, expanding and erasing volumes until no Allotment (storage request) has work left.
 pub(super) fn run_nodes(cluster: &mut Cluster) {
     loop {
         cluster.settle();
@@ -101,7 +102,7 @@ fn pod_with(cluster: &mut Cluster, claim: &str) {
 }
 
 #[test]
-fn pod_is_placed_by_capacity_and_data_is_erased_before_pv() {
+fn local_volume_goes_to_node_with_space_and_is_erased_before_its_pv_is_removed() {
     let mut cluster = with_disks();
     assert_eq!(cluster.names(&CSI_STORAGE_CAPACITIES).len(), 6);
     let key = claim(
@@ -147,7 +148,7 @@ fn pvc_is_rescheduled_when_node_lacks_space() {
 }
 
 #[test]
-fn data_is_erased_only_when_unreferenced_and_requested() {
+fn volume_data_is_erased_only_on_request_and_when_no_pv_uses_it() {
     let mut cluster = with_disks();
     let key = claim(&mut cluster, "data", "kept", &json!({}));
     run_nodes(&mut cluster);

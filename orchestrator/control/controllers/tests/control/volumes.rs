@@ -14,7 +14,7 @@ use crate::support::storage::{
 };
 use crate::{assert_at_rest, cluster};
 
-/// Three nodes, and the claim `data` with the volume `v`, both in this mode.
+/// Creates three nodes, and the PVC `data` bound to the PV `v`, both with this access mode.
 fn bound(mode: &str, driver: Value) -> Cluster {
     let mut cluster = cluster(3);
     cluster.put(of_storage("CSIDriver", DRIVER, json!({"spec": driver})));
@@ -35,7 +35,7 @@ fn ask(cluster: &mut Cluster, name: &str, size: &str) {
     cluster.put(user(name, name));
 }
 
-/// The only attachment, and its node.
+/// Returns the only VolumeAttachment and its node.
 fn attachment(cluster: &Cluster) -> (ObjectKey, Value) {
     let mut all = cluster.api.list(&VOLUME_ATTACHMENTS);
     assert_eq!(all.len(), 1, "{all:?}");
@@ -188,7 +188,7 @@ fn provisioning_retries_nodes_in_order_with_delay() {
 }
 
 #[test]
-fn selected_node_is_cleared_on_deletion_and_set_by_bound_pod() {
+fn pvc_selected_node_changes_on_node_deletion_and_follows_a_bound_pod() {
     let mut cluster = cluster(3);
     cluster.put(late_class("late"));
     cluster.put(claim("data", "late", "1Gi"));
