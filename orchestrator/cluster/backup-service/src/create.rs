@@ -19,7 +19,7 @@ use super::{Backups, FRAME_TIMEOUT};
 const TIMEOUT_PER_CHUNK: Duration = Duration::from_secs(1);
 
 impl Backups {
-    /// Writes all objects of a backup except its root.
+    /// Writes all objects of a backup except its root, the top-level object that commits the backup.
     pub(super) async fn take(
         &self,
         writer: &mut Writer<'_>,
@@ -46,7 +46,7 @@ impl Backups {
         Ok(root)
     }
 
-    /// Writes the cluster state, without volumes or the root.
+    /// Writes the cluster state part of a backup: neither the volumes nor the top-level (root) object.
     pub(super) async fn take_state(
         &self,
         writer: &mut Writer<'_>,
@@ -108,7 +108,7 @@ impl Backups {
     }
 }
 
-/// Whether the backup destination caused the error. Misplaced chunks are the source machine's fault.
+/// Whether the backup destination caused the error. A misaligned or out-of-order chunk is the source machine's fault instead.
 fn is_destination_error(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(|it| !matches!(it, &BackupError::Inconsistent(_)))
 }

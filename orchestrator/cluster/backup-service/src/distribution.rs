@@ -17,9 +17,9 @@ use tokio::sync::mpsc;
 
 use super::{Backups, FRAME_TIMEOUT, key, read_response};
 
-/// Number of workers served concurrently. 10,000 workers take a few minutes, at the same load on the leader as 20.
+/// Number of workers that receive the backup concurrently. 10,000 workers take a few minutes, and load the leader no more than 20 do.
 const CONCURRENCY: usize = 16;
-/// Timeout per worker. A slow worker blocks only its own slot.
+/// Timeout for sending the backup to one worker. A slow worker occupies only one of the concurrent transfers.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Backups {

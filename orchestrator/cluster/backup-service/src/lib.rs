@@ -48,12 +48,13 @@ pub use node_handler::BackupAgent;
 pub use restore::unless_restoring;
 pub use worker_copy::WorkerCopyStore;
 
-/// Store key of the backup key. It is outside `/registry/`, so that permission to read Secrets does not expose the CA key in a backup.
+/// Store key under which the backup encryption key is kept. It is outside `/registry/`, so that permission to read Secrets does not expose
+/// the CA key in a backup.
 const KEY: &str = "/podium/backup-key";
 /// Timeout for one frame, long enough to read 1 MiB from a slow disk.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A voter's backup service.
+/// The backup service of a voter (control-plane machine).
 pub struct Backups {
     /// This machine's name.
     pub name: String,
@@ -66,7 +67,7 @@ pub struct Backups {
     pub admin: AdminKey,
     /// CA certificates from the machine config, in PEM.
     pub authorities: Option<String>,
-    /// Held while this voter uses snapshots, so that it can identify orphaned ones.
+    /// Held while this voter uses volume snapshots, so that cleanup does not mistake them for orphans.
     pub snapshots: tokio::sync::Mutex<()>,
     /// Held while this voter starts a restore.
     pub beginning: tokio::sync::Mutex<()>,

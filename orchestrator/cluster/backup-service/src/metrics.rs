@@ -5,7 +5,7 @@ use podium_store::View;
 use podium_telemetry::Exposition;
 use podium_types::kinds::podium::backup_plan::CONDITIONS;
 
-/// Values of the task label, in the order of [`CONDITIONS`].
+/// Values of the metrics' `task` label, in the order of [`CONDITIONS`].
 const TASKS: [&str; 3] = ["backup", "rehearsal", "workers"];
 
 pub fn write(page: &mut Exposition, state: &View) {

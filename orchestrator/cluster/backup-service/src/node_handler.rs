@@ -118,7 +118,7 @@ impl BackupAgent {
     }
 }
 
-/// Sends an all-zero chunk as an empty piece, so that the voter sees progress.
+/// Converts a chunk and its offset to a stream message. An all-zero chunk is sent without data, so that the voter still sees progress.
 fn piece((at, data): (u64, Vec<u8>)) -> VolumeChunk {
     VolumeChunk::Bytes(
         at,

@@ -32,7 +32,7 @@ use super::{Backups, key, object, plan_key, plan_of, status_error};
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry delay after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Number of objects deleted concurrently per leadership check.
+/// Number of backup objects deleted concurrently between two checks that this member is still the leader.
 const DELETE_BATCH: usize = 16;
 
 impl Backups {
@@ -69,7 +69,7 @@ impl Backups {
         }
     }
 
-    /// Runs a job if one is due. Returns how long to sleep unless the plan changes.
+    /// Runs a BackupPlan job if one is due. Returns how long to sleep if the plan does not change.
     async fn step(&self, standing: LeaderState) -> anyhow::Result<Option<Duration>> {
         if plan_of(&self.store.local()).is_none() {
             return Ok(None);

@@ -51,7 +51,7 @@ pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: i
     }
 }
 
-/// Returns the restore marker and a transaction guard that requires it to be unchanged.
+/// Returns the stored restore progress, and a transaction precondition that requires it to be unchanged.
 pub(super) fn mark(view: &View) -> Option<(RestoreProgress, Guard)> {
     let record = view.get(RESTORE_KEY)?;
     let guard = Guard::At(record.key.clone(), record.mod_revision);

@@ -24,17 +24,17 @@ use super::{Backups, all, object, status_error};
 
 /// Name prefix of backup snapshots.
 const PREFIX: &str = "backup-";
-/// Snapshot timeout, extended by the same amount per GiB of the volume.
+/// Timeout for taking a volume snapshot. It is allowed once, plus once more per GiB of the volume.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for a snapshot's deletion, because the next snapshot may need the space.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Size tolerance: a volume is rounded up to whole MiB and may have grown since the state was read.
+/// Tolerance for a volume's reported size, which is rounded up to whole MiB and may have grown since the cluster state was read.
 const SLACK_BYTES: u64 = 1 << 30;
 
 /// A volume or snapshot to back up.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// Metadata only.
+    /// The volume's metadata, without its chunks.
     pub(super) volume: Volume,
     /// The PVC's `namespace/name`, for messages.
     pub(super) claim: String,
@@ -149,8 +149,8 @@ impl Backups {
         }
     }
 
-    /// Returns a reachable machine with an in-sync replica. A secondary is preferred if the volume can spare one: pods wait while the
-    /// primary's replica is read.
+    /// Returns a reachable machine with an in-sync replica. A secondary is preferred if the volume can run without it meanwhile, because
+    /// pods wait while the primary's replica is read.
     async fn replica_to_read(&self, handle: &str) -> anyhow::Result<String> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
         let volume: ReplicatedVolume =
@@ -206,7 +206,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Deletes orphaned snapshots between backups. A running backup does its own cleanup.
+    /// Deletes orphaned snapshots, unless a backup is running. A running backup does its own cleanup.
     pub(super) async fn clean_up(&self) {
         let Ok(_alone) = self.snapshots.try_lock() else { return };
         if let Err(error) = self.drop_snapshots().await {

@@ -167,7 +167,7 @@ mod tests {
 
     const TICKET: [u8; 32] = [7; 32];
 
-    /// Returns the indices of the entries sent.
+    /// Offers a backup with these entries to the worker, and sends at most `sends` of them. Returns the indices that the worker requested.
     async fn hand_over(
         spare: &Arc<WorkerCopyStore>,
         entries: &[&'static [u8]],

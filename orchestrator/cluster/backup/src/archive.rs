@@ -20,7 +20,7 @@ use crate::object_store::ObjectSource;
 
 /// Magic bytes at the start of an archive.
 pub const MAGIC: &[u8; 16] = b"podium backup 1\n";
-/// Maximum length reported of the writer's error message.
+/// Maximum length of the writer's error message that is reported for an aborted archive.
 const REASON_BYTES_MAX: u64 = 2048;
 
 /// Encodes an entry. Names are shorter than 100 bytes, and objects are at most [`OBJECT_BYTES_MAX`].

@@ -21,7 +21,7 @@ use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
 use crate::object_store::{ObjectSink, ObjectSource};
 
-/// Validity of a presigned URL, equal to the clock skew that servers tolerate.
+/// How long a presigned URL is valid. It equals the clock skew that S3 servers tolerate.
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(900);
 /// Retry delays. Servers throttle occasionally, and a backup makes thousands of requests.
 const RETRY_DELAYS: [Duration; 3] =
@@ -40,7 +40,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Timeout for every request.
+    /// Timeout for each request to the bucket.
     pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Creates a client without contacting the server. `access` is the access key ID and secret. Fails if the endpoint and bucket do not
@@ -117,8 +117,8 @@ async fn attempt(request: RequestBuilder) -> Result<S3Response, BackupError> {
     Ok((response.status(), body))
 }
 
-/// Parses a listing in any default XML namespace. The parser requires Amazon's, but Google Cloud Storage uses another and some
-/// servers use none, so the root element's start tag is replaced.
+/// Parses an S3 listing in any default XML namespace. The parser requires Amazon's namespace, but Google Cloud Storage uses another and
+/// some servers use none, so the root element's start tag is replaced.
 fn parse_listing(body: &[u8]) -> Result<ListObjectsV2Response, BackupError> {
     let invalid = |why: String| BackupError::Bucket(format!("sent an invalid listing: {why}"));
     let text = String::from_utf8_lossy(body);

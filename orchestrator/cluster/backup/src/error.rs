@@ -15,7 +15,7 @@ pub enum BackupError {
     /// A referenced object does not exist.
     #[error("backup object {0} is missing")]
     Missing(String),
-    /// The storage holds no backup root.
+    /// The storage holds no backup: it has no root (top-level) object.
     #[error("no backup was found for this backup key")]
     Empty,
     /// An object is authentic but contradicts the rest of the backup.

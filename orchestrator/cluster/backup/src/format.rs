@@ -19,9 +19,9 @@ use crate::key::hex;
 
 /// Volume chunk size: large enough to amortize a round trip, small enough to keep incremental backups cheap.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Maximum object size, enough for the root of a cluster with 100,000 volumes.
+/// Maximum size of a backup object, enough for the manifest of a cluster with 100,000 volumes.
 pub const OBJECT_BYTES_MAX: usize = 32 << 20;
-/// Name prefix of root objects.
+/// Name prefix of root objects, each of which holds the manifest of one backup.
 pub(crate) const ROOTS: &str = "backups/";
 /// Name prefix of index pages and chunks.
 pub(crate) const CHUNKS: &str = "chunks/";
@@ -35,7 +35,7 @@ impl ContentId {
         format!("{CHUNKS}{}", hex(&self.0))
     }
 
-    /// Parses an object name. Returns `None` for foreign objects under the chunk prefix.
+    /// Parses the ID from an object name. Returns `None` for an unrelated object under the chunk prefix.
     pub(crate) fn of(name: &str) -> Option<Self> {
         let digits = name.strip_prefix(CHUNKS)?;
         let mut id = Self([0; 32]);
@@ -62,7 +62,7 @@ pub struct BackupManifest {
     pub settings: BTreeMap<String, String>,
     /// Number of records in the state.
     pub records: u64,
-    /// Index pages of the state.
+    /// IDs of the index pages that list the chunks of the cluster state.
     pub state: Vec<ContentId>,
     /// Volumes whose data is in the backup.
     pub volumes: Vec<Volume>,
@@ -82,13 +82,13 @@ pub struct Volume {
     /// Whether this is a raw block volume.
     pub block: bool,
     pub sort: VolumeKind,
-    /// Volume size.
+    /// The volume's size in bytes.
     pub bytes: u64,
     /// Unix time in seconds at which the volume was read.
     pub taken: i64,
     /// Number of chunks.
     pub chunks: u64,
-    /// Index pages of the volume.
+    /// IDs of the index pages that list the volume's chunks.
     pub pages: Vec<ContentId>,
 }
 
@@ -104,7 +104,7 @@ pub enum VolumeKind {
     Replicated,
 }
 
-/// Versioned encoding of a backup root.
+/// Versioned encoding of the manifest, as stored in a backup's root object.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VersionedManifest {
     First(BackupManifest),

@@ -23,7 +23,7 @@ use crate::error::BackupError;
 use crate::format::{ContentId, OBJECT_BYTES_MAX};
 
 const LABEL: &str = "podium-backup-key-1:";
-/// Format tags. The values are persisted.
+/// Format tag of an uncompressed object. The tag values are persisted.
 const PLAIN: u8 = 1;
 const DEFLATED: u8 = 2;
 
@@ -44,7 +44,7 @@ impl Key {
         bytes.and_then(|it| it.try_into().ok()).map(Self).ok_or(BackupError::NoKey)
     }
 
-    /// Encodes the secret key as one line.
+    /// Encodes the secret key as one line of text.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{LABEL}{}\n", URL_SAFE_NO_PAD.encode(self.0))
@@ -115,12 +115,12 @@ impl fmt::Debug for Key {
     }
 }
 
-/// A constant nonce is safe because each key is used once.
+/// Returns the constant nonce, which is safe because each key is used only once.
 fn only_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
 
-/// Returns `None` if compression saves no space.
+/// Compresses the contents. Returns `None` if that saves no space.
 fn deflate(contents: &[u8]) -> Option<Vec<u8>> {
     let mut packer = DeflateEncoder::new(Vec::new(), Compression::fast());
     packer.write_all(contents).ok()?;

@@ -19,7 +19,7 @@ pub use placement::{FreeSpace, place};
 
 use crate::format::BackupManifest;
 
-/// Revisions skipped on restore: eleven days' worth at 1,000 writes per second.
+/// Number of store revisions skipped on restore: eleven days' worth at 1,000 writes per second.
 const GAP: u64 = 1_000_000_000;
 
 /// Returns the store revision at which the restored cluster starts. It exceeds any revision that the original cluster, or an earlier

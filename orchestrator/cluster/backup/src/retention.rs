@@ -6,8 +6,9 @@ use crate::error::BackupError;
 use crate::format::{CHUNKS, ContentId, ROOTS};
 use crate::read::Reader;
 
-/// Returns the roots and chunks that can be deleted while retaining the latest `keep` backups. Deleting them in that order leaves every
-/// remaining backup complete, even if interrupted. No backup may be written concurrently. `own` names the backup just written.
+/// Returns the root objects and the chunks that can be deleted while retaining the latest `keep` backups. Deleting the roots first leaves
+/// every remaining backup complete, even if deletion is interrupted. No backup may be written concurrently. `own` names the backup just
+/// written.
 ///
 /// # Errors
 /// `own` is not the latest backup, or a retained backup cannot be traversed, so its references are unknown.

@@ -11,7 +11,7 @@ use podium_types::kinds::podium::backup_plan::{
 use podium_types::time::print_time;
 use serde_json::json;
 
-/// Retry delay. Most bucket outages are over by then, and each failed attempt costs two writes.
+/// Delay before a failed job is retried. Most bucket outages are over by then, and each failed attempt costs two writes.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
 /// An attempt dated further than this in the future was recorded with a wrong clock and is ignored.
 const SKEW: SignedDuration = SignedDuration::from_hours(1);
@@ -135,7 +135,7 @@ mod tests {
         format!("2027-03-{time}:00Z").parse().expect("a time")
     }
 
-    /// 1 March 2027 is a Monday.
+    /// Builds the test plan. The tests start on 1 March 2027, a Monday.
     fn plan() -> BackupPlan {
         let spec = json!({"schedule": "0 3 * * *", "rehearsalSchedule": "0 4 * * 0", "workerSchedule": "@every 6h", "s3": {}});
         serde_json::from_value(json!({"metadata": {"generation": 1}, "spec": spec}))
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_backup_retries_soon_and_rehearsal_after_next_backup() {
+    fn failed_backup_is_retried_soon_but_failed_rehearsal_waits_for_next_backup() {
         let mut plan = plan();
         assert_eq!(live(&mut plan, "01T10:00", &[Job::Backup]), [Job::Backup, Job::Workers]);
         assert_eq!(live(&mut plan, "01T10:09", &[]), []);

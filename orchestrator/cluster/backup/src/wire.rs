@@ -26,19 +26,19 @@ pub const VOLUME: &str = "restore/volume";
 pub const RECORDS: &str = "restore/records";
 /// POST: the [`Records`] of the cluster's identity. Completes the restore of the backup that [`ABOUT`] names.
 pub const END: &str = "restore/end";
-/// The only query parameter.
+/// The name of the backup API's only query parameter.
 pub const ABOUT: &str = "about";
 
-/// Label on the Allotments of backup snapshots, holding the requesting voter's name. It is empty on snapshots created by a restore. Both
-/// kinds are excluded from backups.
+/// Label on the Allotments (storage allocations) of backup snapshots. Its value is the requesting voter's name, or empty for a snapshot
+/// created by a restore. Backups exclude all labelled snapshots.
 pub const LABEL: &str = "podium.dev/backup-by";
 /// PVC annotation. The value `false` excludes the volume from backups.
 pub const ANNOTATION: &str = "podium.dev/backup";
 
-/// Port on which a worker serves its copy as an [archive](crate::archive) to clients that first send the [access
+/// Port on which a worker serves its copy of the state backup as an [archive](crate::archive) to clients that first send the [access
 /// token](crate::Key::ticket).
 pub const COPY_PORT: u16 = 6447;
-/// Maximum frame size: enough for a chunk of records, or the chunk list of a store of several GiB.
+/// Maximum frame size: enough for a chunk of store records, or for the list of all chunks of a store of several GiB.
 pub const FRAME_BYTES: usize = 4 << 20;
 
 /// A SHA-256 digest, which lets a worker identify entries that it cannot decrypt.
@@ -64,15 +64,15 @@ impl Digest {
 pub enum MachineRequest {
     /// Read a snapshot. The machine sends [`MachineResponse::Size`] and then the [`VolumeChunk`]s.
     Give(String),
-    /// Create a file. The machine sends [`MachineResponse::Done`] if it exists. Otherwise it first sends [`MachineResponse::Go`] and
-    /// receives the [`VolumeChunk`]s.
+    /// Create a volume file. If it already exists, the machine sends [`MachineResponse::Done`]. Otherwise it first sends
+    /// [`MachineResponse::Go`] and receives the [`VolumeChunk`]s.
     Take(File),
     /// Replace the stored state backup. The machine sends [`MachineResponse::Wanted`], receives those entries and sends
     /// [`MachineResponse::Done`].
     Keep(WorkerCopy),
 }
 
-/// A machine's response.
+/// A machine's response to a voter's backup or restore request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineResponse {
     /// The data is on disk.
@@ -101,9 +101,9 @@ pub enum VolumeChunk {
 /// The file of a volume or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
-    /// Name of the Allotment.
+    /// Name of the Allotment, the object that allocates the volume's storage.
     pub name: String,
-    /// File size.
+    /// The file's size in bytes.
     pub bytes: u64,
     /// Whether this is a raw block volume.
     pub block: bool,
@@ -116,7 +116,7 @@ pub struct File {
 /// The index of a state backup held by a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCopy {
-    /// Digest of the access token, so that a stolen worker cannot download other workers' copies.
+    /// Digest of the download access token. The token itself is not stored, so that a stolen worker cannot download other workers' copies.
     pub ticket: Digest,
     /// Digests of the archive entries, in order.
     pub entries: Vec<Digest>,
@@ -139,7 +139,7 @@ pub struct RestoreRequest {
     pub backup: String,
     /// The revision at which the store resumes.
     pub revision: u64,
-    /// Required machine config values, from the backup's root.
+    /// Required machine config values, from the backup's manifest.
     pub settings: BTreeMap<String, String>,
     /// Volume placement, as in [`RestoreProgress`].
     pub places: BTreeMap<String, String>,
@@ -164,7 +164,7 @@ pub enum Phase {
     Clearing,
     /// Volumes and objects are being written.
     Filling,
-    /// The cluster has the backup's identity.
+    /// The restore is complete, and the cluster has the backup's identity (CAs and keys).
     Done,
 }
 

@@ -16,11 +16,12 @@ use crate::key::Key;
 use crate::object_store::{ObjectSink, ObjectSource};
 use crate::read::Reader;
 
-/// Average records per chunk. This gives chunks of tens of KiB, the amount a worker rewrites for one changed object.
+/// Average number of records per chunk. Chunks thus have tens of KiB, which is what a worker rewrites when one object changes.
 const RECORDS_IN_CHUNK: u8 = 32;
-/// Maximum entries per index page. One chunk ID in 256 ends a page, but a run of identical chunks might never do so.
+/// Maximum entries per index page. A page normally ends at a chunk ID that qualifies (1 in 256), but a run of identical chunks may have
+/// none.
 const PAGE_MAX: usize = 4096;
-/// Events are excluded because they are short-lived and change constantly.
+/// Key prefix of Events, which are excluded from backups because they are short-lived and change constantly.
 const EVENTS: &str = "/registry/core/events/";
 const SECRETS: &str = "/registry/core/secrets/";
 
@@ -60,7 +61,7 @@ impl<'a> Writer<'a> {
         self.sent_bytes
     }
 
-    /// Writes the store's records, which must be in key order, and adds them to the root. Skips Events.
+    /// Writes the store's records, which must be in key order, and adds them to the manifest `root`. Skips Events.
     pub async fn state(
         &mut self,
         root: &mut BackupManifest,
@@ -119,8 +120,8 @@ impl<'a> Writer<'a> {
         Ok(Volume { chunks: index.chunks, pages: index.pages, ..volume })
     }
 
-    /// Copies the entries of failed volumes from the previous backup into the root. An unreadable volume thus keeps its last good data,
-    /// however few backups are retained. Corrupt or missing data is skipped; other storage errors are returned.
+    /// For each volume that could not be read, copies its entry from the previous backup into the manifest. An unreadable volume thus keeps
+    /// its last good data, however few backups are retained. Corrupt or missing data is skipped; other storage errors are returned.
     pub async fn carry_over(
         &self,
         earlier: Reader<'_>,
@@ -196,7 +197,8 @@ fn unless_lost<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError
     }
 }
 
-/// Returns `/registry/<group>/<resource>` for an object key, or the first segment of any other key. A chunk never spans two of these.
+/// Returns `/registry/<group>/<resource>` for an object key, or the first segment of any other key. All records in a chunk have the same
+/// prefix.
 fn resource(key: &str) -> &str {
     let slashes = if key.starts_with("/registry/") { 3 } else { 1 };
     key.match_indices('/').nth(slashes).map_or(key, |(at, _)| &key[..at])

@@ -116,7 +116,7 @@ impl MemberSet {
         Self { cluster, machines: machines.collect() }
     }
 
-    /// Returns the machine with the lowest key, which proposes the set.
+    /// Returns the machine with the lowest key fingerprint, which is the one that proposes this set.
     #[must_use]
     pub fn proposer(&self) -> Option<Fingerprint> {
         self.machines.keys().next().copied()
@@ -128,7 +128,7 @@ impl MemberSet {
 pub enum BootstrapState {
     /// Not in a cluster yet.
     Blank {
-        /// The durably accepted member set.
+        /// The set of initial members that this machine has durably accepted, if any.
         accepted: Option<MemberSet>,
     },
     /// Holds a replica of the cluster's store.
@@ -162,7 +162,7 @@ pub struct Hello {
     pub standing: BootstrapState,
     /// Names of the sender's reachable peers, by key.
     pub sees: BTreeMap<Fingerprint, String>,
-    /// The sender's candidate member set, if it may bootstrap a cluster.
+    /// The initial members that the sender would choose, if it is in a position to bootstrap a cluster.
     pub choice: Option<BTreeSet<Fingerprint>>,
 }
 
@@ -193,15 +193,15 @@ pub struct DecisionInputs<'a> {
     pub me: &'a MachineIdentity,
     /// Expected number of initial members.
     pub expect: u32,
-    /// An operator's override of the initial members, including this machine: see [`narrow`].
+    /// An operator's override of the initial members, which must include this machine; see [`narrow`].
     pub only: Option<&'a BTreeSet<Fingerprint>>,
     /// This machine's persisted membership state.
     pub standing: &'a BootstrapState,
-    /// The latest hello from each peer since the process started, by authenticated key.
+    /// The latest status message (hello) from each peer since the process started, by the peer's authenticated key.
     pub heard: &'a BTreeMap<Fingerprint, ReceivedHello>,
-    /// The monotonic clock.
+    /// The current time on the monotonic clock.
     pub now: Duration,
-    /// Time without a hello after which a peer counts as unreachable.
+    /// Time without a status message (hello) after which a peer counts as unreachable.
     pub peer_timeout: Duration,
     /// Random cluster ID to use if this decision creates a cluster.
     pub fresh: ClusterId,
@@ -210,13 +210,13 @@ pub struct DecisionInputs<'a> {
 /// A bootstrap action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Intent {
-    /// Persist this set as accepted, and only then announce it.
+    /// Persist this set of initial members as accepted, and only then announce it to peers.
     Accept(MemberSet),
-    /// Durably discard the accepted set, which can never be complete.
+    /// Durably discard the accepted member set, because it can never be accepted by all its members.
     Release,
-    /// Propose the accepted set to this peer.
+    /// Propose the accepted member set to this peer.
     Propose(Fingerprint),
-    /// Initialise the store with exactly the accepted set.
+    /// Initialise the store with exactly the members of the accepted set.
     Initialise,
     /// Request to join an existing cluster.
     Join {
@@ -231,9 +231,9 @@ pub enum Intent {
 pub struct Decision {
     /// Idempotent actions to run in order.
     pub intents: Vec<Intent>,
-    /// Reachable peers, for the next hello.
+    /// Reachable peers, to report in this machine's next status message (hello).
     pub sees: BTreeMap<Fingerprint, String>,
-    /// Candidate member set, for the next hello.
+    /// Candidate member set, to report in this machine's next status message (hello).
     pub choice: Option<BTreeSet<Fingerprint>>,
     /// Console status line: the machines found, the machines missing and what bootstrap is waiting for.
     pub report: String,
@@ -250,7 +250,7 @@ pub enum RejectReason {
     NotInSet,
     #[error("this machine expects {expected} machines, but the proposed set has {proposed}")]
     Size {
-        /// From this machine's config.
+        /// The number of initial members in this machine's config.
         expected: u32,
         proposed: usize,
     },
@@ -272,7 +272,7 @@ pub enum RejectReason {
     Described(String),
 }
 
-/// Decides the next bootstrap actions. Call it on every hello and periodically.
+/// Decides the next bootstrap actions. Call it on every status message (hello) from a peer, and periodically.
 #[must_use]
 pub fn decide(situation: &DecisionInputs<'_>) -> Decision {
     let choice = situation.choice();
@@ -334,8 +334,8 @@ pub fn evaluate_proposal(
 }
 
 /// Validates an operator's request to bootstrap with exactly these machines, fewer than configured. On `Ok` they become
-/// [`DecisionInputs::only`]. This is not an acceptance, so it is not persisted and a later request may differ. Bootstrap follows the usual
-/// rules once all listed machines have received the request.
+/// [`DecisionInputs::only`]. Unlike an accepted member set, the request is not persisted, and a later one may differ. Bootstrap follows the
+/// usual rules once all listed machines have received the request.
 pub fn narrow(
     situation: &DecisionInputs<'_>,
     only: &BTreeSet<Fingerprint>,
@@ -393,7 +393,7 @@ impl<'a> DecisionInputs<'a> {
         clusters
     }
 
-    /// Selects the store members, which can handle joins. Returns all peers if none is a member.
+    /// Returns those of these peers that are store members, and so can handle joins. Returns all of them if none is a member.
     fn hosts(&self, through: Vec<Fingerprint>) -> Vec<Fingerprint> {
         let keeps = |key: &Fingerprint| {
             let heard = self.heard.get(key);
@@ -408,8 +408,8 @@ impl<'a> DecisionInputs<'a> {
         self.seen().filter(|(_, hello)| hello.expect > 0)
     }
 
-    /// Returns the candidate set: the uncommitted machines with the lowest keys, which must include this one. Requires that this machine is
-    /// uncommitted, sees no cluster or accepted set containing it, and sees enough machines with distinct names.
+    /// Returns the candidate member set: of the machines not yet committed to a set, those with the lowest keys. Returns `None` unless this
+    /// machine is among them, sees no cluster and no accepted set containing it, and sees enough machines with distinct names.
     fn choice(&self) -> Option<BTreeSet<Fingerprint>> {
         let me = self.me.fingerprint();
         let formed = self.seen().any(|(_, hello)| hello.standing.cluster().is_some());

@@ -23,7 +23,7 @@ pub struct FormationConfig {
     pub me: MachineIdentity,
     /// Number of initial members.
     pub expect: u32,
-    /// Time without a hello after which a peer counts as unreachable.
+    /// Time without a status message (hello) after which a peer counts as unreachable.
     pub peer_timeout: Duration,
     /// Interval between reconcile passes.
     pub interval: Duration,
@@ -43,7 +43,7 @@ pub struct Bootstrapper {
 
 /// Local inputs to bootstrap decisions.
 struct State {
-    /// Matches the state on disk.
+    /// The membership state, always equal to what is on disk.
     standing: BootstrapState,
     /// An operator's override of the initial members. Not persisted.
     only: Option<BTreeSet<Fingerprint>>,
@@ -52,7 +52,7 @@ struct State {
 /// The result of one reconcile pass.
 #[derive(Debug)]
 pub struct ReconcileResult {
-    /// The hello to publish.
+    /// The status message (hello) to publish to peers.
     pub hello: Hello,
     /// A warning if another cluster with the same token is reachable.
     pub conflict: Option<String>,
@@ -82,13 +82,13 @@ impl Bootstrapper {
         self.hello(&state, BTreeMap::new(), None)
     }
 
-    /// Sets the source of peer hellos. Only the first call has an effect.
+    /// Sets the source of the peers' status messages (hellos). Only the first call has an effect.
     pub fn listen(&self, hello_source: Arc<dyn HelloSource>) {
         // Later calls pass the same source.
         let _ = self.hello_source.set(hello_source);
     }
 
-    /// Returns the hellos received so far.
+    /// Returns the latest status message (hello) received from each peer.
     #[must_use]
     pub fn heard(&self) -> Hellos {
         self.hello_source.get().map(|hello_source| hello_source.heard()).unwrap_or_default()
@@ -150,7 +150,7 @@ impl Bootstrapper {
         to
     }
 
-    /// Keeps publishing this machine's membership state in hellos.
+    /// Keeps publishing this machine's membership state in its status messages (hellos).
     pub async fn greet(&self, peers: &dyn BootstrapPeers) -> ! {
         loop {
             let changed = self.news();
@@ -241,7 +241,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Sends a join request to each machine in turn. The inner error is the last rejection.
+    /// Sends a join request to each machine in turn. If none accepts, the inner error is the last rejection.
     async fn join(
         &self,
         peers: &dyn BootstrapPeers,
@@ -296,7 +296,7 @@ impl Bootstrapper {
         Ok(())
     }
 
-    /// Initialises the store with exactly the accepted set.
+    /// Initialises the store with exactly the members of the accepted set.
     async fn initialise(
         &self,
         standing: &BootstrapState,
@@ -329,8 +329,8 @@ fn expected(state: &State, expect: u32) -> u32 {
     state.only.as_ref().map_or(expect, |only| u32::try_from(only.len()).unwrap_or(u32::MAX))
 }
 
-/// Bootstraps a single-machine cluster, or resumes doing so. The machine needs no name yet, because the set is never announced. After an
-/// error the process must restart.
+/// Bootstraps a single-machine cluster, or resumes doing so. The machine needs no name yet, because its member set is never announced to
+/// peers. After an error the process must restart.
 pub async fn bootstrap_single(
     host: &dyn Host,
     files: &StateFiles,
@@ -370,7 +370,7 @@ async fn initialise(
     Ok(set.cluster)
 }
 
-/// An error and its causes in one line.
+/// Formats an error and its causes as one line.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut line = error.to_string();
     let mut cause = error.source();

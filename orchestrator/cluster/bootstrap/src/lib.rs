@@ -44,7 +44,7 @@ pub type Hellos = BTreeMap<Fingerprint, ReceivedHello>;
 
 /// Injected dependencies: clock, randomness and store.
 pub trait Host: Send + Sync {
-    /// The monotonic clock.
+    /// Returns the current time on the monotonic clock.
     fn now(&self) -> Duration;
 
     /// Sleeps on the monotonic clock.
@@ -57,21 +57,21 @@ pub trait Host: Send + Sync {
     fn initialise<'a>(&'a self, set: &'a MemberSet) -> BoxFuture<'a, Result<(), StoreError>>;
 }
 
-/// A source of hellos from peers.
+/// A source of the status messages (hellos) that peers send.
 pub trait HelloSource: Send + Sync {
-    /// Returns the latest hello from each peer that has had a session.
+    /// Returns the latest status message (hello) from each peer that has had a session with this machine.
     fn heard(&self) -> Hellos;
 
-    /// Resolves at the next change after this call.
+    /// Resolves when a peer's status message next changes after this call.
     fn changed(&self) -> BoxFuture<'static, ()>;
 }
 
 /// Outbound communication with peers.
 pub trait BootstrapPeers: Send + Sync {
-    /// Sets the hello to publish.
+    /// Sets the status message (hello) that this machine sends to its peers.
     fn publish_hello(&self, hello: Hello);
 
-    /// Asks a machine to accept a set.
+    /// Asks a machine to accept a set of initial members.
     fn propose(&self, to: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
 
     /// Sends a join request to a machine.
@@ -81,7 +81,7 @@ pub trait BootstrapPeers: Send + Sync {
         me: MachineIdentity,
     ) -> BoxFuture<'_, Result<JoinResponse, String>>;
 
-    /// Returns the latest peer error, if it persists.
+    /// Returns the latest error from communicating with peers, if it still recurs.
     fn last_error(&self) -> Option<String>;
 
     /// Sets the problem shown on the console, or clears it.

@@ -56,7 +56,7 @@ pub struct ListedMember {
 pub struct MembershipState {
     /// The machine's member ID, if it is a member.
     pub member: Option<u64>,
-    /// The member list that established this state.
+    /// The Raft member list from which this state was derived.
     pub list: MemberList,
 }
 
@@ -65,9 +65,9 @@ pub struct MembershipState {
 pub enum MembershipAction {
     /// No change.
     Stay,
-    /// Replicate the log into an empty store under this member ID.
+    /// Become a member: replicate the log into an empty store under this member ID.
     Take(MembershipState),
-    /// Continue without a replica.
+    /// Become a worker: continue without a store replica.
     Leave(MembershipState),
 }
 
@@ -109,7 +109,7 @@ impl MembershipState {
         }
     }
 
-    /// Returns the members allowed to contact a joining learner's store: the newest of the known lists. The log alone is not enough,
+    /// Returns the newest of the known member lists, whose members may contact the store of a joining learner. The log alone is not enough,
     /// because it replays old memberships that may not include the current leader.
     #[must_use]
     pub fn allowed_peers<'a>(

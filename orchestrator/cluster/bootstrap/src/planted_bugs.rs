@@ -2,10 +2,10 @@
 //! [`podium_types::switched_bugs`].
 
 podium_types::switched_bugs! {
-    /// A machine releases its accepted set when a member of the set is unreachable.
+    /// A machine discards its accepted member set when a member of the set is unreachable.
     ReleaseUnseen,
-    /// A machine announces its accepted set without syncing it to disk.
+    /// A machine announces its accepted member set without syncing it to disk.
     AcceptUnsynced,
-    /// A machine proposes a set that its other members have not chosen.
+    /// A machine proposes a member set that the other machines in it have not chosen.
     ProposeUnchosen,
 }

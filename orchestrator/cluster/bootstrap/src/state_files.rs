@@ -13,7 +13,7 @@ use podium_store::{Disk, Member};
 use crate::planted_bugs::{self, Bug};
 use crate::{BootstrapState, ClusterId, FormError, JoinResponse, MemberSet, MembershipState};
 
-/// Format version, stored as the first byte of the accepted set.
+/// Format version, stored as the first byte of the file that holds the accepted member set.
 const VERSION: u8 = 1;
 
 const ACCEPTED: &str = "accepted";
@@ -21,7 +21,7 @@ const CLUSTER: &str = "cluster";
 const JOINED: &str = "joined";
 const SEAT: &str = "seat";
 
-/// Read limit, larger than any valid file.
+/// Maximum number of bytes read from a file, more than any valid file has.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The membership files in the identity directory.
@@ -65,14 +65,14 @@ impl StateFiles {
         }
     }
 
-    /// Durably stores the accepted set. After an error it may or may not be on disk.
+    /// Durably stores the accepted member set. After an error it may or may not be on disk.
     pub async fn accept(&self, set: &MemberSet) -> Result<(), FormError> {
         let bytes = postcard::to_extend(set, vec![VERSION])
             .map_err(|error| unreadable(ACCEPTED, error.to_string()))?;
         self.replace(ACCEPTED, bytes).await
     }
 
-    /// Durably removes the accepted set. After an error it may or may not remain.
+    /// Durably removes the accepted member set. After an error it may or may not remain.
     pub async fn release(&self) -> Result<(), FormError> {
         let failed = |source| FormError::Disk { what: "remove", file: ACCEPTED, source };
         self.disk.remove(ACCEPTED).await.map_err(failed)?;
@@ -104,7 +104,8 @@ impl StateFiles {
         serde_json::from_slice(&bytes).map_err(|error| unreadable(SEAT, error.to_string()))
     }
 
-    /// Persists the Raft membership; to leave, use [`StateFiles::leave`]. After an error it may or may not be on disk.
+    /// Persists this machine's Raft membership. To demote it, use [`StateFiles::leave`]. After an error the write may or may not be on
+    /// disk.
     pub async fn write_seat(&self, seat: &MembershipState) -> Result<(), FormError> {
         let bytes =
             serde_json::to_vec_pretty(seat).map_err(|error| unreadable(SEAT, error.to_string()))?;

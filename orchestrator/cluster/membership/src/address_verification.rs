@@ -23,9 +23,10 @@ use podium_uplink::informer::{self, Informer};
 use podium_uplink::machine_directory;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Initial retry backoff for an address, doubled each time. Also the minimum interval between rounds, however often workers write.
+/// Initial backoff for probing an address, doubled each time. Also the minimum interval between probe rounds, however often workers report
+/// new addresses.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// Maximum backoff. An address behind NAT never responds.
+/// Maximum backoff for probing an address. Some never respond, such as those behind NAT.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of machines probed concurrently.
 const MACHINES_MAX: usize = 16;
@@ -82,7 +83,7 @@ pub fn prove(
     })
 }
 
-/// Probes the most overdue machines.
+/// Probes the addresses of the machines whose checks are most overdue.
 async fn round(
     open: &mut BTreeMap<informer::Id, PendingCheck>,
     client: &SharedClient,
@@ -131,8 +132,8 @@ fn claim(machine: &Machine) -> Option<ClaimedAddresses> {
     is_open.then_some(ClaimedAddresses { key, addresses, boot })
 }
 
-/// Returns the new annotation value after these addresses responded, if an update is needed. Addresses that are no longer reported are
-/// dropped.
+/// Returns the Machine's new annotation of verified addresses after `reached` responded, or `None` if it needs no update. Addresses that
+/// are no longer reported are dropped.
 fn proven(machine: &Machine, reached: &BTreeSet<IpAddr>) -> Option<String> {
     let before = machine.proven_addresses();
     if before.as_ref().is_some_and(|before| reached.is_subset(before)) {

@@ -73,7 +73,7 @@ impl Host for NodeHost {
     }
 }
 
-/// Hellos received by the peer transport.
+/// The peers' status messages (hellos), as received by the peer transport.
 struct PeerHellos(watch::Receiver<Hellos>);
 
 impl HelloSource for PeerHellos {
@@ -93,7 +93,7 @@ impl HelloSource for PeerHellos {
     }
 }
 
-/// Bootstrap's access to peers and the console.
+/// The bootstrap driver's access to peers and to the console.
 pub struct PeerClient {
     pub peers: Arc<Peers>,
     /// A one-line description of the current problem, if any.
@@ -145,11 +145,11 @@ pub struct NodeBootstrap {
     voters: Voters,
     /// The Raft membership, served to other machines.
     members: watch::Sender<MemberList>,
-    /// The latest Raft term reported to a machine without a replica.
+    /// The latest Raft term that peers have reported, for use while this machine has no store replica.
     pub reported_term: AtomicU64,
-    /// Set while there is no leader.
+    /// Since when and why the cluster has had no leader. `None` while it has one.
     silence: watch::Sender<Option<Leaderless>>,
-    /// Set once this machine is a member.
+    /// Handler for join requests, set once this machine is a Raft member.
     pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
     /// Handler for sessions from other nodes, once it has started.
     pub sessions: OnceLock<Arc<dyn NodeSessions>>,
@@ -182,7 +182,7 @@ impl NodeBootstrap {
         self.silence.borrow().clone()
     }
 
-    /// Returns the hello to publish before any peer is known.
+    /// Returns the status message (hello) to publish before any peer is known.
     pub(crate) fn first_hello(&self) -> Hello {
         self.former.first_hello()
     }
@@ -193,7 +193,7 @@ impl NodeBootstrap {
         self.former.form(others).await
     }
 
-    /// Keeps publishing hellos as a worker.
+    /// On a worker, keeps publishing this machine's status messages (hellos).
     pub(crate) async fn greet(self: Arc<Self>, others: PeerClient) -> ! {
         self.former.greet(&others).await
     }
@@ -222,7 +222,8 @@ impl NodeBootstrap {
         others.peers.pin(pins);
     }
 
-    /// Runs a member's loop: publishes hellos, pins member keys and reports why the cluster is unavailable.
+    /// Runs a Raft member's loop: publishes status messages (hellos), tells the transport which keys are members, and reports why the
+    /// cluster is unavailable.
     pub(crate) async fn keep(
         self: Arc<Self>,
         others: PeerClient,
@@ -271,8 +272,8 @@ impl NodeBootstrap {
         });
     }
 
-    /// Whether there is a reachable leader with a quorum. A leader that has lost quorum still reports itself as leader, and followers that
-    /// cannot elect a new one remember the last.
+    /// Whether there is a reachable leader with a quorum. The reported leader alone does not show this: a leader that has lost quorum still
+    /// reports itself, and followers that cannot elect a new one still report the old one.
     fn has_leader(&self, status: &Status, now: Duration) -> bool {
         let heard = self.former.heard();
         let patience = self.former.config().peer_timeout;
@@ -320,7 +321,7 @@ impl NodeBootstrap {
     }
 }
 
-/// Returns the member keys to pin in the transport.
+/// Returns the member keys from which the transport accepts Raft connections.
 fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> PinnedKeys {
     let keys = members.map(|member| (member.id, member.public_key.clone())).collect();
     PinnedKeys { cluster: Some(cluster), keys }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use podium_telemetry::Histogram;
 
-/// Global because a process has one store, which is opened before anything else.
+/// Latencies of the log's fsyncs. Global because a process has one store, which is opened before anything else.
 static SYNCS: LazyLock<Mutex<Histogram>> = LazyLock::new(Mutex::default);
 
 /// Records the duration of one fsync.

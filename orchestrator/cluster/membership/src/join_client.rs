@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// Retry interval while there is no leader.
 const RETRY: Duration = Duration::from_millis(200);
-/// Retry interval while another machine has the name, which needs operator action.
+/// Retry interval while another machine has this machine's name. Only an operator can resolve that.
 const NAME_CONFLICT_RETRY: Duration = Duration::from_secs(5);
 
 /// Waits for the machine's pod CIDR and returns it. Reports blocking errors through `trouble`.

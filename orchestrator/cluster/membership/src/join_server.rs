@@ -63,7 +63,7 @@ fn application(JoiningMachine { machine, address, ticket }: JoiningMachine) -> J
     JoinAttempt { name, key, fingerprint, address, token, may_vote }
 }
 
-/// Ensures that the config's bootstrap token expires. Its lifetime starts now, not at first use.
+/// Ensures that the bootstrap token from the machine config expires. Its lifetime starts now, not at first use.
 pub async fn found_token(pipeline: Pipeline) {
     while let Err(status) = pipeline.ensure_founding_token().await {
         tracing::debug!(%status, "cannot create the cluster's initial join token; will retry");

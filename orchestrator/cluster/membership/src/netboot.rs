@@ -26,19 +26,19 @@ use podium_store::StoreHandle;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 
-/// A copy of the running image, because its boot slot is slow to read and is written by upgrades.
+/// Path of a copy of the running OS image. Its boot slot is not served directly, because it is slow to read and upgrades write to it.
 const IMAGE: &str = "/var/tmp/netboot.efi";
 
 /// The network boot service.
 pub struct Netboot {
-    /// Set on voters only.
+    /// The API client, which only voters have.
     pub client: Option<SharedClient>,
     pub state: Arc<dyn StoreHandle>,
     pub addresses: watch::Receiver<Vec<IpAddr>>,
 }
 
 impl Netboot {
-    /// Runs the service. Returns if startup fails, or on a worker, where the server threads keep running.
+    /// Runs the service. Returns if startup fails. On a worker it also returns after startup, and the server threads keep running.
     pub fn run(self) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async move {
             let status = query(Client::status).await?;
@@ -74,7 +74,7 @@ fn copy_image(status: &Status) -> anyhow::Result<File> {
     File::open(IMAGE).context(IMAGE)
 }
 
-/// Binds a socket to this interface only, which excludes pods.
+/// Binds a socket to this interface only, so that pods cannot reach it.
 fn on_link(link: &str, kind: Type, port: u16) -> std::io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.bind_device(Some(link.as_bytes()))?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use podium_node_common::atomic_file;
 
-/// File name in the identity directory.
+/// Name of the file in the identity directory that stores the node name.
 const FILE: &str = "name";
 
 /// Chooses and persists the node name. `configured` comes from the machine config; `found` comes from DHCP or the hardware.

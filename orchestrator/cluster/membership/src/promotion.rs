@@ -32,7 +32,8 @@ use crate::bootstrap::NodeBootstrap;
 use crate::identity;
 use crate::startup::{DeferredTransport, Options, open_store};
 
-/// Membership polling interval. A removed member no longer receives the log, so it must poll. Each poll costs a 1 ms handshake.
+/// Interval for polling the Raft member list. A removed member no longer receives the log, so it must poll. Each poll costs a 1 ms
+/// handshake.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
@@ -159,7 +160,8 @@ impl MembershipContext {
         }
     }
 
-    /// Replicates the log if this machine is a member. Returns once it has everything committed at the time of its read.
+    /// If this machine is in the member list, replicates the log as a learner. Returns once it has caught up far enough for a linearizable
+    /// read.
     async fn catch_up(&self, seat: &MembershipState, received: &watch::Receiver<MemberList>) {
         let Some(member) = seat.member.map(MemberId) else { return pending().await };
         tracing::info!(%member, "joining the Raft cluster as a learner");
@@ -192,7 +194,7 @@ impl MembershipContext {
         open_store(&self.options, disk, member, self.transport.clone()).await
     }
 
-    /// Pins the keys of the members allowed to contact this store.
+    /// Tells the peer transport the keys of the members that may contact this store.
     fn pin(&self, store: &RaftStore, seat: &MembershipState, received: &MemberList) {
         let (at, membership) = store.applied_membership();
         let logged = MemberList::new(at.into(), &membership);

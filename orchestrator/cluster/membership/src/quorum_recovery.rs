@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use crate::bootstrap::NodeBootstrap;
 use crate::startup::RestartSender;
 
-/// Delay between the response and the restart. A client that misses the response asks the restarted process.
+/// Delay between responding to a recovery request and restarting. A client that misses the response asks the restarted process.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 /// Handles quorum recovery requests on a voter.

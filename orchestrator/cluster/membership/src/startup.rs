@@ -44,7 +44,7 @@ pub struct Options {
     pub expect: u32,
     /// Timeout multiplier for slow machines.
     pub factor: u32,
-    /// Whether a new store is encrypted from the start. Set when no other installed version would have to read it.
+    /// Whether a new store is encrypted from the start. Set when no other installed OS version may have to read the store.
     pub encrypts: bool,
 }
 
@@ -60,7 +60,7 @@ impl Options {
         self.state.join("identity")
     }
 
-    /// The store's disk.
+    /// Opens the store's directory.
     pub(crate) fn disk(&self) -> anyhow::Result<OsDisk> {
         let disk =
             OsDisk::open(self.state.join("raft")).context("cannot open the store directory")?;
@@ -76,14 +76,14 @@ pub struct DiscoveryConfig {
     pub token: Vec<u8>,
     /// The voter token, if this machine has it.
     pub voter_token: Option<Vec<u8>>,
-    /// The join token, if this machine has one.
+    /// The join token, if this machine has one, which is used instead of the cluster token.
     pub join_token: Option<Vec<u8>>,
     pub listen: SocketAddr,
     /// This machine's addresses, as they change.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// Peer addresses from the config.
     pub listed: Vec<SocketAddr>,
-    /// Whether to use multicast discovery.
+    /// Whether to discover peers by multicast.
     pub multicast: bool,
     /// A one-line description of the current problem, if any.
     pub problem: watch::Sender<Option<String>>,
@@ -106,9 +106,9 @@ pub struct OpenedMachine {
 pub struct Cluster {
     pub identity: Identity,
     pub id: ClusterId,
-    /// The local replica. On a worker it is empty and shut down.
+    /// The local store replica. On a worker it is empty and shut down.
     pub store: Arc<RaftStore>,
-    /// The join response, on a worker.
+    /// On a worker, the response that it received when it joined.
     pub joined: Option<JoinResponse>,
     /// Storage for the membership state.
     pub files: StateFiles,
@@ -119,7 +119,7 @@ pub struct Cluster {
     pub uplink: Arc<dyn VoterTransport>,
     /// Serves peer requests.
     pub former: Arc<NodeBootstrap>,
-    /// Handles promotion and demotion.
+    /// Handles this machine's promotion to Raft member and its demotion to worker.
     pub seating: Arc<MembershipContext>,
     /// Hook that runs if the store stops unexpectedly.
     pub shutdown_hook: Arc<ShutdownHook>,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use podium_bootstrap::Fingerprint;
 
-/// Capacity. A flood evicts only failing addresses.
+/// Maximum number of addresses in the address book. A flood of new addresses evicts only those that fail to connect.
 const ADDRESSES_MAX: usize = 512;
 /// Maximum number of addresses dialled and gossiped per machine.
 pub(crate) const PER_MACHINE_MAX: usize = 8;
@@ -21,7 +21,7 @@ struct Entry {
     listed: bool,
     /// The key last seen at, or reported for, this address.
     key: Option<Fingerprint>,
-    /// Monotonic time at which the key was seen or reported.
+    /// Monotonic time at which `key` was seen or reported.
     at: Duration,
     /// Whether a dial or session is using the address.
     busy: bool,
@@ -72,7 +72,7 @@ impl AddressBook {
         true
     }
 
-    /// Evicts the worst evictable address.
+    /// Evicts the address with the most failures, except those that are configured or in use. Returns whether there was one.
     fn evict_one(&mut self) -> bool {
         let evictable = self.entries.iter().filter(|(_, entry)| !entry.listed && !entry.busy);
         let worst = evictable
@@ -104,7 +104,7 @@ impl AddressBook {
         self.entries.values().filter(|entry| !entry.busy).map(|entry| entry.next).min()
     }
 
-    /// Records the key found at an address.
+    /// Records the key of the machine that responded at an address.
     pub(crate) fn found(&mut self, address: SocketAddr, key: Fingerprint, now: Duration) {
         if let Some(entry) = self.entries.get_mut(&address) {
             (entry.key, entry.at, entry.failures) = (Some(key), now, 0);
@@ -136,12 +136,12 @@ impl AddressBook {
         known.into_iter().map(|(address, _)| *address).take(PER_MACHINE_MAX).collect()
     }
 
-    /// Whether the config or an authenticated peer has listed this source address.
+    /// Whether this source address is in the config or was reported by an authenticated peer.
     pub(crate) fn expects(&self, address: IpAddr) -> bool {
         self.entries.keys().any(|known| known.ip().to_canonical() == address.to_canonical())
     }
 
-    /// Returns the addresses of all machines, for gossip and for the next run.
+    /// Returns the addresses of all machines, to gossip to peers and to cache for the next process start.
     pub(crate) fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         let mut known: BTreeMap<Fingerprint, Vec<SocketAddr>> = BTreeMap::new();
         for (address, entry) in &self.entries {

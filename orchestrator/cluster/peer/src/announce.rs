@@ -22,7 +22,7 @@ pub(crate) struct Announcement {
     pub(crate) addresses: Vec<SocketAddr>,
 }
 
-/// Each new version adds a variant.
+/// The versioned wire format of an announcement. Each new version adds a variant.
 #[derive(Serialize, Deserialize)]
 enum Datagram {
     V1(Announcement),
@@ -50,7 +50,7 @@ pub(crate) fn open(datagram: &[u8], key: &hmac::Key) -> Option<Announcement> {
     (announcement.addresses.len() <= ADDRESSES_MAX).then_some(announcement)
 }
 
-/// Returns the claimed sender of a datagram that fails [`open`], if it is an announcement that uses another token.
+/// Returns the claimed sender of a datagram that fails [`open`], if it is an announcement made with a different cluster token.
 pub(crate) fn foreign(datagram: &[u8]) -> Option<Fingerprint> {
     let body = datagram.get(..datagram.len().checked_sub(MAC_BYTES)?)?;
     let (Datagram::V1(announcement), rest) = postcard::take_from_bytes(body).ok()?;

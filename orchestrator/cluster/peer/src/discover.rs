@@ -11,10 +11,11 @@ use tokio::net::UdpSocket;
 use crate::announce::{ADDRESSES_MAX, Announcement, DATAGRAM_BYTES, foreign, open, seal};
 use crate::peers::Shared;
 
-/// An administratively scoped group (RFC 2365): it does not leave the site, and with a TTL of 1 not the link.
+/// The multicast group for announcements. It is administratively scoped (RFC 2365), so it stays within the site, and a TTL of 1 keeps
+/// packets on the local link.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 64, 44);
 
-/// Joins the group on every interface that has one of this machine's addresses, and sends announcements from each.
+/// Joins the multicast group on every interface that has one of this machine's addresses, and sends announcements from each.
 pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
     let mut addresses = shared.addresses.subscribe();
     loop {
@@ -53,8 +54,8 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
     }
 }
 
-/// Handles an announcement that uses another token. The cause may be another cluster, a misconfigured token, or a token change while one
-/// machine was off. If it claims to be from a disconnected voter, dials the source, which must then prove its key.
+/// Handles an announcement made with a different cluster token. The cause may be another cluster, a misconfigured token, or a token change
+/// while one machine was off. If the sender claims to be a disconnected voter, dials it; it must then prove its key.
 pub(crate) fn handle_foreign(shared: &Shared, key: Fingerprint, from: SocketAddr) {
     if !shared.services.votes(key) {
         shared.warnings.record_once(format!("{}: announces itself with another token", from.ip()));

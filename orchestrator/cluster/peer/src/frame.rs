@@ -15,7 +15,7 @@ use tokio::time::timeout;
 pub enum FrameError {
     #[error("a frame of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// The declared length.
+        /// The length in the frame's header, in bytes.
         bytes: usize,
         limit: usize,
     },
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn length_alone_allocates_nothing_and_oversize_is_rejected() {
+    async fn oversized_truncated_or_stalled_frame_is_an_error() {
         let mut huge: &[u8] = &[0xff, 0xff, 0xff, 0xff, 1, 2, 3];
         let refused = read(&mut huge, 1024).await;
         assert!(matches!(refused, Err(FrameError::TooLarge { limit: 1024, .. })));

@@ -22,25 +22,25 @@ use crate::peers::Shared;
 use crate::tls::{AuthenticatedStream, Protocol};
 use crate::token_proof::{ProofError, Side, exchange, printable};
 
-/// Maximum frame size. A hello with seven peers that gossips [`GOSSIP_MAX`] more takes about 10 kB.
+/// Maximum frame size. A status message (hello) that lists seven peers and gossips the addresses of [`GOSSIP_MAX`] more takes about 10 kB.
 pub(crate) const FRAME_BYTES: usize = 64 * 1024;
-/// Maximum number of peers whose addresses a hello gossips.
+/// Maximum number of peers whose addresses are gossiped in one status message (hello).
 pub(crate) const GOSSIP_MAX: usize = 64;
 /// Retry delay after a token mismatch, which needs a config change.
 const WRONG_TOKEN_WAIT: Duration = Duration::from_secs(30);
-/// Retry delay for this machine's own address, which may later be reassigned.
+/// Delay before redialling an address that turned out to be this machine's own. It may later be assigned to another machine.
 const MYSELF_WAIT: Duration = Duration::from_secs(60);
-/// Maximum logged length of a rejection, which may quote the joining machine's self-reported name.
+/// Maximum logged length of a join rejection, which may quote the joining machine's self-reported name.
 const REASON_CHARS_MAX: usize = 300;
 const UNVOUCHED: &str = "does not prove this machine's cluster.voterToken: its token is different or missing, or it runs an older version";
 
-/// A hello with transport metadata.
+/// A machine's status message (hello) with transport metadata.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HelloFrame {
     pub(crate) hello: Hello,
-    /// Random per process start.
+    /// A random value that changes at each process start.
     pub(crate) epoch: u64,
-    /// Sequence number within the epoch.
+    /// The message's sequence number since the process started.
     pub(crate) count: u64,
     /// The sender's addresses.
     pub(crate) addresses: Vec<SocketAddr>,
@@ -48,7 +48,7 @@ pub(crate) struct HelloFrame {
     pub(crate) known: Vec<(Fingerprint, Vec<SocketAddr>)>,
 }
 
-/// Each new version adds a variant.
+/// The versioned wire format of a peer's request. Each new version adds a variant.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     V1(RequestV1),
@@ -59,7 +59,7 @@ pub(crate) enum RequestV1 {
     Hello(Box<HelloFrame>),
     Propose(MemberSet),
     Join(MachineIdentity),
-    /// An operator's override of the initial members; see `operator`.
+    /// An operator's override of the initial members, sent by the `operator` module.
     Narrow(BTreeSet<Fingerprint>),
     /// A [`RequestV1::Join`] with proof of the voter token.
     JoinToVote(MachineIdentity, [u8; 32]),
@@ -108,11 +108,11 @@ enum MeetError {
 /// The credentials that a peer has proven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TrustLevel {
-    /// The key of a cluster machine, but not the cluster token.
+    /// The peer has the identity key of a cluster machine, but not the cluster token.
     Key,
-    /// The cluster token, but not the voter token.
+    /// The peer has the cluster token, but not the voter token.
     Token,
-    /// All tokens that this machine has.
+    /// The peer has all tokens that this machine has.
     Full,
 }
 
@@ -170,7 +170,7 @@ async fn session(shared: &Arc<Shared>, address: SocketAddr) -> Result<HandshakeO
     }
 }
 
-/// Runs mutual token authentication. Warns of a mismatch unless the peer's key belongs to a cluster machine.
+/// Runs mutual authentication with the cluster token. Warns of a token mismatch unless the peer's key belongs to a cluster machine.
 async fn prove(
     shared: &Shared,
     secured: &mut AuthenticatedStream,
@@ -318,7 +318,7 @@ async fn answer(
     }
 }
 
-/// Records the peer's hello. A peer without the voter token is treated as join-only, regardless of its config.
+/// Records the peer's status message (hello). A peer without the voter token is treated as join-only, regardless of its config.
 fn record_hello(
     shared: &Shared,
     (key, trust): (Fingerprint, TrustLevel),

@@ -18,7 +18,7 @@ pub enum IdentityError {
     Read(#[source] rustls::Error),
 }
 
-/// An identity key.
+/// The private key that identifies a machine to its peers.
 #[derive(Clone)]
 pub struct NodeKey {
     certified: Arc<CertifiedKey>,

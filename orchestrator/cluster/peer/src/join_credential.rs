@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 /// A machine that requests to join the cluster and has authenticated with its identity key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningMachine {
-    /// Self-reported identity.
+    /// The identity that the machine reports for itself.
     pub machine: MachineIdentity,
-    /// Source address.
+    /// The source address of the request.
     pub address: IpAddr,
     /// The verified join credential.
     pub ticket: JoinCredential,
@@ -26,7 +26,7 @@ pub struct JoiningMachine {
 pub enum JoinCredential {
     /// The cluster token from the config.
     Founding {
-        /// Whether the machine also proved the voter token, or none is configured.
+        /// Whether the machine may become a voter: it also proved the voter token, or none is configured.
         may_vote: bool,
     },
     /// The join token with this public key.

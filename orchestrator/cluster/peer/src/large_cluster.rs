@@ -10,7 +10,7 @@ use podium_bootstrap::Fingerprint;
 
 use crate::peers::Shared;
 
-/// The machines of a large cluster.
+/// The keys and addresses of the machines in a cluster that is too large for every machine to connect to every other.
 #[derive(Debug, Default)]
 pub struct LargeCluster {
     voters: BTreeSet<Fingerprint>,
@@ -19,7 +19,8 @@ pub struct LargeCluster {
 }
 
 impl LargeCluster {
-    /// The largest cluster that still uses a full mesh: the number of peers that one hello can gossip.
+    /// Size of the largest cluster in which every machine still connects to every other. It is the number of peers that one status message
+    /// (hello) can gossip.
     pub const THRESHOLD: usize = crate::handshake::GOSSIP_MAX;
 
     /// Adds the machine with this key (SubjectPublicKeyInfo, DER).
@@ -35,7 +36,7 @@ impl LargeCluster {
 /// The machines that take part in discovery.
 pub(crate) struct DiscoveryScope {
     me: Fingerprint,
-    /// `None` means all machines.
+    /// The key fingerprints of the participants. `None` means all machines.
     members: Option<BTreeSet<Fingerprint>>,
 }
 
@@ -90,7 +91,7 @@ impl Shared {
         is_listed || self.book().expects(address)
     }
 
-    /// Returns peer addresses, for gossip and for the next run.
+    /// Returns peer addresses, to gossip to peers and to cache for the next process start.
     pub(crate) fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         let (circle, mut known) = (self.circle(), self.book().known());
         known.retain(|key, _| circle.has(key));

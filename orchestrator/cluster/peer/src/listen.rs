@@ -26,13 +26,13 @@ use crate::{handshake, store_transport};
 const UNAUTHENTICATED: QuotaLimits = QuotaLimits { all: 64, each: 16 };
 /// Limits on unauthenticated connections from known cluster addresses. A starting machine opens about five at once.
 const EXPECTED: QuotaLimits = QuotaLimits { all: 256, each: 16 };
-/// Limits on connections from cluster machines, so that a compromised one cannot starve the rest. A voter may stream the logs of all local
-/// pods.
+/// Limits on connections from cluster machines, so that a compromised one cannot starve the rest. They allow a voter to stream the logs of
+/// all pods on this node.
 const KNOWN: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// A separate pool for Raft members, which workers cannot exhaust.
+/// Limits on connections from Raft members. They have a separate pool, which workers cannot exhaust.
 const MEMBERS: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// A separate pool for multiplexed worker connections, sized at half the node's file descriptors. Each worker has one, but a replaced one
-/// may linger.
+/// Limits on multiplexed worker connections, which have a separate pool of half the node's file descriptors. Each worker has one
+/// connection, but a replaced one may linger.
 const TRUNKS: QuotaLimits = QuotaLimits { all: 32_768, each: 8 };
 /// Maximum concurrent handshakes from known addresses. Otherwise thousands of simultaneous connections would evict each other and none
 /// would finish. The rest wait in the kernel backlog.
@@ -43,7 +43,8 @@ const HANDSHAKE_WAIT: Duration = Duration::from_millis(20);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Listen backlog. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 1024;
-/// TCP MSS between machines, sized for the minimum IPv6 MTU. Control traffic thus survives MTU black holes and can report them.
+/// TCP MSS between machines, sized for the minimum IPv6 MTU. Control traffic thus survives an MTU black hole, so that the node can report
+/// it.
 pub(crate) const SEGMENT_BYTES: u32 = 1220;
 
 type Closer = oneshot::Sender<Infallible>;
@@ -95,7 +96,7 @@ impl ConnectionLimits {
         }
     }
 
-    /// Waits for a handshake slot for a known address: see [`HANDSHAKES`].
+    /// Waits for a permit to start a handshake with a known address; see [`HANDSHAKES`].
     async fn handshake_permit(&self) -> Option<OwnedSemaphorePermit> {
         timeout(HANDSHAKE_WAIT, Arc::clone(&self.handshakes).acquire_owned()).await.ok()?.ok()
     }

@@ -26,7 +26,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum response size, enough to describe hundreds of disks.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// Displayed fingerprint length. 128 bits resist second-preimage attacks and can be copied from a screen.
+/// Number of fingerprint bytes that are displayed. 128 bits resist second-preimage attacks and can be copied from a screen.
 const SHOWN_BYTES: usize = 16;
 
 /// An endpoint for maintenance sessions, with an ephemeral key.
@@ -51,7 +51,7 @@ impl MaintenanceEndpoint {
         shown(self.key)
     }
 
-    /// Accepts a connection on the machine. Fails on a timeout or a different protocol.
+    /// Accepts a connection, on the machine that is in maintenance mode. Fails on a timeout or a different protocol.
     pub async fn accept(&self, stream: TcpStream, remote: SocketAddr) -> io::Result<Session> {
         let secured = timeout(TIMEOUT, self.tls.accept(stream, remote)).await??;
         if secured.protocol != Protocol::Setup {
@@ -107,7 +107,7 @@ pub fn shown(key: Fingerprint) -> String {
     groups.collect::<Vec<String>>().join("-")
 }
 
-/// Compares a typed fingerprint, ignoring dashes and case.
+/// Compares a fingerprint that a user typed with the displayed one, ignoring dashes and case.
 #[must_use]
 pub fn is_same(typed: &str, shown: &str) -> bool {
     typed.replace('-', "").eq_ignore_ascii_case(&shown.replace('-', ""))

@@ -48,7 +48,8 @@ pub enum OperatorError {
     },
     #[error("{first} and {second} are one machine ({name})")]
     Same { first: SocketAddr, second: SocketAddr, name: String },
-    /// A machine rejected the request. Machines that already accepted it keep waiting for this one until they get a new request.
+    /// A machine rejected the request. Machines that already accepted it keep waiting for the rejecting machine until they get a new
+    /// request.
     #[error("{name}: {reason}")]
     Refused { name: String, reason: String },
     #[error("unexpected response from {address}")]

@@ -48,7 +48,7 @@ pub struct Config {
     pub addresses: Vec<IpAddr>,
     /// Addresses of other machines, from the config.
     pub listed: Vec<SocketAddr>,
-    /// Previously seen peer addresses.
+    /// Peer addresses cached by an earlier process.
     pub hints: Vec<SocketAddr>,
     /// Whether to use multicast discovery.
     pub multicast: bool,
@@ -56,7 +56,7 @@ pub struct Config {
     pub pace: PeerTimeouts,
     /// The monotonic clock used for [`ReceivedHello::at`].
     pub clock: Arc<dyn Fn() -> Duration + Send + Sync>,
-    /// The first hello.
+    /// The status message (hello) to send to peers until another is published.
     pub hello: Hello,
 }
 
@@ -74,7 +74,7 @@ pub trait Services: Send + Sync {
     /// Handles a store message from a member. Returns `None` while there is no local store.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;
 
-    /// Builds the rejection for a cluster machine that acts as a Raft member but is not one.
+    /// Builds the reply that rejects a Raft message from a cluster machine that is not a Raft member.
     fn reject_non_member(&self, message: Message) -> Message;
 
     /// Whether this key belongs to a node of the cluster.
@@ -92,19 +92,19 @@ pub trait Services: Send + Sync {
 pub enum StartError {
     #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
-    /// Usually, the port is in use.
+    /// The listen address could not be bound, usually because the port is in use.
     #[error("cannot listen for peers on {address}")]
     Listen {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
-    /// The hello epoch could not be generated.
+    /// The random value that identifies this process start to peers could not be generated.
     #[error("cannot generate a random number")]
     Random(#[from] getrandom::Error),
 }
 
-/// The currently published hello.
+/// The status message (hello) that this machine currently sends to its peers.
 pub(crate) struct CurrentHello {
     hello: Hello,
     count: u64,
@@ -185,7 +185,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Starts listening, discovering peers and sending hellos. Fails if the port cannot be bound.
+    /// Starts listening, discovering peers and sending status messages (hellos). Fails if the port cannot be bound.
     pub async fn start(config: Config, services: Arc<dyn Services>) -> Result<Self, StartError> {
         let listener = listen::bind(config.listen)
             // Accepted connections inherit the MSS and advertise it.
@@ -258,7 +258,8 @@ impl Peers {
         self.shared.heard.subscribe()
     }
 
-    /// Proposes a member set to a peer. Fails if the peer rejects it or is unreachable. Hellos also carry the outcome.
+    /// Proposes a member set to a peer. Fails if the peer rejects it or is unreachable. The peer's status messages (hellos) also carry the
+    /// outcome.
     pub async fn propose(&self, to: Fingerprint, set: MemberSet) -> Result<(), String> {
         let unreachable = || "there is no session to the peer".to_owned();
         let session = self.shared.sessions.lock().get(&to).cloned().ok_or_else(unreachable)?;
@@ -297,8 +298,8 @@ impl Peers {
         self.shared.reach(key, &[address], Protocol::Meet).await.is_ok()
     }
 
-    /// Sets fallback addresses for [`Peers::open`], for machines that are unreachable at their own. They are not gossiped or used for
-    /// hellos or Raft.
+    /// Sets fallback addresses for [`Peers::open`], for machines that are unreachable at their own addresses. Fallback addresses are not
+    /// gossiped, and are not used for discovery or Raft.
     pub fn set_fallback_addresses(&self, fallback_addresses: BTreeMap<Fingerprint, IpAddr>) {
         *self.fallback_addresses.lock().unwrap_or_else(PoisonError::into_inner) =
             fallback_addresses;
@@ -321,7 +322,7 @@ impl Peers {
         });
     }
 
-    /// Enables large-cluster mode, in which only Raft members take part in discovery, with these machines. Also used to disable the mode.
+    /// Enables large-cluster mode with these machines, or disables it with `None`. In this mode only Raft members take part in discovery.
     pub fn set_crowd(&self, crowd: Option<LargeCluster>) {
         self.shared.crowd.send_replace(crowd);
     }
@@ -340,13 +341,13 @@ impl Peers {
         self.shared.learn(&[address], None);
     }
 
-    /// Returns known peer addresses, to cache for the next run.
+    /// Returns known peer addresses, to cache for the next process start.
     #[must_use]
     pub fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         self.shared.known()
     }
 
-    /// Returns the latest peer error, if it persists.
+    /// Returns the latest error from communicating with peers, if it still recurs.
     #[must_use]
     pub fn last_error(&self) -> Option<String> {
         self.shared.warnings.last()
@@ -420,7 +421,7 @@ impl Shared {
         }
     }
 
-    /// The hello to be sent now.
+    /// Builds the status message (hello) to send now.
     pub(crate) fn hello(&self) -> HelloFrame {
         let known = self.known().into_iter().take(GOSSIP_MAX).collect();
         let published = self.published.borrow();
@@ -433,8 +434,8 @@ impl Shared {
         }
     }
 
-    /// Records a peer's hello. Returns `None` if its identity does not match the key. Only a response on an outbound session marks the peer
-    /// reachable.
+    /// Records a peer's status message (hello). Returns `None` if its identity does not match the key. Only a response on an outbound
+    /// session (`asked`) marks the peer reachable.
     pub(crate) fn hear(&self, key: Fingerprint, frame: HelloFrame, asked: bool) -> Option<()> {
         if frame.hello.machine.fingerprint() != key {
             return None;
@@ -451,7 +452,7 @@ impl Shared {
         Some(())
     }
 
-    /// Dials all addresses concurrently and returns the first connection that presents the key.
+    /// Dials all addresses concurrently and returns the first connection whose peer presents the expected key.
     pub(crate) async fn reach(
         &self,
         key: &[u8],

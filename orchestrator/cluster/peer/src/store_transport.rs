@@ -23,7 +23,7 @@ use crate::tls::{AuthenticatedStream, Protocol};
 
 /// Maximum frame size: an append with the largest transaction (8 MiB), plus headroom.
 const FRAME_BYTES: usize = 12 * 1024 * 1024;
-/// Maximum frame size from a non-member, enough for a vote request or a leader heartbeat.
+/// Maximum frame size from a machine that is not a Raft member, enough for a vote request or a leader heartbeat.
 const NON_MEMBER_FRAME_BYTES: usize = 4 * 1024;
 /// Memory budget for all incoming frames, even from members, in units of [`BUDGET_UNIT_BYTES`].
 pub(crate) const BUDGET_UNITS: usize = 4 * FRAME_BYTES / BUDGET_UNIT_BYTES;
@@ -32,7 +32,7 @@ const BUDGET_UNIT_BYTES: usize = 1024;
 const QUEUE: usize = 256;
 /// Maximum number of requests served concurrently per connection.
 const SERVED_MAX: usize = 64;
-/// Write batch size, which bounds how long a heartbeat waits.
+/// Maximum size of one write batch, which bounds how long a heartbeat waits behind it.
 const BATCH_BYTES: usize = 64 * 1024;
 
 /// Selects one of the two connections to a member.
@@ -148,7 +148,7 @@ async fn connect(
     Ok((shared.reach(key, addresses, Protocol::Store).await?, cluster))
 }
 
-/// In-flight requests, by number.
+/// In-flight requests, by request number.
 #[derive(Default)]
 struct Pending {
     answers: BTreeMap<u64, (Instant, ReplySender)>,
@@ -156,7 +156,7 @@ struct Pending {
 }
 
 impl Pending {
-    /// Whether a request has been pending for longer than the timeout with no response of any kind in that time.
+    /// Whether a request has been pending for longer than `time_limit`, and no response to any request arrived in that time.
     fn is_stalled(&self, time_limit: Duration) -> bool {
         let oldest = self.answers.values().next().map(|(asked, _)| *asked);
         oldest.is_some_and(|asked| {
@@ -294,7 +294,7 @@ pub(crate) async fn serve(
     tracing::debug!(%remote, %key, %error, "Raft connection closed");
 }
 
-/// Rejects each message until the machine becomes a member, then closes so that it reconnects.
+/// Rejects each of a machine's Raft messages until it becomes a member, then closes the connection so that it reconnects.
 async fn reject_non_member(shared: &Shared, mut secured: AuthenticatedStream) -> FrameError {
     while shared.pinned.borrow().member_of(&secured.key).is_none() {
         let bytes = match frame::read(&mut secured.stream, NON_MEMBER_FRAME_BYTES).await {

@@ -5,10 +5,10 @@ use std::time::Duration;
 /// Peer timeouts and intervals. Emulated machines scale them up.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerTimeouts {
-    /// Interval between hellos and between announcements.
+    /// Interval between status messages (hellos) to a peer, and between multicast announcements.
     pub hello: Duration,
-    /// Timeout after which a silent peer is unreachable and a stalled connection is broken. Four hello intervals tolerate losing one hello
-    /// and its retransmission.
+    /// Time after which a silent peer counts as unreachable and a stalled connection as broken. It is four status message (hello)
+    /// intervals, which tolerates losing one message and its retransmission.
     pub peer_timeout: Duration,
     /// Timeout for connecting and authenticating. A handshake takes about 10 ms, and a lost SYN is retransmitted after 1 s.
     pub connect: Duration,
@@ -31,7 +31,8 @@ impl Default for PeerTimeouts {
 }
 
 impl PeerTimeouts {
-    /// Scales the timeouts for a slow machine. The hello interval is unchanged, because slowness does not cause loss.
+    /// Scales the timeouts for a slow machine. The interval between status messages (hellos) is unchanged, because slowness does not cause
+    /// packet loss.
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {
         Self {

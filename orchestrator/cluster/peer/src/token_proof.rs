@@ -19,7 +19,7 @@ const PROOF_FRAME_BYTES: usize = 256;
 /// Maximum hostname length (RFC 1123).
 const NAME_BYTES_MAX: usize = 63;
 
-/// Keys derived from the token, one per purpose for domain separation.
+/// Keys derived from the cluster token, one per purpose for domain separation.
 #[derive(Clone)]
 pub(crate) struct TokenKeys {
     proof: hmac::Key,
@@ -38,7 +38,7 @@ impl TokenKeys {
     }
 }
 
-/// The secret of machines that may vote. Its proofs are bound to one identity key and are useless with any other.
+/// The secret of machines that may become voters. A proof of it is bound to one identity key and is useless with any other.
 #[derive(Clone)]
 pub(crate) struct VoterToken(hmac::Key);
 
@@ -77,7 +77,8 @@ impl Side {
     }
 }
 
-/// The first message from each side. A voter token proof may follow in the same frame, where older versions ignore it.
+/// The first message from each side of a connection, which proves the cluster token. A voter token proof may follow in the same frame,
+/// where older versions ignore it.
 #[derive(Serialize, Deserialize)]
 enum ProofMessage {
     V1 { name: String, proof: [u8; 32] },
@@ -93,11 +94,11 @@ pub(crate) enum ProofError {
     Frame(#[from] FrameError),
 }
 
-/// A peer that has proven the token.
+/// A peer that has proven the cluster token.
 pub(crate) struct AuthenticatedPeer {
-    /// Self-reported.
+    /// The name that the peer reports for itself, which is not verified.
     pub(crate) name: String,
-    /// Whether the peer also has the voter token, or this side has none to check.
+    /// Whether the peer also has the voter token, or this machine has no voter token to check against.
     pub(crate) is_vouched: bool,
 }
 
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn opening_is_compatible_with_and_without_voter_proof() {
+    fn cluster_token_proof_decodes_with_and_without_a_voter_token_proof() {
         let opening = || ProofMessage::V1 { name: "n".repeat(NAME_BYTES_MAX), proof: [1; 32] };
         let older = postcard::to_stdvec(&opening()).expect("bytes");
         assert!(matches!(opened(&older), Ok((_, None))));

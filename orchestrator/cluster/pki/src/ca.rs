@@ -62,7 +62,7 @@ const CLUSTER: CaPurpose =
 /// Retry interval until the store has a leader.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// The stored form of a CA.
+/// The stored form of a CA: its root certificates and keys, with their rotation state.
 type Roots = RotationRing<RootCa>;
 
 /// The cluster's certificate authority.
@@ -80,7 +80,7 @@ impl CaPurpose {
         Ok(Some(roots))
     }
 
-    /// Stores the first root unless one exists. In a race, the first write wins.
+    /// Stores the CA's first root certificate unless one exists. In a race, the first write wins.
     async fn begin(self, store: &dyn StoreHandle, record: &[u8]) -> Result<(), StoreError> {
         if store.read().await?.get(self.key).is_none() {
             let transaction = Transaction {
@@ -100,7 +100,7 @@ impl CaPurpose {
 }
 
 impl CertificateAuthority {
-    /// Loads the cluster CA, creating it if no voter has yet. Waits for a leader if the local replica does not have it.
+    /// Loads the cluster CA, creating it if no voter has yet. Waits for a leader if the local store replica does not have the CA.
     pub async fn obtain(store: &dyn StoreHandle) -> anyhow::Result<Self> {
         Self::obtain_for(CLUSTER, store).await
     }
@@ -202,7 +202,7 @@ fn bundle(roots: &Roots) -> String {
     roots.entries().map(|it| it.key.certificate.as_str()).collect()
 }
 
-/// Builds the node subject that the API's authorizer expects.
+/// Builds the certificate subject by which the API server's authorizer recognizes a node.
 fn subject(node: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, format!("{}{node}", authentication::NODE_PREFIX));
@@ -210,7 +210,7 @@ fn subject(node: &str) -> DistinguishedName {
     subject
 }
 
-/// A fixed notBefore that predates every cluster.
+/// Returns a fixed `notBefore` time that predates every cluster.
 fn not_before() -> anyhow::Result<OffsetDateTime> {
     Ok(Date::from_calendar_date(2020, Month::January, 1)?.midnight().assume_utc())
 }

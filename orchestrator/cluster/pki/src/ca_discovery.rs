@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proof_depends_on_the_token_the_server_and_the_nonce() {
+    fn ca_discovery_proof_depends_on_token_server_certificate_and_nonce() {
         let nonce = |fill: u8| URL_SAFE_NO_PAD.encode([fill; ca_discovery::NONCE_BYTES]);
         let proof = |prover: CaDiscoveryHandler, nonce: &str| {
             prover.answer(nonce).expect("an answer")[ca_discovery::PROOF_FIELD].clone()

@@ -26,7 +26,7 @@ use time::OffsetDateTime;
 
 use crate::ca::{CLIENT_LIFETIME, CertificateAuthority, ClientCertRequest};
 
-/// Signers for kubelets.
+/// The CSR signer names for kubelet certificates.
 const NODE_SIGNERS: [&str; 2] =
     ["kubernetes.io/kube-apiserver-client-kubelet", "kubernetes.io/kubelet-serving"];
 /// Delay before a full resync after a failed status write.
@@ -39,7 +39,7 @@ pub struct Signer {
 
 /// The action to take for a CSR.
 enum SignDecision {
-    /// Ignore it: it is unapproved, for another signer or already finished.
+    /// Ignore the CSR, because it is unapproved, already finished or for another signer.
     Leave,
     /// Sign this certificate.
     Sign(Box<ClientCertRequest>),

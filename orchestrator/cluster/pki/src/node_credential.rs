@@ -32,7 +32,7 @@ use crate::ca::{NODE_LIFE, PublishedKeys};
 
 pub use certificate::{InvalidCredential, ValidCredential};
 
-/// Subdirectory of the identity directory.
+/// The credential's directory, relative to the identity directory.
 const DIRECTORY: &str = "api";
 const PAIR: &str = "node.pem";
 const AUTHORITY: &str = "authority.pem";
@@ -41,7 +41,7 @@ const KUBECONFIG: &str = "kubeconfig";
 /// Intervals of the credential reconciler.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalIntervals {
-    /// Check interval for a valid certificate. Polling is cheap and tolerates clock jumps.
+    /// Interval between checks of a valid certificate. Polling is cheap and tolerates clock jumps.
     pub(crate) check: Duration,
     /// Retry delay when no voter is reachable.
     pub(crate) retry: Duration,

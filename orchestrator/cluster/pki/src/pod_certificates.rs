@@ -18,7 +18,7 @@ use podium_types::{ObjectKey, Step, object};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 
-/// Length of the key fingerprint prefix that names a request: 96 bits.
+/// Number of characters of the key fingerprint (96 bits) that are used in a PodCertificateRequest's name.
 const NAME_CHARS: usize = 24;
 /// PKCS#8 v1 prefix for an Ed25519 seed (RFC 8410, section 7). `ring` would write v2, which OpenSSL in many images cannot read.
 const ED25519_HEAD: [u8; 16] = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
@@ -95,7 +95,7 @@ fn failed(error: impl std::fmt::Display) -> CertificateError {
     CertificateError(error.to_string())
 }
 
-/// Generates a key and a DER request that only proves possession.
+/// Generates a key, and a DER CSR whose only purpose is to prove possession of the key.
 fn new_key(key_type: &str) -> Result<(KeyPair, Vec<u8>), CertificateError> {
     let key = match key_type {
         "ECDSAP256" => KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),

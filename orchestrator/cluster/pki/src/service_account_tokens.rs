@@ -63,7 +63,7 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
     }
 }
 
-/// Whether every Podium node can mount tokens. A node without status is new, so it can.
+/// Whether every Podium node can mount ServiceAccount tokens. A Node without status is new, so it counts as able to.
 fn nodes_support_tokens(view: &View) -> bool {
     let all = ObjectKey::prefix(&resources::NODES, None);
     let nodes = view.range(&all).map(|record| serde_json::from_slice::<Value>(&record.value));

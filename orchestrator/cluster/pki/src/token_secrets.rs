@@ -20,11 +20,11 @@ use podium_uplink::informer::{Informer, InformerEvent};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
-/// The Secret type, as JSON.
+/// The `type` of a ServiceAccount token Secret, as a JSON string.
 const TYPE: &str = r#""kubernetes.io/service-account-token""#;
 const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
-/// The expiry of the tokens, 2200-01-01. Verifiers require the claim, and some store it as 64-bit nanoseconds.
+/// The expiry of the tokens, 2200-01-01, in Unix seconds. Verifiers require the `exp` claim, and some store it as 64-bit nanoseconds.
 const EXPIRY: i64 = 7_258_118_400;
 /// The delay before a full resync after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn token_secret_follows_its_account_and_the_signing_key() {
+    async fn token_secret_is_updated_when_its_service_account_or_signing_key_changes() {
         let (store, clock) = (EphemeralStore::default(), Arc::new(SystemClock::default()));
         let pipeline =
             Pipeline::new(Arc::new(store.clone()), clock, Arc::new(SystemIds), Config::default());

@@ -137,7 +137,7 @@ async fn measure(leader: &TokioStore, clients: u64, span: Duration) -> (f64, Dur
     (rate, times[times.len() / 2], times[times.len() * 99 / 100])
 }
 
-/// Measures write downtime when the leader is partitioned or transfers leadership. Each other member starts a write every 10 ms.
+/// Measures write downtime when the leader is partitioned or transfers leadership. Every other member starts a write every 10 ms.
 async fn gap(wire: &LocalNetwork, stores: &[TokioStore], silent: bool) -> Duration {
     let leader = leader(stores).await;
     let id = leader.status().member;

@@ -19,9 +19,10 @@ pub struct Config {
     pub log: LogLimits,
     /// Encryption at rest for the log and snapshots.
     pub encryption: Option<Encryption>,
-    /// The highest feature level understood. Only tests override [`FeatureLevel::SUPPORTED`].
+    /// The highest store format version (feature level) that this member can read. Only tests override [`FeatureLevel::SUPPORTED`].
     pub supports: FeatureLevel,
-    /// The feature level announced. Only tests override [`FeatureLevel::OFFERED`], to emulate other versions.
+    /// The store format version (feature level) that this member announces to the cluster. Only tests override [`FeatureLevel::OFFERED`],
+    /// to emulate other versions.
     pub offers: FeatureLevel,
     /// Injected bugs, for the simulator.
     pub bugs: Bugs,
@@ -51,25 +52,25 @@ pub struct Timings {
     pub heartbeat: Duration,
     /// How long a candidate waits for votes. Also the lower bound of the random delay before a failed election is retried.
     pub election_min: Duration,
-    /// Upper bound of the election retry delay, and the leader lease: a member that heard from the leader within this time rejects other
-    /// candidates. After it expires, voters campaign in a fixed order (`store::succession`).
+    /// Upper bound of the election retry delay. Also the leader lease: a member that heard from the leader within this time rejects other
+    /// candidates. After the lease expires, voters start elections in a fixed order (`store::election_order`).
     pub election_max: Duration,
     /// Timeout for one snapshot chunk.
     pub snapshot_part: Duration,
     /// Timeout after which a read or write reports an unknown outcome.
     pub request: Duration,
-    /// Minimum history retention.
+    /// Minimum time for which the watch history is retained.
     pub history: Duration,
-    /// Interval at which the leader proposes compaction. Together with the retention it is under 10 minutes.
+    /// Interval at which the leader proposes compaction. This interval plus the history retention is under 10 minutes.
     pub compaction: Duration,
     /// Interval of background maintenance: snapshots, disk-full handling and repair.
     pub maintenance: Duration,
 }
 
 impl Default for Timings {
-    /// A leader is replaced after six missed heartbeats. Writes resume within a second, yet neither a CPU stall of a third of a second nor
-    /// a TCP retransmission (200 ms) causes an election. A vote takes two fsyncs, which fit in 500 ms even on slow disks. History retention
-    /// is Kubernetes' compaction default of 5 minutes.
+    /// With these defaults, a leader is replaced after six missed heartbeats. Writes resume within a second, yet neither a CPU stall of a
+    /// third of a second nor a TCP retransmission (200 ms) causes an election. A vote takes two fsyncs, which fit in 500 ms even on slow
+    /// disks. History retention is Kubernetes' compaction default of 5 minutes.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -91,9 +92,9 @@ pub struct LogLimits {
     pub segment_bytes: u64,
     /// Log growth in bytes that triggers a snapshot.
     pub snapshot_bytes: u64,
-    /// Log growth in entries that triggers a snapshot. Both thresholds also bound the in-memory log.
+    /// Log growth in entries that triggers a snapshot. This and `snapshot_bytes` also bound the in-memory log.
     pub snapshot_records: u64,
-    /// Number of entries retained before a snapshot, for slightly lagging members.
+    /// Number of log entries kept although a snapshot covers them, so that a slightly lagging member needs no snapshot.
     pub keep_records: u64,
 }
 
@@ -102,8 +103,8 @@ impl LogLimits {
     const SMALL_STATE_BYTES: u64 = 8 * 1024 * 1024;
 
     /// Scales the limits to the state size. With the defaults, a snapshot is taken when the log reaches half the state's size. Snapshots
-    /// thus write about twice the changed bytes at any state size. The in-memory log adds at most half the state's size, and less where
-    /// they share values.
+    /// thus write about twice the changed bytes at any state size. The in-memory log adds at most half the state's size, and less where log
+    /// and state share values.
     #[must_use]
     pub fn for_state(self, state_bytes: u64) -> Self {
         let grown = |limit: u64| {

@@ -45,7 +45,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// Returns the file size in bytes.
     fn length(&self) -> BoxFuture<'_, io::Result<u64>>;
 
-    /// Up to `length` bytes from `offset`; fewer only at the end of the file.
+    /// Reads `length` bytes from `offset`, or fewer at the end of the file.
     fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>>;
 
     /// Writes all bytes at `offset`, growing the file as far as needed.
@@ -59,7 +59,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// Makes everything that was written durable.
     fn sync(&self) -> BoxFuture<'_, io::Result<()>>;
 
-    /// [`DiskFile::write`], then [`DiskFile::sync`], in one go where that is cheaper.
+    /// [`DiskFile::write`], then [`DiskFile::sync`], as one operation where that is cheaper.
     fn write_synced(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             self.write(offset, bytes).await?;

@@ -38,9 +38,9 @@ const OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 pub struct Encryption {
     /// Source of cryptographic randomness: [`Encryption::system_random`], or the simulator's.
     pub random: fn(&mut [u8]) -> io::Result<()>,
-    /// If set, a member with an empty disk creates a key dated at this Unix time before its first write. Otherwise it writes plaintext
-    /// until [`Store::rotate_key`](crate::Store::rotate_key), which versions before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can
-    /// read.
+    /// If set, a member with an empty disk creates a key dated at this Unix time before its first write. Otherwise it writes plaintext,
+    /// which versions before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read, until
+    /// [`Store::rotate_key`](crate::Store::rotate_key) is called.
     pub begins_seconds: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl Encryption {
 /// The status of a member's current encryption key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyStatus {
-    /// Increases with each rotation.
+    /// The key's number, which increases with each rotation.
     pub number: u64,
     /// Creation time, in Unix seconds.
     pub made_seconds: u64,
@@ -62,7 +62,7 @@ pub struct KeyStatus {
     pub alone: bool,
 }
 
-/// One key, ready for use.
+/// An encryption key, initialised for use.
 pub(crate) struct Key {
     written: v3::Key,
     cipher: LessSafeKey,
@@ -95,7 +95,7 @@ impl Key {
         std::array::from_fn(|at| bytes[at])
     }
 
-    /// Appends the encryption of `clear`, with `place` as associated data.
+    /// Encrypts `clear` with `place` as associated data, and appends the result to `out`.
     pub(crate) fn encrypt(&self, place: &[u8], clear: &[u8], out: &mut Vec<u8>) {
         let nonce = self.nonce();
         out.reserve(clear.len() + OVERHEAD_BYTES);
@@ -107,7 +107,7 @@ impl Key {
         out.extend_from_slice(tag.expect("a frame is far below 256 GiB").as_ref());
     }
 
-    /// Returns `None` if authentication with this key and associated data fails.
+    /// Decrypts in place. Returns `None` if authentication with this key and the associated data `place` fails.
     pub(crate) fn decrypt<'a>(&self, place: &[u8], bytes: &'a mut [u8]) -> Option<&'a [u8]> {
         let (nonce, rest) = bytes.split_first_chunk_mut()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
@@ -123,7 +123,7 @@ impl Key {
     }
 }
 
-/// Associated data shared by all log entries, since each contains its own position.
+/// The associated data of all log entries. It can be constant, because each entry contains its own position.
 const ENTRY: &[u8] = b"entry";
 
 /// A member's key ring. The default has encryption disabled.
@@ -131,7 +131,7 @@ const ENTRY: &[u8] = b"entry";
 pub(crate) struct Keys {
     encryption: Option<Encryption>,
     held: Mutex<Option<KeyState>>,
-    /// Locked while the keys change.
+    /// The key file, locked while the keys change.
     file: futures::lock::Mutex<Option<Arc<dyn DiskFile>>>,
 }
 
@@ -200,7 +200,7 @@ impl Keys {
         postcard::from_bytes(self.numbered(entry.key)?.decrypt(ENTRY, &mut bytes)?).ok()
     }
 
-    /// Adds a new current key with at least this number. Does nothing while the previous key still exists. `blank` means that there are no
+    /// Adds a new current key, numbered at least `least`. Does nothing while the previous key still exists. `blank` means that there are no
     /// files to re-encrypt.
     pub(crate) async fn add(&self, least: u64, made_seconds: u64, blank: bool) -> io::Result<()> {
         let file = self.file.lock().await;
@@ -247,7 +247,7 @@ impl Keys {
     }
 }
 
-/// Pads the frame to a whole slot, so that no part of a longer frame survives.
+/// Encodes the keys, padded to fill a slot of the key file, so that no part of an earlier, longer frame survives.
 fn place(written: &v3::Keys) -> Bytes {
     let mut frame = format::to_vec(written);
     frame.resize(SLOT_BYTES as usize, 0);

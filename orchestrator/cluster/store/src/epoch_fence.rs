@@ -20,10 +20,10 @@ use crate::format::v1;
 use crate::member::MemberId;
 use crate::planted_bugs::{Bug, Bugs};
 
-/// Number of low term bits that count elections within a recovery epoch.
+/// Number of low bits of a Raft term that count elections. The high bits are the recovery epoch, which each quorum recovery raises.
 const ELECTION_BITS: u32 = 32;
-/// Range of the epoch increment, which derives from the random member ID. Two partitioned survivors that are both recovered almost always
-/// get different epochs, so one yields when they reconnect.
+/// Range of the amount by which a quorum recovery raises the epoch. The amount derives from the random member ID, so two partitioned
+/// survivors that are both recovered almost always get different epochs, and one yields when they reconnect.
 const STEPS: u64 = 1 << 16;
 
 /// Returns the recovery epoch of a Raft term. Each quorum recovery starts a higher epoch.
@@ -32,7 +32,7 @@ pub fn era(term: u64) -> u64 {
     term >> ELECTION_BITS
 }
 
-/// Returns the first term of the epoch that this member would start after the given term.
+/// Returns the first Raft term of the new epoch if this member runs a quorum recovery after term `last`.
 pub(crate) fn recovery_term(last: u64, member: MemberId) -> u64 {
     era(last).saturating_add(1).saturating_add(member.0 % STEPS) << ELECTION_BITS
 }
@@ -48,11 +48,11 @@ pub(crate) enum SenderEpoch {
     Ahead,
 }
 
-/// Tracks this member's recovery epoch and whether it is superseded.
+/// Tracks this member's recovery epoch, and whether a later quorum recovery has excluded the member.
 pub(crate) struct EpochFence {
-    /// The local epoch. `None` for an empty member, which adopts the epoch of its first sender.
+    /// This member's recovery epoch. `None` for a member without data, which adopts the epoch of the first message that it receives.
     own: Mutex<Option<u64>>,
-    /// Whether a later epoch has been seen.
+    /// Whether a later recovery epoch has been seen, which means that the cluster was recovered without this member.
     superseded: AtomicBool,
     notify: Mutex<Option<oneshot::Sender<()>>>,
     notified: Shared<oneshot::Receiver<()>>,
@@ -77,7 +77,7 @@ impl EpochFence {
         }
     }
 
-    /// Classifies a sender by its term.
+    /// Compares the recovery epoch in a sender's term with this member's.
     pub(crate) fn classify(&self, from: MemberId, term: u64) -> SenderEpoch {
         let theirs = era(term);
         let ours = {
@@ -104,7 +104,7 @@ impl EpochFence {
         }
     }
 
-    /// Checks the epoch of a reply before it is used.
+    /// Checks a reply's recovery epoch before the reply is used.
     pub(crate) fn check_reply(&self, from: MemberId, reply: &v1::Reply) -> Result<(), CallError> {
         if let v1::Reply::HigherVote(vote)
         | v1::Reply::SnapshotInstalled(vote)
@@ -125,7 +125,7 @@ impl EpochFence {
         self.superseded.load(Access::Acquire)
     }
 
-    /// Marks this member as superseded.
+    /// Records that the cluster was recovered without this member.
     pub(crate) fn supersede(&self) {
         self.superseded.store(true, Access::Release);
         if let Some(notify) = self.notify.lock().unwrap_or_else(PoisonError::into_inner).take() {
@@ -134,13 +134,13 @@ impl EpochFence {
         }
     }
 
-    /// Resolves when this member is superseded, or with `false` when it is dropped.
+    /// Resolves with `true` when this member learns that the cluster was recovered without it, or with `false` when the fence is dropped.
     pub(crate) fn until_superseded(&self) -> BoxFuture<'static, bool> {
         let notified = self.notified.clone();
         async move { notified.await.is_ok() }.boxed()
     }
 
-    /// Whether the startup probe of peers is still pending.
+    /// Whether this member has yet to ask its peers, after starting, if it missed a quorum recovery.
     pub(crate) fn is_probing(&self) -> bool {
         self.probing.load(Access::Acquire)
     }
@@ -165,7 +165,7 @@ mod tests {
     const OTHER: MemberId = MemberId(2);
 
     #[test]
-    fn new_epoch_exceeds_earlier_terms_and_differs_per_member() {
+    fn new_recovery_epoch_exceeds_earlier_terms_and_differs_per_member() {
         let last = 70_000 << 32 | 17;
         let one = recovery_term(last, MemberId(0xffff_0000));
         assert_eq!(one, 70_001 << 32);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_member_adopts_first_epoch_and_keeps_it() {
+    fn member_without_data_adopts_the_first_recovery_epoch_it_sees() {
         let fence = EpochFence::new(None, false, Bugs::NONE);
         assert_eq!(fence.classify(OTHER, 3 << 32 | 5), SenderEpoch::SameEpoch);
         assert_eq!(fence.classify(OTHER, 3 << 32 | 9), SenderEpoch::SameEpoch);

@@ -42,7 +42,7 @@ pub enum StoreError {
         /// Whether the write was already in flight.
         outcome_unknown: bool,
     },
-    /// The transaction's first attempt is so old that its outcome may have been evicted.
+    /// The transaction was first attempted so long ago that its outcome may no longer be cached.
     #[error("the transaction is too old for its outcome to be known")]
     Expired,
     #[error("malformed transaction: {reason}")]
@@ -62,9 +62,9 @@ pub enum StoreError {
     TooNew { required: FeatureLevel, supported: FeatureLevel },
     #[error("member {member} does not support store format (feature level) {level}")]
     NotKnownByAll {
-        /// The requested level.
+        /// The requested feature level (store format version).
         level: FeatureLevel,
-        /// A member that has not announced it.
+        /// A member that has not announced support for the level.
         member: MemberId,
     },
     /// A membership change is invalid or currently impossible.
@@ -73,7 +73,7 @@ pub enum StoreError {
     /// A permanent disk failure.
     #[error("the disk failed while {doing}")]
     Disk {
-        /// The operation and its object.
+        /// What was being done, and to which file.
         doing: String,
         #[source]
         source: Arc<io::Error>,

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-/// Runs `work`, and aborts if it panics.
+/// Runs `work`, and aborts the process if it panics.
 pub(crate) fn call<T>(work: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|payload| {
         let text = payload.downcast_ref::<String>().map(String::as_str);
@@ -17,7 +17,7 @@ pub(crate) fn call<T>(work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Boxes a future that aborts if it panics.
+/// Boxes a future, so that the process aborts if it panics.
 pub(crate) fn future<'a, T: 'a>(work: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, T> {
     let mut work = work.boxed();
     poll_fn(move |context| call(|| work.as_mut().poll(context))).boxed()
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_panic_aborts_although_the_caller_catches() {
+    fn store_panic_aborts_the_process_even_if_the_caller_catches_panics() {
         const CHILD: &str = "PODIUM_TEST_CHILD";
         if std::env::var_os(CHILD).is_some() {
             let _ = catch_unwind(|| future::<()>(async { panic!("injected") }).now_or_never());

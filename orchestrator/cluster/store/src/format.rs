@@ -21,7 +21,7 @@ pub(crate) mod v3;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Length and checksum.
+/// Size of a frame's header: length and checksum.
 pub(crate) const HEAD_BYTES: usize = 8;
 /// Maximum frame size, larger than any transaction or replication batch.
 pub(crate) const FRAME_LIMIT_BYTES: usize = 64 * 1024 * 1024;
@@ -80,7 +80,7 @@ impl Kind {
     }
 }
 
-/// A type with a fixed encoding for one kind and version.
+/// A type whose encoding is fixed, and is identified by a frame kind and version.
 pub(crate) trait StableFormat: Serialize + DeserializeOwned {
     const KIND: Kind;
     const VERSION: u8;
@@ -116,7 +116,7 @@ pub(crate) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// The frame at the start of `bytes`.
+    /// Reads and verifies the frame at the start of `bytes`.
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, FormatError> {
         let (head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or_else(|| short(bytes))?;
         let (length, checksum) = head.split_at(4);
@@ -143,7 +143,7 @@ impl<'a> Frame<'a> {
         self.kind == T::KIND as u8 && self.version == T::VERSION
     }
 
-    /// Decodes a frame that [`Frame::is`] of this type.
+    /// Decodes the payload of a frame for which [`Frame::is`] has confirmed this type.
     pub(crate) fn decode<T: StableFormat>(&self) -> Result<T, FormatError> {
         let (kind, version) = (self.kind, self.version);
         if !self.is::<T>() {
@@ -165,7 +165,7 @@ fn little(bytes: &[u8]) -> u32 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
 }
 
-/// Appends the frame of a value.
+/// Encodes a value as a frame and appends it to `out`.
 pub(crate) fn write<T: StableFormat>(value: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn another_kind_is_not_decoded() {
+    fn frame_of_a_different_kind_is_not_decoded() {
         #[derive(serde::Serialize, serde::Deserialize, Debug)]
         struct NewerFormat(Position);
         impl super::StableFormat for NewerFormat {

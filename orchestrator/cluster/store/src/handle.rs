@@ -43,8 +43,8 @@ pub trait StoreHandle: Send + Sync {
     /// [`StoreError::TooOld`] or [`StoreError::Future`].
     fn view_at(&self, revision: Revision) -> Result<View, StoreError>;
 
-    /// Every event with a revision above `after` and a key that starts with `prefix`, in order
-    /// and without a gap. `after` may be ahead of what has been applied here.
+    /// Watches every event with a revision above `after` and a key that starts with `prefix`, in order and without a gap. `after` may be
+    /// ahead of the locally applied revision.
     ///
     /// # Errors
     /// [`StoreError::TooOld`].
@@ -65,7 +65,7 @@ pub trait StoreHandle: Send + Sync {
 pub struct LeaderState {
     /// Whether the member believes it is the leader.
     pub leads: bool,
-    /// The term of its last durable vote, which for a leader is the term that it leads.
+    /// The term of the member's last durable vote. For a leader, this is the term that it leads.
     pub term: u64,
 }
 
@@ -86,11 +86,11 @@ pub enum Role {
     Leader,
     /// Replicates the log and votes.
     Follower,
-    /// Asks for votes.
+    /// A voter that is running an election.
     Candidate,
     /// Replicates the log without voting.
     Learner,
-    /// Lost part of its log to corruption. Replicates, but neither votes nor leads until a leader has repaired it.
+    /// A member that lost part of its log to corruption. Replicates, but neither votes nor leads until a leader has repaired it.
     Damaged,
     /// Excluded by quorum recovery. No longer participates and must be added again.
     Superseded,
@@ -107,7 +107,7 @@ pub struct Status {
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<MemberId>,
-    /// The last revision applied here.
+    /// The last revision that this member has applied.
     pub applied: Revision,
     /// Index of the last applied log entry.
     pub applied_index: u64,
@@ -119,11 +119,11 @@ pub struct Status {
     pub snapshot_index: u64,
     /// The latest locally known membership.
     pub membership: Membership,
-    /// The cluster's feature level.
+    /// The cluster's feature level (store format version).
     pub feature_level: FeatureLevel,
     /// Number of keys in the current state.
     pub keys: usize,
-    /// Total size of all keys and values.
+    /// Total size of all keys and values, in bytes.
     pub state_bytes: usize,
     /// Bytes of the log since the last snapshot.
     pub log_bytes: u64,

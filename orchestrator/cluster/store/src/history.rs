@@ -12,15 +12,16 @@ use crate::record::Revision;
 use crate::view::View;
 use crate::watch::WatchEvent;
 
-/// Events between checkpoints. Undoing this many takes under a millisecond, and a checkpoint costs at most the map's inner nodes.
+/// Number of events between checkpoints (saved views of the state). Undoing this many takes under a millisecond, and a checkpoint retains
+/// at most the map's inner nodes.
 const CHECKPOINT_EVENTS: u64 = 1024;
 /// Memory overhead of an event, excluding the value that it retains.
 const EVENT_BYTES: usize = 160;
 /// Memory per record in the map's inner nodes.
 const SLOT_BYTES: usize = 32;
-/// Upper bound on the map nodes copied between two checkpoints. Each event copies a leaf and some of its ancestors.
+/// Upper bound on the size of the map nodes copied between two checkpoints. Each event copies a leaf and some of its ancestors.
 const CHECKPOINT_BYTES_MAX: usize = 1024 * 1024;
-/// The history may use the state size divided by this. Write rate and relist cost both grow with the cluster size.
+/// The history may use up to the state's size divided by this number, because write rate and relist cost both grow with the cluster size.
 const PART_OF_STATE: usize = 4;
 
 /// History retention limits.
@@ -46,7 +47,7 @@ pub(crate) struct History {
     /// The sequence number of `events[0]`, counted from process start.
     first: u64,
     bytes: usize,
-    /// The revision before `events[0]`.
+    /// The revision just before `events[0]`, which is the oldest available.
     oldest: Revision,
     /// Checkpoint views, each with the event sequence number at which it was taken.
     checkpoints: VecDeque<(u64, View)>,
@@ -132,7 +133,7 @@ impl History {
         Some((number, event))
     }
 
-    /// Advances `oldest` if no event at or before that revision remains.
+    /// Advances `oldest` to this revision if no event at or before it remains.
     pub(crate) fn skip_to(&mut self, revision: Revision) {
         if self.front().is_none_or(|front| front > revision) {
             self.oldest = self.oldest.max(revision);
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_bounded_by_bytes_and_grows_with_the_state() {
+    fn history_is_bounded_by_a_byte_limit_that_grows_with_the_state() {
         assert!((80..100).contains(&kept(10)), "{}", kept(10));
         assert!((700..1000).contains(&kept(4000)), "{}", kept(4000));
     }

@@ -50,11 +50,11 @@ pub(crate) enum Job<R: AsyncRuntime> {
     Reset {
         to: Position,
     },
-    /// Deletes whole segments up to this index.
+    /// Deletes the segments that end at or before this index.
     Purge {
         upto: u64,
     },
-    /// Starts a new segment, and returns the purge index that removes all older segments.
+    /// Starts a new segment, and returns the log index to purge to in order to remove all older segments.
     Cut {
         done: oneshot::Sender<u64>,
     },
@@ -74,7 +74,7 @@ pub(crate) enum Job<R: AsyncRuntime> {
 #[derive(Debug, Default)]
 pub(crate) struct LogCache {
     pub(crate) entries: VecDeque<Entry>,
-    /// The position before `entries`, which is purged or in a snapshot.
+    /// The position just before `entries[0]`. That entry has been purged or is in a snapshot.
     pub(crate) previous: Option<Position>,
     pub(crate) committed: Option<Position>,
     /// The last entry that is known to be durable.
@@ -161,7 +161,7 @@ impl Shared {
     }
 }
 
-/// The log, for openraft and for its readers.
+/// A handle to the Raft log, used by openraft and by the log's readers.
 pub(crate) struct Log<R: AsyncRuntime> {
     pub(crate) shared: Arc<Shared>,
     jobs: mpsc::UnboundedSender<Job<R>>,
@@ -205,12 +205,12 @@ impl<R: AsyncRuntime> Log<R> {
         self.shared.memory().bytes
     }
 
-    /// The last index that is purged, or in a snapshot only.
+    /// The last log index that has been purged or exists only in a snapshot.
     pub(crate) fn purged(&self) -> Option<u64> {
         self.shared.memory().previous.map(|position| position.index)
     }
 
-    /// Returns the purge index that leaves at most this many bytes.
+    /// Returns the log index up to which to purge so that at most this many bytes of entries remain.
     pub(crate) fn index_leaving(&self, bytes: u64) -> Option<u64> {
         let memory = self.shared.memory();
         let mut left = memory.bytes;
@@ -241,7 +241,8 @@ impl<R: AsyncRuntime> Log<R> {
         synced.await.map_err(|_| std::io::Error::other("the Raft log can no longer be written"))
     }
 
-    /// Starts a new segment. Yields the index at which [`Log::remove_files`] removes all older segments, unless the writer has stopped.
+    /// Starts a new segment. The receiver gets the index to pass to [`Log::remove_files`] to remove all older segments, unless the writer
+    /// has stopped.
     pub(crate) fn cut(&self) -> oneshot::Receiver<u64> {
         let (done, cut) = oneshot::channel();
         let _ = self.send(Job::Cut { done });

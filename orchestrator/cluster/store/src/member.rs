@@ -22,12 +22,12 @@ pub struct Member {
     pub public_key: Vec<u8>,
 }
 
-/// The members at one point of the log.
+/// The Raft membership at one position of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
     /// All voters and learners.
     pub members: BTreeMap<MemberId, Member>,
-    /// The voter set. During joint consensus there are two, and each needs a majority.
+    /// The sets of voters: normally one, but two during joint consensus, when each needs a majority.
     pub voters: Vec<std::collections::BTreeSet<MemberId>>,
 }
 
@@ -58,7 +58,7 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// Adds [`Guard::Bytes`](crate::Guard::Bytes).
     pub const BYTE_LIMIT: Self = Self(2);
-    /// Adds reading encrypted disks. Encryption is per member and does not require this cluster level: see
+    /// Adds the ability to read encrypted disks. Each member enables encryption by itself, even if the cluster is not at this level; see
     /// [`Encryption`](crate::Encryption).
     pub const ENCRYPTED: Self = Self(3);
     /// Adds [revision bumps](crate::Store::leap), in the same release as encryption.

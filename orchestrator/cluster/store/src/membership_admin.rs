@@ -12,7 +12,7 @@ use crate::state::Position;
 
 /// The leader's interface to the Raft membership.
 pub trait MembershipAdmin: Send + Sync {
-    /// Returns the membership and the caught-up members, or `None` if this member is not the leader.
+    /// Returns the membership and the members that have caught up with the log, or `None` if this member is not the leader.
     fn roll(&self) -> Option<MembershipSnapshot>;
 
     /// Applies one change. Returns once it is committed, without waiting for a new member to catch up.
@@ -36,7 +36,7 @@ pub struct MembershipSnapshot {
     pub term: u64,
     /// Members and voters. Two voter sets mean an unfinished joint-consensus change.
     pub membership: Membership,
-    /// Responsive, nearly caught-up members, including the leader.
+    /// The members that respond and have nearly caught up with the log, including the leader.
     pub caught_up: BTreeSet<MemberId>,
     /// The log position of this membership.
     pub(crate) position: Option<Position>,

@@ -64,7 +64,7 @@ impl Message {
         Self::encode(MessageKind::Reply, reply)
     }
 
-    /// Encodes an append request, in version 1 if possible, because older members know no other.
+    /// Encodes an AppendEntries request, in format version 1 if possible, because older members can read no other.
     pub(crate) fn append(request: v2::AppendRequest) -> Self {
         if request.entries.iter().any(|(_, payload)| matches!(payload, v2::Payload::Limited(_))) {
             return Self::encode(MessageKind::Append, &request);
@@ -106,7 +106,7 @@ impl Message {
         Ok(self.decode::<v1::ForwardRequest>()?.command.into())
     }
 
-    /// Returns the lowest feature level that can decode this message.
+    /// Returns the lowest feature level (store format version) that can decode this message.
     pub(crate) fn level(&self) -> FeatureLevel {
         match self.is::<v2::AppendRequest>() || self.is::<v2::ForwardRequest>() {
             true => FeatureLevel::BYTE_LIMIT,

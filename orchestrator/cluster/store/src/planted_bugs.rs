@@ -58,7 +58,7 @@ macro_rules! planted_bugs {
                 self.bits & (1 << bug as u32) != 0
             }
 
-            /// Always false in this build.
+            /// Returns false, because this build has no injected bugs.
             #[cfg(not(feature = "planted-bugs"))]
             #[allow(clippy::unused_self)]
             pub(crate) const fn has(self, _: Bug) -> bool {
@@ -83,10 +83,10 @@ planted_bugs! {
     SkipGuard = "skip_guard",
     /// A torn record at the end of the log is kept, and later records are appended after it.
     TornTailKept = "torn_tail_kept",
-    /// A vote is answered before it is durable.
+    /// A vote request is granted before the vote is durable.
     VoteNotSynced = "vote_not_synced",
     /// Every sixteenth key is left out of a snapshot.
     SnapshotDropsKey = "snapshot_drops_key",
-    /// A member adopts a later recovery epoch from a message.
+    /// A member adopts a later recovery epoch from a message, instead of stopping.
     FollowLaterEra = "follow_later_era",
 }

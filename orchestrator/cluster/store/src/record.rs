@@ -27,7 +27,7 @@ pub(crate) const LEAP_KEY: &str = "/store/leap";
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// The empty store, before any transaction.
+    /// The revision of the empty store, before any transaction.
     pub const ZERO: Self = Self(0);
 
     /// The revision that the next committed transaction gets.
@@ -52,7 +52,7 @@ pub struct Record {
     pub create_revision: Revision,
     /// The revision of the last put. This is what [`Guard::At`] compares.
     pub mod_revision: Revision,
-    /// How many puts the key has had since `create_revision`, starting with 1.
+    /// How many times the key has been written since `create_revision`, starting at 1.
     pub version: u64,
 }
 
@@ -80,13 +80,13 @@ pub enum Guard {
     At(Arc<str>, Revision),
     /// The key exists.
     Exists(Arc<str>),
-    /// After the transaction, the total size of keys and values is within this limit or has not grown. Must be the last guard. It always
-    /// passes until all members support [`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT).
+    /// After the transaction, the total size of keys and values is at most this many bytes or has not grown. This must be the last guard.
+    /// It always passes until all members support [`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT).
     Bytes(u64),
 }
 
 impl Guard {
-    /// Returns the guarded key, if any.
+    /// Returns the key that this precondition checks, if any.
     #[must_use]
     pub fn key(&self) -> Option<&Arc<str>> {
         match self {
@@ -96,7 +96,7 @@ impl Guard {
     }
 }
 
-/// One change. A transaction has at most one for a key.
+/// A change to one key. A transaction has at most one operation per key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Creates or replaces the key.
@@ -114,7 +114,7 @@ impl Operation {
         }
     }
 
-    /// Returns the requested revision if this is a revision bump.
+    /// Returns the requested revision if this operation is a revision bump, which makes the store skip ahead to that revision.
     pub(crate) fn leap(&self) -> Option<Revision> {
         match self {
             Self::Put { key, value } if **key == *LEAP_KEY => {
@@ -142,19 +142,19 @@ impl fmt::Display for TransactionId {
     }
 }
 
-/// Guards and operations that are applied atomically.
+/// Preconditions (guards) and operations that are applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
     /// Idempotency key: repeating an ID returns the first outcome and changes nothing.
     pub id: TransactionId,
-    /// Preconditions.
+    /// The preconditions, all of which must hold.
     pub guards: Vec<Guard>,
-    /// The changes to apply if all guards pass.
+    /// The changes to apply if all preconditions hold.
     pub operations: Vec<Operation>,
 }
 
 impl Transaction {
-    /// The limit of its [`Guard::Bytes`], if it has one.
+    /// The limit in the transaction's [`Guard::Bytes`], if it has one.
     #[must_use]
     pub fn byte_limit(&self) -> Option<u64> {
         match self.guards.last() {
@@ -207,16 +207,16 @@ impl Transaction {
 /// The result of a transaction. It is cached by ID for a while, so that retries get the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// All guards passed and all operations were applied.
+    /// All preconditions held and all operations were applied.
     Committed {
         /// The revision of the transaction, unique to it.
         revision: Revision,
     },
-    /// A guard failed and nothing happened.
+    /// A precondition failed, and nothing was changed.
     Refused {
-        /// Index of the first failed guard.
+        /// Index of the first failed precondition in the transaction's `guards`.
         guard: usize,
-        /// The current record of the guarded key, if any.
+        /// The current record of the key that the failed precondition checks, if any.
         current: Option<Arc<Record>>,
     },
 }

@@ -28,7 +28,7 @@ struct Watcher {
     prefix: String,
     after: Revision,
     cursor: u64,
-    /// Whether a matching event was evicted before delivery.
+    /// Whether an event for this watcher was evicted from the history before it was delivered.
     lost: bool,
     waker: Option<Waker>,
 }
@@ -86,7 +86,7 @@ impl Replica {
         self.inner.lock().unwrap_or_else(|_| crate::fatal::abort("the replica's lock is poisoned"))
     }
 
-    /// A copy of the whole state. O(1).
+    /// Returns a copy of the whole state, in constant time.
     pub(crate) fn state(&self) -> State {
         self.lock().state.clone()
     }
@@ -101,7 +101,7 @@ impl Replica {
         self.lock().state.applied_index()
     }
 
-    /// The cluster's feature level.
+    /// The cluster's feature level (store format version).
     pub(crate) fn level(&self) -> FeatureLevel {
         self.lock().state.level
     }
@@ -137,7 +137,7 @@ impl Replica {
         reply
     }
 
-    /// Changes the state other than by a command.
+    /// Modifies the state directly, without a logged command.
     pub(crate) fn update(&self, change: impl FnOnce(&mut State)) {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
@@ -146,7 +146,7 @@ impl Replica {
         inner.wake_waiting();
     }
 
-    /// Applies externally committed changes up to a revision.
+    /// Applies changes that were committed elsewhere, up to a revision. Used by a worker's watch cache.
     pub(crate) fn follow(&self, revision: Revision, changes: Vec<CacheChange>) {
         let mut inner = self.lock();
         let events = inner.state.follow(revision, changes);
@@ -163,7 +163,7 @@ impl Replica {
         inner.wake_waiting();
     }
 
-    /// The state at a revision of the history.
+    /// Returns the state at a past revision that is still in the history.
     pub(crate) fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
         let inner = self.lock();
         let current = inner.state.view.revision;
@@ -234,7 +234,7 @@ impl Replica {
         reached.max(watcher.after)
     }
 
-    /// Resolves once the log has been applied up to an index; an error if that will not happen.
+    /// Resolves once the log has been applied up to an index. Fails if that can no longer happen.
     pub(crate) async fn applied(&self, index: u64) -> Result<(), StoreError> {
         let waiting = {
             let mut inner = self.lock();
@@ -252,7 +252,7 @@ impl Replica {
         waiting.await.map_err(|_| StoreError::Stopped { reason: "the store was closed".into() })
     }
 
-    /// Ends all watches and waits.
+    /// Ends all watches, and fails all calls that are waiting for the log to be applied.
     pub(crate) fn close(&self, reason: &str) {
         let mut inner = self.lock();
         inner.closed.get_or_insert_with(|| reason.to_owned());
@@ -300,7 +300,7 @@ impl Inner {
         }
     }
 
-    /// Evicts history according to the limits and the last `Compact`.
+    /// Evicts history according to the size limits and the last `Compact` command.
     fn trim(&mut self) {
         let compacted = self.state.compacted;
         while self.history.front().is_some_and(|front| front <= compacted)

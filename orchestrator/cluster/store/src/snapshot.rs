@@ -58,7 +58,7 @@ pub(crate) struct Snapshot {
     pub(crate) level: FeatureLevel,
     /// The number of the file's encryption key.
     key: Option<u64>,
-    /// Whether the file still has the incoming name.
+    /// Whether the file still has the temporary name under which it was received.
     incoming: bool,
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct Snapshots {
     changing: futures::lock::Mutex<()>,
     /// Whether the current snapshot file is known to be corrupt.
     corrupt: AtomicBool,
-    /// The non-transient error of the last write, if any.
+    /// The error of the last snapshot write, unless it succeeded or the error was transient.
     failure: Mutex<Option<String>>,
     bugs: Bugs,
 }
@@ -100,7 +100,7 @@ impl Snapshots {
         Ok((Self { current, corrupt, ..Self::damaged((disk, keys), member, bugs) }, state))
     }
 
-    /// Starts without the existing snapshot, which is corrupt and is replaced once there is a state.
+    /// Starts without the snapshot on disk, which is corrupt. It is replaced once the member has a state again.
     pub(crate) fn damaged(
         (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
         member: MemberId,
@@ -138,7 +138,7 @@ impl Snapshots {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether the snapshot is encrypted as a new one would be.
+    /// Whether the snapshot is encrypted with the key that a new snapshot would use.
     pub(crate) fn has_current_key(&self, snapshot: &Snapshot) -> bool {
         snapshot.key == self.keys.current().map(|key| key.number())
     }
@@ -156,7 +156,7 @@ impl Snapshots {
         }
     }
 
-    /// The caller must hold `changing`.
+    /// Writes a state as the current snapshot. The caller must hold the `changing` lock.
     async fn replace(&self, state: &State) -> io::Result<Snapshot> {
         let written = self.write_new(state).await;
         let failure = written.as_ref().err().filter(|error| !passes(error));

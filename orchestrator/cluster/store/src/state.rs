@@ -24,7 +24,7 @@ use crate::watch_cache::CacheChange;
 
 pub(crate) use outcomes::{OutcomeLookup, Outcomes, StoredOutcome};
 
-/// Revisions skipped on quorum recovery: eleven days' worth at 1,000 writes per second.
+/// Number of revisions skipped on quorum recovery: eleven days' worth at 1,000 writes per second.
 const RECOVERY_GAP: u64 = 1_000_000_000;
 
 /// A Raft log position, ordered by term and then by index.
@@ -36,16 +36,17 @@ pub struct Position {
     pub index: u64,
 }
 
-/// A state machine command.
+/// A command in the Raft log, which the replicated state machine applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
     /// Executes a transaction. `basis` is a log index that had been applied on some member before the first attempt: see [`Outcomes`].
     Transact { transaction: Transaction, basis: u64 },
-    /// Compacts the history up to and including this revision. The leader chooses it by its clock, so members need none.
+    /// Compacts the history up to and including this revision. The leader chooses the revision by its own clock, so applying the command
+    /// needs no clock.
     Compact { before: Revision },
-    /// Announces a member's feature level.
+    /// Announces the feature level (store format version) that a member supports.
     Announce { member: MemberId, knows: FeatureLevel },
-    /// Raises the feature level if all members support it.
+    /// Raises the cluster's feature level if all members support the new one.
     Raise { to: FeatureLevel },
 }
 
@@ -80,9 +81,9 @@ impl Command {
 pub(crate) enum Reply {
     /// A transaction's outcome.
     Outcome(Outcome),
-    /// The transaction's outcome may have been evicted.
+    /// The transaction is so old that its outcome may no longer be cached.
     Expired,
-    /// This member does not support the requested feature level.
+    /// The given member does not support the requested feature level.
     NotKnownBy(MemberId),
     /// Any other command succeeded.
     Done,
@@ -100,7 +101,7 @@ impl Reply {
     }
 }
 
-/// Everything that is replicated.
+/// The replicated state, which is the same on all members at the same log position.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct State {
     pub(crate) view: View,
@@ -119,7 +120,7 @@ impl State {
         Self { level: FeatureLevel::FIRST, ..Self::default() }
     }
 
-    /// The position of the last applied record, 0 before the first.
+    /// The index of the last applied log entry, or 0 before the first.
     pub(crate) fn applied_index(&self) -> u64 {
         self.applied.map_or(0, |position| position.index)
     }
@@ -226,7 +227,7 @@ impl State {
         (Outcome::Committed { revision }, events)
     }
 
-    /// Stores records verbatim and advances the state to `revision`.
+    /// Stores these records with their revisions unchanged, and advances the state to `revision`.
     pub(crate) fn follow(
         &mut self,
         revision: Revision,

@@ -55,7 +55,7 @@ use crate::watch::Watch;
 use repair::Repair;
 use serve::IncomingSnapshot;
 
-/// Timeout for calls to the leader, in leader leases. After that, the leader is gone or the reply was lost.
+/// Timeout for calls to the leader, as a multiple of the leader lease. After that, the leader is gone or the reply was lost.
 const REPLY_TIMEOUT_LEASES: u32 = 3;
 
 /// A store member on runtime `R`. Clones refer to the same member.
@@ -147,13 +147,13 @@ impl<R: AsyncRuntime> Store<R> {
         .boxed()
     }
 
-    /// Returns the last log position of each reachable peer.
+    /// Asks all peers for their last log position, and returns those of the peers that responded.
     pub async fn ask_around(&self) -> BTreeMap<MemberId, Position> {
         self.core.probe_peers().await
     }
 
-    /// Returns, for each other reachable voter, whether it is the leader and a quorum has just confirmed that. The caller can thus tell
-    /// whether only this member is stuck, or the cluster has no leader.
+    /// Returns, for each other reachable voter, whether it is a leader that a quorum has just confirmed. The caller can thus tell whether
+    /// only this member is stuck, or the cluster has no leader.
     pub async fn led(&self) -> BTreeMap<MemberId, bool> {
         self.core.led().await
     }
@@ -294,7 +294,8 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
     }
 }
 
-/// The metrics report the last durable vote, so a new leader is reported only once its vote is durable.
+/// Derives the leadership state from openraft's metrics. They report the last durable vote, so a new leader is reported only once its vote
+/// is durable.
 fn standing<R: AsyncRuntime>(
     metrics: &impl WatchReceiver<R::Watch, RaftServerMetrics<TypeConfig<R>>>,
 ) -> LeaderState {
@@ -318,7 +319,7 @@ impl<R: AsyncRuntime> Core<R> {
         self.log.close().await;
     }
 
-    /// Fails if this member has stopped or is superseded.
+    /// Fails if this member has stopped or a quorum recovery has excluded it.
     fn check_serving(&self) -> Result<(), StoreError> {
         if let Some(reason) = self.replica.closed() {
             return Err(StoreError::Stopped { reason });
@@ -350,7 +351,7 @@ impl<R: AsyncRuntime> Core<R> {
         Ok(Command::Transact { transaction, basis: self.replica.applied_index() })
     }
 
-    /// Proposes a command locally, without forwarding, and only in the given term if there is one.
+    /// Proposes a command on this member, without forwarding it. If `term` is given, this member must be the leader in that term.
     async fn propose(&self, command: Command, term: Option<u64>) -> Result<Reply, StoreError> {
         self.check_serving()?;
         if self.log.shared.space.is_full() {
@@ -371,8 +372,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// A leader without a recent quorum acknowledgement rejects writes and names no other leader. This retries until it regains a quorum or
-    /// is replaced.
+    /// Writes a command to the log. A leader without a recent quorum acknowledgement rejects writes but names no other leader, so this
+    /// retries until it regains a quorum or is replaced.
     async fn write(&self, command: Arc<Command>, term: Option<u64>) -> Result<Reply, StoreError> {
         loop {
             let (responder, answer) = ProgressResponder::complete_only();
@@ -507,7 +508,7 @@ impl<R: AsyncRuntime> Core<R> {
         call::<R>(&*self.transport, member, message, time_limit).await
     }
 
-    /// The leader's read index, and the last entry of its log at that time.
+    /// Requests the leader's read index, and the last entry of its log at that time.
     async fn ask_read_index(
         &self,
         leader: MemberId,

@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::format::{FormatError, Frame, StableFormat};
 
-/// Slot size: one device block, so that a torn write affects only one slot.
+/// Size of each of the file's two slots: one device block, so that a torn write affects only one slot.
 pub(crate) const SLOT_BYTES: u64 = 4096;
 
 /// The contents of one slot.

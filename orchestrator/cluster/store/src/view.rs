@@ -10,12 +10,12 @@ use crate::record::{Operation, Record, Revision};
 
 type Records = OrdMap<Arc<str>, Arc<Record>>;
 
-/// All records at one revision. Cloning shares everything.
+/// All records of the store at one revision. Clones share the records, so cloning is cheap.
 #[derive(Clone, Default)]
 pub struct View {
     pub(crate) revision: Revision,
     records: Records,
-    /// Total size of all keys and values.
+    /// Total size of all keys and values, in bytes.
     bytes: usize,
 }
 
@@ -43,7 +43,7 @@ impl View {
         self.records.values()
     }
 
-    /// Returns the total size of all keys and values.
+    /// Returns the total size of all keys and values, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

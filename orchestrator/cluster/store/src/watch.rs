@@ -36,7 +36,7 @@ pub struct WatchEvent {
     pub previous: Option<Arc<Record>>,
 }
 
-/// Events in order and without a gap. Dropping it ends the watch.
+/// A stream of events, in order and without a gap. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     replica: Arc<Replica>,
@@ -53,7 +53,7 @@ impl Watch {
         poll_fn(|context| self.poll_event(context)).await
     }
 
-    /// [`Watch::next`] for a caller that polls.
+    /// The polling form of [`Watch::next`].
     pub fn poll_event(
         &mut self,
         context: &mut Context<'_>,
@@ -74,7 +74,7 @@ impl Drop for Watch {
     }
 }
 
-/// Ends after the first error.
+/// The stream ends after its first error.
 impl Stream for Watch {
     type Item = Result<Arc<WatchEvent>, WatchError>;
 

@@ -34,7 +34,7 @@ pub use ingest::{CacheUpdate, CacheWriter, NewsError};
 pub enum CacheChange {
     /// The key's new record.
     Put(Arc<Record>),
-    /// The key was deleted or left the subset.
+    /// The key was deleted, or is no longer among the objects that this worker needs.
     Delete(Arc<str>),
 }
 

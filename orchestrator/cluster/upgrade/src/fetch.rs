@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use super::receive::Body;
 
-/// Timeout for a peer's response, which may have to find the file on a slow disk.
+/// Timeout for a peer's response. The peer may have to find the file on a slow disk.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sources of OS images.
@@ -103,7 +103,7 @@ fn location_of(image: &OsImage) -> Result<Option<ArtifactSource>, String> {
     })
 }
 
-/// Returns the machines that have the image in a slot, starting after this one in name order to spread the load.
+/// Returns the machines that have the image in a boot slot, starting after this machine in name order to spread the load.
 fn holders(view: &View, digest: &str, me: &str) -> Vec<String> {
     let has = |status: &OsStatus| {
         let slots = [Some(&status.running), status.other.as_ref()];

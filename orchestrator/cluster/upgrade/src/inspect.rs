@@ -21,7 +21,7 @@ pub(crate) struct ImageInfo {
     pub(crate) store_level: u32,
 }
 
-/// A section with a digest of its own.
+/// A section of the image that has its own digest.
 struct ImageSection {
     name: String,
     range: Range<usize>,
@@ -69,7 +69,7 @@ fn parts(head: &[u8]) -> Result<Vec<ImageSection>, NotAnImage> {
 }
 
 impl ImageSection {
-    /// Hashes this section's share of the bytes at file offset `at`.
+    /// Hashes the part of `bytes`, read at file offset `at`, that lies within this section.
     fn take(&mut self, at: usize, bytes: &[u8]) {
         let start = self.range.start.max(at) - at;
         let end = self.range.end.clamp(at, at + bytes.len()) - at;

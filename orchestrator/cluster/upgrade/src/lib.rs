@@ -64,13 +64,13 @@ pub use slot_inventory::SlotInventory;
 
 /// In-memory directory that holds an image during validation.
 const STAGING_DIR: &str = "/run/podium/os";
-/// The boot manager bundled with the running version.
+/// Path of the boot manager that is bundled with the running version.
 const LOADER: &str = "/lib/podium/loader.efi";
 /// Grace period for pods that remain when the machine reboots for an upgrade.
 const GRACE: Duration = Duration::from_secs(90);
-/// Maximum concurrent image transfers to peers. Rejected peers try another machine that has the image by then.
+/// Maximum concurrent image transfers to peers. A rejected peer tries another machine, which may have the image by then.
 const UPLOADS_MAX: usize = 2;
-/// Number of container layer transfers that count as one image, since a pull requests several at once.
+/// Number of container layer transfers that count as one image transfer against the limit, since a pull requests several layers at once.
 const LAYERS_FOR_AN_IMAGE: u32 = 4;
 /// Initial retry backoff, doubled after each failure.
 const RETRY_MIN: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ pub struct UpgradeContext {
     pub slots: watch::Receiver<SlotsStatus>,
     /// Trusted image signing keys: `cluster.upgradeKeys`.
     pub keys: Vec<[u8; 32]>,
-    /// The config level that a version needs to read this machine's config.
+    /// The config format version (level) that an OS version must support to read this machine's config.
     pub config: u32,
     /// The local store replica, if any.
     pub member: Option<Arc<RaftStore>>,
@@ -123,7 +123,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Sets the current request, and resets progress if it has changed.
+    /// Sets the current upgrade request, and resets progress if it has changed.
     fn follow(&mut self, order: Option<OsOrder>) {
         if self.order != order {
             *self = Self { order, ..Self::default() };
@@ -230,7 +230,7 @@ impl OsUpgrader {
         })
     }
 
-    /// Stages an uploaded image of `bytes` bytes in the inactive slot. Nothing is written if it is rejected.
+    /// Stages an uploaded image of `bytes` bytes in the inactive boot slot. Nothing is written if it is rejected.
     pub async fn take(
         &self,
         image: &OsImage,
@@ -350,7 +350,7 @@ impl OsUpgrader {
         }
     }
 
-    /// Returns the feature level needed to read the local state.
+    /// Returns the feature level (store format version) needed to read the local state.
     fn store_level(&self) -> FeatureLevel {
         let has_key = self.parts.member.as_ref().is_some_and(|store| store.key().is_some());
         let own = if has_key { FeatureLevel::ENCRYPTED } else { FeatureLevel::FIRST };
@@ -469,7 +469,8 @@ impl OsUpgrader {
         spawn_blocking(read).await?
     }
 
-    /// Installs the running version's boot manager once that version is blessed. Returns whether no further attempt is needed.
+    /// Installs the running version's boot manager once that version has passed boot assessment. Returns whether no further attempt is
+    /// needed.
     async fn renew_loader(&self) -> bool {
         if !self.parts.slots.borrow().blessed {
             return false;
@@ -491,7 +492,7 @@ impl OsUpgrader {
     }
 }
 
-/// Extracts this machine's upgrade request from watch events. Returns `None` if they concern only other machines.
+/// Extracts this machine's upgrade request from watch events. Returns `None` if the events concern only other machines.
 fn order_in(news: &InformerEvent, own: &str) -> Option<Option<OsOrder>> {
     let read = |value: &[u8]| serde_json::from_slice::<Machine>(value).ok()?.spec.os;
     match news {

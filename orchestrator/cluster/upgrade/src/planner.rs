@@ -13,25 +13,26 @@ use podium_types::{OsOrder, OsPhase, OsRefusal, OsSlot, OsStatus};
 
 use super::last_attempt::BootAttempts;
 
-/// Maximum boot attempts without a recorded outcome per request generation. Power may fail between the boot request and the boot.
+/// Maximum number of boot attempts without a recorded outcome, per generation of the upgrade request. Power may fail between the boot
+/// request and the boot.
 const BOOTS_MAX: u32 = 3;
 
-/// The machine's observed state.
+/// The observed state of the machine's boot slots and upgrade attempts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slots<'a> {
-    /// The running slot.
+    /// The boot slot of the running image.
     pub(crate) running: &'a OsSlot,
-    /// The inactive slot.
+    /// The inactive boot slot, if it holds an image.
     pub(crate) other: Option<&'a OsSlot>,
     /// The reason why booting the inactive slot failed, if it did.
     pub(crate) failed: Option<&'a str>,
     /// The last boot attempt.
     pub(crate) tried: BootAttempts,
-    /// Failed checks from the last evaluation.
+    /// The preflight checks that failed in the last evaluation.
     pub(crate) refusals: &'a [OsRefusal],
 }
 
-/// The next action. Rejected requests are retried later, because the cause may be temporary.
+/// The upgrader's next action. Rejected requests are retried later, because the cause may be temporary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Nothing,
@@ -41,7 +42,7 @@ pub(crate) enum Action {
     Boot,
 }
 
-/// The status to publish, and what to do.
+/// Returns the upgrade status to publish and the next action.
 pub(crate) fn next(order: Option<&OsOrder>, here: &Slots<'_>) -> (OsStatus, Action) {
     let status = OsStatus {
         running: here.running.clone(),
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn planner_returns_phase_and_next_action() {
+    fn planner_derives_upgrade_phase_and_next_action_from_boot_slots() {
         let (old, new, on_trial) = (slot("0.1.0", true), slot("0.2.0", true), slot("0.2.0", false));
         let refusal = [OsRefusal { check: "room".to_owned(), ..OsRefusal::default() }];
         let damaged = OsSlot { digest: String::new(), ..on_trial.clone() };

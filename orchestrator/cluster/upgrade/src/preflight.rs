@@ -23,9 +23,9 @@ pub(crate) struct PreflightInputs {
     pub(crate) slots: SlotsStatus,
     /// Trusted Ed25519 signing keys from the machine config, if any.
     pub(crate) keys: Vec<[u8; 32]>,
-    /// The level of the machine config.
+    /// The format version (level) of the machine config.
     pub(crate) config: u32,
-    /// The feature level of the cluster state.
+    /// The feature level (store format version) of the cluster state.
     pub(crate) store: u32,
     /// Drivers of the disks and network interfaces in use, each with a device that needs it.
     pub(crate) drivers: BTreeMap<String, String>,
@@ -33,7 +33,7 @@ pub(crate) struct PreflightInputs {
     pub(crate) slot_bytes: u64,
     /// Memory available to buffer the image.
     pub(crate) memory_bytes: u64,
-    /// Whether the running version is a valid rollback target.
+    /// Whether the running version is a valid rollback target, or the reason why not.
     pub(crate) fallback: Result<(), String>,
     /// All voters and whether each is Ready. Empty if the machine will not reboot.
     pub(crate) voters: Vec<(String, bool)>,
@@ -115,7 +115,8 @@ fn sha256_of(digest: &str) -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-/// An image of the running version needs a build ID of its own, or it could not find its slot after booting.
+/// Rejects the image that is already running. An image of the same version needs a different build ID, or the machine could not tell after
+/// booting which slot it is in.
 fn check_not_running(image: OsImageId, machine: &PreflightInputs) -> Option<OsRefusal> {
     let running = machine.running;
     let is_same = image == running || image == OsImageId { build: None, ..running };

@@ -9,7 +9,7 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, OsOrder, OsPhase, Step, from_value, object};
 use serde_json::json;
 
-/// Announces that the machine is rebooting for this request. On error it must stay up.
+/// Announces in the API that the machine is rebooting for this upgrade request. On error, the machine must not reboot.
 pub(super) async fn announce(
     client: &dyn Client,
     name: &str,
@@ -84,7 +84,7 @@ mod tests {
         }
     }
 
-    /// Announces after this concurrent patch. Returns the result and the Machine's OS status.
+    /// Announces a reboot while another writer applies this patch. Returns the result and the Machine's OS status.
     async fn announced(other: Value) -> (Result<(), String>, Value) {
         let pipeline = Pipeline::new(
             Arc::new(EphemeralStore::default()),

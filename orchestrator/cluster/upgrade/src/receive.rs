@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::inspect::{ImageInfo, examine};
 use super::preflight::{self, PreflightInputs, refusal};
 
-/// Idle timeout for the sender.
+/// Maximum time that the sender may send nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Write buffer size, which avoids one thread handoff per network chunk.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -30,7 +30,7 @@ pub(crate) struct ExpectedImage<'a> {
     pub(crate) image: &'a OsImage,
     /// The requested version, if any.
     pub(crate) version: Option<&'a str>,
-    /// The size, if known.
+    /// The size in bytes, if known.
     pub(crate) bytes: Option<u64>,
 }
 

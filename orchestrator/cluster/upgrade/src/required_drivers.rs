@@ -40,7 +40,7 @@ fn has_carrier(link: &Path) -> bool {
     reads(&link.join("carrier"), "1")
 }
 
-/// Returns `None` for a driver without a module, which every kernel includes.
+/// Returns the kernel module that drives a device. `None` for a driver without a module, which every kernel includes.
 fn module_of(device: &Path) -> Option<String> {
     let module = fs::canonicalize(device.join("driver").join("module")).ok()?;
     Some(module.file_name()?.to_string_lossy().into_owned())

@@ -12,11 +12,11 @@ use super::inspect::{ImageInfo, examine};
 /// The contents of the boot slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SlotInventory {
-    /// The running slot.
+    /// The boot slot of the running image.
     pub running: OsSlot,
     /// The reason why the running slot is not a valid rollback target, if any.
     pub unfit: Option<String>,
-    /// The inactive slot.
+    /// The inactive boot slot, if it holds an image.
     pub other: Option<OsSlot>,
     /// The reason why booting the inactive slot failed, if it did.
     pub failed: Option<String>,
@@ -24,7 +24,7 @@ pub struct SlotInventory {
     pub(crate) images: BTreeMap<String, OsImageId>,
     /// Size of the largest image that can be staged.
     pub(crate) free_bytes: u64,
-    /// The store feature level that all slots support. `None` until a slot is known.
+    /// The store format version (feature level) that the images in all slots support. `None` until a slot has been inspected.
     pub store_level: Option<u32>,
 }
 

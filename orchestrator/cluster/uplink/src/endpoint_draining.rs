@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::informer::{Id, Informer, InformerEvent, with_deletions};
 use crate::machine_directory::MachineDirectory;
 
-/// Minimum interval between progress reports, per machine in the cluster. 3,000 nodes send a voter at most 33,000 reports a second, and
-/// three nodes barely wait. Larger clusters report only with heartbeats.
+/// Minimum interval between a node's progress reports, multiplied by the number of machines. 3,000 nodes thus send a voter at most 33,000
+/// reports a second, while three nodes barely wait. Larger clusters report only with heartbeats.
 const PAUSE_EACH: Duration = Duration::from_micros(30);
 
 /// A node's report of the revision up to which its Service rules are programmed. The order of fields is part of the format.
@@ -35,7 +35,7 @@ const PAUSE_EACH: Duration = Duration::from_micros(30);
 pub struct DrainStatus {
     /// The store revision programmed into the node's service table.
     pub programmed: u64,
-    /// Number of the node's pods that are waiting for cluster-wide progress.
+    /// Number of the node's terminating pods that are waiting for all nodes to remove their endpoints.
     pub waiting: u32,
 }
 
@@ -44,9 +44,9 @@ pub struct DrainProgress {
     name: String,
     machines: watch::Receiver<MachineDirectory>,
     own: watch::Sender<DrainStatus>,
-    /// Revisions of the service table and the gateway. The node's progress is the lower one.
+    /// The revisions programmed into the Service rules and into the gateway. The node's progress is the lower one.
     parts: watch::Sender<[u64; 2]>,
-    /// Per-node progress. Only voters receive reports.
+    /// The revision that each node has programmed. Only voters receive these reports.
     tables: Mutex<ProxyRevisions>,
     everywhere: watch::Sender<u64>,
 }
@@ -69,7 +69,7 @@ impl DrainProgress {
         self.advance(|[services, _]| *services = revision);
     }
 
-    /// Records the revision of the gateway's endpoints. A gateway without routes is always current.
+    /// Records the revision up to which the gateway's endpoints are programmed. A gateway without routes is always current.
     pub fn routed(&self, revision: u64) {
         self.advance(|[_, gateway]| *gateway = revision);
     }
@@ -96,12 +96,12 @@ impl DrainProgress {
         self.parts.borrow()[0]
     }
 
-    /// Records a node's reported revision.
+    /// Records the revision up to which a node reports its Service rules as programmed.
     pub fn told(&self, node: &str, revision: u64) {
         self.change(|tables| tables.record_revision(node, revision));
     }
 
-    /// Records the cluster-wide revision reported by a voter.
+    /// Records the revision that all nodes have programmed, as reported by a voter.
     pub fn record_cluster_revision(&self, everywhere: u64) {
         self.everywhere.send_if_modified(|known| {
             let advanced = *known < everywhere;
@@ -123,7 +123,7 @@ impl DrainProgress {
         crate::heartbeat::beats_apart(self.machines.borrow().len())
     }
 
-    /// Returns the stream of progress reports for one voter.
+    /// Returns a stream of this node's progress reports, to send to one voter.
     pub fn news(&self) -> DrainReporter<'_> {
         let mut own = self.own.subscribe();
         own.mark_changed();
@@ -185,7 +185,7 @@ impl DrainReporter<'_> {
     }
 }
 
-/// Registers a draining pod. Voters send cluster-wide progress only to nodes that have one.
+/// Counts a terminating pod as waiting, until dropped. Voters send cluster-wide progress only to nodes that have such a pod.
 struct DrainWaiter<'a>(&'a DrainProgress);
 
 impl<'a> DrainWaiter<'a> {
@@ -254,7 +254,7 @@ pub async fn withdrawn(
     }
 }
 
-/// The pod as the store has it, if it is still there.
+/// Reads the pod with this UID from the store, if it still exists.
 fn read(store: &dyn StoreHandle, key: &ObjectKey, uid: &str) -> Option<Pod> {
     let object: Pod = serde_json::from_slice(&store.local().get(&key.storage_key())?.value).ok()?;
     (object.metadata.uid.as_deref() == Some(uid)).then_some(object)
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_bounded_by_gateway_and_monotonic() {
+    fn reported_revision_waits_for_the_gateway_and_never_decreases() {
         let progress = DrainProgress::new("n1", watch::channel(MachineDirectory::default()).1);
         let told = || progress.own.borrow().programmed;
         progress.programmed(5);

@@ -42,14 +42,15 @@ use crate::mux::SessionKind;
 use crate::transport::{Session, VoterTransport};
 use inbox::Inbox;
 
-/// Maximum size of a worker's heartbeat, which lists voters. A former voter may list more nodes for a while.
+/// Maximum size of a worker's heartbeat, which lists its last contact with each voter. A former voter may list more nodes for a while.
 const FRAME_BYTES: usize = 256 * 1024;
 /// Maximum size of a voter's heartbeat, which lists every node: tens of thousands with the longest names.
 const VOTER_FRAME_BYTES: usize = 4 * 1024 * 1024;
-/// Number of workers that send a heartbeat every [`Timings::beat`]. Larger clusters skip some, because 10,000 a second cost a voter part of
-/// a core.
+/// Largest number of workers at which each sends a heartbeat every [`Timings::beat`]. In larger clusters workers skip some, because 10,000
+/// heartbeats a second cost a voter part of a core.
 const BEATING_MAX: usize = 3000;
-/// At least every third heartbeat is sent, so that a 2 s stall neither times out nor makes a node release its addresses.
+/// Maximum number of intervals between heartbeats in a large cluster, so that a 2 s stall neither causes a timeout nor makes a node release
+/// its addresses.
 const BEATS_APART_MAX: u32 = 3;
 
 /// Returns n such that, at this cluster size, a worker sends only every nth heartbeat. If n is above 1, the revision of its Service rules
@@ -69,7 +70,7 @@ pub enum HeartbeatMessage {
         /// Milliseconds since the last contact with each peer.
         hears: Vec<(String, u64)>,
     },
-    /// The node's service table progress. Not acknowledged.
+    /// The revision up to which the node's Service rules are programmed. The voter does not acknowledge this message.
     Services(DrainStatus),
 }
 
@@ -78,7 +79,7 @@ pub enum HeartbeatMessage {
 pub enum HeartbeatAck {
     /// A heartbeat acknowledgement.
     V1,
-    /// Cluster-wide service table progress, sent to nodes with draining pods.
+    /// The revision up to which all nodes' Service rules are programmed. Sent to nodes with terminating pods.
     Services {
         /// The revision that all healthy nodes have programmed.
         everywhere: u64,
@@ -114,7 +115,7 @@ pub struct HeartbeatTable {
     timings: Timings,
     clock: Arc<dyn Clock>,
     hearing: Mutex<PeerTracker>,
-    /// Exists only while this member is the leader.
+    /// The queue of heartbeats for the leader. It exists only while this member is the leader.
     inbox: Mutex<Weak<Inbox>>,
     progress: Arc<DrainProgress>,
 }
@@ -141,7 +142,7 @@ impl HeartbeatTable {
         self.timings
     }
 
-    /// Streams future heartbeats to the leader, keeping only each node's latest if it lags. Replaces any earlier subscriber.
+    /// Streams future heartbeats to the leader. If the leader lags, only each node's latest is kept. Replaces any earlier subscriber.
     pub fn subscribe(&self) -> BoxStream<'static, Heartbeat> {
         let inbox = Arc::new(Inbox::default());
         *self.inbox() = Arc::downgrade(&inbox);
@@ -269,7 +270,7 @@ async fn news(waiting: &mut watch::Receiver<bool>, everywhere: &mut watch::Recei
 pub struct HeartbeatSender {
     /// Tracks contact with peers.
     pub board: Arc<HeartbeatTable>,
-    /// The names of the voters, this node's too if it is one.
+    /// The names of the voters, including this node if it is one.
     pub voters: watch::Receiver<BTreeSet<String>>,
     /// Connects to the voters.
     pub reach: Arc<dyn HeartbeatDialer>,
@@ -322,7 +323,7 @@ impl HeartbeatSender {
         }
     }
 
-    /// Reports whether this worker is partitioned from all voters. An isolated voter reports lost quorum instead.
+    /// Reports on the console if this worker is partitioned from all voters. An isolated voter reports lost quorum instead.
     fn check_partition(&self, voters: &BTreeSet<String>) {
         let cut_off = (!self.board.hears_any(voters)).then(|| {
             let names: Vec<&str> = voters.iter().map(String::as_str).collect();
@@ -353,7 +354,8 @@ async fn send_to_voter(
     }
 }
 
-/// Sends heartbeats and service table progress without waiting for acknowledgements. Returns when the voter stops responding.
+/// Sends heartbeats and the programmed revision of the Service rules without waiting for acknowledgements. Returns when the voter stops
+/// responding.
 async fn run_session(
     session: Box<dyn Session>,
     board: &HeartbeatTable,

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 
 /// Maximum events per batch, so that a burst does not delay its first events.
 const BATCH_MAX: usize = 512;
-/// Delay before relisting. A watch fails only if the store stops or the watcher lags by the whole history, and neither recovers sooner.
+/// Delay before relisting. A watch fails only if the store stops or the watcher lags by the whole history, and neither problem clears
+/// sooner.
 const RELIST_DELAY: Duration = Duration::from_millis(200);
 
 /// A namespace and a name.
@@ -82,8 +83,8 @@ impl Informer {
     }
 }
 
-/// Waits for the initial cache sync and returns the state. A worker's cache is empty until a voter has sent a list. Treating that as a
-/// cluster without pods and Services would terminate running workloads.
+/// Waits for the initial cache sync and returns the state. A worker's cache is empty until a voter has sent a list. Treating the empty
+/// cache as a cluster without pods and Services would terminate running workloads.
 pub async fn wait_for_sync(store: &dyn StoreHandle) -> View {
     loop {
         let view = store.local();
@@ -118,7 +119,7 @@ pub fn take<T: DeserializeOwned, U>(
     }
 }
 
-/// Returns the update's [`objects`], preceded by deletions for known objects that a relist no longer contains.
+/// Returns the update's [`objects`], preceded by deletions for known objects that are missing from a relist.
 pub fn with_deletions<'a, T: DeserializeOwned>(
     update: &InformerEvent,
     known: impl Iterator<Item = &'a Id>,

@@ -42,7 +42,7 @@ impl KeyIndex {
     }
 }
 
-/// If two machines share a key, the first wins.
+/// Indexes machine names by key. If two machines share a key, the first wins.
 fn by_key(directory: &MachineDirectory) -> BTreeMap<Vec<u8>, String> {
     let mut names = BTreeMap::new();
     for (name, entry) in directory.iter().filter(|(_, entry)| !entry.key.is_empty()) {
@@ -59,7 +59,7 @@ mod tests {
     use crate::machine_directory::Entry;
 
     #[tokio::test]
-    async fn sessions_are_woken_by_removal_but_not_by_join() {
+    async fn key_revocation_is_signalled_when_a_machine_is_removed_but_not_when_one_joins() {
         let directory = watch::Sender::new(MachineDirectory::new());
         let mut names = KeyIndex::follow(directory.subscribe());
         let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };

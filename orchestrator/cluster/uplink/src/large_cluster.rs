@@ -9,10 +9,11 @@ use tokio::sync::watch;
 use crate::machine_directory::MachineDirectory;
 
 /// The `global_queue_interval` for a runtime that serves many nodes. Tasks that overflow a thread's 256-entry queue go to a global queue
-/// that tokio polls less often, so some heartbeats would wait far longer than others. This value alternates between the queues.
+/// that tokio polls less often, so some heartbeats would wait far longer than others. With this value, tokio alternates between the two
+/// queues.
 pub const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
-/// Runs until the peer transport or the directory is dropped.
+/// Keeps the peer transport's large-cluster mode in sync with the machine directory, until either is dropped.
 pub async fn follow(peers: Weak<Peers>, mut directory: watch::Receiver<MachineDirectory>) {
     while let Some(peers) = peers.upgrade() {
         peers.set_crowd(crowd(&directory.borrow_and_update()));

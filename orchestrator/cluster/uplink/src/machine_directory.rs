@@ -17,12 +17,12 @@ use tokio::sync::watch;
 use crate::informer::{Informer, InformerEvent};
 use crate::voters::{Keys, Voters};
 
-/// Minimum interval between directory updates, per machine, because many consumers rescan it on each change. With 10,000 machines this
-/// allows two updates a second.
+/// Minimum interval between directory updates, multiplied by the number of machines, because many consumers rescan the directory on each
+/// change. With 10,000 machines this allows two updates a second.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
 
-/// Maximum number of machines in the serving certificate. With the longest names and two addresses each, they take 48 KiB of the 64 KiB TLS
-/// handshake message limit.
+/// Maximum number of machines named in the API serving certificate. With the longest names and two addresses each, they take 48 KiB of the
+/// 64 KiB TLS handshake message limit.
 const NAMED_MAX: usize = 512;
 
 /// One machine's directory entry.
@@ -37,7 +37,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the entry's first address in a family that the caller also has.
+    /// Returns the entry's first address in an IP family that `own` also has.
     pub fn address_for(&self, own: &[IpAddr]) -> Option<IpAddr> {
         let is_shared = |it: &IpAddr| own.iter().any(|own| own.is_ipv4() == it.is_ipv4());
         self.addresses.iter().copied().find(is_shared)
@@ -118,7 +118,7 @@ fn learn_record(known: &mut MachineDirectory, key: &str, value: &[u8]) {
     }
 }
 
-/// Parses a Machine. Skips one that is pending approval, whose name is self-chosen.
+/// Parses a Machine. Returns `None` for one that is pending approval, because it has chosen its own name.
 pub fn member(value: &[u8]) -> Option<Machine> {
     serde_json::from_slice::<Machine>(value).ok().filter(|machine| !machine.spec.is_pending())
 }

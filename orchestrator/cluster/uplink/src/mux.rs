@@ -40,14 +40,14 @@ const READ_BYTES: usize = 16 * 1024;
 /// The type of a session with a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionKind {
-    /// A watch stream or API calls.
+    /// A session for a watch stream or for API calls.
     Calls,
-    /// Heartbeats.
+    /// A session for heartbeats.
     Beats,
 }
 
 impl SessionKind {
-    /// Returns the protocol to use on a dedicated connection.
+    /// Returns the protocol to use if this session has a dedicated connection instead of a multiplexed one.
     #[must_use]
     pub fn protocol(self) -> Protocol {
         match self {

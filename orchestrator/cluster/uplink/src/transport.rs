@@ -47,7 +47,7 @@ pub fn connected(session: podium_peer::Session) -> (Protocol, Box<dyn Session>) 
     (session.protocol(), Box::new(session.stream))
 }
 
-/// One connection per session. Used between voters, which are few.
+/// A transport with one connection per session. Used between voters, which are few.
 pub struct DirectTransport(pub Arc<dyn Connect>);
 
 impl VoterTransport for DirectTransport {
@@ -63,11 +63,11 @@ pub struct MuxTransport {
     voters: Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<VoterConnection>>>>,
 }
 
-/// Connection state for one voter. Only the lock holder dials.
+/// Connection state for one voter. Only the task that holds its lock dials.
 #[derive(Default)]
 struct VoterConnection {
     trunk: Option<MuxConnection>,
-    /// When and why dialling failed last.
+    /// The time and error of the last failed dial.
     failure: Option<(Instant, String)>,
 }
 

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 /// Public keys (SubjectPublicKeyInfo, DER).
 pub type Keys = BTreeSet<Vec<u8>>;
 
-/// The keys of all voters, as this machine knows them now.
+/// The public keys of all voters, as far as this machine currently knows.
 #[derive(Clone, Debug)]
 pub struct Voters(Arc<watch::Sender<Keys>>);
 

@@ -6,7 +6,7 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, canonical, namespace, object, restore_hold};
 use serde_json::{Value, json};
 
-/// Whether a record refers to storage or addresses that the original cluster may still use.
+/// Whether a record needs the restore hold, because it refers to storage or addresses that the original cluster may still use.
 #[must_use]
 pub fn needs_hold((key, value): &(String, Bytes)) -> bool {
     parse(key, value).is_some_and(|(key, object)| restore_hold::is_external(&key.resource, &object))
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn only_external_objects_need_the_hold() {
+    fn restore_hold_applies_only_to_objects_with_external_storage_or_addresses() {
         let pod = json!({"volumes": [{"nfs": {"server": "s"}}]});
         let template = json!({"template": {"spec": pod}});
         for (key, spec, expected) in [
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn deletion_policy_is_retain_until_the_release() {
+    fn deletion_policy_is_retain_until_the_restore_hold_is_released() {
         let content = "snapshot.storage.k8s.io/volumesnapshotcontents/_/c";
         for (key, field) in [(VOLUME, "persistentVolumeReclaimPolicy"), (content, "deletionPolicy")]
         {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn hold_marks_the_cluster_and_clears_announcing_nodes() {
+    fn restore_hold_marks_the_cluster_and_stops_address_announcements() {
         assert!(restore_hold::is_held(&set("core/namespaces/_/kube-system", &json!({}), true)));
         let announcement = json!({"spec": {"nodes": ["n1"]}});
         let held = set("podium.dev/announcements/_/192.0.2.1", &announcement, true);

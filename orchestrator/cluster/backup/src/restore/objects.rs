@@ -78,7 +78,7 @@ impl<'a> ObjectRewriter<'a> {
         Ok(change(self, read).into_iter().map(stored).collect())
     }
 
-    /// Resets a non-terminal pod to Pending instead of recreating it, which needs no admission webhook and also restores bare pods.
+    /// Resets a non-terminal pod to Pending. Unlike recreating the pod, this needs no admission webhook and also restores bare pods.
     /// DaemonSet pods are deleted, because they are tied to their node.
     fn pod(&self, mut pod: Value) -> Vec<Value> {
         if matches!(str_at(&pod, &["status", "phase"]), Some("Succeeded" | "Failed")) {
@@ -108,7 +108,8 @@ impl<'a> ObjectRewriter<'a> {
         vec![volume]
     }
 
-    /// Drops an unprovisioned Allotment, which its owner recreates. One without data in the backup is marked Lost, never recreated empty.
+    /// Rewrites an Allotment (a volume's storage allocation). An unprovisioned one is dropped, and its owner recreates it. One without data
+    /// in the backup is marked Lost, never recreated empty.
     fn allotment(&self, mut allotment: Value) -> Vec<Value> {
         let phase = str_at(&allotment, &["status", "phase"]);
         let is_own = object::label(&allotment, crate::wire::LABEL).is_some();
@@ -163,7 +164,8 @@ impl<'a> ObjectRewriter<'a> {
     }
 }
 
-/// Marks all replicas Lost, so that none is recreated under its ID. The non-zero epoch keeps new replicas from counting as in sync.
+/// Marks all replicas of a volume Lost, so that none is recreated under its old ID. The epoch becomes non-zero, which keeps new replicas
+/// from counting as in sync.
 fn lost_everywhere(mut record: Value) -> Vec<Value> {
     if object::list_at(&record, &["status", "inSync"]).is_empty()
         && !record["spec"]["madeFor"].is_null()

@@ -8,8 +8,8 @@ use crate::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
 /// Free bytes for volumes, by machine and disk.
 pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
 
-/// Maps each old machine with volumes to a target machine: the one in `wished`, else the one with the same name, else the one with the
-/// fewest assignments, so that separated volumes stay separated. Fails if a machine's volumes do not fit.
+/// Maps each old machine that has volumes to a target machine: the one in `wished`, else the one with the same name, else the one with the
+/// fewest assignments, so that volumes from different machines stay apart. Fails if a machine's volumes do not fit.
 pub fn place(
     root: &BackupManifest,
     mut capacities: FreeSpace,
@@ -71,7 +71,7 @@ fn required_bytes(volume: &Volume) -> u64 {
     }
 }
 
-/// Returns the free space left after placing each volume on the disk with the most free space, as the machine will.
+/// Returns the free space left after placing each volume on the disk with the most free space, as the target machine will do.
 fn take(capacity: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
     let mut capacity = capacity.clone();
     for volume in volumes {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn placement_preserves_colocation_and_spread_if_space_allows() {
+    fn placement_keeps_volumes_together_or_apart_as_before_if_space_allows() {
         let volumes = [("a", 5), ("a", 5), ("b", 3)];
         assert_eq!(placed(&volumes, &[("x", 100), ("y", 9)], &[]), "a>x b>y");
         assert_eq!(placed(&volumes, &[("x", 100), ("y", 2)], &[]), "a>x b>x");

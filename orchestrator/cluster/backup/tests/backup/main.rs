@@ -43,7 +43,7 @@ impl Cluster {
         Self { state: state.map(|(key, value)| (key, value.into())).collect(), parts }
     }
 
-    /// Writes everything except the root.
+    /// Writes all objects of a backup except its root (top-level) object.
     async fn write(&self, writer: &mut Writer<'_>, revision: u64) -> BackupManifest {
         let (mut root, mut index) = (
             BackupManifest { taken: 1_800_000_000, revision, ..BackupManifest::default() },
@@ -108,7 +108,7 @@ impl Fixture {
         writer
     }
 
-    /// Returns the backup's name and the number of objects added.
+    /// Backs up the cluster. Returns the backup's name and the number of objects added.
     async fn back_up(&self, cluster: &Cluster, revision: u64) -> (String, usize) {
         let (before, mut writer) = (self.server.with(|it| it.len()), self.writer().await);
         let root = cluster.write(&mut writer, revision).await;
@@ -126,7 +126,7 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn rebuilt_cluster_does_not_prune_old_clusters_prefix() {
+async fn pruning_is_rejected_if_the_bucket_has_a_later_backup_of_another_cluster() {
     let (place, cluster) = (Fixture::new(s3::SECRET), Cluster::of(1));
     let (old, _) = place.back_up(&cluster, 9000).await;
     let (own, _) = place.back_up(&cluster, 10).await;

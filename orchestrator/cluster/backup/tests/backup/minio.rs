@@ -11,17 +11,17 @@ pub(crate) const SECRET: &str = "podium-test-secret";
 const RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
     <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
 
-/// Stops the server when dropped.
+/// A running MinIO server, which is stopped on drop.
 pub(crate) struct Minio {
     pub(crate) address: SocketAddr,
-    /// A PEM file.
+    /// The server's certificate, as a PEM file.
     pub(crate) certificate: PathBuf,
     process: Child,
     _directory: tempfile::TempDir,
 }
 
 impl Minio {
-    /// `names` is the certificate's `subjectAltName`, and must include `IP:127.0.0.1`.
+    /// Starts the server. `names` is its certificate's `subjectAltName`, and must include `IP:127.0.0.1`.
     pub(crate) fn start(names: &str) -> Self {
         let (mut command, directory) = (Command::new(executable()), tempfile::tempdir().unwrap());
         let request = format!(

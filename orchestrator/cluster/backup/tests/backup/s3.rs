@@ -16,7 +16,7 @@ pub(crate) const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const PAGE: usize = 7;
 /// One in this many requests gets a retryable error.
 const BUSY: u64 = 23;
-/// Listings use these in turn: Amazon's, Google Cloud Storage's, and none.
+/// The XML namespaces that listings use in turn: Amazon's, Google Cloud Storage's, and none.
 const NAMESPACES: [&str; 3] = [
     r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#,
     " xmlns='http://doc.s3.amazonaws.com/2006-03-01'",
@@ -29,7 +29,7 @@ struct BucketState {
     requests: u64,
 }
 
-/// Serves until the process exits.
+/// A fake S3 server, which runs until the process exits.
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,

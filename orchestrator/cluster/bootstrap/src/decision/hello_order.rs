@@ -15,21 +15,21 @@ const PEERS_MAX: usize = 256;
 /// The sequence number of a hello (a machine's periodic status message), used to detect reordering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloSequence {
-    /// Random per process start.
+    /// A random value that changes at each process start.
     pub epoch: u64,
     /// Number of hellos since the process started.
     pub count: u64,
 }
 
-/// Tracks the latest hello sequence number of each peer.
+/// Tracks the sequence number of each peer's latest status message (hello).
 #[derive(Clone, Debug, Default)]
 pub struct HelloTracker {
     orders: BTreeMap<Fingerprint, HelloSequence>,
 }
 
 impl HelloTracker {
-    /// Records a hello from the peer authenticated as `key`. `asked` means that it is a response to this machine's hello. Returns whether
-    /// anything changed.
+    /// Records a status message (hello) from the peer authenticated as `key`. `asked` means that it is a response to this machine's hello.
+    /// Returns whether anything changed.
     pub fn record(
         &mut self,
         heard: &mut BTreeMap<Fingerprint, ReceivedHello>,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn only_responses_add_peers_and_stale_hellos_are_ignored() {
+    fn peer_is_added_only_by_a_response_and_out_of_order_hellos_are_ignored() {
         let (mut hearing, mut heard) = (HelloTracker::default(), BTreeMap::new());
         let mut record = |name: &str, count, asked, at| {
             let (key, hello) = hello(name);

@@ -48,7 +48,7 @@ pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Finger
     }
 }
 
-/// Describes the conflict if two clusters share one token. Such a conflict cannot be resolved automatically.
+/// Describes the conflict if two clusters use the same cluster token. Such a conflict cannot be resolved automatically.
 #[must_use]
 pub fn conflict(situation: &DecisionInputs<'_>) -> Option<String> {
     let mine = situation.standing.cluster()?;
@@ -133,7 +133,7 @@ fn duplicate_name(situation: &DecisionInputs<'_>) -> Option<String> {
     None
 }
 
-/// Reports a peer whose accepted set includes a machine that it cannot reach.
+/// Reports a peer that has accepted a member set but cannot reach one of its machines.
 fn stuck(situation: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     situation.seen().find_map(|(key, hello)| {
         let BootstrapState::Blank { accepted: Some(set) } = &hello.standing else { return None };

@@ -12,11 +12,11 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug)]
 struct Slot {
     machine: MachineIdentity,
-    /// Persisted on disk.
+    /// The membership state, which is on disk and survives a restart.
     standing: BootstrapState,
-    /// In memory.
+    /// The latest status message (hello) from each peer. Lost on restart.
     heard: BTreeMap<Fingerprint, ReceivedHello>,
-    /// In memory.
+    /// An operator's override of the initial members. Lost on restart.
     only: Option<BTreeSet<Fingerprint>>,
     on: bool,
 }
@@ -27,7 +27,7 @@ enum Event {
     Round {
         lost: u8,
     },
-    /// One machine decides and acts.
+    /// One machine makes a bootstrap decision and executes it.
     Turn(usize),
     /// Delivers one hello between two machines.
     Hello(usize, usize),
@@ -203,7 +203,7 @@ impl Model {
         }
     }
 
-    /// Replaces a disk, unless it is a cluster's last, which would destroy the cluster.
+    /// Replaces a machine's disk with a blank one, unless it holds a cluster's last replica.
     fn new_disk(&mut self, at: usize) {
         let last = self.formed.values().any(|set| {
             let left = |(index, it): (usize, &Slot)| {
@@ -404,7 +404,7 @@ fn crashed_proposer_completes_bootstrap_after_restart() {
 }
 
 #[test]
-fn two_new_disks_wait_for_the_third_and_then_join_its_cluster() {
+fn two_wiped_machines_wait_for_the_third_and_then_join_its_cluster() {
     let mut model = Model::new(3, 3);
     rounds(&mut model, 5);
     model.step(&Event::Off(0));
@@ -419,7 +419,7 @@ fn two_new_disks_wait_for_the_third_and_then_join_its_cluster() {
 }
 
 #[test]
-fn accepted_set_is_released_when_it_cannot_complete() {
+fn accepted_member_set_is_discarded_when_it_cannot_complete() {
     let mut model = Model::new(3, 3);
     let set = MemberSet::new(ClusterId(7), (1..=3).map(machine));
     model.slots[0].standing = BootstrapState::Blank { accepted: Some(set) };
@@ -460,7 +460,7 @@ fn proposal_needs_uncommitted_member_and_lowest_key_sender() {
 }
 
 #[test]
-fn operator_override_bootstraps_fewer_machines_and_rest_join() {
+fn operator_can_bootstrap_with_fewer_machines_and_the_others_join_later() {
     let mut model = Model::new(4, 3);
     model.slots[3].on = false;
     let keys = |model: &Model, of: &[usize]| -> BTreeSet<Fingerprint> {

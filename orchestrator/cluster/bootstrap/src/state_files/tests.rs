@@ -25,7 +25,7 @@ fn accepted(set: Option<MemberSet>) -> BootstrapState {
 }
 
 #[test]
-fn accepted_set_survives_power_loss_until_released() {
+fn accepted_member_set_survives_power_loss_until_discarded() {
     let (disk, files) = files();
     let read = || {
         let after = StateFiles::new(Arc::new(disk.after_power_cut()));
@@ -67,7 +67,7 @@ fn worker_join_state_is_persisted() {
 }
 
 #[test]
-fn worker_becomes_member_with_log_and_worker_after_leaving() {
+fn worker_becomes_member_once_it_has_a_store_and_worker_again_after_leaving() {
     let joined = JoinResponse {
         cluster: ClusterId(7),
         authority_pem: "pem".to_owned(),
@@ -100,7 +100,7 @@ fn worker_becomes_member_with_log_and_worker_after_leaving() {
 }
 
 #[test]
-fn v1_accepted_set_stays_readable() {
+fn accepted_member_set_in_format_v1_stays_readable() {
     let (disk, files) = files();
     block_on(files.accept(&set())).expect("accepted");
     let bytes = block_on(files.contents(ACCEPTED)).expect("read").expect("the file");

@@ -36,10 +36,11 @@ const TOKEN_TTL: SignedDuration = SignedDuration::from_hours(24);
 const HARDWARE_CHARS_MAX: usize = 1000;
 /// Minimum interval between handled announcements from one machine.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Longer interval after a key change, because an attacker could use a new key for each announcement.
+/// Minimum interval between handled announcements after a machine's key changed. It is longer, because an attacker could use a new key for
+/// each announcement.
 const PAUSE_AFTER_REPLACING: Duration = Duration::from_secs(20);
 
-/// A voter's handler for pending machines.
+/// A voter's handler for network-booted machines that are waiting for approval.
 pub(super) struct ApprovalHandler {
     pub(super) client: SharedClient,
     pub(super) state: Arc<dyn StoreHandle>,
@@ -57,7 +58,7 @@ enum NextAction {
     Admit,
 }
 
-/// `known` is the existing Machine with the reported name.
+/// Decides how to handle a pending machine's announcement. `known` is the existing Machine with the reported name.
 fn plan(
     known: Option<&MachineSpec>,
     seen: &PendingMachine,
@@ -157,7 +158,8 @@ impl ApprovalHandler {
         Ok(())
     }
 
-    /// Sends the image and config. Returns the machine's reason if it rejects them. Losing a race with another voter is not a rejection.
+    /// Sends the OS image and config to an approved machine. Returns the machine's reason if it rejects them. Losing a race with another
+    /// voter is not a rejection.
     async fn admit(
         &self,
         end: &MaintenanceEndpoint,

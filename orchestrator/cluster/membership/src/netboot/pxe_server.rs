@@ -19,7 +19,8 @@ use tokio::sync::{Semaphore, watch};
 
 use super::{first_v4, on_link, udp_socket};
 
-/// Plain HTTP, because firmware does not know the cluster CA and verifies the image's signature instead.
+/// The port that serves the boot image. It uses plain HTTP, because firmware does not know the cluster CA and verifies the image's
+/// signature instead.
 const HTTP_PORT: u16 = 6446;
 /// Maximum concurrent transfers, enough for a rack powered on at once. Further clients retry.
 const TRANSFERS_MAX: usize = 32;
@@ -100,7 +101,7 @@ fn serve_udp(
 }
 
 impl Image {
-    /// Runs a transfer on a new thread if a slot is free. The closure returns whether the file was delivered.
+    /// Runs a transfer on a new thread if the transfer limit allows. The closure returns whether the file was delivered.
     fn spawn_transfer(
         &self,
         to: SocketAddr,
@@ -159,7 +160,7 @@ impl Image {
         Err(ErrorKind::TimedOut.into())
     }
 
-    /// Firmware asks for the size and then for the file, on one connection.
+    /// Serves the image over HTTP. Firmware asks for the size and then for the file, on one connection.
     fn by_http(&self, mut stream: TcpStream) -> io::Result<bool> {
         stream.set_read_timeout(Some(RETRANSMIT_TIMEOUT.saturating_mul(TRIES)))?;
         stream

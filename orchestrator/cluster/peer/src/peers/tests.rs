@@ -223,7 +223,7 @@ async fn voting_requires_voter_token() {
 }
 
 #[tokio::test]
-async fn changed_hello_is_sent_immediately() {
+async fn changed_status_message_is_sent_to_peers_immediately() {
     let (one, two) = (node("n1").await, node("n2").await);
     one.peers.try_address(two.address());
     two.hears(&one.key).await;

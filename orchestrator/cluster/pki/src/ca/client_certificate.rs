@@ -24,7 +24,7 @@ const ALTERNATIVE_NAMES: [u64; 4] = [2, 5, 29, 17];
 const BASIC_CONSTRAINTS: [u64; 4] = [2, 5, 29, 19];
 const EXTENDED_KEY_USAGE: [u64; 4] = [2, 5, 29, 37];
 const CLIENT_AUTH: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
-/// The first year encoded as GeneralizedTime.
+/// The first year that X.509 encodes as GeneralizedTime instead of UTCTime.
 const CENTURY: i32 = 2050;
 
 /// A client certificate to sign.
@@ -121,7 +121,7 @@ fn extension(writer: DERWriter<'_>, name: &[u64], is_critical: bool, value: &[u8
     });
 }
 
-/// RFC 7468: lines of 64 characters.
+/// Encodes DER as PEM, in lines of 64 characters (RFC 7468).
 fn pem(der: &[u8]) -> String {
     let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
     for line in STANDARD.encode(der).as_bytes().chunks(64) {

@@ -21,11 +21,11 @@ struct FrontProxyCa {
     store: Arc<dyn StoreHandle>,
     authority: Arc<CertificateAuthority>,
     clients: Arc<CertificateAuthority>,
-    /// Issued on first use and renewed when due.
+    /// The front proxy's client certificate, issued on first use and renewed when due.
     issued: Mutex<Option<IssuedCertificate>>,
 }
 
-/// Runs the aggregator once the front-proxy CA exists, creating it for clusters from earlier versions.
+/// Runs the API aggregator once the front-proxy CA exists. Creates that CA in a cluster from an earlier version, which lacks it.
 pub fn aggregate(
     aggregator: Arc<Aggregator>,
     store: Arc<dyn StoreHandle>,
@@ -46,7 +46,7 @@ pub fn aggregate(
     })
 }
 
-/// Each getter reloads its CA, because the caller may have seen a store change first.
+/// Each getter reloads its CA from the store, because the caller may have seen a change before this type did.
 impl FrontProxy for FrontProxyCa {
     fn authority_pem(&self) -> String {
         self.authority.reload(&*self.store);

@@ -17,7 +17,7 @@ use super::{CertificateAuthority, not_before};
 /// Node certificate lifetime. It is short because a removed machine keeps its certificate until expiry. A node that was off for longer
 /// renews with its identity key.
 pub(crate) const LIFE: time::Duration = time::Duration::days(30);
-/// A request for a P-256 key takes about 200 bytes.
+/// Maximum size of a CSR. One for a P-256 key takes about 200 bytes.
 const REQUEST_BYTES_MAX: usize = 4096;
 
 /// An error from issuing a certificate.
@@ -35,14 +35,14 @@ pub(crate) enum CertifyError {
     Date(#[source] anyhow::Error),
 }
 
-/// Builds a node subject that a later machine with the same name does not share.
+/// Builds a node's certificate subject. It includes the identity, so it differs from that of a later machine with the same name.
 fn subject(node: &str, identity: String) -> DistinguishedName {
     let mut subject = super::subject(node);
     subject.push(uid(), identity);
     subject
 }
 
-/// The subject attribute that distinguishes successive holders of a name.
+/// The subject attribute (UID) that distinguishes successive machines with the same name.
 pub(super) fn uid() -> DnType {
     DnType::CustomDnType(authentication::UID_ATTRIBUTE.to_vec())
 }
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn request_must_prove_key_possession() {
+    fn certificate_request_must_prove_key_possession() {
         let (authority, key) = (
             CertificateAuthority::make(crate::ca::CLUSTER).expect("made"),
             KeyPair::generate().expect("a key"),

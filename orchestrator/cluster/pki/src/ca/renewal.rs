@@ -12,8 +12,8 @@
 
 use std::time::Duration;
 
-/// Minimum interval between renewals when a new certificate is already due. Retrying helps only after a clock is corrected or with another
-/// issuer.
+/// Minimum interval between renewals if a newly issued certificate is already due for renewal. Retrying helps only after a clock is
+/// corrected or with another issuer.
 const MIN_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The renewal policy for one certificate type.
@@ -38,8 +38,8 @@ impl Renewal {
         left < self.lifetime / 3 || left > self.lifetime + self.lifetime / 6
     }
 
-    /// Whether a remotely issued certificate is due. `age` is the monotonic time since issuance, if it was issued after the process
-    /// started.
+    /// Whether a certificate issued by another machine is due for renewal. `age` is the monotonic time since issuance, if it was issued
+    /// after the process started.
     pub(crate) fn is_due_remote(
         self,
         until: time::OffsetDateTime,
@@ -59,7 +59,7 @@ mod tests {
     const RULE: Renewal = Renewal { lifetime: time::Duration::days(30) };
 
     #[test]
-    fn certificate_renews_in_last_third_or_on_clock_error() {
+    fn certificate_is_renewed_in_last_third_of_its_lifetime_or_on_clock_error() {
         let issued = OffsetDateTime::UNIX_EPOCH + DAY * 20_000;
         let until = issued + DAY * 30;
         for (day, due) in [(0, false), (19, false), (21, true), (31, true), (9_000, true)] {
@@ -70,7 +70,8 @@ mod tests {
         }
     }
 
-    /// Simulates `days` of twice-daily checks. Returns the number of renewals and whether the certificate ever expired in true time.
+    /// Simulates `days` of twice-daily renewal checks, with clock errors of `own` and `issuer`. Returns the number of renewals and whether
+    /// the certificate ever expired by a correct clock.
     fn live(days: i32, own: time::Duration, issuer: time::Duration) -> (u32, bool) {
         let start = OffsetDateTime::UNIX_EPOCH + DAY * 20_000;
         let (mut renewed, mut over) = (0, false);
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn renewer_clock_skew_never_causes_expiry() {
+    fn clock_skew_on_the_renewing_node_never_lets_the_certificate_expire() {
         for days in [-20_000, -400, -30, -6, -5, -1, 0, 1, 5, 11, 30, 400, 20_000] {
             let (renewed, over) = live(365, DAY * days, time::Duration::ZERO);
             assert!(!over && renewed >= 12, "{days}: {renewed}");
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn fast_issuer_clock_never_causes_expiry() {
+    fn issuer_clock_running_ahead_never_lets_the_certificate_expire() {
         for days in [1, 4, 30, 400] {
             assert!(!live(365, time::Duration::ZERO, DAY * days).1, "{days}");
         }

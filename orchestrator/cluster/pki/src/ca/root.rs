@@ -13,18 +13,18 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{CaPurpose, no_expiry, not_before};
 
-/// Number of rotations that a client may lag behind. Some clients reject chains longer than six.
+/// Number of CA rotations that a client may miss and still verify the server. Some clients reject chains longer than six certificates.
 const LINEAGE_MAX: usize = 4;
 
-/// Stored as JSON with PEM values. Fields may be added.
+/// A root certificate and its key. Stored as JSON with PEM values; fields may be added.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RootCa {
     key: String,
     pub(super) certificate: String,
-    /// Number of earlier roots. It makes each root's name unique, for chain building.
+    /// Number of earlier roots. It makes each root's subject name unique, which clients need to build chains.
     #[serde(default)]
     generation: u32,
-    /// Cross-signed certificates: this root by its predecessor, that root by its predecessor, and so on.
+    /// Cross-signed certificates: this root signed by its predecessor, the predecessor signed by the root before it, and so on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     lineage: Vec<String>,
 }
@@ -75,8 +75,8 @@ impl RootCa {
         self.lineage.iter().map(|pem| der(pem)).collect()
     }
 
-    /// Whether all clients accept this root's cross-signature. Roots from earlier versions have a path length constraint, which Go clients
-    /// enforce.
+    /// Whether all clients accept a successor that this root has cross-signed. Roots from earlier versions have a path length constraint,
+    /// which Go clients enforce.
     pub(super) fn can_cross_sign(&self) -> bool {
         let Ok(der) = self.der() else { return false };
         let Ok((_, certificate)) = X509Certificate::from_der(&der) else { return false };

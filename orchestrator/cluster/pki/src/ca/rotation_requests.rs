@@ -32,7 +32,7 @@ pub struct RotationHandler {
     pub configured: AdminKey,
 }
 
-/// Keys of the store, and their new values.
+/// Store keys and their new values.
 type Writes = Vec<(&'static str, Vec<u8>)>;
 
 impl Rotation for RotationHandler {
@@ -114,8 +114,8 @@ fn name(order: &RotationRequest) -> &'static str {
     }
 }
 
-/// Rotates both CAs, because compromising one implies the other. An immediate rotation also drops an announced key, which was on the same
-/// disk.
+/// Rotates both CAs, because if one is compromised, so is the other. An immediate rotation also drops a key that is published but not yet
+/// signing, because it was on the same disk.
 fn rotate_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, Status> {
     let mut writes = Vec::new();
     for purpose in [CLUSTER, front_proxy::PURPOSE] {
@@ -155,7 +155,8 @@ fn administrators(
     Ok(vec![(admin_keys::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
 }
 
-/// Finds a voter without rotation support: it loads the CA only at startup and trusts only its configured admin key.
+/// Finds a voter whose version does not support rotation. Such a voter loads the CA only at startup and trusts only its configured admin
+/// key.
 fn older_voter(view: &View) -> Option<String> {
     let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).ok();
     let votes = |name: &str| {

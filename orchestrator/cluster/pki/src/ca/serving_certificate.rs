@@ -14,17 +14,17 @@ use tokio::sync::watch;
 
 use super::{CertificateAuthority, Roots};
 
-/// Lifetime used for renewal.
+/// The nominal certificate lifetime, from which the renewal time is computed.
 pub(super) const LIFETIME: time::Duration = time::Duration::days(365);
-/// Extra validity beyond the renewal lifetime. Clients must still reach a machine that was off for years and has a wrong clock. Expiry adds
-/// no protection, because the key exists only alongside the CA key.
+/// Extra validity beyond the nominal lifetime. Clients must still reach a machine that was off for years and has a wrong clock. Expiry adds
+/// no protection, because the certificate's key exists only where the CA key does.
 pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
 
 /// A certificate with its key.
 pub(super) struct IssuedCertificate {
     pub(super) certified: Arc<CertifiedKey>,
     pub(super) until: OffsetDateTime,
-    /// The CA roots at issuance.
+    /// The CA's root certificates at the time of issuance.
     pub(super) by: Arc<Roots>,
 }
 
@@ -90,7 +90,7 @@ pub struct ServerNames {
     pub others: Vec<String>,
     /// The addresses of `others`.
     pub other_addresses: Vec<IpAddr>,
-    /// The address of `default/kubernetes`.
+    /// The cluster IP of the Service `default/kubernetes`.
     pub service: Ipv4Addr,
 }
 

@@ -345,7 +345,7 @@ async fn rotation_is_rejected_while_a_voter_lacks_support() {
 }
 
 #[tokio::test]
-async fn store_of_earlier_release_is_served_with_its_ca_and_token_keys() {
+async fn ca_and_token_keys_from_an_earlier_release_still_work() {
     use podium_api::authentication::tokens::{KEY, Keys};
     use podium_compatibility::{Fixture, assert_same_object};
 

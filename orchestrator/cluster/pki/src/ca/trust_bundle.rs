@@ -24,7 +24,7 @@ const TOKEN_KEYS: &str = "podium.dev/token-keys";
 pub struct PublishedKeys {
     /// Trusted root certificates, the signing root first.
     pub authority_pem: String,
-    /// Empty if unknown.
+    /// The IDs of the valid token-signing keys. Empty if unknown.
     pub(super) token_keys: Vec<String>,
 }
 

@@ -61,7 +61,7 @@ impl Cluster {
     }
 }
 
-/// A request for a new key.
+/// Generates a key and returns a CSR for it, with this name and group.
 fn request_of(name: &str, group: &str) -> String {
     let mut wanted = CertificateParams::default();
     wanted.distinguished_name.push(DnType::CommonName, name);

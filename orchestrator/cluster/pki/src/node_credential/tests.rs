@@ -33,7 +33,7 @@ use crate::ca::{CertificateAuthority, RotationHandler, ServerNames, ServingCerti
 const LIMIT: Duration = Duration::from_secs(60);
 const DAY: time::Duration = time::Duration::DAY;
 
-/// A voter, with a dialler for node `n4`.
+/// A test voter, with a dialler through which node `n4` connects to it.
 struct Voter {
     desk: NodeService,
     authority: Arc<CertificateAuthority>,

@@ -24,7 +24,8 @@ use crate::transport::{Message, MessageKind, Transport, TransportError};
 
 /// Chunk size for snapshot transfers.
 const PART_BYTES: usize = 256 * 1024;
-/// The receiver reads the whole snapshot twice before acknowledging the last chunk, so it gets one extra chunk timeout per this many bytes.
+/// The timeout for a snapshot's last chunk grows by one chunk timeout per this many bytes, because the receiver reads the whole snapshot
+/// twice before acknowledging.
 const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 
 type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
@@ -92,7 +93,7 @@ pub(crate) enum CallError {
     Superseded,
 }
 
-/// Openraft retries at once after a broken connection and waits after an unreachable member.
+/// Converts the error for openraft, which retries a broken connection at once but waits if the member is unreachable.
 fn rpc_error<R: AsyncRuntime>(error: &CallError) -> RPCError<TypeConfig<R>> {
     match error {
         CallError::Transport(TransportError::Broken { .. }) | CallError::Mismatch { .. } => {
@@ -115,8 +116,8 @@ impl Connection {
         self.exchange::<R>(Message::encode(kind, request), time_limit).await
     }
 
-    /// Sends a message with fencing: nothing is sent once this member is superseded, and replies from a later recovery epoch never reach
-    /// Raft.
+    /// Sends a message, unless a quorum recovery has excluded this member. A reply from a member that took part in a later recovery never
+    /// reaches Raft.
     async fn exchange<R: AsyncRuntime>(
         &self,
         message: Message,

@@ -60,7 +60,7 @@ struct Directory {
     refuses_files: bool,
     broken: bool,
     syncs: usize,
-    /// The durable state after each sync, while recording is on.
+    /// A copy of the disk's durable contents after each sync. `None` unless recording is on.
     cuts: Option<Vec<MemoryDisk>>,
 }
 
@@ -82,7 +82,7 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// An empty disk without a limit.
+    /// Creates an empty disk of unlimited capacity.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -98,7 +98,7 @@ impl MemoryDisk {
         lock(&self.folder).refuses_files = refuses;
     }
 
-    /// From now on every sync fails.
+    /// Makes every later sync fail.
     pub fn break_down(&self) {
         lock(&self.folder).broken = true;
     }
@@ -138,7 +138,7 @@ impl MemoryDisk {
         lock(&self.folder).syncs
     }
 
-    /// The bytes of a file.
+    /// Returns a file's contents, if it exists.
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
         lock(&self.folder).files.get(name).map(|file| lock(file).now.clone())

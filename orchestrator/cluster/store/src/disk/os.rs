@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 
 use super::{Disk, DiskFile};
 
-/// Buffer for preallocation: large enough for efficient writes, small enough to keep.
+/// The zeros written for preallocation: enough for efficient writes, and few enough to keep in memory.
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -61,7 +61,7 @@ impl IoThread {
 #[derive(Debug)]
 pub struct OsDisk {
     directory: Arc<Path>,
-    /// The open directory, so that syncing it works during descriptor exhaustion.
+    /// The directory's descriptor. It is kept open so that syncing the directory works when descriptors are exhausted.
     names: Arc<File>,
     log: IoThread,
     snapshots: IoThread,
@@ -243,7 +243,7 @@ fn read_up_to(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
     Ok(Bytes::from(buffer))
 }
 
-/// Writes real zeros, so that later writes change no metadata, which halves their sync time.
+/// Preallocates by writing zeros, so that later writes change no file metadata, which halves their sync time.
 fn fill_with_zeros(file: &File, length: u64) -> io::Result<()> {
     let mut offset = file.metadata()?.len();
     while offset < length {

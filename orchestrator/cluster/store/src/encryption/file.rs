@@ -20,7 +20,7 @@ use crate::format::{self, Frame, v3};
 
 /// Space reserved for the header frame.
 const HEAD_BYTES: u64 = 64;
-/// Block size. It is small so that the first block, which holds the membership, survives corruption elsewhere.
+/// Size of an encrypted block. It is small so that the first block, which holds the membership, survives corruption elsewhere.
 const BLOCK_BYTES: u64 = 4096;
 const WRITTEN_BYTES: u64 = BLOCK_BYTES + OVERHEAD_BYTES as u64;
 
@@ -38,7 +38,8 @@ impl Keys {
         Ok(EncryptedFile::opened(file, key, &head))
     }
 
-    /// Wraps a file for reading. Plaintext files are returned unchanged. So are files whose key is missing, which then fail to parse.
+    /// Wraps a file to decrypt it on reading. A plaintext file is returned unchanged. So is a file whose key is missing, which then fails
+    /// to parse.
     pub(crate) async fn open_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
         if self.current().is_none() {
             return Ok((file, None));

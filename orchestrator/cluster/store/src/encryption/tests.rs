@@ -27,7 +27,7 @@ fn has(disk: &MemoryDisk, secret: [u8; 32]) -> bool {
 }
 
 #[test]
-fn previous_key_is_kept_until_erased_without_trace() {
+fn previous_key_is_kept_until_erased_and_then_leaves_no_trace_on_disk() {
     let disk = MemoryDisk::new();
     let first = keys(&disk);
     let former = secret(&first);
@@ -96,7 +96,7 @@ fn content() -> v3::Content {
 
 /// Uses fixed randomness to pin the cipher, nonces and associated data as well as the framing.
 #[test]
-fn encrypted_bytes_of_version_3_decode() {
+fn encrypted_data_in_format_v3_decodes() {
     use crate::format::golden::{check, check_bytes};
     let random = |bytes: &mut [u8]| {
         bytes.fill(7);

@@ -59,7 +59,8 @@ impl From<v1::Membership> for Membership {
 }
 
 impl v1::Guard {
-    /// Returns `None` for the byte-limit guard, which version 1 lacks; see [`v2::SizeLimitedCommand`].
+    /// Converts a transaction precondition to version 1. Returns `None` for the byte limit, which version 1 lacks; see
+    /// [`v2::SizeLimitedCommand`].
     fn of(guard: &Guard) -> Option<Self> {
         match guard {
             Guard::Absent(key) => Some(Self::Absent(key.clone())),

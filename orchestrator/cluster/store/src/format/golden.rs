@@ -169,7 +169,7 @@ fn requests_of_version_1_decode() {
 }
 
 #[test]
-fn transactions_with_a_limit_of_version_2_decode() {
+fn size_limited_transactions_in_format_v2_decode() {
     let limited = || v2::SizeLimitedCommand { bytes: 48 << 20, command: transact() };
     let at = position(4, 41);
     check("entry-2-limited", &v2::Entry { durable: 1234, position: at, limited: limited() });

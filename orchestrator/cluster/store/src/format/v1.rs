@@ -120,21 +120,21 @@ pub(crate) struct Entry {
     pub(crate) payload: Payload,
 }
 
-/// Discards the entries from this index on.
+/// A log record that discards the entries from index `from` on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Truncate {
     pub(crate) durable: u64,
     pub(crate) from: u64,
 }
 
-/// Discards all entries. The next entry follows this position, which a snapshot covers.
+/// A log record that discards all entries. The next entry follows the position `to`, which a snapshot covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reset {
     pub(crate) durable: u64,
     pub(crate) to: Position,
 }
 
-/// Everything up to here is known to be committed.
+/// A log record that marks all entries up to a position as committed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Committed {
     pub(crate) durable: u64,
@@ -180,13 +180,13 @@ pub(crate) struct SnapshotRecords {
     pub(crate) records: Vec<Record>,
 }
 
-/// Log index, id, outcome; oldest first.
+/// A snapshot's cached transaction outcomes, oldest first: log index, transaction ID and outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotOutcomes {
     pub(crate) outcomes: Vec<(u64, u128, Outcome)>,
 }
 
-/// The last frame, with the CRC-32C of all preceding bytes.
+/// The last frame of a snapshot, with the CRC-32C of all preceding bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotEnd {
     pub(crate) checksum: u32,
@@ -247,9 +247,9 @@ pub(crate) struct TransferRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// Nothing was done, for this reason.
+    /// The request failed for this reason and had no effect.
     Failed(String),
-    /// Ask this member instead.
+    /// The receiver is not the leader. Holds the leader's ID, if known.
     NotLeader(Option<u64>),
     Appended,
     AppendedUpTo(Option<Position>),

@@ -34,7 +34,7 @@ pub(crate) enum Payload {
     Limited(SizeLimitedCommand),
 }
 
-/// As in version 1, `durable` comes first.
+/// A log record with a size-limited command. As in version 1, the `durable` field comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) durable: u64,

@@ -23,11 +23,11 @@ impl StableFormat for EncryptionHeader {
     const VERSION: u8 = 3;
 }
 
-/// As in version 1, `durable` comes first.
+/// An encrypted log record. As in version 1, the `durable` field comes first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) durable: u64,
-    /// The number of the key.
+    /// The number of the key that encrypted the entry.
     pub(crate) key: u64,
     /// A nonce, the encrypted postcard encoding of [`Content`], and its tag.
     pub(crate) content: Bytes,
@@ -38,7 +38,7 @@ pub(crate) type Content = (v1::Position, v2::Payload);
 /// The header of an encrypted file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EncryptionHeader {
-    /// The number of the key.
+    /// The number of the key that encrypted the file.
     pub(crate) key: u64,
     /// Binds the encrypted blocks to this file.
     pub(crate) id: [u8; 12],
@@ -51,10 +51,10 @@ pub(crate) struct Keys {
     pub(crate) former: PreviousKey,
 }
 
-/// The encryption of files that predate the current key.
+/// How the files written before the current key are encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PreviousKey {
-    /// No such files remain.
+    /// No file from before the current key remains.
     Gone,
     Clear,
     Key(Key),

@@ -9,7 +9,7 @@ use futures::channel::oneshot;
 #[derive(Debug, Default)]
 pub(crate) struct SpaceMonitor {
     full: AtomicBool,
-    /// One waiter per in-flight write, plus some stale ones.
+    /// The tasks to wake when the log cannot grow: one per in-flight write, plus some that were cancelled.
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
 }
 

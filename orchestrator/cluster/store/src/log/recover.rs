@@ -40,7 +40,7 @@ fn sequence_of(name: &str) -> Option<u64> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) sequence: u64,
-    /// The last entry in or before the segment.
+    /// The position of the segment's last entry or, if it has none, of the entry before it.
     pub(crate) last: Option<Position>,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct RecoveredLog {
 /// The point from which acknowledged records were lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Corruption {
-    /// The first entry that is missing.
+    /// The index of the first missing entry.
     pub(crate) from: u64,
     segment: u64,
     offset: u64,
@@ -135,7 +135,7 @@ async fn read_segment(
     Ok((file, bytes))
 }
 
-/// Whether any of these segments holds a record, which implies that earlier segments were durable.
+/// Whether any of these segments holds a record, which proves that all earlier segments had been synced.
 async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreError> {
     for sequence in sequences {
         let (_, bytes) = read_segment(disk, *sequence).await?;
@@ -146,7 +146,7 @@ async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreErr
     Ok(false)
 }
 
-/// Whether a valid later record shows that the record at `bad` had been synced.
+/// Whether the invalid record at offset `bad` is corruption and not a torn write: a valid later record shows that it had been synced.
 fn is_damage(bytes: &[u8], bad: usize, bugs: Bugs) -> bool {
     !bugs.has(Bug::TornTailKept)
         && (bad + 1..bytes.len())
@@ -154,7 +154,7 @@ fn is_damage(bytes: &[u8], bad: usize, bugs: Bugs) -> bool {
             .any(|durable| durable > bad as u64)
 }
 
-/// Returns the synced offset stored in the valid record at this offset, if there is one.
+/// Returns the `durable` field (the segment's synced length) of the record at this offset, if there is a valid one.
 fn record_at(bytes: &[u8], offset: usize) -> Option<u64> {
     let tags = bytes.get(offset + format::HEAD_BYTES..offset + format::HEAD_BYTES + 2)?;
     if !(1..=5).contains(&tags[0]) {
@@ -179,7 +179,7 @@ impl Reader<'_> {
         self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
-    /// Replays one segment. Returns the end of its valid data and whether invalid data follows, or `None` if it is completely full.
+    /// Replays one segment. Returns the end of its valid data and whether invalid data follows, or `None` if valid data fills the segment.
     fn replay(
         &mut self,
         sequence: u64,
@@ -287,12 +287,12 @@ impl Reader<'_> {
         true
     }
 
-    /// Records a full segment.
+    /// Adds a completely filled segment to the recovered log.
     fn keep(&mut self, sequence: u64, file: Arc<dyn DiskFile>, length: usize) {
         self.keep_at(sequence, file, length, length);
     }
 
-    /// Records a segment whose first `offset` bytes are valid.
+    /// Adds a segment whose first `offset` bytes are valid to the recovered log.
     fn keep_at(&mut self, sequence: u64, file: Arc<dyn DiskFile>, offset: usize, length: usize) {
         let last = self.recovered.memory.last();
         self.recovered.segments.push(Segment { sequence, last });
@@ -348,7 +348,7 @@ pub(crate) async fn is_marked(disk: &dyn Disk) -> Result<bool, StoreError> {
     Ok(opened.is_some())
 }
 
-/// Durably writes the corruption marker. Must precede truncation.
+/// Durably writes the corruption marker. Call it before truncating the log.
 pub(crate) async fn mark(disk: &dyn Disk, from: u64) -> Result<(), StoreError> {
     let failed = |error| StoreError::disk("marking the log as damaged", error);
     let file = disk.create(MARK).await.map_err(failed)?;
@@ -364,7 +364,7 @@ pub(crate) async fn unmark(disk: &dyn Disk) -> Result<(), StoreError> {
     disk.sync_directory().await.map_err(failed)
 }
 
-/// Truncates the log at the first corrupt record. The marker must already be written.
+/// Truncates the log at the first corrupt record. The corruption marker must already be written.
 pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(), StoreError> {
     let Some(damage) = recovered.damage else { return Ok(()) };
     let failed = |error| StoreError::disk("truncating the damaged log", error);

@@ -31,7 +31,7 @@ async fn recovered(disk: &MemoryDisk) -> Result<RecoveredLog, StoreError> {
     recover(disk, &*keys(disk).await, MEMBER, Bugs::NONE).await
 }
 
-/// The log of a disk that has a key is encrypted.
+/// Opens the disk's keys. If it has one, its log is encrypted.
 async fn keys(disk: &MemoryDisk) -> Arc<Keys> {
     match disk.open("keys").await.unwrap() {
         Some(_) => crate::encryption::tests::keys(disk),
@@ -86,7 +86,7 @@ async fn append(log: &mut TestLog, entries: Vec<Entry>) {
     begin(log, entries).await.await.unwrap().unwrap();
 }
 
-/// Three acknowledged writes in one file, of two entries each, from 0 on.
+/// Returns a disk whose log has three acknowledged writes of two entries each, in one segment, starting at index 0.
 async fn written() -> MemoryDisk {
     written_on(MemoryDisk::new()).await
 }
@@ -128,12 +128,12 @@ async fn acknowledged_entries_survive_power_loss() {
 }
 
 #[tokio::test]
-async fn write_torn_at_any_byte_leaves_everything_before_it() {
+async fn write_torn_at_any_byte_preserves_all_earlier_entries() {
     tear_at_any_byte(written().await).await;
 }
 
 #[tokio::test]
-async fn encrypted_write_torn_at_any_byte_leaves_everything_before_it() {
+async fn encrypted_write_torn_at_any_byte_preserves_all_earlier_entries() {
     let disk = MemoryDisk::new();
     crate::encryption::tests::keys(&disk);
     let disk = written_on(disk).await;
@@ -274,7 +274,7 @@ async fn corruption_in_older_segment_is_detected_and_truncated() {
 }
 
 #[tokio::test]
-async fn missing_segment_is_corruption() {
+async fn missing_segment_is_reported_as_corruption() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).await;
     append(&mut log, entries(1, 0..60)).await;

@@ -54,7 +54,7 @@ impl VoteFile {
         Ok((opened, Some(vote)))
     }
 
-    /// Returns when the vote is durable.
+    /// Writes the vote, and returns once it is durable.
     pub(crate) async fn save(&mut self, vote: &Vote) -> io::Result<()> {
         self.sequence = self.sequence.saturating_add(1);
         let v1::Ballot { term, voted_for, committed } = ballot(vote);

@@ -44,7 +44,7 @@ pub(crate) struct Writer<R: AsyncRuntime> {
     /// Jobs dequeued while the disk was full.
     backlog: VecDeque<Job<R>>,
     tail: Option<Tail>,
-    /// The synced length of the active segment.
+    /// The number of bytes of the active segment that have been synced.
     synced: u64,
     segments: VecDeque<Segment>,
     next_sequence: u64,
@@ -245,7 +245,8 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Buffers a record, starting a new segment if it does not fit. The closure builds the record from its segment's synced offset.
+    /// Buffers a record, starting a new segment if it does not fit. The closure builds the record from the number of bytes of its segment
+    /// that have been synced.
     async fn put<T: format::StableFormat>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
@@ -331,8 +332,8 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Appends a commit marker without syncing. It is optional: it lets a restart apply the log immediately, and proves that earlier
-    /// records were durable.
+    /// Appends a commit marker without syncing. Losing the marker is harmless. If present, it lets a restart apply the log immediately, and
+    /// proves that earlier records were durable.
     async fn write_commit_marker(&mut self) {
         if let Some(job) = self.queue.next().now_or_never().flatten() {
             // The next write will include the marker.

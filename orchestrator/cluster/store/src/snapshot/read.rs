@@ -11,7 +11,7 @@ use crate::record::{Outcome, Record, Revision, TransactionId};
 use crate::state::{Outcomes, State, StoredOutcome};
 use crate::view::View;
 
-/// Read size. Larger blocks are still read in full.
+/// Size of one read from the file. Larger blocks are still read in full.
 const READ_BYTES: usize = 256 * 1024;
 
 /// Returns a file's state and length. Records found in `known` are shared with that view, so that a lagging member does not hold the state
@@ -61,10 +61,10 @@ fn damaged(error: FormatError) -> StoreError {
 
 struct Input<'a> {
     file: &'a Arc<dyn DiskFile>,
-    /// Where the window ends in the file.
+    /// The file offset at which the buffered data (`window`) ends.
     offset: u64,
     window: Vec<u8>,
-    /// Number of window bytes consumed.
+    /// Number of buffered bytes that have been consumed.
     begin: usize,
     checksum: u32,
 }

@@ -152,7 +152,7 @@ fn corrupt_snapshot_is_rewritten_from_memory() {
 }
 
 #[test]
-fn snapshot_received_in_rotation_is_rekeyed_and_shares_records() {
+fn snapshot_received_during_key_rotation_is_reencrypted_and_reuses_known_records() {
     let (state, sent, disk) = (state(100, 100), MemoryDisk::new(), MemoryDisk::new());
     block_on(open(&sent).unwrap().0.write(&state)).unwrap();
     let with_keys = |disk: &MemoryDisk| {

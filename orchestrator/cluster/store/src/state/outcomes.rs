@@ -11,10 +11,10 @@ use imbl::{OrdMap, Vector};
 
 use crate::record::{Outcome, Record, Revision, TransactionId};
 
-/// Number of cached outcomes, about 0.5 MiB: half a second at peak throughput, or hours in a quiet cluster. A leader change pauses the log,
-/// so it evicts none.
+/// Number of cached transaction outcomes, which take about 0.5 MiB. They cover half a second at peak throughput, or hours in a quiet
+/// cluster. A leader change evicts none, because the log does not grow meanwhile.
 const CAPACITY: usize = 8192;
-/// Maximum record bytes retained by outcomes with failed guards.
+/// Maximum total size of the records held by the cached outcomes of transactions whose preconditions failed.
 const REFUSED_BYTES: usize = 2 * 1024 * 1024;
 
 /// The result of looking up a transaction ID.
@@ -48,7 +48,7 @@ impl StoredOutcome {
     }
 }
 
-/// Recent outcomes by id, and their order.
+/// A cache of recent transaction outcomes by ID, which makes retries idempotent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcomes {
     by_id: OrdMap<TransactionId, StoredOutcome>,
@@ -100,7 +100,7 @@ impl Outcomes {
         self.forgotten
     }
 
-    /// Creates an empty cache that has evicted everything up to an index.
+    /// Creates an empty cache in which all outcomes up to this log index count as evicted.
     pub(crate) fn after(forgotten: u64) -> Self {
         Self { forgotten, ..Self::default() }
     }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_id_returns_its_first_outcome() {
+    fn cached_transaction_id_returns_its_first_outcome() {
         let outcomes = filled(3);
         let OutcomeLookup::Outcome(outcome) = outcomes.lookup(TransactionId(2), 0) else {
             panic!("the outcome is kept");
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_id_is_rejected_and_new_id_is_accepted() {
+    fn evicted_transaction_id_is_rejected_and_new_id_is_accepted() {
         let last = CAPACITY as u64 + 10;
         let outcomes = filled(last);
         assert!(matches!(outcomes.lookup(TransactionId(3), 2), OutcomeLookup::Forgotten));

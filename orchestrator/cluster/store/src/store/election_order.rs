@@ -19,7 +19,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 
 use super::Core;
 
-/// Runs for as long as the member does.
+/// Starts elections, in a fixed order among the voters, when the leader is silent. Runs for as long as the member does.
 pub(super) async fn campaign_in_order<R: AsyncRuntime>(core: Weak<Core<R>>) {
     let turn = || Some(core.upgrade()?.turn());
     while let Some(at) = turn() {
@@ -39,7 +39,7 @@ impl<R: AsyncRuntime> Core<R> {
         *self.last_contact.lock().unwrap_or_else(PoisonError::into_inner) = R::Instant::now();
     }
 
-    /// Returns when this member may campaign if the leader stays silent.
+    /// Returns when this member may start an election if the leader stays silent.
     #[allow(
         clippy::arithmetic_side_effects,
         reason = "configured timings, times the number of voters"
@@ -58,7 +58,7 @@ impl<R: AsyncRuntime> Core<R> {
         heard + timings.election_max + timings.heartbeat / 2 * slots
     }
 
-    /// Campaigns once per leader timeout. If no leader is known, an election is already running and is left to openraft.
+    /// Starts an election, once per leader timeout. If no leader is known, an election is already running and is left to openraft.
     async fn campaign(&self) {
         self.record_leader_contact();
         let may_lead = !self.is_damaged() && !self.fence.is_probing();

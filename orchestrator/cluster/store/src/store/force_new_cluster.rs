@@ -27,7 +27,7 @@ const ORDER: &str = "founding";
 const NEW: &str = "founding-new";
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Stops the member and writes the recovery marker.
+    /// Stops the member and writes the marker file that requests quorum recovery at the next start.
     pub(super) async fn request_recovery(&self) -> Result<(), StoreError> {
         self.check_serving()?;
         let me = self.member();
@@ -43,7 +43,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 }
 
-/// The marker holds the vote that starts the new epoch.
+/// Writes the recovery marker file, which holds the vote that starts the new recovery epoch.
 async fn write_marker(disk: &dyn Disk, member: MemberId, term: u64) -> io::Result<()> {
     let (member, voted_for) = (member.0, member.0);
     let vote = v1::Vote { member, sequence: 0, term, voted_for, committed: false };

@@ -12,14 +12,14 @@ use super::{Core, Store};
 use crate::encryption::KeyStatus;
 use crate::error::StoreError;
 
-/// Rotation progress.
+/// The progress of an encryption key rotation.
 #[derive(Debug, Default)]
 pub(super) enum Rotation {
     #[default]
     NotBegun,
     /// A new log segment has been requested.
     Cutting(oneshot::Receiver<u64>),
-    /// All older segments end at or before this index.
+    /// The new log segment has started, and all older segments end at or before this index.
     Cut(u64),
 }
 
@@ -44,7 +44,7 @@ impl<R: AsyncRuntime> Store<R> {
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for freeing it.
+    /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for freeing space.
     pub(super) async fn rotate(&self, rotation: &mut Rotation) {
         let (key, applied) = (self.keys.status(), self.replica.state().applied);
         let (Some(KeyStatus { alone: false, .. }), Some(applied)) = (key, applied) else { return };

@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::member::MemberId;
 use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 
-/// Maximum lag, in entries, of a caught-up member. Some batches are always in flight.
+/// Maximum number of log entries that a member may lag and still count as caught up. Some batches are always in flight.
 const LAG_MAX: u64 = 2_000;
 
 impl<R: AsyncRuntime> MembershipAdmin for Store<R> {

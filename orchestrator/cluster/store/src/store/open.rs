@@ -34,7 +34,7 @@ use crate::snapshot::Snapshots;
 use crate::state::State;
 use crate::transport::Transport;
 
-/// The disk's contents, made consistent.
+/// The state loaded from disk, with the log and the snapshot made consistent.
 struct LoadedState {
     vote: VoteFile,
     snapshots: Snapshots,
@@ -142,8 +142,8 @@ async fn create_first_key(
     added.map_err(|error| StoreError::disk("storing the first encryption key", error))
 }
 
-/// Returns the peers to probe at startup. There are none for a learner, which affects no quorum, or for a sole voter, which no recovery can
-/// exclude.
+/// Returns the peers to ask at startup whether this member missed a quorum recovery. There are none for a learner, which affects no quorum,
+/// or for a sole voter, which no recovery can exclude.
 fn others(members: &Membership, me: MemberId) -> Vec<MemberId> {
     let asks = members.is_voter(me) && !members.is_alone(me);
     let others = members.members.keys().copied().filter(|id| asks && *id != me);

@@ -18,7 +18,7 @@ use crate::state::Position;
 /// Number of failed checks before querying the leader again, because a later leader may have overwritten the target entry.
 const CHECKS_MAX: u32 = 10;
 
-/// Repair progress.
+/// The progress of repairing a corrupt log from the leader.
 #[derive(Debug)]
 pub(super) struct Repair {
     damaged: bool,

@@ -14,7 +14,8 @@ use crate::member::FeatureLevel;
 use crate::record::{LEAP_KEY, Operation, Revision, Transaction, TransactionId};
 use crate::state::{Command, Reply};
 
-/// Retries are needed because a member may re-announce its own level between the announcement made on its behalf and the raise.
+/// Number of attempts to raise the feature level. One can fail if a member re-announces its own level between the announcement made on its
+/// behalf and the raise.
 const ATTEMPTS: usize = 8;
 
 impl<R: AsyncRuntime> Store<R> {

@@ -21,7 +21,7 @@ use crate::snapshot::{self, Snapshot};
 use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 
-/// A snapshot being received, identified by its metadata.
+/// A snapshot that is being received from the leader, identified by its metadata.
 pub(super) struct IncomingSnapshot {
     from: MemberId,
     vote: v1::Ballot,
@@ -75,7 +75,7 @@ impl<R: AsyncRuntime> Core<R> {
         vote.as_ref().map_or(none, ballot)
     }
 
-    /// Rejects a sender from another recovery epoch, and reports the current term to a stale one.
+    /// Rejects a sender from another recovery epoch. A sender that missed a quorum recovery is told the current term.
     fn check_epoch(&self, from: MemberId, vote: v1::Ballot) -> Result<(), v1::Reply> {
         match self.fence.classify(from, vote.term) {
             SenderEpoch::SameEpoch => Ok(()),
@@ -92,7 +92,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Rejects a non-member, whose state may be from another recovery epoch.
+    /// Rejects a sender that is not a member, because its state may be from before or after a different quorum recovery.
     fn check_member(&self, from: MemberId) -> Result<(), v1::Reply> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

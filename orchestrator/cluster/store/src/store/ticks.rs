@@ -14,7 +14,7 @@ use super::Core;
 use crate::consensus::TypeConfig;
 use crate::member::MemberId;
 
-/// Runs until Raft stops.
+/// Enables openraft's timer ticks only while they are needed. Runs until Raft stops.
 pub(super) async fn tick_when_needed<R: AsyncRuntime>(core: Weak<Core<R>>) {
     let Some(mut metrics) = core.upgrade().map(|core| core.raft.server_metrics()) else { return };
     loop {

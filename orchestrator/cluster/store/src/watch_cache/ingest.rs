@@ -12,14 +12,14 @@ use crate::record::{Record, Revision};
 /// One message of a voter's stream to a watch cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CacheUpdate {
-    /// A chunk of the full list, at the revision given by [`CacheUpdate::Whole`].
+    /// A chunk of the full list. The list's revision follows in [`CacheUpdate::Whole`].
     Part(Vec<Record>),
     /// The end of the full list.
     Whole(Revision),
     /// All changes up to and including a revision. Empty for a bookmark.
     Changes {
         revision: Revision,
-        /// In the order in which they happened.
+        /// The changes, in the order in which they happened.
         changes: Vec<CacheChange>,
     },
 }

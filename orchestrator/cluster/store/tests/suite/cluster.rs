@@ -78,7 +78,7 @@ impl Transport for Link {
     }
 }
 
-/// Leases long enough for a loaded machine, with maintenance 20 times a second.
+/// Returns timings with leases long enough for a loaded machine, and with maintenance 20 times a second.
 pub(crate) fn timings() -> Timings {
     Timings {
         heartbeat: Duration::from_millis(50),
@@ -94,7 +94,7 @@ pub(crate) fn config(id: MemberId) -> Config {
     Config { timings: timings(), ..Config::new(id) }
 }
 
-/// Small segments and frequent snapshots.
+/// Returns log limits with small segments and frequent snapshots.
 pub(crate) fn small_log() -> LogLimits {
     LogLimits {
         segment_bytes: 16 * 1024,

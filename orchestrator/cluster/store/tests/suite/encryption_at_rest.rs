@@ -41,7 +41,7 @@ async fn rotated(store: &TokioStore, number: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn store_is_backward_compatible_until_encrypted_then_opaque() {
+async fn older_versions_can_read_the_store_only_until_it_is_encrypted() {
     let (disk, id) = (MemoryDisk::new(), MemberId(1));
     for (number, config) in [config(id), with_keys(id, false), config(id)].into_iter().enumerate() {
         let store = open(&disk, config).await.unwrap();

@@ -136,7 +136,7 @@ async fn watch_on_a_follower_sees_every_revision_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_can_be_exchanged_one_by_one() {
+async fn voters_can_be_replaced_one_by_one() {
     let mut cluster = Cluster::start(3, small_log()).await;
     let leader = cluster.leader().await;
     for number in 0..100 {
@@ -204,7 +204,7 @@ async fn idle_sole_member_grows_to_three_and_fails_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn feature_level_waits_for_every_member() {
+async fn feature_level_rises_only_when_every_member_supports_it() {
     let cluster = Cluster::start(3, LogLimits::default()).await;
     let leader = cluster.leader().await;
     let unknown = FeatureLevel(FeatureLevel::SUPPORTED.0 + 1);

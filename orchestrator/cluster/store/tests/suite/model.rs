@@ -16,7 +16,7 @@ const KEYS: u8 = 6;
 enum Check {
     Absent,
     Exists,
-    /// Guards on the key's current revision, or on a wrong one.
+    /// A precondition on the key's revision: the current one if `true`, a wrong one if `false`.
     Current(bool),
 }
 
@@ -115,7 +115,7 @@ fn changed(
 
 struct Test {
     store: EphemeralStore,
-    /// The state at every revision, and what changed to get there.
+    /// The expected state at every past revision.
     past: Vec<Model>,
     changes: Vec<Vec<String>>,
     sent: Vec<(Transaction, Outcome)>,

@@ -151,7 +151,7 @@ async fn recovery_never_reuses_revisions_of_lost_voters() {
     assert_eq!(watch.next().await.map(|event| event.revision), Ok::<_, WatchError>(next));
 }
 
-/// None of the peers that the voter knows is left to probe.
+/// All peers that the voter knows have been removed, so its startup probe reaches none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_rejoins_after_all_its_peers_were_replaced() {
     let (mut cluster, away, others) = three(small_log()).await;
@@ -187,7 +187,7 @@ async fn non_voter_cannot_recover_quorum() {
     write(&blank, "/a", "1").await;
 }
 
-/// A disk that records the power-loss state before, during and after every operation.
+/// A disk that records what a power loss would leave before, during and after every operation.
 #[derive(Debug, Clone)]
 struct RecordingDisk {
     disk: MemoryDisk,

@@ -18,9 +18,9 @@ use crate::cluster::{
     write,
 };
 
-/// Fixtures omit the preallocated trailing zeros. This many are restored on load.
+/// Fixtures omit the preallocated trailing zeros. This many zero bytes are restored on load.
 const RESERVED_BYTES: usize = 4096;
-/// This file ends with its checksum and has no padding.
+/// The snapshot's file name. A snapshot ends with its checksum and has no padding.
 const SNAPSHOT: &str = "snapshot";
 
 fn folder() -> PathBuf {
@@ -88,7 +88,7 @@ fn load(from: &Path) -> MemoryDisk {
     disk
 }
 
-/// Builds a write whose ID is in no fixture, since each test process counts IDs from one.
+/// Builds a write whose transaction ID is in no fixture. The usual IDs would collide, because each test process counts them from one.
 fn another(key: &str, value: &str) -> Transaction {
     let write = put_one(key, value);
     Transaction { id: TransactionId(u128::MAX - write.id.0), ..write }

@@ -15,8 +15,8 @@ use crate::cluster::{
 
 const FIRST: FeatureLevel = FeatureLevel::FIRST;
 const SECOND: FeatureLevel = FeatureLevel::BYTE_LIMIT;
-/// The supported and offered levels of four consecutive versions. Each offers the level supported two versions earlier, so the version that
-/// adds level 2 does not enable it.
+/// The supported and offered feature levels of four consecutive versions. Each offers the level supported two versions earlier, so the
+/// version that adds level 2 does not enable it.
 const VERSIONS: [(FeatureLevel, FeatureLevel); 4] =
     [(FIRST, FIRST), (SECOND, FIRST), (SECOND, FIRST), (SECOND, SECOND)];
 
@@ -87,7 +87,7 @@ impl Scenario {
     }
 }
 
-/// Rolls all members forward, back by two versions, and forward again.
+/// Upgrades all members one by one, rolls them back by two versions, and upgrades them again.
 async fn versions_take_turns(leader_first: bool) {
     let mut story = Scenario::begin().await;
     story.write().await;
@@ -103,12 +103,12 @@ async fn versions_take_turns(leader_first: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_upgrade_and_rollback_with_leader_first() {
+async fn rolling_upgrade_and_rollback_keep_data_when_leader_restarts_first() {
     versions_take_turns(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rolling_upgrade_and_rollback_with_leader_last() {
+async fn rolling_upgrade_and_rollback_keep_data_when_leader_restarts_last() {
     versions_take_turns(false).await;
 }
 

@@ -29,7 +29,7 @@ fn good() -> Vec<u8> {
     image(&Manifest { version, architecture: Platform::host().architecture, ..Manifest::default() })
 }
 
-/// Streams these bytes in chunks for this digest, followed by the error `end`, if any.
+/// Streams these bytes in chunks as the image with this digest, followed by the error `end`, if any.
 async fn send(
     bytes: &[u8],
     digest: &str,

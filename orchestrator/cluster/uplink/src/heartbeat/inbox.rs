@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::endpoint_draining::DrainProgress;
 
-/// Batching delay before waking the leader. A wakeup costs as much as ten heartbeats, and the heartbeat timeout is over 100 times longer.
+/// Batching delay before waking the leader. A wakeup costs as much as ten heartbeats. The heartbeat timeout is over 100 times this delay.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Cluster size from which heartbeats are batched. Below it, per-heartbeat wakeups cost a few percent of a core at most.
 const BATCH_MIN_MACHINES: u32 = 500;

@@ -85,7 +85,7 @@ struct Fixture {
     cut_off: BTreeMap<String, watch::Receiver<Option<String>>>,
 }
 
-/// `n1` and `n2` vote, `n3` does not.
+/// Builds a cluster with the voters `n1` and `n2` and the worker `n3`.
 fn room() -> Fixture {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let names = ["n1", "n2", "n3"];
@@ -124,7 +124,7 @@ async fn until(
 }
 
 #[tokio::test]
-async fn voters_receive_all_heartbeats_but_only_voter_peer_reports() {
+async fn voters_receive_all_heartbeats_but_accept_peer_reports_only_from_voters() {
     let room = room();
     let mut beats = room.boards["n1"].subscribe();
     let hears = |beat: &Heartbeat, of: &str| beat.hears.contains_key(of);

@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use super::SessionKind;
 
-/// Flow-control window per stream. It allows megabytes a second across a continent, and takes one second on the slowest link.
+/// Flow-control window per stream. It allows megabytes a second across a continent, and a full window takes one second on the slowest link.
 pub(super) const WINDOW_BYTES: usize = 128 * 1024;
 /// Maximum concurrent streams. All pods of a node may make several calls at once.
 pub(super) const LANES_MAX: usize = 256;
 /// Extra streams reserved for heartbeats, so that a node whose calls are waiting on a busy voter is not considered dead.
 const BEAT_LANES: usize = 2;
-/// Send buffer size at which writers block. Only a peer that opens and closes streams without reading can double it.
+/// Send buffer size at which writers block. The buffer reaches twice this size only if a peer opens and closes streams without reading.
 const OUT_BYTES: usize = 1024 * 1024;
 /// Capacity that an empty buffer retains, enough for a heartbeat.
 const SPARE_BYTES: usize = 256;
@@ -46,7 +46,7 @@ struct State {
     body: (usize, Option<u32>),
     out: VecDeque<u8>,
     carrier: Option<Waker>,
-    /// Time of the first send since the last receive.
+    /// When data was first sent after the last receipt, if it has been.
     unanswered_since: Option<Instant>,
     response_waker: Option<Waker>,
     is_over: bool,
@@ -56,9 +56,9 @@ struct State {
 #[derive(Default)]
 struct StreamState {
     inbox: VecDeque<u8>,
-    /// Bytes read but not yet credited to the peer.
+    /// Bytes read but not yet returned to the peer as flow-control credit.
     read_bytes: usize,
-    /// Bytes written but not yet credited by the peer.
+    /// Bytes written for which the peer has not yet returned flow-control credit.
     written_bytes: usize,
     is_closed: bool,
     reader: Option<Waker>,
@@ -101,7 +101,7 @@ impl MuxStreams {
         Ok(opened.into_iter().map(lane).collect())
     }
 
-    /// Ready when all is written; the task is woken when there is more.
+    /// Writes the buffered output to the connection. Ready once the buffer is empty; the task is woken when there is more.
     pub(super) fn poll_send(
         &self,
         context: &mut Context<'_>,
@@ -300,7 +300,7 @@ impl AsyncWrite for MuxStream {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// Written data is sent without an explicit flush.
+    /// Does nothing, because written data is sent without an explicit flush.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -85,7 +85,7 @@ async fn flow_control_violation_closes_connection() {
     assert!(error.to_string().contains("exceeded the flow-control window"), "{error}");
 }
 
-/// Gives the other end of each connection to the test.
+/// A connector that hands the other end of each connection to the test.
 struct FakeConnector {
     has_trunks: bool,
     ends: Mutex<Vec<(Protocol, DuplexStream)>>,

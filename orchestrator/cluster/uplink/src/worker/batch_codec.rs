@@ -16,7 +16,7 @@ use super::wire::{Change, FRAME_BYTES, WatchMessage};
 
 /// Minimum batch size to compress.
 const PACKED_BYTES_LEAST: usize = 1024;
-/// Size at which an uncompressed frame is closed, leaving space for one large object.
+/// Size at which an uncompressed frame is closed, which leaves space for one large object.
 const PLAIN_BYTES: usize = FRAME_BYTES / 4;
 
 impl WatchMessage {

@@ -15,7 +15,7 @@ use super::wire::{BUSY, FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerReques
 use super::{Dial, Session};
 use podium_api::client::{ApiError, Client};
 
-/// Maximum pooled idle sessions. A node's components rarely call concurrently.
+/// Maximum number of idle sessions kept in the pool. A node's components rarely make concurrent calls.
 const IDLE_MAX: usize = 4;
 
 /// The error reason used when no voter is reachable.
@@ -25,7 +25,7 @@ pub const NO_VOTER: &str = "NoVoter";
 pub struct RemoteClient {
     dial: Arc<dyn Dial>,
     idle: Mutex<Vec<Box<dyn Session>>>,
-    /// Serializes calls during overload. Each queued call holds a reference.
+    /// Serializes calls while the voter is overloaded. Each queued call holds a reference.
     queue: Arc<tokio::sync::Mutex<()>>,
 }
 

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-/// Maximum time that a permit is held. Longer work is waiting on a slow node or a webhook, so it continues without blocking others.
+/// Maximum time that a permit is held. Work that takes longer is waiting on a slow node or a webhook, so it continues without the permit.
 const PERMIT_HOLD_MAX: Duration = Duration::from_secs(1);
 
 /// A concurrency limiter. Clones share the same permits.
 #[derive(Clone)]
 pub(super) struct ConcurrencyLimit(Arc<Semaphore>);
 
-/// A permit.
+/// A permit to run one piece of work under the concurrency limit.
 pub(super) struct Permit<'a>(Option<SemaphorePermit<'a>>);
 
 impl ConcurrencyLimit {
@@ -24,7 +24,7 @@ impl ConcurrencyLimit {
         Self(Arc::new(Semaphore::new(permits)))
     }
 
-    /// Waits for a permit. Cancelling loses the queue position.
+    /// Waits for a permit. A cancelled caller loses its place in the queue.
     pub(super) async fn next(&self) -> Permit<'_> {
         // The semaphore is never closed.
         Permit(self.0.acquire().await.ok())
@@ -32,7 +32,7 @@ impl ConcurrencyLimit {
 }
 
 impl Permit<'_> {
-    /// Runs the work to completion. The permit may be released earlier.
+    /// Runs the work to completion. The permit is released early if the work takes too long.
     pub(super) async fn run<T>(self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let in_turn = timeout(PERMIT_HOLD_MAX, &mut work).await;

@@ -10,7 +10,7 @@ use crate::mux::SessionKind;
 use crate::transport::VoterTransport;
 use crate::voters::Voters;
 
-/// Tries each voter in rotation.
+/// A dialler that tries the voters in round-robin order.
 pub struct AnyVoter {
     /// Transport to the voters.
     pub way: Arc<dyn VoterTransport>,

@@ -16,7 +16,7 @@ pub enum NoMembers {
     Unexpected,
 }
 
-/// Fetches this voter's member list, which may be stale.
+/// Fetches the Raft member list from the voter at the other end of the session. It may be stale.
 pub async fn members(session: &mut impl Session) -> Result<MemberList, NoMembers> {
     frame::send(session, &WorkerRequest::Members, STREAM_TIMEOUT).await?;
     match frame::receive(session, FRAME_BYTES, STREAM_TIMEOUT).await? {

@@ -22,11 +22,12 @@ use super::watch_server::tell;
 use super::wire::{BUSY, FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest, known_part};
 use podium_api::step_executor;
 
-/// Maximum concurrent node calls: two store commit batches, which bounds the delay for users' writes.
+/// Maximum number of nodes' API calls served concurrently. It equals two commit batches of the store, which bounds the delay for users'
+/// writes.
 const CALLS: usize = 128;
-/// Queue timeout. A call is rejected before its node times out and resends it.
+/// Maximum time that a call waits in the queue. It is rejected before its node would time out and resend it.
 const CALL_WAIT: Duration = Duration::from_secs(10);
-/// Maximum concurrent large watch transfers, enough to fill a link while some wait for flow control.
+/// Maximum concurrent transfers of large watch batches, enough to fill a link while some wait for flow control.
 const TRANSFERS: usize = 32;
 
 /// Why a session ended.
@@ -86,11 +87,11 @@ pub struct AuthenticatedNode {
     pub node: String,
     /// The public key.
     pub key: Vec<u8>,
-    /// The source address.
+    /// The source address of the connection.
     pub address: Option<IpAddr>,
 }
 
-/// Serves a node session on a dedicated connection, as older workers use, until it ends.
+/// Serves a node session until it ends. The session has a dedicated connection, as with older workers.
 pub async fn serve<S>(
     stream: S,
     service: &NodeService,

@@ -15,8 +15,8 @@ use super::batch_codec::unpack;
 use super::wire::{Change, FRAME_BYTES, STREAM_TIMEOUT, WatchMessage, WorkerRequest};
 use super::{Dial, Session};
 
-/// Syncs forever. While no voter is reachable the cache keeps its contents, so pods keep running. `members` receives Raft membership
-/// updates.
+/// Keeps the watch cache in sync forever. While no voter is reachable the cache keeps its contents, so pods keep running. `members`
+/// receives Raft membership updates.
 pub async fn follow(
     dial: Arc<dyn Dial>,
     mirror: WatchCache,
@@ -32,7 +32,7 @@ pub async fn follow(
     }
 }
 
-/// Syncs from one voter and returns the reason why the session ended.
+/// Syncs the watch cache from one voter and returns the reason why the session ended.
 async fn run_session(
     mut session: impl Session,
     mirror: &WatchCache,

@@ -17,7 +17,7 @@ use super::wire::{STREAM_TIMEOUT, WatchMessage};
 /// Maximum number of bookmarks per [`HEARTBEAT_INTERVAL`]. With more nodes, each gets them less often; heartbeats already show that the voter is
 /// alive.
 const BOOKMARKS_MAX: usize = 1000;
-/// Batches above this size need a transfer permit.
+/// Watch batches above this size need a permit, which limits concurrent large transfers.
 const LARGE_BYTES: usize = 16 * 1024;
 
 /// A subscribed node.
@@ -26,11 +26,12 @@ struct Subscriber<'a, W> {
     service: &'a NodeService,
     detail: NodeDetail,
     members: watch::Receiver<MemberList>,
-    /// The idle interval last announced to the node.
+    /// The maximum interval between messages that was last announced to the node.
     pause: Duration,
 }
 
-/// Streams until the node disconnects or the watch ends. [`NodeDetail::Whole`] is for older workers, which know only the older messages.
+/// Streams a node's watch until the node disconnects or the watch ends. [`NodeDetail::Whole`] is for older workers, which support only the
+/// older message types.
 pub(super) async fn tell(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     service: &NodeService,
@@ -73,7 +74,8 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         }
     }
 
-    /// Builds the initial list only after getting a permit, so that waiting nodes use no memory and do not fall behind.
+    /// Starts a node's watch. Builds the initial list only after getting a permit, so that waiting nodes use no memory and do not fall
+    /// behind.
     async fn begin(&mut self, node: &str) -> Result<NodeWatch, ServeError> {
         self.send_members().await?;
         let turn = self.turn().await?;
@@ -98,7 +100,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         }
     }
 
-    /// Yields first, so that all tasks woken together join the queue before any of them works.
+    /// Sends a large batch. Yields first, so that all tasks woken together join the permit queue before any of them starts work.
     async fn send_large(&mut self, batch: WatchBatch) -> Result<(), FrameError> {
         tokio::task::yield_now().await;
         self.say(batch).await

@@ -57,7 +57,7 @@ pub enum WorkerRequest {
     },
     /// Issue an API client certificate for the node.
     Certify {
-        /// PKCS#10, DER.
+        /// The CSR: PKCS#10, in DER.
         request: Vec<u8>,
     },
     /// Return the Raft member list. A member sends this to detect its own removal.
@@ -68,7 +68,7 @@ pub enum WorkerRequest {
         /// A TokenRequest. The response is also a TokenRequest.
         request: Vec<u8>,
     },
-    /// List the nodes that may serve a container image peer to peer.
+    /// List the nodes from which a container image may be fetched peer to peer.
     Lenders {
         image: String,
     },
@@ -112,14 +112,14 @@ pub enum WatchMessage {
         revision: u64,
         changes: Vec<Change>,
     },
-    /// The member list, sent first and on every change.
+    /// The Raft member list, sent first and on every change.
     Members(MemberList),
     /// Changes to prepend to the next [`WatchMessage::Whole`] or [`WatchMessage::Changes`]. This and the following variants are sent only
     /// on multiplexed connections.
     More(Vec<Change>),
-    /// Changes to prepend, as deflated postcard.
+    /// Changes to prepend to the next batch, encoded with postcard and compressed with deflate.
     Packed(Bytes),
-    /// The voter's new idle interval between messages.
+    /// The new maximum interval between the voter's messages while nothing changes.
     Pause {
         seconds: u16,
     },
@@ -231,7 +231,7 @@ impl From<ApiError> for VoterResponse {
 }
 
 impl WorkerRequest {
-    /// Converts a step to a request. Returns `None` for steps that nodes do not use.
+    /// Converts an API write (step) to a request. Returns `None` for kinds of write that nodes do not use.
     #[must_use]
     pub fn call(step: Step) -> Option<Self> {
         let json = |object: Value| object.to_string().into_bytes();
@@ -259,7 +259,7 @@ impl WorkerRequest {
         })
     }
 
-    /// Converts the request to a step. Fails if it is not a write call or has invalid JSON.
+    /// Converts the request to an API write (step). Fails if it is not a write or has invalid JSON.
     pub fn step(self) -> Result<Step, String> {
         let json = |bytes: &[u8]| -> Result<Value, String> {
             serde_json::from_slice(bytes)

@@ -49,7 +49,7 @@ fn running_pod_becomes_pending_and_finished_pod_is_kept() {
 }
 
 #[test]
-fn volume_moves_with_its_data_and_is_lost_without_it() {
+fn restored_volume_moves_to_its_target_machine_or_is_lost_without_data() {
     let allotment = |name: &str, status: Value| -> Option<Allotment> {
         let before = json!({"kind": "Allotment", "spec": {"nodeName": "n1"}, "status": status});
         serde_json::from_value(moved(resources::ALLOTMENTS, name, before).pop()?).ok()

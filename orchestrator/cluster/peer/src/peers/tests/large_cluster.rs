@@ -11,7 +11,7 @@ fn crowd(voter: &Node, worker: &Node) -> Option<LargeCluster> {
 }
 
 #[tokio::test]
-async fn large_cluster_worker_sends_no_hellos_but_reaches_voter() {
+async fn worker_in_large_cluster_skips_discovery_but_reaches_voter() {
     let (voter, worker) = (node("n1").await, node("n2").await);
     worker.peers.try_address(voter.address());
     voter.hears(&worker.key).await;

@@ -78,7 +78,7 @@ impl Voter {
         self.put(resources::PODS, name, pod);
     }
 
-    /// Breaks all sessions; there are no new ones until [`Voter::mend`].
+    /// Breaks all sessions, and rejects new ones until [`Voter::mend`] is called.
     fn cut(&self) {
         self.sessions.lock().expect("it").take();
     }
@@ -252,7 +252,7 @@ async fn node_receives_member_list_and_every_change() {
     assert_eq!(timeout(LIMIT, asked).await.expect("in time").expect("an answer"), list);
 }
 
-/// Streams of a multiplexed connection to the voter.
+/// A dialler that opens streams on one multiplexed connection to the voter.
 struct MuxDialer(MuxConnection);
 
 impl MuxDialer {
@@ -279,7 +279,7 @@ impl Dial for MuxDialer {
 }
 
 #[tokio::test]
-async fn multiplexed_worker_gets_trimmed_objects_older_one_full() {
+async fn multiplexed_worker_gets_trimmed_objects_and_older_worker_gets_full_objects() {
     let voter = Voter::new();
     let ready = json!([{"type": "Ready", "status": "True"}]);
     let status = json!({"images": [{"names": ["web:1"]}], "conditions": ready});
