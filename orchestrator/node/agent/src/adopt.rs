@@ -24,7 +24,7 @@ use crate::records;
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
 
-/// A pod found by the startup scan.
+/// A pod from an earlier agent process or boot, found on disk at startup.
 pub(crate) struct RecoveredPod {
     pub(crate) record: Option<PodRecord>,
     /// The shim's current status and a subscription to its events. `None` if no shim responds.
@@ -65,8 +65,8 @@ fn kill_leftover_processes(config: &AgentConfig, uid: &str) {
     }
 }
 
-/// Adopts a recovered pod. Returns its command executor, its recovered state and the subscription to its shim. `pod` is the Pod object, if
-/// it still exists in the API.
+/// Adopts a recovered pod. Returns the pod's command executor, its recovered state and the subscription to its shim. `pod` is the Pod
+/// object, if it still exists in the API.
 pub(crate) fn take_over(
     host: &Arc<Host>,
     uid: &str,

@@ -61,7 +61,7 @@ pub struct Agent {
     host: Arc<Host>,
     pods: Arc<Pods>,
     stats_collector: Arc<StatsCollector>,
-    /// Result of the startup scan. Consumed by the first pod list.
+    /// The pods found on disk at startup. They are adopted when the first pod list arrives.
     found: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
 }
 
@@ -103,14 +103,14 @@ impl Agent {
         Ok(Self { host, pods, stats_collector, found: Arc::new(Mutex::new(Some(found))) })
     }
 
-    /// Handles changes until the channel closes. The first change must be [`Change::AllPods`].
+    /// Handles object changes until the channel closes. The first change must be [`Change::AllPods`].
     pub async fn run(&self, mut changes: mpsc::Receiver<Change>) {
         while let Some(change) = changes.recv().await {
             self.take(change).await;
         }
     }
 
-    /// Handles one change.
+    /// Handles one change of a pod or of an object that pods reference.
     pub async fn take(&self, change: Change) {
         match change {
             Change::AllPods(pods) => self.apply_pod_list(pods).await,
@@ -226,7 +226,7 @@ impl Agent {
         &self.host.config
     }
 
-    /// Pod inventory for metrics. Blocks for microseconds per pod, and for at most one second on volume drivers.
+    /// Returns the pod inventory for metrics. Blocks for microseconds per pod, plus at most one second for volume drivers to respond.
     #[must_use]
     pub fn census(&self) -> PodInventory {
         self.stats_collector.inventory()
@@ -269,7 +269,7 @@ impl Agent {
         Ok(logs::open(log, options, self.exit_check(&runtime.name, instance)))
     }
 
-    /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained one.
+    /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained such a log.
     ///
     /// # Errors
     /// Fails if the container is ambiguous.

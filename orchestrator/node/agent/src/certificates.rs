@@ -26,7 +26,8 @@ use crate::interface::{
 };
 use crate::pods::Pods;
 
-/// Initial and maximum polling interval for a request. Starts short because most signers respond immediately and a pod is waiting.
+/// Initial and maximum polling interval for a PodCertificateRequest. Starts short because most signers respond immediately and a pod is
+/// waiting.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 /// Initial and maximum backoff for requests that did not reach a signer.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -40,7 +41,7 @@ pub(crate) struct Credential {
     pub(crate) chain: String,
 }
 
-/// The latest credential of a source, or the reason why none has been issued yet.
+/// The latest credential of a projected certificate source, or the reason why none has been issued yet.
 type LatestCredential = Result<Credential, String>;
 
 /// Identifies a projected source within a pod: volume name and source index.
@@ -54,7 +55,7 @@ pub(crate) struct Certificates {
     events: Arc<dyn EventSink>,
     /// Channel for the UIDs of pods whose volumes need a refresh.
     refreshes: mpsc::UnboundedSender<String>,
-    /// Keyed by pod UID.
+    /// The certificate sources of each pod, by pod UID.
     held: Mutex<BTreeMap<String, Sources>>,
 }
 

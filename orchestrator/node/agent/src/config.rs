@@ -16,7 +16,7 @@ pub struct Reserved {
 }
 
 impl Default for Reserved {
-    /// The system's idle usage from `docs/reference/benchmarks.md`, plus headroom for page tables and bursts.
+    /// Reserves the system's idle usage from `docs/reference/benchmarks.md`, plus headroom for page tables and bursts.
     fn default() -> Self {
         Self { cpu_milli: 100, memory_bytes: 96 << 20 }
     }
@@ -29,7 +29,7 @@ pub struct AgentConfig {
     pub node_name: String,
     /// The node's addresses, the primary first.
     pub host_addresses: Vec<IpAddr>,
-    /// The shim's executable.
+    /// Path of the shim executable, which supervises one pod's containers.
     pub shim: PathBuf,
     /// Parent of the pod directories that are lost on reboot: sockets, exit records, tmpfs volumes.
     pub run_dir: PathBuf,
@@ -39,7 +39,7 @@ pub struct AgentConfig {
     pub kubelet_dir: PathBuf,
     /// The directories of CDI spec files, in order of rising priority.
     pub cdi_dirs: Vec<PathBuf>,
-    /// Pods' logs.
+    /// The parent directory of the pods' log directories.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
     pub cgroup_root: PathBuf,

@@ -32,11 +32,11 @@ pub(crate) struct ContainerInputs<'a> {
     pub(crate) image: &'a PulledImage,
     pub(crate) environment: Environment,
     pub(crate) volumes: &'a volumes::PublishedVolumes,
-    /// The node's memory, to which a burstable pod's request is compared.
+    /// The node's total memory. A Burstable pod's OOM score depends on the fraction of it that the pod requests.
     pub(crate) memory_bytes: u64,
 }
 
-/// Paths of a container instance that outlive its shim.
+/// The paths of a container instance (one run of a container) that outlive the pod's shim.
 pub(crate) struct InstancePaths {
     /// `<state>/<uid>/containers/<id>`.
     pub(crate) root: PathBuf,
@@ -259,7 +259,7 @@ fn devices(
     container.volume_devices.iter().flatten().map(device).collect()
 }
 
-/// The bind mount for a device outside `/dev`, where the shim creates no device nodes.
+/// Returns the bind mount that provides a device outside `/dev`, because the shim creates device nodes only in `/dev`.
 fn device_mount(device: &Device) -> Option<Mount> {
     let is_made = Path::new(&device.destination).starts_with("/dev");
     (!is_made).then(|| file_mount(Path::new(&device.source), device.destination.clone()))
@@ -337,7 +337,7 @@ fn security(
     })
 }
 
-/// Resolves the seccomp profile. The default is `RuntimeDefault`: a node without a shell gains nothing from a weaker one.
+/// Resolves the seccomp profile. The default is `RuntimeDefault`: nodes have no shell, so a weaker default would have no benefit.
 fn seccomp(profile: Option<&SeccompProfile>) -> Result<Seccomp, String> {
     match profile.map(|profile| profile.type_.as_str()) {
         None | Some("RuntimeDefault") => Ok(Seccomp::RuntimeDefault),
@@ -393,8 +393,8 @@ pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
     pod_resources(pod).memory_max_bytes
 }
 
-/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if the pod or every container
-/// has one. These are the only limits on ephemeral containers.
+/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if the pod or every container has
+/// one. Ephemeral containers have no limits other than these.
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
     let limits = RequirementKind::Limits.of_pod(&spec);

@@ -29,7 +29,7 @@ impl Deadline {
         Self { at: self.at.saturating_add(span), wall }
     }
 
-    /// The monotonic time by which the deadline passes at the latest.
+    /// The latest monotonic time at which the deadline passes. A wall-clock jump can make it pass earlier.
     pub(crate) fn instant(self) -> Instant {
         self.at
     }

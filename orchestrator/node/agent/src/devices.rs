@@ -48,9 +48,9 @@ pub(crate) struct DeviceManager {
     cdi_dirs: Vec<PathBuf>,
     records: Records,
     state: Mutex<State>,
-    /// This is notified when the device counts of the Node status change.
+    /// Notified when the device counts in the Node status change.
     pub(crate) capacity_changed: Notify,
-    /// This channel takes the UIDs of pods that should retry.
+    /// Channel for the UIDs of pods that should retry preparing their devices.
     retries: mpsc::UnboundedSender<String>,
 }
 
@@ -182,7 +182,7 @@ fn may_use_devices(pod: &Pod) -> bool {
         || limits.flatten().any(|(name, _)| is_extended(name))
 }
 
-/// Removes all sockets of a directory, which tells device plugins to register again, and serves `kubelet.sock` in it.
+/// Removes all sockets in a directory, which tells device plugins to register again, and serves `kubelet.sock` there.
 fn listen(directory: &Path, handler: Handler) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     for (_, path) in disk_usage::entries(directory) {

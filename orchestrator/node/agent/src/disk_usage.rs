@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use crate::config::AgentConfig;
 use crate::interface::PodRef;
 
-/// Maximum walk depth. Each level holds a descriptor, so moving directories cannot redirect the walk.
+/// Maximum depth of the directory walk. Each level holds an open descriptor, so that moving a directory cannot redirect the walk.
 const DEPTH_MAX: usize = 64;
 
 /// Maximum files scanned per pod, which takes a few seconds.
@@ -65,7 +65,7 @@ pub(crate) fn bytes_of(folder: &Path) -> u64 {
     UsageScan::default().bytes_of(folder)
 }
 
-/// Lists a trusted directory that only this process modifies.
+/// Lists a directory that only this process modifies, and whose entries are therefore trusted.
 pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
@@ -76,7 +76,7 @@ pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> 
 struct UsageScan {
     files: u64,
     gave_up: bool,
-    /// Hard-linked files, which are counted once.
+    /// Device and inode numbers of the hard-linked files seen so far, so that each is counted once.
     linked: HashSet<(u64, u64)>,
 }
 

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 
 use podium_types::k8s::api::core::v1::{Pod, PodSpec};
 
-/// The kernel's limit of a host name, less the terminating zero.
+/// The kernel's hostname length limit, excluding the terminating NUL.
 const HOSTNAME_BYTES_MAX: usize = 63;
-/// The limit of sethostname(2). A longer FQDN is rejected, because truncation would yield a different name.
+/// The length limit of sethostname(2). A longer FQDN is rejected, because truncation would yield a different name.
 const FULL_NAME_BYTES_MAX: usize = 64;
-/// Resolvers ignore additional nameservers (resolv.conf(5)).
+/// Maximum number of nameservers. Resolvers ignore any more (resolv.conf(5)).
 const NAMESERVERS_MAX: usize = 3;
 /// Limits on the number and total length of a pod's search domains, including those of the cluster and node.
 const SEARCHES_MAX: usize = 32;
@@ -81,7 +81,7 @@ impl Resolver {
     }
 }
 
-/// A pod's `resolv.conf`, by its DNS policy.
+/// Generates a pod's `resolv.conf` according to its DNS policy.
 pub(crate) fn resolv_conf(
     pod: &Pod,
     cluster_dns: &[IpAddr],

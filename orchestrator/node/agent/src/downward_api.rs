@@ -58,7 +58,7 @@ pub(crate) fn field(
     })
 }
 
-/// The value of a container's resource, divided and rounded up.
+/// Resolves a `resourceFieldRef`: the container's request or limit, divided by the divisor and rounded up.
 pub(crate) fn resource(
     pod: &Pod,
     container: &Container,
@@ -94,13 +94,13 @@ pub(crate) fn resource(
     Ok(whole.saturating_add(i128::from(rest > 0)).to_string())
 }
 
-/// `name['key']` as name and key.
+/// Splits `name['key']` into the name and the key.
 fn subscript(path: &str) -> Option<(&str, &str)> {
     let (name, rest) = path.split_once("['")?;
     Some((name, rest.strip_suffix("']")?))
 }
 
-/// A map as one line per entry, values quoted.
+/// Formats a map with one line per entry and quoted values.
 fn lines(map: Option<&BTreeMap<String, String>>) -> String {
     let lines: Vec<_> =
         map.into_iter().flatten().map(|(key, value)| format!("{key}={value:?}")).collect();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_the_pod_are_found_by_path() {
+    fn field_ref_resolves_pod_fields_by_path() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "p", "namespace": "ns", "uid": "u", "labels": {"app": "redis", "b": "x\"y"},
                 "annotations": {"example.com/a": "1"}},

@@ -32,7 +32,7 @@ impl Environment {
         self.0
     }
 
-    /// Replaces `$(NAME)`.
+    /// Replaces each `$(NAME)` with that variable's value.
     pub(crate) fn expand(&self, text: &str) -> String {
         self.expand_with(text, |_| {})
     }
@@ -121,7 +121,7 @@ pub(crate) fn environment(
     Ok(environment)
 }
 
-/// The command line of a container: the spec's command and arguments over the image's.
+/// Builds a container's command line. The spec's `command` and `args` override those of the image.
 pub(crate) fn command_line(
     container: &Container,
     entrypoint: &[String],
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn later_sources_win_and_references_resolve_in_order() {
+    fn later_env_sources_override_earlier_ones_and_references_resolve_in_order() {
         let container = json!({
             "name": "c",
             "envFrom": [{"configMapRef": {"name": "conf"}, "prefix": "C_"}, {"secretRef": {"name": "key"}}],
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_entrypoint_is_no_entrypoint() {
+    fn entrypoint_of_one_empty_string_is_ignored() {
         for (args, expected) in [(json!([]), "cmd"), (json!(["arg"]), "arg")] {
             let container =
                 serde_json::from_value(json!({"name": "c", "args": args})).expect("a container");

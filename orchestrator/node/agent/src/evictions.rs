@@ -17,8 +17,8 @@ use crate::pods::Pods;
 /// Interval between disk checks, as in the kubelet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pause between checks is at least this multiple of a check's duration. This bounds the CPU and disk load regardless of the number of
-/// files.
+/// The pause between disk checks is at least the duration of a check times this factor. This bounds the CPU and disk load regardless of the
+/// number of files.
 const IDLE_FACTOR: u32 = 10;
 
 /// Runs the eviction loop until `pods` is dropped.

@@ -17,7 +17,7 @@ const OUTPUT_BYTES_MAX: usize = 10 << 10;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CapturedOutput {
     pub(crate) code: i32,
-    /// The start of the combined stdout and stderr.
+    /// The first bytes of the combined stdout and stderr.
     pub(crate) output: String,
 }
 

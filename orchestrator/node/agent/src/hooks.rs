@@ -8,7 +8,7 @@ use crate::exec;
 use crate::http;
 use crate::probes::Target;
 
-/// Timeout for HTTP hooks, for which the API defines none. A later response is no longer useful.
+/// Timeout for HTTP lifecycle hooks, for which the API defines none. A response after this time is no longer useful.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a hook to completion. The pod state machine decides how long to wait for it.

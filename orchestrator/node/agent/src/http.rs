@@ -19,13 +19,13 @@ use url::{Position, Url};
 /// A chain of redirects fails after this many requests, as in the kubelet.
 const REQUESTS_MAX: usize = 10;
 
-/// A redirect's body is reported in an Event if it has at most this size.
+/// Maximum size of a redirect's body that is reported in an Event.
 const BODY_BYTES_MAX: usize = 900;
 
 /// The parts of a response that probes and hooks use.
 pub(crate) struct Response {
     pub(crate) status: u16,
-    /// The body is read only for 3xx responses.
+    /// The response body. It is read only for 3xx responses, and is empty otherwise.
     pub(crate) body: String,
     location: Option<String>,
 }

@@ -25,7 +25,7 @@ pub struct PodRef {
     pub namespace: String,
     /// `metadata.name`.
     pub name: String,
-    /// `metadata.uid`; a pod of the same name with another uid is another pod.
+    /// `metadata.uid`, which distinguishes pods with the same name.
     pub uid: String,
 }
 
@@ -82,7 +82,7 @@ pub trait ObjectReader: Send + Sync + 'static {
     fn secret(&self, namespace: &str, name: &str) -> Option<Arc<Secret>>;
     /// The ClusterTrustBundles whose names start with `prefix`.
     fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle>;
-    /// The Services of a namespace that have a cluster IP, and `default/kubernetes` with them.
+    /// Returns the Services of a namespace that have a cluster IP, plus `default/kubernetes`.
     fn services(&self, namespace: &str) -> Vec<ServiceAddress>;
     /// Returns the handler of a RuntimeClass, if the class exists.
     fn runtime_handler(&self, _class: &str) -> Option<String> {
@@ -132,7 +132,7 @@ pub struct NetworkError(pub String);
 /// The agent's interface to the pod network (the counterpart of CNI). All methods are idempotent.
 pub trait PodNetwork: Send + Sync + 'static {
     /// Attaches a network namespace (`/proc/<pid>/ns/net`) to the pod network and returns the pod IPs, reusing any that the pod had. A
-    /// repeated call for the same namespace only returns them.
+    /// repeated call for the same namespace only returns the IPs.
     fn attach<'a>(
         &'a self,
         pod: &'a PodRef,
@@ -170,9 +170,9 @@ pub struct PulledImage {
     pub stop_signal: Option<String>,
     /// Paths that the image declares as volumes.
     pub volumes: Vec<String>,
-    /// The unpacked layers, top first.
+    /// The directories of the unpacked layers, topmost first.
     pub layers: Vec<PathBuf>,
-    /// The image's size in the registry.
+    /// The image's compressed size, as the registry reports it.
     pub size_bytes: u64,
 }
 
@@ -203,7 +203,8 @@ pub trait ImageStore: Send + Sync + 'static {
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>>;
 
-    /// The stop signal of a local image. Intended for running containers, so it performs no checks and reads no layers.
+    /// Returns the stop signal of a locally stored image. It is meant for containers that are already running, so it performs no access
+    /// checks and reads no layers.
     fn stop_signal(&self, reference: &str) -> Option<String>;
 
     /// Lists all images for the Node status: references and digests, and size in bytes.
@@ -217,7 +218,7 @@ pub struct PodTokenRequest {
     pub account: String,
     /// The token's audience. Empty means the API server.
     pub audience: String,
-    /// The requested lifetime.
+    /// The requested lifetime of the token, in seconds.
     pub seconds: i64,
 }
 
@@ -226,7 +227,7 @@ pub struct PodTokenRequest {
 pub struct PodToken {
     /// The encoded bearer token.
     pub text: String,
-    /// The time from now for which the token is valid or should be used.
+    /// The token's remaining lifetime: how long from now it is valid or should be used.
     pub lifetime: Duration,
 }
 
@@ -282,7 +283,7 @@ pub enum SignerResponse {
     },
     /// The request was denied or failed.
     Refused {
-        /// `Denied` or `Failed`.
+        /// The type of the request's condition: `Denied` or `Failed`.
         verdict: String,
         message: String,
     },

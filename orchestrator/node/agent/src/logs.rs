@@ -37,7 +37,7 @@ pub struct LogOptions {
     pub follow: bool,
     /// Read the log of the previous container instance.
     pub previous: bool,
-    /// Only entries of this time and later.
+    /// Return only entries from this time on.
     pub since: Option<Timestamp>,
     /// Start this many entries before the end.
     pub tail_lines: Option<u64>,
@@ -45,7 +45,7 @@ pub struct LogOptions {
     pub limit_bytes: Option<u64>,
     /// Prefix each line with its timestamp.
     pub timestamps: bool,
-    /// Only entries from this stream. `None` selects both.
+    /// Return only entries from this stream. `None` selects both stdout and stderr.
     pub stream: Option<LogOrigin>,
 }
 
@@ -67,13 +67,13 @@ pub enum LogError {
     /// The pod has no such container.
     #[error("container {0} is not valid for pod {1}")]
     NoContainer(String, String),
-    /// The request did not specify one of the containers for which the deleted pod has logs.
+    /// The deleted pod has logs of several containers, and the request did not name one of them.
     #[error("a container name must be specified for deleted pod {0}, choose one of: [{1}]")]
     WhichContainer(String, String),
     /// The container has not started yet. The last field is its waiting reason.
     #[error("container \"{0}\" in pod \"{1}\" is waiting to start: {2}")]
     NotStarted(String, String, String),
-    /// There is no previous instance, or its log was removed.
+    /// The container has no previous instance, or that instance's log was removed.
     #[error("previous terminated container \"{0}\" in pod \"{1}\" not found")]
     NoPrevious(String, String),
     /// Reading the file failed.

@@ -19,7 +19,7 @@ pub(crate) struct Mount {
     pub(crate) path: PathBuf,
     /// The file system type, such as `tmpfs` or `ext4`.
     pub(crate) file_system: String,
-    /// A device, an export, or otherwise an arbitrary name.
+    /// The mount source: a device, an NFS export or an arbitrary name.
     pub(crate) source: String,
 }
 
@@ -28,7 +28,7 @@ struct Entry {
     id: u64,
     /// The parent mount's ID.
     parent: u64,
-    /// Per-mount options, not superblock options: `ro,nosuid`.
+    /// The per-mount options, such as `ro,nosuid`, without the superblock options.
     options: String,
     mount: Mount,
 }
@@ -57,7 +57,7 @@ pub(crate) fn below(folder: &Path) -> io::Result<Vec<Mount>> {
     Ok(all.filter(|mount| mount.path.starts_with(&folder)).collect())
 }
 
-/// Unmounts the given mounts if present. A mount that has a foreign mount on or under it stays, as does the foreign mount.
+/// Unmounts the given mounts if present. If a mount that is not in the list lies on or under one of them, both stay mounted.
 pub(crate) fn unmount(ours: &[Mount]) -> io::Result<()> {
     if ours.is_empty() {
         return Ok(());

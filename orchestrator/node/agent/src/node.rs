@@ -13,7 +13,8 @@ use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
 use crate::huge_pages::HugePages;
 
-/// MemoryPressure threshold, which leaves the kernel headroom for reclaim. The kubelet's default, scaled down on small machines.
+/// The MemoryPressure threshold of available memory, which leaves the kernel headroom for reclaim. It is the kubelet's default, and is
+/// scaled down on small machines.
 const MEMORY_LOW_BYTES: u64 = 100 << 20;
 
 /// Per-pod PID limit, which stops fork bombs. The kubelet has no default. Kubernetes distributions use this value, and it exceeds the needs
@@ -28,7 +29,7 @@ pub(crate) struct Capacity {
     pub(crate) storage_bytes: u64,
     /// Maximum processes and threads. Zero if the kernel lacks the pids controller.
     pub(crate) pids: u64,
-    /// The pools are known once the cgroups are set up.
+    /// The huge page pools, which are known only once the cgroups are set up.
     pub(crate) huge_pages: HugePages,
 }
 
@@ -46,7 +47,7 @@ pub struct NodeFacts {
     pub uptime: Duration,
     /// `status.nodeInfo.architecture`, as Go names it.
     pub architecture: String,
-    /// `status.images`: names and bytes.
+    /// `status.images`: each image's names and its size in bytes.
     pub images: Vec<(Vec<String>, u64)>,
     /// Inputs of the pressure conditions.
     pub pressure: NodePressure,
@@ -55,11 +56,11 @@ pub struct NodeFacts {
 /// The resources that are low on the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodePressure {
-    /// MemoryPressure.
+    /// Whether the node has MemoryPressure.
     pub memory: bool,
-    /// DiskPressure on the file system of pods and images.
+    /// Whether the node has DiskPressure on the file system that holds pods and images.
     pub disk: bool,
-    /// PIDPressure.
+    /// Whether the node has PIDPressure.
     pub pids: bool,
 }
 
@@ -196,7 +197,7 @@ fn memory_field(name: &str) -> Option<u64> {
     Some(kibibytes << 10)
 }
 
-/// Prints a size in the canonical form in which the API stores it.
+/// Formats the size of a huge page pool as a canonical Kubernetes quantity, as the API stores it.
 fn print_pool(bytes: u64) -> String {
     Quantity::parse(&format!("{}Mi", bytes >> 20)).unwrap_or_default().to_string()
 }
@@ -205,7 +206,7 @@ fn print_cpu(milli: u64) -> String {
     Quantity::from_milli(i64::try_from(milli).unwrap_or(i64::MAX)).to_string()
 }
 
-/// The architecture by the name that images and Go use.
+/// The CPU architecture's `GOARCH` name, which images also use.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -29,11 +29,11 @@ use crate::host::Host;
 /// The registration directory, relative to the kubelet root.
 const SOCKETS: &str = "plugins_registry";
 
-/// Initial and maximum registration backoff. A new socket exists shortly before it listens, and a stale one may remain from an earlier
+/// Initial and maximum backoff for plugin registration. A socket may exist shortly before its plugin listens, or remain from an earlier
 /// boot.
 pub(crate) const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Registration calls do no work, so only an overloaded node comes near this timeout.
+/// Timeout for plugin registration calls. They do no work, so only an overloaded node comes near it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
@@ -73,7 +73,7 @@ async fn follow(host: Arc<Host>, mut changes: Receiver) {
     }
 }
 
-/// Lists the sockets of a directory tree, and watches each directory before reading it.
+/// Lists the sockets in a directory tree. Each directory is watched for changes before it is read.
 fn scan(directory: &Path, changes: &Receiver) -> Vec<Socket> {
     let events = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
     if let Err(error) = inotify::add_watch(changes, directory, events) {

@@ -25,7 +25,7 @@ use runtime::PodRuntime;
 
 const COMPONENT: &str = "kubelet";
 
-/// Sends a pod's command results to the state machine.
+/// Sends the results of a pod's commands to its lifecycle state machine.
 #[derive(Clone)]
 pub(crate) struct ResultSender {
     uid: String,
@@ -50,7 +50,7 @@ impl ResultSender {
     }
 }
 
-/// Executes the commands of one pod.
+/// Executes the commands that one pod's lifecycle state machine issues.
 pub(crate) struct PodEffects {
     pub(crate) runtime: Arc<PodRuntime>,
     reporter: StatusReporter,
@@ -146,7 +146,7 @@ impl PodEffects {
         }
     }
 
-    /// Forwards the container states of a shim that was already running.
+    /// Sends the container states of an already running shim to the pod's state machine.
     async fn announce(&self, status: &protocol::PodStatus) {
         for container in &status.containers {
             self.results.event(self.runtime.event_of(container).await);
@@ -180,7 +180,7 @@ impl PodEffects {
     }
 }
 
-/// Runs blocking work of a command. Its panic continues in the command's task, and so quarantines the pod.
+/// Runs a command's blocking work on another thread. A panic is re-raised in the command's task, which quarantines the pod.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

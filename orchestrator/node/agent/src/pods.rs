@@ -37,7 +37,7 @@ struct Table {
 }
 
 impl Table {
-    /// Gives the executor the state machine's version of the Pod. The API's version may contain a resize that does not fit.
+    /// Passes the Pod with its allocated resources to the command executor. The API's version may contain a resize that does not fit.
     fn sync_pod(&self, uid: &str) {
         if let (Some(effects), Some(lifecycle)) = (self.effects.get(uid), self.node.get(uid)) {
             effects.runtime.set_pod(Arc::clone(lifecycle.pod()));
@@ -46,7 +46,7 @@ impl Table {
 }
 
 impl Pods {
-    /// Starts the manager before any pods are known.
+    /// Starts the pod manager, which has no pods yet.
     pub(crate) fn start(host: Arc<Host>) -> Arc<Self> {
         let settings = Settings {
             host_addresses: host.config.host_addresses.clone(),
@@ -60,7 +60,7 @@ impl Pods {
         pods
     }
 
-    /// Applies the full pod list for this node, together with the pods recovered before the first list.
+    /// Applies the full pod list for this node, together with the pods found on disk at startup.
     pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, RecoveredPod>) {
         let listed: BTreeMap<String, &Arc<Pod>> =
             pods.iter().map(|pod| (PodRef::of(pod).uid, pod)).collect();
@@ -120,7 +120,7 @@ impl Pods {
         self.table().node.get(&pod.uid)?.running_instance(container)
     }
 
-    /// The newest attempt of a container; `None` if it never had an instance.
+    /// The attempt number (restart count) of a container's latest instance. `None` if it never had one.
     pub(crate) fn newest_attempt(&self, pod: &PodRef, container: &str) -> Option<u32> {
         self.table().node.get(&pod.uid)?.newest_attempt(container)
     }
@@ -204,7 +204,7 @@ impl Pods {
     }
 }
 
-/// Feeds command results and timer expirations to the state machine.
+/// Feeds command results and timer expirations to the pods' state machines.
 async fn run(pods: Arc<Pods>, mut results: mpsc::UnboundedReceiver<(String, CommandResult)>) {
     let mut decided = pods.decided.subscribe();
     loop {

@@ -38,7 +38,7 @@ const LEVELS_MAX: usize = 2048;
 /// The reason why a removal is incomplete.
 #[derive(Debug, Error)]
 pub(crate) enum RemovalError {
-    /// The tree contains an unrecorded mount.
+    /// The tree contains a mount that the agent did not record as its own.
     #[error("{} is left in place: something is mounted there that does not belong to the pod", .0.display())]
     Mounted(PathBuf),
     /// A system call failed.
@@ -87,7 +87,7 @@ pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> 
 struct Level {
     /// The directory's name in its parent.
     name: CString,
-    /// The parent's identity, verified when ascending.
+    /// The parent directory's device and inode, which are verified when returning to it.
     above: DirectoryId,
     /// Subdirectories still to be removed.
     subdirs: Vec<CString>,
@@ -104,9 +104,9 @@ struct Removal {
     /// The current directory's path, for messages.
     path: PathBuf,
     levels: Vec<Level>,
-    /// The removal root, into which overly deep directories are moved.
+    /// The root of the tree being removed. Directories that are nested too deeply are moved into it.
     top: Option<OwnedFd>,
-    /// The number of directories moved.
+    /// The number of directories moved to the root so far.
     moved: u64,
     failure: Option<RemovalError>,
 }
@@ -143,8 +143,8 @@ impl Removal {
         }
     }
 
-    /// Moves a directory to the removal root, where it is processed after the other entries. Fails for a mount point; mounts below the
-    /// directory move with it.
+    /// Moves a directory to the root of the tree being removed, where it is processed after the other entries. Fails for a mount point;
+    /// mounts below the directory move with it.
     fn move_up(&mut self, name: CString) {
         let Some(top) = &self.top else { return };
         let moved = loop {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::interface::ObjectReader;
 
-/// Returns the handlers that the image's extensions add.
+/// Returns the RuntimeClass handlers that the OS image's extensions add.
 fn external_handlers() -> Vec<String> {
     let entries = fs::read_dir(runtimes::DIRECTORY).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.filter_map(|it| it.file_name().into_string().ok()).collect();
@@ -25,7 +25,8 @@ pub fn runtime_handlers() -> Value {
     std::iter::once(handler("", true)).chain(external).collect()
 }
 
-/// Records the pod's runtime in the directory of a shim that is about to start. A missing handler never falls back to another runtime.
+/// Records the pod's runtime handler in the directory of a shim that is about to start. A missing handler is an error, and never falls back
+/// to another runtime.
 pub(crate) fn select(objects: &dyn ObjectReader, pod: &Pod, dir: &Path) -> Result<(), String> {
     let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(class) = class.filter(|name| !name.is_empty()) else { return Ok(()) };

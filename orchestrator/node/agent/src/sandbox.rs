@@ -17,7 +17,7 @@ use crate::mounts::{self, Mount};
 use crate::remove_dir;
 use crate::shim::Shim;
 
-/// Shim start timeout. The exec and mounts take seconds under emulation.
+/// Timeout for starting a shim. Executing it and creating its mounts take seconds under emulation.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for killed processes to exit.
@@ -103,7 +103,7 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
 }
 
 /// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there, including host
-/// directories. Its configuration, written before it started, shows that it owns these mounts.
+/// directories. The pod configuration, written before the shim started, shows whether it used that namespace.
 fn shims_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     let config: Option<PodConfig> = record::read(&paths::pod_config(dir)).ok().flatten();
     if config.is_none_or(|config| !config.host_mounts) {
@@ -114,7 +114,7 @@ fn shims_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     Ok(ours)
 }
 
-/// An instance's exit record, if its shim wrote one.
+/// Reads the exit record of a container instance, if the shim wrote one.
 pub(crate) fn recorded_exit(dir: &Path, id: &str) -> Option<ExitRecord> {
     record::read(&paths::exit_record(dir, id)).ok().flatten()
 }
@@ -130,13 +130,13 @@ pub(crate) fn exit_of(record: &ExitRecord, message: Option<String>) -> Exit {
     }
 }
 
-/// A shim's time as a timestamp.
+/// Converts a shim's wall-clock time to a timestamp.
 pub(crate) fn timestamp(time: WallTime) -> Timestamp {
     let nanoseconds = i32::try_from(time.nanoseconds).unwrap_or(0);
     Timestamp::new(time.seconds, nanoseconds).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// An error with its causes on one line.
+/// Formats an error and its causes as one line.
 pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -155,7 +155,7 @@ fn has_exited(container: &podium_shim_protocol::ContainerStatus) -> bool {
     matches!(container.state, podium_shim_protocol::ContainerState::Exited(_))
 }
 
-/// Waits until the condition holds; false if it did not within the limit.
+/// Waits until the condition holds. Returns false if `limit` passes first.
 async fn wait_for<F: Future<Output = bool>>(limit: Duration, condition: impl Fn() -> F) -> bool {
     let holds = async {
         while !condition().await {

@@ -93,7 +93,7 @@ impl Shim {
         self.done(&Request::Start { id: id.to_owned() }).await
     }
 
-    /// Signals a container's first process, or kills all its processes.
+    /// Signals a container's init process or, with `all`, kills all its processes.
     pub(crate) async fn signal(&self, id: &str, signal: i32, all: bool) -> Result<(), ShimError> {
         self.done(&Request::Signal { id: id.to_owned(), signal, all }).await
     }
@@ -168,7 +168,7 @@ impl Shim {
 
 /// The standard streams of a process that is run in a container.
 pub(crate) enum ExecStdio {
-    /// Standard input, output, error.
+    /// Descriptors for standard input, output and error.
     Streams([OwnedFd; 3]),
     /// A terminal of this size.
     Terminal(TerminalSize),

@@ -5,7 +5,7 @@ pub(crate) const TERM: i32 = 15;
 /// SIGKILL.
 pub(crate) const KILL: i32 = 9;
 
-/// The number of a signal that is named with or without `SIG`, or given as a number.
+/// Parses a signal that is given by name, with or without `SIG`, or by number.
 pub(crate) fn number(name: &str) -> Option<i32> {
     if let Ok(number) = name.parse::<i32>() {
         return (1..=64).contains(&number).then_some(number);

@@ -28,7 +28,8 @@ use crate::volume_manager::usage::PodVolumeUsage;
 
 pub(crate) use cgroup::unreclaimable_bytes;
 
-/// CPU sampling interval and minimum rate window. It spans 50 CPU quota periods, so a partial period causes an error of 2%.
+/// The CPU sampling interval, which is also the shortest window over which a usage rate is computed. It spans 50 CPU quota periods, so a
+/// partial period causes an error of 2%.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sample time and cumulative CPU time of each cgroup.

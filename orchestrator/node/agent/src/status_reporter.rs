@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::host::Host;
 use crate::interface::{PodRef, SinkError};
 
-/// Minimum interval between writes for one pod. The first change is sent immediately, and bursts such as pod startup are coalesced.
+/// Minimum interval between status writes for one pod. The first change is sent immediately, and bursts such as pod startup are coalesced.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Initial and maximum backoff while the API is unavailable. A leader election takes seconds.
@@ -20,7 +20,7 @@ const RETRY_LONGEST: Duration = Duration::from_secs(5);
 /// Updates to send to the API server.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct PendingStatus {
-    /// With a sequence number: an unchanged status is reported again after the leader has marked the pod not ready.
+    /// The latest status and a sequence number, which lets an unchanged status be sent again after the leader has marked the pod not ready.
     status: Option<(u64, PodStatus)>,
     /// Counts the requests to delete the Pod after its final status.
     deletions: u64,
@@ -43,7 +43,7 @@ impl StatusReporter {
         Self { wanted: sender }
     }
 
-    /// Reports this status in place of any that was not sent yet.
+    /// Queues this status, replacing any that has not been sent yet.
     pub(crate) fn report(&self, status: PodStatus) {
         self.wanted.send_modify(|wanted| {
             let number = wanted.status.as_ref().map_or(0, |(last, _)| last.wrapping_add(1));
@@ -51,7 +51,7 @@ impl StatusReporter {
         });
     }
 
-    /// Deletes the object after the last status.
+    /// Deletes the Pod object after its last status has been written.
     pub(crate) fn delete(&self) {
         self.wanted.send_modify(|wanted| wanted.deletions = wanted.deletions.saturating_add(1));
     }

@@ -32,7 +32,7 @@ pub struct ExecOptions {
     pub stdout: bool,
     /// Connect stderr. Not available with a terminal, which has a single output.
     pub stderr: bool,
-    /// Allocate a terminal. For attach, states that the container has one.
+    /// Allocate a terminal. For attach, this says whether the container already has one.
     pub tty: bool,
 }
 
@@ -55,10 +55,10 @@ pub enum StreamError {
     /// The container is not running.
     #[error("container not found (\"{0}\")")]
     NotRunning(String),
-    /// The program is not in the container or cannot be executed; clients see this as an exit with the code.
+    /// The executable is missing from the container or cannot be run. Clients see this as an exit with `code`.
     #[error("{message}")]
     CannotExecute {
-        /// 126 or 127.
+        /// The exit code to report: 126 (not executable) or 127 (not found).
         code: i32,
         message: String,
     },
@@ -100,11 +100,11 @@ impl From<ShimError> for StreamError {
 
 /// The standard input of a process in a container; dropping it closes the input.
 pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
-/// An output of a process in a container.
+/// The standard output or standard error of a process in a container.
 pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 
-/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills the process of an exec session, and
-/// only detaches from that of an attach session.
+/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills an exec'd process, but only
+/// detaches from an attached one.
 pub struct ExecSession {
     /// Standard input, if requested.
     pub stdin: Option<Input>,
@@ -231,7 +231,7 @@ struct StdioPipes {
     stderr: Option<Output>,
 }
 
-/// Pipes for the streams that are wanted, and `/dev/null` for the others.
+/// Creates pipes for the requested streams, and opens `/dev/null` for the others.
 fn pipes(options: ExecOptions) -> io::Result<(StdioPipes, [OwnedFd; 3])> {
     let null = || -> io::Result<OwnedFd> {
         Ok(File::options().read(true).write(true).open("/dev/null")?.into())

@@ -8,7 +8,7 @@ use podium_types::k8s::api::core::v1::Container;
 
 use crate::logs::entry;
 
-/// Maximum message size in a status, as in the kubelet.
+/// Maximum size of a termination message in a status, as in the kubelet.
 const MESSAGE_BYTES_MAX: u64 = 4096;
 
 /// Maximum log tail used as a fallback message, as in the kubelet: 80 lines or 2 KiB.
@@ -38,7 +38,7 @@ fn start_of(file: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns the text of the log's last lines. Reads eight times the limit to allow for the entry prefixes.
+/// Returns the text of the log's last lines. Reads eight times the size limit, to allow for each entry's timestamp and stream prefix.
 fn end_of_log(log: &Path) -> Option<String> {
     let mut file = File::open(log).ok()?;
     let length = file.metadata().ok()?.len();

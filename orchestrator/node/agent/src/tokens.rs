@@ -25,21 +25,22 @@ use crate::host::Host;
 use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;
 
-/// Retry interval for a failed refresh. The last 20% of the shortest token lifetime is two minutes.
+/// Retry interval for a failed token refresh. Refreshing starts at 80% of the lifetime, which leaves two minutes for the shortest-lived
+/// token.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum token age before a refresh, regardless of lifetime, as in Kubernetes.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) struct Tokens {
     source: Arc<dyn TokenSource>,
-    /// Keyed by pod UID.
+    /// The cached tokens, by pod UID and then by request.
     held: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
     changed: Notify,
 }
 
 struct CachedToken {
     text: String,
-    /// The refresh deadline.
+    /// When the token is due for refresh.
     refresh_at: Deadline,
     /// The time of the next retry if the refresh does not succeed.
     retry_at: Option<Instant>,
@@ -157,7 +158,7 @@ mod tests {
     struct Api {
         count: AtomicUsize,
         is_down: AtomicBool,
-        /// Tokens with a lower number are revoked.
+        /// The number of the first valid token. Tokens with a lower number count as revoked.
         first: AtomicUsize,
     }
 
@@ -182,7 +183,7 @@ mod tests {
         }
     }
 
-    /// Gets a token. The test clock only advances explicitly.
+    /// Gets a token for pod `u`. The test clock advances only when the test advances it.
     async fn get(
         tokens: &Arc<Tokens>,
         existing: Option<&'static str>,

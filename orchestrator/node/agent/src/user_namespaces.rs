@@ -13,8 +13,8 @@ use podium_shim_protocol::{POD_IDS, PodConfig, paths, record};
 
 use crate::sandbox::describe;
 
-/// Host IDs for 4,096 pods. The range is above the IDs that manifests use without user namespaces (up to just over one billion), and below
-/// those that programs read as negative.
+/// The host UIDs and GIDs for user namespaces, enough for 4,096 pods. The range is above the IDs that manifests use without user namespaces
+/// (up to just over one billion), and below those that programs read as negative.
 const IDS: std::ops::Range<u32> = 0x7000_0000..0x8000_0000;
 
 /// Writes a shim configuration with an ID range that no other pod in `run_dir` uses. Blocks.

@@ -57,7 +57,7 @@ pub(crate) use state::BlockReason;
 use state::{Step, VolumeState};
 pub use storage_api::{StorageApi, StorageError};
 
-/// Time that a pod waits for a pending volume operation before reporting it. The pod's other commands are blocked meanwhile.
+/// Time that a pod waits for a pending volume operation before the delay is reported. The pod's other commands are blocked meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the volume manager handles this pod volume.
@@ -76,9 +76,9 @@ pub(crate) struct VolumeManager {
     env: AgentEnv,
     plugins: csi::Registry,
     table: Mutex<Table>,
-    /// Signalled whenever a volume makes progress. True once the node is shutting down.
+    /// Signalled whenever a volume makes progress. The value is true once the node is shutting down.
     progress: watch::Sender<bool>,
-    /// Channel for the UIDs of pods that should retry.
+    /// Channel for the UIDs of pods that should retry their volume setup.
     retries: mpsc::UnboundedSender<String>,
     runtime: Handle,
 }
@@ -86,7 +86,7 @@ pub(crate) struct VolumeManager {
 #[derive(Default)]
 struct Table {
     volumes: BTreeMap<VolumeId, Entry>,
-    /// By pod UID, the objects that were read during a failed volume lookup.
+    /// For each pod UID, the objects that were read during a failed volume lookup. A change to one of them triggers a retry.
     pending_lookups: BTreeMap<String, BTreeSet<ObjectKey>>,
 }
 
@@ -185,12 +185,12 @@ impl VolumeManager {
         }
     }
 
-    /// Cancels all pods' waits for node shutdown.
+    /// Stops all pods from waiting for their volumes, because the node is shutting down.
     pub(crate) fn stop(&self) {
         self.progress.send_replace(true);
     }
 
-    /// Resolves a pod volume to the volume that the pod already holds, or otherwise through the API objects.
+    /// Resolves a volume in a pod spec to its record: the one that the pod already uses, or else a new one built from the API objects.
     fn locate(&self, requester: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
         let (uid, name) = (&requester.pod.uid, source::name_of(volume));
         let has = |record: &&Record| {
@@ -234,7 +234,7 @@ impl VolumeManager {
         })
     }
 
-    /// Waits until no volume needs this step, the step fails, or the timeout expires.
+    /// Waits until this operation is complete for all volumes, fails, or times out.
     async fn wait(&self, step: &Step) -> Result<(), BlockReason> {
         let obstacles = || -> Vec<BlockReason> {
             self.table()
@@ -279,7 +279,7 @@ impl VolumeManager {
     }
 }
 
-/// The published volume under each name that the pod's spec uses for it.
+/// Returns a pod's published volume, once for each name under which the pod spec refers to it.
 fn published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
     let (Some(requester), Some(user)) =
         (volume_state.wanted.get(uid), volume_state.record.users.get(uid))

@@ -77,9 +77,9 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Volume
 pub(crate) struct VolumeDirs {
     /// The persistent pod directory, which holds the record: `<state>/<uid>`.
     pub(crate) pod: PathBuf,
-    /// On disk: `<state>/<uid>/volumes`.
+    /// The directory of disk-backed volumes: `<state>/<uid>/volumes`.
     pub(crate) disk: PathBuf,
-    /// In memory: `<run>/<uid>/volumes`.
+    /// The directory of memory-backed volumes: `<run>/<uid>/volumes`.
     pub(crate) memory: PathBuf,
 }
 
@@ -198,7 +198,7 @@ impl Volumes {
             .ok_or_else(|| VolumeError::Unsupported(type_of(volume).to_owned()))
     }
 
-    /// Looks up a recorded driver, which may not exist after a downgrade.
+    /// Looks up a driver by its recorded name. It may not exist after a downgrade.
     fn driver_named(&self, name: &str) -> Result<&dyn Driver, VolumeError> {
         let driver = self.drivers.iter().find(|driver| driver.name() == name);
         driver.map(AsRef::as_ref).ok_or_else(|| VolumeError::Unsupported(name.to_owned()))

@@ -22,9 +22,9 @@ pub struct InitEvents {
     pub shutdown: watch::Receiver<Option<Duration>>,
     /// The status of the machine's boot slots.
     pub slots: watch::Receiver<SlotsStatus>,
-    /// Whether the machine config is committed, as opposed to on trial.
+    /// Whether the machine config is committed, as opposed to being tried with automatic rollback.
     pub config_committed: watch::Receiver<bool>,
-    /// The status of configs that are not active.
+    /// The status of machine configs that are not active, such as a rejected or rolled-back one.
     pub config: watch::Receiver<ConfigStatus>,
     /// The MTU of the interface with the first address.
     pub mtu_bytes: watch::Receiver<u32>,
@@ -98,7 +98,7 @@ pub async fn report(report: NodeReport) {
     }
 }
 
-/// Reboots into the version in the other boot slot after the pods have terminated.
+/// Terminates the pods, then reboots into the OS version in the other boot slot.
 pub async fn boot_slot(version: OsVersion, grace: Duration) -> anyhow::Result<()> {
     let request = Request::BootSlot { version, grace };
     blocking(move || Ok(Client::connect(SOCKET)?.call(&request).map(drop)?)).await

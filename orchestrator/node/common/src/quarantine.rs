@@ -18,7 +18,8 @@ use tokio::sync::Notify;
 
 use crate::events;
 
-/// Every node reports the same objects, and has a budget for Events. The metric counts them all.
+/// Maximum number of quarantined objects reported in Events, because every node reports the same objects and has an Event budget. The
+/// metric counts them all.
 const REPORTED_MAX: usize = 8;
 
 type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, QuarantineToken)>;
@@ -26,12 +27,13 @@ type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, QuarantineToken)>;
 static ENTRIES: Mutex<Entries> = Mutex::new(BTreeMap::new());
 static CHANGED: Notify = Notify::const_new();
 
-/// Logs a contained panic.
+/// Logs a panic that was caught and did not stop the process.
 pub fn log(component: &str, panic: &Panic, message: &str) {
     tracing::error!(component, "contained a {panic}: {message:.1000}");
 }
 
-/// Runs `work` for one object, or for a whole kind if the key has no name. If `work` panics, quarantines the object and returns `None`.
+/// Runs `work` for one object, or for a whole kind if the key has no name. If `work` panics, quarantines the object (suspends its
+/// reconciliation) and returns `None`.
 pub fn attempt<T>(component: &'static str, key: ObjectKey, work: impl FnOnce() -> T) -> Option<T> {
     let result = contain(component, work);
     set(component, key, result.as_ref().err().cloned());

@@ -84,9 +84,10 @@ use console_status::ReportedState;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
-/// Warning interval while waiting for an address. DHCP takes seconds under emulation, and startup continues whenever a cable is plugged in.
+/// Interval between warnings while the machine waits for an IP address. DHCP takes seconds under emulation, and startup continues whenever
+/// a cable is plugged in.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
-/// Time reserved between pod termination and process exit.
+/// The part of the shutdown grace period that is reserved for exiting the process after the pods have terminated.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// State shared by the node's components.
@@ -102,7 +103,7 @@ struct NodeContext {
     client: SharedClient,
     clock: Arc<dyn Clock>,
     cluster: Cluster,
-    /// None on a worker.
+    /// The components that only a voter has. `None` on a worker.
     voter: Option<VoterParts>,
     published: watch::Receiver<podium_pki::ca::PublishedKeys>,
     directory: watch::Receiver<MachineDirectory>,
@@ -121,8 +122,8 @@ struct NodeContext {
     spans: Arc<podium_telemetry::spans::Spans>,
 }
 
-/// Runs the node until the machine shuts down or the store fails. Nothing works without the store, and a restart may recover it. Pods keep
-/// running.
+/// Runs the node until the machine shuts down or the store fails. A store failure ends the process, because nothing works without the store
+/// and a restart may recover it. Pods keep running meanwhile.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     podium_node_storage::thaw();
@@ -361,7 +362,7 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Access to pod streams on all nodes.
+    /// Returns a backend for the logs, exec and port forwarding of pods on any node.
     fn all_pods(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
         let (peers, directory) = (Arc::clone(&self.cluster.peers), self.directory.clone());
         Arc::new(PodStreamProxy { name: self.name.clone(), local, peers, directory })
@@ -634,7 +635,7 @@ async fn hand_over(store: &RaftStore) {
     }
 }
 
-/// A watch whose value is recomputed from the machine directory and this machine's addresses.
+/// Returns a watch channel whose value is recomputed whenever the machine directory or this machine's addresses change.
 fn derived<T: PartialEq + Send + Sync + 'static>(
     directory: &watch::Receiver<MachineDirectory>,
     addresses: &watch::Receiver<Vec<IpAddr>>,

@@ -51,9 +51,9 @@ const _: () = assert!(
             || podium_leader::planted_bugs::PLANTED_BUGS)
 );
 
-/// Async worker threads. Two keep a slow peer from delaying a probe; more would only cost memory on small machines.
+/// Number of async worker threads. Two keep a slow peer from delaying a probe; more would only cost memory on small machines.
 const WORKERS: usize = 2;
-/// Blocking work is unpacking, netlink and file reads; each thread costs a stack.
+/// Maximum number of threads for blocking work: unpacking, netlink and file reads. Each thread costs a stack.
 const BLOCKING_THREADS_MAX: usize = 16;
 
 /// The daemon's mode of operation.
@@ -61,7 +61,7 @@ const BLOCKING_THREADS_MAX: usize = 16;
 pub enum Mode {
     /// Runs a node of a cluster.
     Node,
-    /// Waits for a machine config, or for the key of STATE.
+    /// Waits for a machine config, or for the key that unlocks the STATE partition.
     Maintenance,
 }
 

@@ -9,14 +9,14 @@ use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
 /// The default log filter. It quiets two verbose libraries.
 const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
-/// The kernel's log, from which the flight recorder has its lines.
+/// Writer for the kernel log, which the flight recorder saves to disk.
 static KERNEL_LOG: KmsgWriter = KmsgWriter::new("node");
 
-/// The target prefixes of the daemon's own crates, for which the target `node` stands in a filter.
+/// The log target prefixes of the daemon's own crates. In a log filter, the target `node` selects all of them.
 const NODE_TARGETS: [&str; 5] =
     ["podium_node", "podium_backup_service", "podium_membership", "podium_pki", "podium_upgrade"];
 
-/// Logs to the console and to the kernel's log, by [`LOG_FILTER`] and what the kernel's command line adds to it.
+/// Starts logging to the console and the kernel log, filtered by [`LOG_FILTER`] and any directives from the kernel command line.
 pub(crate) fn start() {
     let added = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
     let (filter, refused) = match log_filter(&added) {
@@ -58,7 +58,7 @@ fn log_filter(added: &str) -> Result<EnvFilter, ParseError> {
 mod tests {
     use super::*;
 
-    /// The directives that are in force, in alphabetical order.
+    /// Returns the effective filter directives, in alphabetical order.
     fn directives(added: &str) -> Vec<String> {
         let filter = log_filter(added).expect("a filter").to_string();
         let mut directives: Vec<String> = filter.split(',').map(str::to_owned).collect();
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn node_target_selects_the_libraries_of_the_daemon() {
+    fn log_filter_target_node_selects_the_daemons_own_crates() {
         let filter = log_filter("node=debug").expect("a filter");
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).finish();
         tracing::subscriber::with_default(subscriber, || {

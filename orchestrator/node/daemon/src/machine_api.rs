@@ -35,7 +35,7 @@ use tokio_rustls::TlsStream;
 
 use crate::streams::remote;
 
-/// Number of peers to query for a machine's replicated log: its two replica holders, and their successors in case of a failure or
+/// Number of peers to query for a machine's replicated log: the two that hold its replicas, and the next two in case of a failure or
 /// membership change.
 const LOG_HOLDERS_MAX: usize = 4;
 
@@ -44,11 +44,11 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for usage requests with a disk scan, which takes seconds per pod with many files.
 const DISK_SCAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// All machines of the cluster.
+/// Routes machine API requests to the local machine or to any other machine of the cluster.
 pub(crate) struct Machines {
     /// This machine's name.
     pub(crate) name: String,
-    /// This machine.
+    /// The machine API of the local machine.
     pub(crate) local: Arc<dyn MachineStreams>,
     /// Connections to the other machines.
     pub(crate) peers: Arc<Peers>,
@@ -65,7 +65,7 @@ impl Machines {
         })
     }
 
-    /// Fetches a machine's log from `holder`.
+    /// Fetches a machine's log from `holder`, which is that machine or a peer that replicates its log.
     async fn log_at(
         &self,
         holder: &str,

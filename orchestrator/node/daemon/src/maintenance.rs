@@ -38,7 +38,7 @@ use tokio::time::{sleep, timeout};
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits on connections that are waiting to be served.
 const SESSIONS: QuotaLimits = QuotaLimits { all: 16, each: 4 };
-/// Maximum image size: a third of the larger EFI system partition.
+/// Maximum size of an uploaded OS image: a third of the larger EFI system partition size.
 const IMAGE_BYTES_MAX: usize = 85 << 20;
 
 /// Whether the firmware's DMI data identifies a known cloud. Makes no network request.
@@ -97,8 +97,8 @@ async fn call(from: IpAddr) -> std::io::Result<usize> {
     socket.send_to(ANNOUNCEMENT, (Ipv4Addr::BROADCAST, PORT)).await
 }
 
-/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they never open
-/// the machine to unauthenticated setup.
+/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, because giving up would
+/// open the machine to unauthenticated setup.
 async fn fetch() -> bool {
     let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let url =

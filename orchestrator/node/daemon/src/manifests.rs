@@ -35,7 +35,8 @@ use apply_once::CreateOnceStore;
 
 /// Marker key that records that the config's manifests were enqueued. It is outside `/registry/`, so it is not an API object.
 const MARKER: &str = "/podium/manifests";
-/// Marker key for [`defaults`], which existing clusters also receive. Pending objects are stored under `<marker>/`.
+/// Marker key that records that the objects of [`defaults`] were enqueued, which existing clusters also receive. Pending objects are stored
+/// under `<marker>/`.
 const STANDARD: &str = "/podium/standard-disks";
 /// Marker key for the `replicated` StorageClass, separate so that existing clusters also receive it.
 const REPLICATED: &str = "/podium/standard-replicated";
@@ -49,7 +50,7 @@ const QUIET_ATTEMPTS: u32 = 3;
 pub(crate) struct ManifestInstaller {
     pub(crate) manifests: Manifests,
     pub(crate) pipeline: Pipeline,
-    /// For Events.
+    /// The API client for recording Events.
     pub(crate) client: SharedClient,
 }
 
@@ -77,7 +78,7 @@ fn classify(result: &Result<(), Status>) -> CreateOutcome {
     }
 }
 
-/// Creates the manifests whenever this member is the leader, until none is pending.
+/// Creates the objects of the manifests whenever this member is the leader, until none is pending.
 pub(crate) async fn run(installer: ManifestInstaller) {
     let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
     loop {
@@ -129,7 +130,7 @@ impl ManifestInstaller {
         Ok(left)
     }
 
-    /// Enqueues the manifests in the store for any leader. If configs differ, the first leader's wins.
+    /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the first leader's wins.
     async fn enqueue(&self, mark: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Json>().unwrap_or_else(|reason| {
             tracing::error!(reason, "cannot parse the manifests in the machine config");
@@ -262,7 +263,7 @@ impl ManifestInstaller {
     }
 }
 
-/// Returns the objects in a document. In a validated config, only lists have no name.
+/// Returns the objects in a document: its items if it is a list, else the document itself. In a validated config, only lists have no name.
 fn flatten_list(Json(document): Json) -> Vec<Value> {
     match document["items"].as_array() {
         Some(items) if object::name(&document).is_empty() => items.clone(),
@@ -270,7 +271,7 @@ fn flatten_list(Json(document): Json) -> Vec<Value> {
     }
 }
 
-/// `apps/v1` is a group and a version, `v1` a version alone.
+/// Splits a document's `apiVersion` into group and version. The group of `v1` is empty.
 fn group_version(document: &Value) -> (&str, &str) {
     let text = object::str_at(document, &["apiVersion"]).unwrap_or_default();
     text.split_once('/').unwrap_or(("", text))

@@ -63,7 +63,7 @@ struct StartingNode {
     started: tokio::task::JoinHandle<(Cluster, Pipeline, String, Cidr)>,
 }
 
-/// Machines with disks.
+/// A set of test machines, each with a disk that survives its restarts.
 struct TestCluster {
     disks: Vec<TempDir>,
     network: u8,
@@ -77,7 +77,7 @@ fn runtime() -> Runtime {
 }
 
 impl TestCluster {
-    /// `network`: no other test may use it at the same time.
+    /// Creates `count` machines with blank disks. No other test may use the same `network` number at the same time.
     fn new(count: usize, network: u8) -> Self {
         let disks = (0..count).map(|_| tempfile::tempdir().expect("a folder")).collect();
         let expect = count.min(3) as u32;
@@ -170,7 +170,7 @@ impl TestCluster {
         self.runtime(self.leader()).block_on(made).expect("the cluster's own objects");
     }
 
-    /// Writes through one machine, and reads at once through the others.
+    /// Writes an object through one machine, and immediately reads it through the others.
     fn write_and_read(&self, writer: usize, name: &str) {
         let key = ObjectKey::new(resources::CONFIG_MAPS, "default", name);
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
@@ -251,7 +251,7 @@ impl TestCluster {
         }
     }
 
-    /// Runs something on a machine.
+    /// Runs a task on one machine's runtime and returns its result.
     fn run_on<T: Send + 'static>(
         &self,
         at: usize,

@@ -11,7 +11,7 @@ use podium_types::version_gate::Version;
 use podium_types::{GroupResource, ObjectKey};
 use serde::de::DeserializeOwned;
 
-/// ConfigMaps, Secrets, ClusterTrustBundles and Services of the replica.
+/// Reads ConfigMaps, Secrets, ClusterTrustBundles and Services from this machine's copy of the cluster state.
 pub(crate) struct Replica {
     store: Arc<dyn StoreHandle>,
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn missing_runtime_class_is_built_in_only_behind_an_older_voter() {
+    async fn missing_runtime_class_uses_built_in_handler_only_if_an_older_version_runs() {
         let replica = Replica::new(Arc::new(EphemeralStore::default()));
         let machine = |version: &str| json!({"status": {"os": {"running": {"version": version}}}});
         for (id, resource, name, object, expected) in [

@@ -37,7 +37,7 @@ pub(crate) struct Sessions {
     pub(crate) node_service: Option<NodeService>,
     /// Receives heartbeats.
     pub(crate) heartbeats: Arc<HeartbeatTable>,
-    /// The containers of this node.
+    /// Serves logs, exec and port forwarding for this node's containers.
     pub(crate) streams: Arc<dyn PodStreams>,
     /// Serves this machine's OS images.
     pub(crate) os: Arc<OsUpgrader>,
@@ -56,9 +56,9 @@ enum SessionPurpose {
     Calls { node: String },
     /// Multiplexed heartbeats and API calls from a worker.
     Trunk { node: String },
-    /// Streams of pods and the machine here, for a voter.
+    /// A voter's access to the streams of this node's pods and to its machine API.
     Streams,
-    /// An image of the operating system.
+    /// The download of an OS image.
     Image,
     /// Log replication from the named node.
     CrashLog { node: String },
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
     use podium_uplink::machine_directory::{Entry, MachineDirectory};
 
-    /// n1 (key 1) is a voter, n4 (key 4) falsely claims to be one, and n5 has no key yet.
+    /// Builds a machine directory in which n1 (key 1) is a voter, n4 (key 4) falsely claims to be one, and n5 has no key yet.
     fn known() -> (MachineDirectory, Voters) {
         let entry = |key: &[u8], voter| Entry { key: key.to_vec(), voter, ..Entry::default() };
         let directory = MachineDirectory::from([
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_voters_get_the_streams_of_pods() {
+    async fn only_voters_may_open_pod_streams() {
         assert_eq!(authorize(Protocol::Streams, &[1]), Ok(SessionPurpose::Streams));
         assert_eq!(
             authorize(Protocol::Streams, &[9]),

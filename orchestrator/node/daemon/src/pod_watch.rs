@@ -10,7 +10,7 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey};
 use podium_uplink::informer::{Informer, InformerEvent};
 
-/// Resources that PVC volumes depend on, besides Secrets and the Node itself.
+/// The API resources that PVC volumes depend on, besides Secrets and the Node itself.
 const STORAGE: [GroupResource; 4] = [
     resources::PERSISTENT_VOLUME_CLAIMS,
     resources::PERSISTENT_VOLUMES,
@@ -65,7 +65,7 @@ fn change(node: &str, event: &WatchEvent) -> Option<Change> {
     Some(Change::PodRemoved { namespace, name })
 }
 
-/// The pod, if it is bound to this node.
+/// Decodes a pod, if it is bound to this node.
 fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
     let mut pod: Pod = match serde_json::from_slice(&record.value) {
         Ok(pod) => pod,

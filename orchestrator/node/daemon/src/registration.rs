@@ -31,19 +31,20 @@ use podium_api::client::{ApiError, JoinRequest, SharedClient};
 
 pub(crate) use labels_and_taints::LabelsAndTaints;
 
-/// Status sync interval. Images and pressure rarely change, and checking is cheap.
+/// Interval for syncing the Node status. Images and pressure rarely change, and checking is cheap.
 const SYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Retry interval while the objects cannot be written, at startup or without a leader.
+/// Retry interval while the Node and Machine cannot be written, at startup or without a leader.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Minimum change for which the boot time is rewritten. Clock drift stays below it for months, and uptime needs no more precision.
+/// The reported boot time is rewritten only if it changes by at least this much. Clock drift stays below that for months, and uptime needs
+/// no more precision.
 const BOOT_TIME_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix `Kubelet`.
 struct Pressure {
     condition: &'static str,
     of: fn(&NodePressure) -> bool,
-    /// The reason without its prefix, and the message.
+    /// The reason (without its prefix) and the message to report while the resource is low.
     short: (&'static str, &'static str),
     enough: (&'static str, &'static str),
 }
@@ -117,7 +118,7 @@ pub(crate) struct Registration {
 }
 
 impl Registration {
-    /// Keeps the objects up to date. Sets `registered` once the Node is Ready in the API.
+    /// Keeps the Node and Machine objects up to date. Sets `registered` once the Node is Ready in the API.
     pub(crate) async fn run(mut self, registered: watch::Sender<bool>) -> ! {
         let mut pressure = NodePressure::default();
         loop {
@@ -225,7 +226,7 @@ impl Registration {
         }
     }
 
-    /// Writes the status if it differs.
+    /// Writes the object's status if it differs from the current one.
     async fn update_status(&self, key: &ObjectKey, mut status: Value) -> Result<(), ApiError> {
         let Some(mut present) = self.client.get(key).await? else {
             return Err(Status::not_found(&key.resource, &key.name).into());

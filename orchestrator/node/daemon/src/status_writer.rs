@@ -115,13 +115,13 @@ impl StatusSink for StatusWriter {
     }
 }
 
-/// Writes Events, one after the other, in the background.
+/// Writes Events sequentially, in the background.
 pub(crate) struct EventWriter {
     queue: mpsc::Sender<EventRecord>,
 }
 
 impl EventWriter {
-    /// Starts the task that writes.
+    /// Starts the background task that writes the Events.
     pub(crate) fn start(client: SharedClient, clock: Arc<dyn Clock>) -> Self {
         let (queue, mut waiting) = mpsc::channel(EVENTS_WAITING_MAX);
         tokio::spawn(async move {

@@ -17,9 +17,10 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Key lifetime, which bounds how long deleted data is recoverable from a disk. A rotation costs one snapshot and one log file.
+/// Lifetime of the store's encryption key, which bounds how long deleted data is recoverable from a disk. A rotation costs one snapshot and
+/// one log file.
 const KEY_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Polling interval. The wall clock can be set, so the task does not sleep until a date.
+/// Interval for checking the key's age. The task polls instead of sleeping until a date, because the wall clock can be set.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval while the store retires a key, which takes a second or two.
 const ROTATING_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -32,7 +33,7 @@ struct RotationInputs {
     requested: u64,
     /// Whether the running version has passed boot assessment.
     blessed: bool,
-    /// The feature level that all versions in the machine's slots read, if it has slots.
+    /// The store format version (feature level) that the OS images in all of the machine's boot slots can read, if it has slots.
     slots_read: Option<u32>,
     now_seconds: u64,
 }
@@ -49,13 +50,13 @@ impl RotationInputs {
     }
 }
 
-/// Rotates the store key of one member.
+/// Rotates the store's encryption key of one member.
 pub(crate) struct StoreKeyRotator {
     /// The name of the member's Machine.
     pub(crate) name: String,
     pub(crate) store: Arc<RaftStore>,
     pub(crate) slot_inventory: watch::Receiver<SlotInventory>,
-    /// Whether STATE is encrypted.
+    /// Whether the STATE partition is encrypted.
     pub(crate) sealed: bool,
 }
 
@@ -111,8 +112,8 @@ impl StoreKeyRotator {
     }
 }
 
-/// Whether the machine has no rollback version. True after a fresh install, even during boot assessment. False if unknown, when the version
-/// is neither blessed nor in a slot.
+/// Whether the machine has no OS version to roll back to. True after a fresh install, even during boot assessment. False if that is
+/// unknown, because the running version has neither passed boot assessment nor been found in a boot slot.
 pub(crate) fn is_the_only_version(slots: &SlotsStatus) -> bool {
     slots.other.is_none() && (slots.blessed || slots.partition.is_some())
 }
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn first_key_needs_blessed_boot_and_compatible_slots_or_request() {
+    fn first_key_needs_a_confirmed_boot_and_either_compatible_slots_or_a_request() {
         for (blessed, slots_read, requested, wanted) in [
             (true, Some(3), 0, true),
             (true, Some(2), 0, false),

@@ -37,10 +37,10 @@ use missing_drivers::Bus;
 pub use peer_probes::ProbePeers;
 use slow_disk::DiskStatsReader;
 
-/// Check interval. Detection takes several checks and should complete within ten seconds.
+/// Interval between checks. Detecting a problem takes several checks and should complete within ten seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Identical results needed to change state. Allows for a hotplugged device's driver to load and for a nameserver's recovery to prove
-/// stable.
+/// Number of consecutive identical results needed to raise or clear a problem. This gives a hotplugged device's driver time to load, and a
+/// recovered nameserver time to prove stable.
 const DEBOUNCE_CHECKS: u32 = 4;
 
 /// A detected problem, reported as a Node condition.
@@ -56,9 +56,9 @@ pub struct NodeProblem {
 
 /// The problem detector and its inputs.
 pub struct ProblemDetector {
-    /// The timing factor for slow machines.
+    /// The multiplier for timeouts and intervals on slow machines (`timings.factor`).
     pub factor: u32,
-    /// Clock and MTU probes of other machines.
+    /// Probes other machines for clock skew and path MTU.
     pub neighbours: ProbePeers,
     /// The STATE partition, such as `/dev/vda2`, and a scratch file on it.
     pub state: (String, PathBuf),
@@ -141,7 +141,7 @@ impl Debounced {
         self.confirmed.clone()
     }
 
-    /// Observes a result that its source has already confirmed, so a new problem is accepted immediately.
+    /// Processes a result that its source has already debounced, so a new problem is reported immediately.
     fn observe_confirmed(&mut self, reported: Option<NodeProblem>) -> Option<NodeProblem> {
         if self.confirmed.is_none() {
             self.confirmed.clone_from(&reported);

@@ -31,13 +31,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// Check interval during boot assessment, short enough to catch brief outages.
+/// Self-check interval while a new OS version is under boot assessment, short enough to catch brief outages.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(2);
-/// Check interval once the version is blessed.
+/// Self-check interval once the OS version has passed boot assessment.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout per probe. Probes run concurrently, so that PID 1 gets reports often enough.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A name that is in every API server's certificate.
+/// The TLS server name for the API probe. It is in every API server's certificate.
 const API_NAME: &str = "kubernetes";
 
 /// The results of one self-check.
@@ -55,11 +55,11 @@ struct HealthSignals {
     dns: bool,
     /// The Node is Ready.
     ready: bool,
-    /// Store members respond, but none has a leader.
+    /// Store members respond, but none of them knows a leader.
     leaderless: bool,
 }
 
-/// Derives the health from the first failed check.
+/// Derives the node's health from the signals. Only the first failed check is reported.
 fn evaluate(signals: &HealthSignals) -> Health {
     let wanted = [
         (signals.caught_up, "the node has not synced the cluster state"),
@@ -81,9 +81,9 @@ fn evaluate(signals: &HealthSignals) -> Health {
 /// The components to check, filled in as startup progresses.
 #[derive(Default)]
 pub struct HealthCheck {
-    /// Set on a store member, which may wait for a leader before other components start.
+    /// The store replica, if any. It is set early, because a member may wait for a leader before other components start.
     pub store: OnceLock<Arc<RaftStore>>,
-    /// Set when all components are running.
+    /// The other components to probe, set when all are running.
     pub parts: OnceLock<HealthSources>,
     /// The machine directory, set when all components are running.
     pub directory: OnceLock<watch::Receiver<MachineDirectory>>,
@@ -101,7 +101,7 @@ pub struct HealthSources {
     pub mirror: Option<WatchCache>,
     /// The node's internal API client.
     pub client: SharedClient,
-    /// The revision programmed into the service table.
+    /// Tracks the store revision up to which the Service rules are programmed.
     pub progress: Arc<DrainProgress>,
     /// Whether the kernel can route packets to pods on other nodes.
     pub overlay: watch::Receiver<bool>,
@@ -196,7 +196,7 @@ impl HealthSources {
     }
 }
 
-/// Whether the service table includes the latest Service and EndpointSlice changes. There is no table before the initial sync.
+/// Whether the Service rules include the latest Service and EndpointSlice changes. False before the initial sync, when there are no rules.
 fn is_programmed(view: &View, programmed: u64) -> bool {
     let prefixes = [resources::SERVICES, resources::ENDPOINT_SLICES];
     let prefixes = prefixes.map(|resource| ObjectKey::prefix(&resource, None));
@@ -300,7 +300,7 @@ mod tests {
     };
 
     #[test]
-    fn health_reports_first_failure_and_distinguishes_leaderless() {
+    fn health_reports_the_first_failed_check_and_whether_a_leader_is_missing() {
         let lacking = |what: &str| Health::Lacking(what.to_owned());
         let leaderless = "the node has not synced the cluster state, and the cluster has no leader";
         for (signals, health) in [
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn table_is_programmed_up_to_the_last_change_of_a_service() {
+    async fn service_rules_count_as_programmed_once_they_include_the_last_service_change() {
         let store = EphemeralStore::default();
         assert!(!is_programmed(&store.local(), 0), "nothing was programmed");
         let service = ObjectKey::new(resources::SERVICES, "default", "web");

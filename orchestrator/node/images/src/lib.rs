@@ -27,7 +27,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(60);
 /// Image GC interval after a failed collection, which limits repeated warnings.
 const GC_FAILED_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The images of this machine.
+/// The container images of this machine.
 pub struct LocalImages {
     images: Images,
     peer_selector: Arc<PeerSelector>,
@@ -151,7 +151,7 @@ impl ImageCollection {
     }
 }
 
-/// The Event for a failed collection, with the kubelet's reasons.
+/// Returns the reason and message of the Event for a failed image garbage collection. The reasons are the kubelet's.
 fn gc_failure(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
     match seen {
         Ok(None) => None,

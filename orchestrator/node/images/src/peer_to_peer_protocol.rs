@@ -18,17 +18,17 @@ pub const PIECE_BYTES: usize = 128 * 1024;
 const FRAME_BYTES: usize = 1024;
 /// Timeout for one frame or chunk.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum chunks read but not yet sent.
+/// Maximum number of chunks that have been read but not yet sent.
 const PIECES_WAITING: usize = 2;
 
-/// The field order defines the wire format.
+/// A peer's request for a blob. The field order defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct BlobRequest {
-    /// `sha256:…`
+    /// The blob's digest, as `sha256:…`.
     digest: String,
 }
 
-/// The order of variants and fields defines the wire format.
+/// The response to a blob request. The order of variants and fields defines the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum BlobResponse {
     /// The blob follows, with this length.

@@ -31,7 +31,7 @@ pub struct PeerSelector {
 }
 
 impl PeerSelector {
-    /// Returns peers that have the image. A worker that caches only trimmed Nodes queries a voter.
+    /// Returns the peers that have the image. A worker whose cached Nodes lack their image lists asks a voter.
     pub(super) async fn peers_with(self: &Arc<Self>, image: &Reference) -> Vec<Box<dyn LayerPeer>> {
         let image = image.to_string();
         let mut names = lenders(&self.state.local(), &self.name, &image);

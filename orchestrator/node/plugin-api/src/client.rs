@@ -14,11 +14,11 @@ use tokio::net::UnixStream;
 
 use crate::wire::{self, GrpcError, MESSAGE_BYTES_MAX, decode, encode, transport};
 
-/// A service that a plugin offers on a Unix socket. Errors are user-facing messages that name the method.
+/// A gRPC service that a plugin offers on a Unix socket. Errors are user-facing messages that name the method.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
     pub socket: PathBuf,
-    /// The service's name, with its package.
+    /// The fully qualified name of the gRPC service.
     pub name: &'static str,
     /// The timeout of a unary call.
     pub timeout: Duration,

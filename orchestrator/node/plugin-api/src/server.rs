@@ -24,7 +24,7 @@ use crate::wire::{self, GrpcError, MESSAGE_BYTES_MAX, transport};
 /// A function from a method's path and its request message to the response message. It must not block.
 pub type Handler = Arc<dyn Fn(&str, &[u8]) -> Result<Bytes, GrpcError> + Send + Sync>;
 
-/// `accept` fails when file descriptors run out, and an immediate retry would spin.
+/// Delay after a failed `accept`. It fails when file descriptors run out, and an immediate retry would spin.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// Creates a socket that only its owner can use, and serves it in the background.

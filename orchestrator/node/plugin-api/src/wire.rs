@@ -7,7 +7,7 @@ use hyper::header::HeaderValue;
 use hyper::{HeaderMap, StatusCode};
 use protobuf::Message;
 
-/// This is gRPC's default message size limit.
+/// Maximum message size, which is gRPC's default.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The status code for a malformed request.

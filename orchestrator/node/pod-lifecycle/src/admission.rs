@@ -10,7 +10,7 @@ use crate::resources::{Resources, Usage, host_ports, pod_requests};
 /// The `reason` and `message` in the status of a failed pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// One CamelCase word.
+    /// The status reason: one CamelCase word.
     pub reason: String,
     /// The human-readable message.
     pub message: String,
@@ -64,8 +64,8 @@ pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -
     }
 }
 
-/// Ports of the API, the peer protocols, both overlay types and DHCP. Forwarding one to a pod could cut off the node, so that even the
-/// pod's deletion would not reach it.
+/// The machine's own ports: those of the API, the peer protocols, both overlay types and DHCP. Forwarding one to a pod could cut off the
+/// node, so that even the pod's deletion would not reach the node.
 const MACHINE_PORTS: [(&str, i32); 6] =
     [("TCP", 6443), ("TCP", 6444), ("UDP", 6444), ("UDP", 51820), ("UDP", 4789), ("UDP", 68)];
 

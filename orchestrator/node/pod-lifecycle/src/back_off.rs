@@ -8,7 +8,7 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kinds::core::pod::restart_delay;
 
-/// The bounds of a back-off.
+/// The initial and maximum delay of an exponential backoff.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bounds {
     /// The first delay.
@@ -18,7 +18,8 @@ pub(super) struct Bounds {
 }
 
 impl Bounds {
-    /// The restart backoff bounds from the pod's annotations, with defaults from [`RESTART`] where they are compatible.
+    /// Reads the restart backoff bounds from the pod's annotations. An unset bound comes from [`RESTART`], as far as that is compatible
+    /// with the other bound.
     pub(super) fn of_crashes(pod: &Pod) -> Self {
         let annotated =
             |key: &str| restart_delay::parse(pod.metadata.annotations.as_ref()?.get(key)?);
@@ -28,15 +29,15 @@ impl Bounds {
     }
 }
 
-/// Run time after which a crash is not attributed to misconfiguration. One start per such period is a negligible load.
+/// Run time after which a container's crash is no longer attributed to misconfiguration. One restart per such period is a negligible load.
 pub(super) const HEALTHY_RUN: Duration = Duration::from_secs(60);
 
-/// Backoff for container restarts and image pulls, as in Kubernetes. Ten seconds protect the registry and the node, and five minutes bound
-/// the wait after a fix.
+/// Backoff for container restarts and image pulls, as in Kubernetes. The initial ten seconds protect the registry and the node, and the
+/// maximum of five minutes bounds the wait after a fix.
 pub(super) const RESTART: Bounds =
     Bounds { first: Duration::from_secs(10), longest: Duration::from_secs(300) };
 
-/// Backoff for pod setup and teardown steps, which mostly wait for something local and imminent.
+/// Backoff for pod setup and teardown steps, which mostly wait for something on the node that will soon be ready.
 pub(super) const SETUP: Bounds =
     Bounds { first: Duration::from_millis(500), longest: Duration::from_secs(60) };
 
@@ -48,7 +49,7 @@ pub(super) struct BackOff {
 }
 
 impl BackOff {
-    /// A back-off without history.
+    /// Creates a backoff with no recorded failure.
     #[must_use]
     pub(super) fn new(bounds: Bounds) -> Self {
         Self { bounds, current: None }
@@ -81,7 +82,7 @@ impl BackOff {
         self.current = Some((delay, now));
     }
 
-    /// Records an attempt after a healthy run. Delays restart from a tenth of the initial delay.
+    /// Records a restart after the container ran long enough to count as healthy. Delays start again from a tenth of the initial delay.
     pub(super) fn reset_after_healthy_run(&mut self, now: Duration) {
         self.current = Some((Duration::from_secs(self.bounds.first.as_secs().div_ceil(10)), now));
     }
@@ -97,13 +98,13 @@ impl BackOff {
         self.current = None;
     }
 
-    /// The delay that applies and when it was last raised.
+    /// The current delay, and the monotonic time at which it was last increased.
     #[must_use]
     pub(super) fn current(&self) -> Option<(Duration, Duration)> {
         self.current
     }
 
-    /// Whether the backoff has expired: more than twice the longer of the maximum delay and the healthy run time has passed.
+    /// Whether the backoff has expired. It does after twice the maximum delay or twice the healthy run time, whichever is longer.
     fn has_expired(&self, failed_at: Duration, raised_at: Duration) -> bool {
         failed_at.saturating_sub(raised_at) > self.bounds.longest.max(HEALTHY_RUN).saturating_mul(2)
     }

@@ -14,7 +14,7 @@ use super::resources::ContainerRole;
 use super::status::{Phase, whole_seconds};
 use super::{Intent, PodLifecycle, Stage};
 
-/// The types of condition that a node writes for every pod.
+/// The types of the pod conditions that the node writes for every pod.
 pub(super) const OWNED: [&str; 4] =
     ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
 
@@ -66,7 +66,7 @@ impl ConditionState {
 }
 
 impl PodLifecycle {
-    /// The owned conditions, in the order in which kubelet lists them.
+    /// Returns the pod conditions that the node writes, in the order in which the kubelet lists them.
     pub(super) fn conditions(&mut self, now: Now) -> Vec<PodCondition> {
         let sandbox = ConditionState { holds: self.sandbox_ready, reason: None, message: None };
         let findings =

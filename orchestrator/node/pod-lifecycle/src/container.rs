@@ -28,7 +28,7 @@ use super::probe::Probes;
 use super::record::{ContainerRecord, Termination};
 use super::resources::ContainerRole;
 
-/// A running container instance.
+/// A running container instance (one run of a container).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RunningInstance {
     pub(super) attempt: u32,
@@ -50,16 +50,16 @@ pub(super) enum StopCause {
     Resize,
 }
 
-/// The progress of stopping an instance.
+/// The progress of stopping a container instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StopStep {
-    /// The preStop hook runs, until the deadline at the latest.
+    /// The preStop hook is running, at most until the grace period ends.
     PreStop,
-    /// The stop signal is next. For a sidecar it waits for the containers after it, until the deadline at the latest.
+    /// The stop signal is due next. A sidecar first waits for the containers after it to exit, at most until the grace period ends.
     Held,
-    /// The stop signal is sent; SIGKILL follows at this time.
+    /// The stop signal has been sent. SIGKILL follows at `kill_at`.
     Signalled { kill_at: Duration },
-    /// SIGKILL is sent; it is sent again at this time.
+    /// SIGKILL has been sent. It is sent again at `again_at`.
     Killed { again_at: Duration },
 }
 
@@ -72,7 +72,7 @@ pub(super) enum State {
     Inspecting,
     /// Pulling the image.
     Pulling,
-    /// The pull failed. The error is shown until `until`.
+    /// The pull failed. The pod status shows the error until the time `until`.
     PullFailed {
         reason: &'static str,
         message: String,
@@ -111,7 +111,7 @@ pub(super) enum State {
         cause: StopCause,
         step: StopStep,
         deadline: Duration,
-        /// The container is unready if this is `None`.
+        /// The probes that still run during termination. The container is unready if this is `None`.
         probes: Option<Probes>,
     },
     /// Exited, and waiting for the restart backoff.
@@ -132,9 +132,9 @@ pub(super) struct Container {
     pub(super) state: State,
     /// True once a sidecar has started in this sandbox. Later containers then no longer wait for it, even if it exits.
     pub(super) has_started: bool,
-    /// The attempt that the next instance gets.
+    /// The attempt number that the container's next instance gets.
     pub(super) next: u32,
-    /// The attempt of the newest instance that exists or existed: the restart count.
+    /// The attempt number of the container's latest instance, running or not. This is the restart count.
     pub(super) newest: u32,
     /// The termination of the latest instance, unless it is running.
     pub(super) ended: Option<Termination>,
@@ -208,7 +208,7 @@ impl Container {
         }
     }
 
-    /// The attempt that the runtime holds, if any.
+    /// The attempt number of the container's instance in the runtime, if it has one.
     pub(super) fn attempt(&self) -> Option<u32> {
         match &self.state {
             State::Starting { attempt, .. } => Some(*attempt),
@@ -227,7 +227,7 @@ impl Container {
         }
     }
 
-    /// The instance that the runtime holds, if any.
+    /// The container's instance in the runtime, if it has one.
     pub(super) fn instance(&self) -> Option<Instance> {
         Some(Instance { container: self.name.clone(), attempt: self.attempt()? })
     }
@@ -369,14 +369,14 @@ pub(super) struct Readiness {
     pub(super) ready: bool,
 }
 
-/// The monotonic time at which the wall clock showed `wall`, if it has not jumped since; never in the future.
+/// Converts a past wall-clock time to monotonic time, assuming that the clock has not jumped since. The result is never in the future.
 pub(super) fn monotonic_of(wall: Timestamp, now: Now) -> Duration {
     let age = now.wall.duration_since(wall);
     let age = Duration::try_from(age).unwrap_or(Duration::ZERO);
     now.monotonic.saturating_sub(age)
 }
 
-/// The wall clock at a monotonic time in the past.
+/// Converts a past monotonic time to wall-clock time.
 pub(super) fn wall_of(monotonic: Duration, now: Now) -> Timestamp {
     let age = now.monotonic.saturating_sub(monotonic);
     jiff::SignedDuration::try_from(age)

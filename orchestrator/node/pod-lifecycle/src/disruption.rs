@@ -9,9 +9,9 @@ use super::eviction::{self, EVICTED};
 use super::resources::ContainerRole;
 use super::{Intent, PodLifecycle, Rejection};
 
-/// The reason of the condition.
+/// The reason of the `DisruptionTarget` condition when the node terminates a pod.
 pub(super) const BY_NODE: &str = "TerminationByKubelet";
-/// The container reason and the pod reason after permanent termination by a node shutdown.
+/// The status reasons of a container and of its pod when a node shutdown has terminated them permanently.
 const SHUT_DOWN: &str = "NodeShutdown";
 const TERMINATED: &str = "Terminated";
 
@@ -23,7 +23,7 @@ impl PodLifecycle {
             && matches!(state, Some(State::Stopping { cause: StopCause::Pod, .. }))
     }
 
-    /// The termination reason to use if the exit code alone would hide the disruption.
+    /// The termination reason to use if the exit code alone would not show that the node stopped the container.
     pub(super) fn disruption_reason(&self, index: usize, code: i32) -> Option<&'static str> {
         if self.is_halted(index) && !self.should_restart(index, code, true) {
             return Some(SHUT_DOWN);
@@ -32,7 +32,7 @@ impl PodLifecycle {
         (is_evicted && code == 0).then_some(EVICTED)
     }
 
-    /// Fails the pod if the node interrupted one of its containers, even before a process restart.
+    /// Fails the pod if the node interrupted one of its containers, even if that happened before the node process restarted.
     pub(super) fn fail_if_disrupted(&mut self) {
         if self.verdict.is_some() {
             return;

@@ -24,7 +24,7 @@ pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContain
     pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten())
 }
 
-/// Converts an ephemeral container, copying all allowed fields except its target.
+/// Converts an ephemeral container to a regular one, copying all allowed fields except its target container.
 fn as_container(added: &EphemeralContainer) -> core::Container {
     let added = added.clone();
     core::Container {

@@ -24,24 +24,24 @@ const STORAGE: &str = "ephemeral-storage";
 const FREE_BYTES_PERCENT: u64 = 10;
 const FREE_FILES_PERCENT: u64 = 5;
 
-/// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet instead continues until no
-/// pods remain.
+/// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet instead continues evicting
+/// until no pods remain.
 const MIN_USAGE_PERCENT: u64 = 1;
 
-/// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the disk. The kubelet's
-/// pressure transition period.
+/// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the disk. It equals the
+/// kubelet's pressure transition period.
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 
-/// Time for an evicted pod to free its space before the next eviction. The kubelet's cleanup timeout.
+/// Time for an evicted pod to free its space before the next eviction. It equals the kubelet's cleanup timeout.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pods at or above this priority are system-critical and are never evicted.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// The file system on which pods write.
+/// The size and free space of the file system that pods write to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// Total size.
+    /// Total size in bytes.
     pub bytes: u64,
     /// Space available to pods.
     pub free_bytes: u64,
@@ -84,11 +84,11 @@ pub struct DiskUsage {
     pub containers: BTreeMap<String, u64>,
     /// Bytes by volume.
     pub volumes: BTreeMap<String, u64>,
-    /// Bytes of the pod's own files.
+    /// Bytes of the pod's files that belong to no container or volume.
     pub others: u64,
     /// Total inodes used.
     pub files: u64,
-    /// True if the scan hit its limits. Such a pod ranks as the largest consumer.
+    /// True if the scan stopped at its depth or file limit. Such a pod ranks as the largest consumer.
     pub uncounted: bool,
 }
 
@@ -139,8 +139,8 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Usage is required for pods with
-    /// limits, and for all pods under disk pressure.
+    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Their usage must have been measured
+    /// if they have storage limits or the node has disk pressure.
     pub fn decide(
         &mut self,
         now: Duration,
@@ -181,8 +181,8 @@ impl Evictions {
     }
 }
 
-/// Whether an eviction was caused by node pressure instead of the pod's own limit. Uses the message, because the pod status survives a
-/// process restart.
+/// Whether an eviction was caused by node pressure instead of the pod's own limit. This is decided from the status message, because the pod
+/// status survives a process restart.
 pub(crate) fn is_node_pressure(verdict: &Rejection) -> bool {
     verdict.reason == EVICTED && verdict.message.starts_with(NODE_LOW_MESSAGE)
 }
@@ -201,7 +201,7 @@ fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
     }
 }
 
-/// The eviction sort key. The lowest is evicted first.
+/// The sort key for eviction. The pod with the lowest key is evicted first.
 fn rank(resident: &PodDiskUsage<'_>, short: DiskResource) -> (bool, i32, Reverse<u64>) {
     // Inodes have no requests.
     let requested = match short {
@@ -252,7 +252,7 @@ fn over_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
     })
 }
 
-/// A limit of zero means unlimited.
+/// Whether `used` bytes exceed the limit. A limit of zero means unlimited.
 fn exceeds(used: u64, limit: Quantity) -> bool {
     u64::try_from(limit.value()).is_ok_and(|limit| limit > 0 && used > limit)
 }

@@ -9,14 +9,14 @@ use super::container::State;
 use super::interface::{ImageInfo, PodCommand, PullFailure};
 use super::{Intent, PodLifecycle};
 
-/// How long `ErrImagePull` is shown before `ImagePullBackOff`: long enough that a person who watches sees both.
+/// How long `ErrImagePull` is shown before `ImagePullBackOff`: long enough that a user who watches the pod sees both.
 const FAILURE_SHOWN: Duration = Duration::from_secs(2);
 
 /// Recheck interval for an image that must not or cannot be pulled.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 impl PodLifecycle {
-    /// Starts by checking whether the image is present.
+    /// Begins starting a container, by checking whether its image is present.
     pub(super) fn inspect_image(&mut self, index: usize, out: &mut Vec<PodCommand>) {
         let Some(image) = self.requested_image(index) else { return };
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -152,7 +152,8 @@ impl PodLifecycle {
         }
     }
 
-    /// The index of the named container, if its state matches and the pod should run. Images do not depend on the sandbox.
+    /// The index of the named container, if its state matches and the pod should run. The sandbox need not be ready, because pulls do not
+    /// depend on it.
     fn index_in(&self, container: &str, state: impl Fn(&State) -> bool) -> Option<usize> {
         let index = self.index_of(container)?;
         self.containers
@@ -177,7 +178,7 @@ enum PullPolicy {
 }
 
 impl PullPolicy {
-    /// The API's default policy: `Always` for an untagged or `latest` reference without a digest.
+    /// The API's default `imagePullPolicy`: `Always` for an untagged or `latest` reference without a digest.
     fn default_of(image: &str) -> Self {
         let name = image.rsplit('/').next().unwrap_or(image);
         if image.contains('@') {
@@ -190,7 +191,7 @@ impl PullPolicy {
     }
 }
 
-/// Prints a time as Go prints durations below a minute, to the millisecond: `312ms`, `1.204s`.
+/// Formats a duration as Go prints durations below a minute, to the millisecond: `312ms`, `1.204s`.
 fn print_seconds(duration: Duration) -> String {
     match duration.as_millis() {
         millis @ 0..1000 => format!("{millis}ms"),

@@ -22,12 +22,13 @@ use super::record::PodRecord;
 pub struct Instance {
     /// The container's name in the pod's spec.
     pub container: String,
-    /// How many instances of this container came before.
+    /// The number of earlier instances of this container, which is its restart count.
     pub attempt: u32,
 }
 
 impl Instance {
-    /// Returns the 64 hexadecimal digits by which monitors match a container's `containerID`, log symlink and cgroup.
+    /// Returns the instance's runtime ID of 64 hexadecimal digits. Monitoring tools use it to match a container's `containerID`, log
+    /// symlink and cgroup.
     #[must_use]
     pub fn runtime_id(&self, pod_uid: &str) -> String {
         let digest = Sha256::digest(format!("{pod_uid}.{self}"));
@@ -50,7 +51,7 @@ impl Instance {
     }
 }
 
-/// 64 bytes for the id, less a dot and the ten digits of the largest attempt.
+/// Maximum length of the container name in an instance ID: the ID's 64 bytes, minus a dot and the ten digits of the largest attempt number.
 const LONGEST_NAME_IN_ID: usize = 53;
 
 impl fmt::Display for Instance {
@@ -68,29 +69,29 @@ pub struct ImageInfo {
     pub name: String,
     /// The reference by digest as the status shows it in `imageID`.
     pub id: String,
-    /// The image's size in the registry.
+    /// The image's compressed size, as the registry reports it.
     pub size_bytes: u64,
 }
 
-/// An instance's exit status, as recorded by its shim.
+/// The exit status of a container instance, as recorded by the pod's shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// The exit code; 128 plus the signal's number if a signal ended it.
     pub code: i32,
-    /// The kernel killed it for exceeding its memory limit.
+    /// Whether the kernel killed the container for exceeding its memory limit.
     pub oom_killed: bool,
     /// The process start time.
     pub started_at: Option<Timestamp>,
     /// The time when the process was reaped.
     pub finished_at: Timestamp,
-    /// The termination message, already bounded and read from file or log.
+    /// The termination message, read from the message file or the log and truncated to the size limit.
     pub message: Option<String>,
 }
 
 /// The type of a container probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ProbeKind {
-    /// Gates the other two until it succeeded once.
+    /// Holds back the liveness and readiness probes until it has succeeded once.
     Startup,
     /// Restarts the container when it fails.
     Liveness,
@@ -118,14 +119,14 @@ pub enum ProbeOutcome {
     Warning(String),
     /// The probe failed or timed out, with details.
     Failure(String),
-    /// The probe itself could not be run; counts neither way.
+    /// The probe could not be run. This counts as neither success nor failure.
     Unknown(String),
 }
 
 /// The type of a lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
-    /// Runs right after the start; the container is not ready before it ends.
+    /// Runs right after the container starts. The container is not ready until the hook has finished.
     PostStart,
     /// Runs before the stop signal, within the grace period.
     PreStop,
@@ -160,52 +161,53 @@ pub enum PodEvent {
     Removed,
     /// A referenced ConfigMap or Secret was created or updated. Volumes are refreshed, and waiting steps retry immediately.
     ReferencesChanged,
-    /// Time passed; see [`PodLifecycle::next_wake`](super::PodLifecycle::next_wake).
+    /// A timer may have expired; see [`PodLifecycle::next_wake`](super::PodLifecycle::next_wake).
     Tick,
-    /// The node is going down: stop all containers within the limit, keep the pod.
+    /// The node is shutting down: stop all containers within `limit`, but keep the Pod object.
     NodeStopping {
         /// The maximum grace period for any container.
         limit: Duration,
     },
-    /// The pod is evicted immediately. Its object remains, failed with this reason. See [`crate::eviction`].
+    /// The pod is evicted immediately. The Pod object remains, in phase Failed with this reason. See [`crate::eviction`].
     Evicted(Rejection),
     /// The node's admission result for the [requested resize](super::PodLifecycle::requested_resize).
     ResizeAdmission(Result<(), Rejection>),
-    /// Answers [`PodCommand::Resize`], with the cause if it failed.
+    /// The result of [`PodCommand::Resize`], with the cause if it failed.
     Resized(Result<(), String>),
-    /// Answers [`PodCommand::Persist`].
+    /// [`PodCommand::Persist`] failed.
     PersistFailed,
-    /// Answers [`PodCommand::PrepareVolumes`].
+    /// [`PodCommand::PrepareVolumes`] succeeded.
     VolumesReady,
-    /// Answers [`PodCommand::PrepareVolumes`].
+    /// [`PodCommand::PrepareVolumes`] failed.
     VolumesFailed {
-        /// The volume and the cause, for the event.
+        /// The volume and the cause of the failure, for the Kubernetes Event.
         message: String,
     },
     /// [`PodCommand::PrepareVolumes`] failed because the pod's devices, which are prepared after its volumes, are not ready.
     DevicesFailed {
         /// The reason of the Event.
         reason: &'static str,
-        /// The cause, for the Event.
+        /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
     /// [`PodCommand::PrepareVolumes`] failed because a volume is not attached to the node.
     VolumesNotAttached {
-        /// The cause, for the Event.
+        /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
-    /// Answers [`PodCommand::StartSandbox`].
+    /// [`PodCommand::StartSandbox`] succeeded.
     SandboxStarted,
-    /// Answers [`PodCommand::StartSandbox`].
+    /// [`PodCommand::StartSandbox`] failed.
     SandboxFailed {
-        /// The cause, for the event.
+        /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
-    /// The pod's shim is gone, and with it every process of the pod. Exits that it had recorded come before this.
+    /// The pod's shim has died, and with it every process of the pod. Container exits that the shim had recorded are delivered before this
+    /// event.
     SandboxLost,
-    /// Answers [`PodCommand::AttachNetwork`].
+    /// [`PodCommand::AttachNetwork`] succeeded.
     NetworkAttached {
-        /// The pod's addresses, the primary first; the node's own for a pod on the host's network.
+        /// The pod's addresses, the primary first. For a `hostNetwork` pod, these are the node's.
         addresses: Vec<IpAddr>,
     },
     /// The node's addresses changed.
@@ -213,68 +215,68 @@ pub enum PodEvent {
         /// See [`crate::Settings::host_addresses`].
         addresses: Vec<IpAddr>,
     },
-    /// Answers [`PodCommand::AttachNetwork`].
+    /// [`PodCommand::AttachNetwork`] failed.
     NetworkFailed {
-        /// The cause, for the event.
+        /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
-    /// Answers [`PodCommand::InspectImage`].
+    /// The result of [`PodCommand::InspectImage`].
     ImageInspected {
         container: String,
         /// The image, if it is completely present.
         found: Option<ImageInfo>,
     },
-    /// Answers [`PodCommand::PullImage`].
+    /// [`PodCommand::PullImage`] succeeded.
     ImagePulled {
         container: String,
         image: ImageInfo,
         /// The pull duration.
         took: Duration,
     },
-    /// Answers [`PodCommand::PullImage`].
+    /// [`PodCommand::PullImage`] failed.
     ImagePullFailed {
         container: String,
         failure: PullFailure,
-        /// The cause, for status and event.
+        /// The cause of the failure, for the pod status and the Kubernetes Event.
         message: String,
     },
-    /// First answer to [`PodCommand::RunInstance`].
+    /// [`PodCommand::RunInstance`] has created the container.
     InstanceCreated(Instance),
-    /// Second answer to [`PodCommand::RunInstance`].
+    /// [`PodCommand::RunInstance`] has started the container that it created.
     InstanceStarted {
         instance: Instance,
         /// The process start time.
         started_at: Timestamp,
     },
-    /// Last answer to [`PodCommand::RunInstance`] when it failed.
+    /// [`PodCommand::RunInstance`] failed.
     StartFailed {
         instance: Instance,
         stage: StartStage,
-        /// The cause, for status and event.
+        /// The cause of the failure, for the pod status and the Kubernetes Event.
         message: String,
     },
-    /// An instance exited.
+    /// A container instance exited.
     InstanceExited { instance: Instance, exit: Exit },
-    /// Answers [`PodCommand::RunHook`].
+    /// The result of [`PodCommand::RunHook`].
     HookFinished {
         instance: Instance,
         hook: Hook,
-        /// The cause if it failed.
+        /// Success, or the reason why the hook failed.
         result: Result<(), String>,
     },
-    /// Answers [`PodCommand::RunProbe`].
+    /// The result of [`PodCommand::RunProbe`].
     ProbeFinished { instance: Instance, probe: ProbeKind, outcome: ProbeOutcome },
-    /// Answers [`PodCommand::WithdrawEndpoint`].
+    /// [`PodCommand::WithdrawEndpoint`] has finished.
     EndpointWithdrawn,
-    /// Answers [`PodCommand::StopSandbox`].
+    /// [`PodCommand::StopSandbox`] succeeded.
     SandboxStopped,
-    /// Answers [`PodCommand::DetachNetwork`].
+    /// [`PodCommand::DetachNetwork`] succeeded.
     NetworkDetached,
-    /// Answers [`PodCommand::RemoveVolumes`].
+    /// [`PodCommand::RemoveVolumes`] succeeded.
     VolumesRemoved,
     /// A teardown command failed; it is repeated later.
     TeardownFailed {
-        /// The cause, for the event.
+        /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
 }
@@ -288,59 +290,60 @@ pub struct LifecycleEvent {
     pub reason: String,
     /// The human-readable message.
     pub message: String,
-    /// The field it concerns, as `spec.containers{name}`.
+    /// The part of the pod that the Event concerns, such as `spec.containers{name}`.
     pub field_path: Option<String>,
 }
 
 /// An effect that a pod's state machine requests.
 #[derive(Debug, Clone)]
 pub enum PodCommand {
-    /// Write the record durably before any later command starts. Yields [`PodEvent::PersistFailed`] on error.
+    /// Write the pod's on-disk record durably before any later command starts. Yields [`PodEvent::PersistFailed`] on error.
     Persist(Box<PodRecord>),
-    /// Set up all of the pod's volumes: [`PodEvent::VolumesReady`] or [`PodEvent::VolumesFailed`].
+    /// Set up all of the pod's volumes. Yields [`PodEvent::VolumesReady`] or [`PodEvent::VolumesFailed`].
     PrepareVolumes,
-    /// Refresh volumes that project API objects. Files of a missing object keep their last content.
+    /// Refresh volumes that project API objects. If an object is missing, its files keep their last content.
     RefreshVolumes,
-    /// Start the pod's shim unless it runs: [`PodEvent::SandboxStarted`] or [`PodEvent::SandboxFailed`].
+    /// Start the pod's shim unless it is running. Yields [`PodEvent::SandboxStarted`] or [`PodEvent::SandboxFailed`].
     StartSandbox,
-    /// Attach the sandbox to the pod network if needed: [`PodEvent::NetworkAttached`] or [`PodEvent::NetworkFailed`].
+    /// Attach the sandbox to the pod network if needed. Yields [`PodEvent::NetworkAttached`] or [`PodEvent::NetworkFailed`].
     AttachNetwork,
-    /// Check whether the image is present: [`PodEvent::ImageInspected`].
+    /// Check whether the image is present. Yields [`PodEvent::ImageInspected`].
     InspectImage {
         container: String,
-        /// The reference as the spec gives it.
+        /// The image reference from the pod spec.
         image: String,
     },
-    /// Get the image from its registry: [`PodEvent::ImagePulled`] or [`PodEvent::ImagePullFailed`].
+    /// Pull the image from its registry. Yields [`PodEvent::ImagePulled`] or [`PodEvent::ImagePullFailed`].
     PullImage {
         container: String,
-        /// The reference as the spec gives it.
+        /// The image reference from the pod spec.
         image: String,
     },
-    /// Create and start the instance, or resume from its state in the shim. Yields [`PodEvent::InstanceCreated`] and
+    /// Create and start the container instance, skipping the steps that the shim has already done. Yields [`PodEvent::InstanceCreated`] and
     /// [`PodEvent::InstanceStarted`], or [`PodEvent::StartFailed`], or [`PodEvent::InstanceExited`] if it has already exited.
     RunInstance(Instance),
-    /// Apply the resources of [the pod](super::PodLifecycle::pod) to the sandbox and these instances: [`PodEvent::Resized`].
+    /// Apply the resources of [the pod](super::PodLifecycle::pod) to the sandbox and these container instances. Yields
+    /// [`PodEvent::Resized`].
     Resize(Vec<Instance>),
-    /// Run the hook: [`PodEvent::HookFinished`].
+    /// Run the lifecycle hook. Yields [`PodEvent::HookFinished`].
     RunHook { instance: Instance, hook: Hook },
-    /// Run the probe once: [`PodEvent::ProbeFinished`].
+    /// Run the probe once. Yields [`PodEvent::ProbeFinished`].
     RunProbe { instance: Instance, probe: ProbeKind },
-    /// Signal the instance's first process. The exit arrives as [`PodEvent::InstanceExited`].
+    /// Send the stop signal to the container instance's init process. The exit arrives as [`PodEvent::InstanceExited`].
     StopInstance {
         instance: Instance,
-        /// SIGKILL to all of its processes instead of the stop signal.
+        /// Send SIGKILL to all of the container's processes instead of the stop signal.
         force: bool,
     },
     /// Clean up an exited instance, keeping its log.
     RemoveInstance(Instance),
-    /// Drain the pod from every Service on every node: [`PodEvent::EndpointWithdrawn`].
+    /// Wait until every node has removed the pod from its Service endpoints. Yields [`PodEvent::EndpointWithdrawn`].
     WithdrawEndpoint,
-    /// Kill the sandbox's remaining processes and stop the shim: [`PodEvent::SandboxStopped`].
+    /// Kill the sandbox's remaining processes and stop the shim. Yields [`PodEvent::SandboxStopped`].
     StopSandbox,
-    /// Leave the pod network: [`PodEvent::NetworkDetached`].
+    /// Detach the sandbox from the pod network. Yields [`PodEvent::NetworkDetached`].
     DetachNetwork,
-    /// Unmount and delete the volumes: [`PodEvent::VolumesRemoved`].
+    /// Unmount and delete the volumes. Yields [`PodEvent::VolumesRemoved`].
     RemoveVolumes,
     /// Write the status to the API.
     ReportStatus(Box<PodStatus>),

@@ -86,19 +86,19 @@ use teardown::TeardownStep;
 
 /// The reason of a Ready condition that the leader set to False because the pod's node is down. The node may override it when it returns.
 pub const NODE_NOT_READY: &str = "NodeNotReady";
-/// The Ready reason of a pod that was replaced after its node was lost. The node cannot override it.
+/// The reason of the Ready condition of a pod that was replaced after its node was lost. The node cannot override it.
 pub const NODE_LOST: &str = "NodeLost";
 
-/// Maximum time that a terminating pod waits for endpoint draining. Draining needs a few commits and every node's acknowledgement,
-/// typically a tenth of this. An unresponsive node must not stall a rollout, and is soon marked down.
+/// Maximum time that a terminating pod waits for endpoint draining. Draining needs a few commits and every node's acknowledgement, which
+/// typically takes a tenth of this time. An unresponsive node must not stall a rollout, and is soon marked down.
 pub const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Node-level settings for the pod state machine.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The node's addresses, the primary first: `hostIPs` of the status.
+    /// The node's addresses, the primary first. They become `hostIPs` in the pod status.
     pub host_addresses: Vec<IpAddr>,
-    /// Maximum delay of the stop signal for endpoint draining. Zero sends the signal immediately.
+    /// Maximum time that the stop signal is delayed for endpoint draining. Zero sends the signal immediately.
     pub drain_timeout: Duration,
 }
 
@@ -110,7 +110,7 @@ impl Settings {
     }
 }
 
-/// Retry interval for a failed record write.
+/// Retry interval for a failed write of the pod's on-disk record.
 const PERSIST_RETRY: Duration = Duration::from_secs(5);
 
 /// The lifecycle of one pod on this node.
@@ -136,11 +136,11 @@ pub struct PodLifecycle {
     reported: Option<PodStatus>,
     resync: status::StatusResync,
     resize: resize::Resize,
-    /// The sandbox is up and has its network.
+    /// Whether the sandbox is running and attached to the pod network.
     sandbox_ready: bool,
-    /// The status in the API is final, and not to be written again.
+    /// Whether the status in the API is final and must not be written again.
     frozen: bool,
-    /// The retry time of a failed record write.
+    /// The time at which to retry a failed write of the pod's on-disk record.
     persist_at: Option<Duration>,
     /// The time at which containers with an outdated image are stopped.
     image_restart_at: Option<Duration>,
@@ -151,13 +151,13 @@ pub struct PodLifecycle {
 enum Stage {
     /// Setting up volumes, sandbox and network.
     Setup(SetupStep),
-    /// Containers run, or are about to.
+    /// Containers are running or about to start.
     Active,
     /// Containers are being stopped.
     Stopping(Stop),
     /// Tearing down. Holds the next step.
     Teardown(TeardownStep),
-    /// Succeeded or failed, and nothing is left but logs.
+    /// The pod has succeeded or failed, and only its logs remain on the node.
     Finished,
     /// Stopped for node shutdown.
     Halted,
@@ -167,12 +167,12 @@ enum Stage {
     Gone,
 }
 
-/// The desired state of the pod. It only escalates.
+/// The desired state of the pod. It only advances in variant order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Intent {
     /// Run the pod.
     Run,
-    /// Stop the pod while its node is down.
+    /// Stop the pod for a node shutdown, to run it again afterwards.
     Halt,
     /// Terminate the pod and keep its object.
     Finish,
@@ -409,20 +409,20 @@ impl PodLifecycle {
         !self.is_at_rest() && (self.alive() || !self.phase.is_terminal())
     }
 
-    /// The running instance of a container, for exec and attach.
+    /// The running instance of a container, which exec and attach connect to.
     #[must_use]
     pub fn running_instance(&self, container: &str) -> Option<Instance> {
         self.containers.iter().find(|known| known.name == container)?.instance()
     }
 
-    /// The newest attempt of a container, for its log; `None` if it never had an instance.
+    /// The attempt number of a container's latest instance, which identifies its log. `None` if it never had an instance.
     #[must_use]
     pub fn newest_attempt(&self, container: &str) -> Option<u32> {
         let container = self.containers.iter().find(|known| known.name == container)?;
         (container.attempt().is_some() || container.next > 0).then_some(container.newest)
     }
 
-    /// Advances until another event is needed, then reports status changes.
+    /// Advances the state machine until it needs another event, then reports any status change.
     fn settle(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         self.fail_if_disrupted();
         self.check_deadline(now, out);
@@ -435,7 +435,7 @@ impl PodLifecycle {
         self.report(now, out);
     }
 
-    /// One round; true if the stage changed and another round may find more to do.
+    /// Advances the current stage. Returns true if the stage changed, so that another call may make more progress.
     fn advance(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         match &self.stage {
             Stage::Setup(_) => {
@@ -527,7 +527,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Ends the pod when its active deadline has passed.
+    /// Fails the pod once its `activeDeadlineSeconds` has passed.
     fn check_deadline(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         let past = self.deadline.is_some_and(|deadline| deadline <= now.monotonic);
         if past && self.intent < Intent::Finish && self.verdict.is_none() {
@@ -582,7 +582,7 @@ impl PodLifecycle {
         self.containers.iter().position(|known| known.name == container)
     }
 
-    /// The container whose current instance this is.
+    /// The index of the container that currently has this instance, if any.
     fn index_of_instance(&self, instance: &Instance) -> Option<usize> {
         self.index_of(&instance.container).filter(|index| {
             self.containers.get(*index).and_then(Container::attempt) == Some(instance.attempt)

@@ -50,9 +50,9 @@ pub struct NodeCommand {
 pub enum CommandResult {
     /// An event for the pod's state machine.
     Event(PodEvent),
-    /// A command of this dispatch class finished.
+    /// A command with this ordering class has finished.
     Done(Dispatch),
-    /// A command panicked. Replaces [`CommandResult::Done`].
+    /// A command panicked. Sent instead of [`CommandResult::Done`].
     Panicked(Box<PodCommand>, Panic),
 }
 
@@ -61,7 +61,7 @@ pub enum CommandResult {
 pub struct NodePods {
     settings: Settings,
     allocatable: Resources,
-    /// Keyed by UID.
+    /// The pods' state machines, by pod UID.
     pods: BTreeMap<String, Entry>,
     /// See [`Self::returned`].
     returned: Vec<Arc<Pod>>,
@@ -75,26 +75,26 @@ pub struct NodePods {
 struct Entry {
     lifecycle: PodLifecycle,
     queue: CommandQueue,
-    /// The lifecycle's wake time, computed inside the panic boundary.
+    /// The lifecycle's next wake time. It is cached, so that computing it happens where a panic is caught.
     wake: Option<Duration>,
     /// The objects that the pod's spec references.
     references: References,
-    /// The Pod, if it was treated as removed but turned out to exist.
+    /// The Pod, if it was treated as removed but turned out to exist. It is added again after teardown.
     returning: Option<Arc<Pod>>,
     quarantine: Option<Box<Quarantine>>,
-    /// The lifecycle only takes the pod down, and never sees its spec again.
+    /// Whether the lifecycle now only tears the pod down, without seeing its spec again, which may have caused a panic.
     is_abandoned: bool,
 }
 
 impl NodePods {
-    /// A node whose pods are not known yet.
+    /// Creates the state of a node whose pods are not known yet.
     #[must_use]
     pub fn new(settings: Settings, allocatable: Resources) -> Self {
         let (pods, returned) = (BTreeMap::new(), Vec::new());
         Self { settings, allocatable, pods, returned, complete: false, stopping: false }
     }
 
-    /// Applies the full pod list. Unlisted pods are treated as removed. `left` holds the pods recovered before the first list.
+    /// Applies the full pod list. Unlisted pods are treated as removed. `left` holds the pods found on disk at startup.
     pub fn list(
         &mut self,
         now: Now,
@@ -141,8 +141,8 @@ impl NodePods {
         self.begin(now, pod, None, out);
     }
 
-    /// Takes the pods that were torn down because a stale pod list omitted them, although they still exist. The caller must add them again.
-    /// Such a list can occur after a power loss, when a store member starts from slightly stale state.
+    /// Returns and clears the list of pods that were torn down because a stale pod list omitted them, although they still exist. The caller
+    /// must add them again. Such a list can occur after a power loss, when a store member starts from slightly stale state.
     pub fn returned(&mut self) -> Vec<Arc<Pod>> {
         std::mem::take(&mut self.returned)
     }
@@ -248,7 +248,7 @@ impl NodePods {
         self.complete
     }
 
-    /// The pods that must be waited for before the node goes down.
+    /// The pods that a node shutdown must still wait for.
     pub fn unstopped(&self) -> impl Iterator<Item = &Arc<Pod>> {
         let unstopped = |entry: &&Entry| !entry.lifecycle.is_at_rest() || !entry.queue.is_idle();
         let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
@@ -278,7 +278,7 @@ impl NodePods {
         }
     }
 
-    /// A new entry and its first commands.
+    /// Creates a pod's entry, and returns it with the first commands to run.
     fn create(
         &self,
         now: Now,
@@ -309,7 +309,7 @@ impl NodePods {
         }
     }
 
-    /// Delivers an event, and re-evaluates pending resizes if it may have changed them or the free capacity.
+    /// Delivers an event to a pod. Re-evaluates pending resizes if the event may have changed them or the node's free capacity.
     fn step(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let takes_room = |node: &Self| node.get(uid).is_some_and(PodLifecycle::holds_resources);
         let held_resources = takes_room(self);

@@ -19,7 +19,7 @@ pub(super) struct Probe {
     failure_threshold: u32,
     next_at: Duration,
     in_flight: bool,
-    /// The probe's state. `None` until a threshold is first reached.
+    /// Whether the probe is passing. `None` until a threshold is first reached.
     verdict: Option<bool>,
     streak: (bool, u32),
 }
@@ -69,9 +69,9 @@ impl Probe {
 /// The action that a probe result requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProbeAction {
-    /// Nothing, or only the status.
+    /// No action is needed, other than updating the status.
     None,
-    /// The container is to be restarted.
+    /// Restart the container, because this probe failed.
     Restart(ProbeKind),
 }
 
@@ -119,7 +119,7 @@ impl Probes {
         self.started().then(|| Self { startup: None, others: readiness.cloned().collect() })
     }
 
-    /// The startup probe passed, or there is none.
+    /// Whether the startup probe has passed or the container has none.
     pub(super) fn started(&self) -> bool {
         self.startup.as_ref().is_none_or(|probe| probe.verdict == Some(true))
     }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn liveness_restarts_once_when_its_threshold_is_reached() {
+    fn liveness_probe_requests_one_restart_at_its_failure_threshold() {
         let spec = core::Container {
             liveness_probe: Some(probe(0, 1, 1, 2)),
             ..core::Container::default()
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_probe_holds_back_the_others_until_it_passed() {
+    fn startup_probe_delays_the_other_probes_until_it_passes() {
         let spec = core::Container {
             startup_probe: Some(probe(0, 1, 1, 3)),
             liveness_probe: Some(probe(0, 1, 1, 1)),

@@ -3,7 +3,7 @@
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::qos::{self, QosClass};
 
-/// The QoS class from the pod's status, or computed from its spec if unset.
+/// The QoS class from the pod's status, or computed from its spec if the status has none.
 #[must_use]
 pub fn qos_class(pod: &Pod) -> QosClass {
     let given = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
@@ -33,7 +33,7 @@ mod tests {
     }
 
     #[test]
-    fn class_follows_requests_and_limits_of_all_containers() {
+    fn qos_class_depends_on_requests_and_limits_of_all_containers() {
         let none = json!({});
         let request = json!({"requests": {"cpu": "100m", "memory": "100Mi"}});
         let full = json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m", "memory": "1024Mi"}});

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::interface::{Exit, ImageInfo};
 
-/// A pod's record, by version.
+/// The versioned on-disk record of a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PodRecord {
     V1(PodRecordV1),
@@ -68,7 +68,7 @@ pub struct PodRecordV1 {
 /// The persistent state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ContainerRecord {
-    /// The attempt that was submitted to the runtime and has no recorded exit.
+    /// The number of the attempt that was submitted to the runtime and has no recorded exit, if any.
     pub running: Option<u32>,
     /// The number of the next attempt.
     pub next: u32,
@@ -78,9 +78,9 @@ pub struct ContainerRecord {
     pub ended: Option<Termination>,
     /// The termination of the previous attempt.
     pub previous: Option<Termination>,
-    /// The image the newest attempt was made from.
+    /// The image of the latest attempt.
     pub image: Option<ImageInfo>,
-    /// The restart delay that applies, in milliseconds, and when it was last raised.
+    /// The current restart backoff delay in milliseconds, and when it was last increased.
     pub back_off: Option<(u64, Timestamp)>,
     /// True while waiting for the restart backoff. Otherwise any restart is immediate.
     pub crash_looping: bool,
@@ -100,11 +100,11 @@ pub struct Termination {
 pub struct Sandbox {
     /// True if the shim is running and responds.
     pub alive: bool,
-    /// All instances in the shim's directory.
+    /// All container instances in the shim's directory.
     pub instances: BTreeMap<super::Instance, InstanceState>,
 }
 
-/// The state of an instance in its shim.
+/// The state of a container instance in the pod's shim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceState {
     /// Created but not started.

@@ -21,7 +21,7 @@ use super::container::{Container, State, StopCause};
 use super::resources::{Resources, pod_requests};
 use super::{Intent, NodeAllocatable, PodCommand, PodLifecycle, Rejection, Stage, events};
 
-/// The condition of a pod whose allocated resources are not applied yet.
+/// The type of the pod condition that is set while allocated resources have not been applied yet.
 pub(super) const IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// Retry interval for a failed resize. The usual cause is a limit below current memory usage, which can drop at any time. A retry reads
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The progress of a pod's resize.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Resize {
-    /// The desired Pod, while its resources are not allocated.
+    /// The Pod with the requested resources, until the node has allocated them.
     requested_resize: Option<Arc<Pod>>,
     /// The reason why the resize is pending.
     refusal: Option<Rejection>,
@@ -90,7 +90,7 @@ impl PodLifecycle {
         self.requested_resize().is_some() && self.resize.refusal.is_none()
     }
 
-    /// Adopts the API's Pod but keeps the allocated resources.
+    /// Takes over a new version of the Pod, but keeps the currently allocated resources. Changed resources become a pending resize.
     pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
         if !self
             .resize
@@ -113,7 +113,7 @@ impl PodLifecycle {
         self.resize.requested_resize = Some(pod);
     }
 
-    /// Resumes from the resources that an earlier node process reported.
+    /// Restores the allocated resources from the status that an earlier node process reported.
     pub(super) fn restore_resources(&mut self) {
         let object = Arc::clone(&self.pod);
         let Some(status) = &object.status else { return };
@@ -225,7 +225,7 @@ impl PodLifecycle {
         matches!(self.stage, Stage::Active).then_some(again_at)
     }
 
-    /// The conditions that a pod has only while it is resized.
+    /// Returns the pod conditions that exist only during a resize.
     pub(super) fn find_resize(&self) -> Vec<(&'static str, ConditionState)> {
         let Resize { refusal, step, failure, .. } = &self.resize;
         let pending = refusal

@@ -44,7 +44,7 @@ impl Resources {
         self.memory_bytes
     }
 
-    /// The pod capacity. Nonzero only for nodes.
+    /// The maximum number of pods. Nonzero only in a node's resources.
     #[must_use]
     pub fn pods(&self) -> i64 {
         self.pods
@@ -94,7 +94,7 @@ impl Resources {
         self.combine(other, i64::saturating_sub);
     }
 
-    /// Sets each amount to the maximum of both.
+    /// Raises each amount to the one in `other`, if that is larger.
     pub fn raise(&mut self, other: &Self) {
         self.combine(other, i64::max);
     }
@@ -246,7 +246,7 @@ pub fn host_port(port: &ContainerPort, on_host: bool) -> Option<HostPort> {
     })
 }
 
-/// The host ports a pod takes.
+/// The host ports that a pod uses.
 #[must_use]
 pub fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let on_host = spec.host_network == Some(true);
@@ -303,7 +303,7 @@ impl Usage {
     }
 }
 
-/// The number a quantity stands for, in the unit of its resource, rounded up as Kubernetes rounds reservations.
+/// Parses a quantity into the unit of its resource, rounding up as Kubernetes does for reservations.
 fn amount(name: &str, quantity: &str) -> i64 {
     let quantity = podium_types::quantity::Quantity::parse(quantity).unwrap_or(ZERO);
     if name == "cpu" { quantity.milli_value() } else { quantity.value() }

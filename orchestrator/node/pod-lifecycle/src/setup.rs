@@ -18,7 +18,7 @@ use super::stop::LossCause;
 use super::teardown::TeardownStep;
 use super::{Intent, PodLifecycle, Stage, container::monotonic_of, events};
 
-/// The step of the setup that is next or under way.
+/// The pod setup step that is next or in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SetupStep {
     what: SetupStage,
@@ -39,7 +39,7 @@ enum Progress {
     Due {
         at: Duration,
     },
-    /// `outdated` is true if a dependency changed after the command started.
+    /// The step's command is running. `outdated` is true if an object that it depends on has changed since it started.
     Running {
         outdated: bool,
     },
@@ -89,7 +89,7 @@ impl SetupStep {
 }
 
 impl PodLifecycle {
-    /// Issues the step that is due.
+    /// Issues the command of the setup step that is due.
     pub(super) fn drive_setup(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Setup(step) = &mut self.stage else { return false };
         let Progress::Due { at } = step.progress else { return false };

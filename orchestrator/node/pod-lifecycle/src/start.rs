@@ -16,13 +16,13 @@ use super::{Intent, PodLifecycle, Stage};
 /// The party responsible for a container's exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExitCause {
-    /// The container itself or an unknown cause. Counts as a crash.
+    /// The container exited by itself or for an unknown cause. This counts as a crash.
     Container,
     /// Node shutdown or power loss. The container restarts without backoff, however often this happens.
     Node,
 }
 
-/// An instance exit to record.
+/// The exit of a container instance, to be recorded.
 pub(super) struct InstanceExit {
     pub(super) exit: Exit,
     pub(super) reason: &'static str,
@@ -33,7 +33,7 @@ pub(super) struct InstanceExit {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RestartInputs {
     pub(super) code: i32,
-    /// Monotonic.
+    /// The monotonic time at which the instance exited.
     pub(super) failed_at: Duration,
     /// True if the instance ran for [`HEALTHY_RUN`] with no failure detected.
     pub(super) ran_well: bool,
@@ -105,7 +105,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Hands a new attempt to the runtime, after its number is on disk.
+    /// Submits a new container instance to the runtime, after its attempt number has been written to disk.
     fn launch(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let size = self.container_spec(index).and_then(|spec| spec.resources.clone());
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -273,7 +273,7 @@ impl PodLifecycle {
         out.push(PodCommand::RemoveInstance(instance));
     }
 
-    /// Applies the restart policy to a container that ended by itself, or with its pod.
+    /// Applies the restart policy to a container that exited by itself or was stopped with its pod.
     pub(super) fn apply_restart_policy(
         &mut self,
         index: usize,
@@ -433,7 +433,7 @@ impl PodLifecycle {
     }
 }
 
-/// The delay as the status of a crash-looping container shows it.
+/// Formats the status message of a container in `CrashLoopBackOff`.
 pub(super) fn crash_loop_message(delay: Duration, container: &str, pod: &str) -> String {
     format!("back-off {} restarting failed container={container} pod={pod}", print_delay(delay))
 }

@@ -130,8 +130,8 @@ fn has_ready_reason(condition: &PodCondition, reason: &str) -> bool {
     condition.type_ == "Ready" && condition.reason.as_deref() == Some(reason)
 }
 
-/// Rate limit for re-reporting readiness after the leader marked the pod not ready. A node that is considered down but can reach the API
-/// must not enter a write loop with the leader.
+/// Rate limit for re-reporting readiness after the leader marked the pod not ready. Without it, a node that is considered down but can
+/// reach the API would keep overwriting the leader's status, and vice versa.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StatusResync {
     last: Option<Duration>,
@@ -147,13 +147,13 @@ impl StatusResync {
     }
 }
 
-/// The API shows whole seconds.
+/// Truncates a time to whole seconds, as the API shows it.
 pub(super) fn whole_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
 
 impl PodLifecycle {
-    /// Schedules a resync if the leader marked the pod not ready because of missed node heartbeats.
+    /// Schedules reporting the status again if the leader marked the pod not ready because of missed node heartbeats.
     pub(super) fn schedule_resync(&mut self, now: Now) {
         let status = self.pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -175,7 +175,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Reports the status if it is not what was reported last.
+    /// Reports the pod status if it has changed since the last report.
     pub(super) fn report(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         if self.frozen || self.awaits_resize_admission() || matches!(self.stage, Stage::Gone) {
             return;
@@ -187,7 +187,7 @@ impl PodLifecycle {
         }
     }
 
-    /// The status as of now.
+    /// Computes the current pod status.
     fn status(&mut self, now: Now) -> PodStatus {
         // A pod is not over while its sidecars run.
         let phase =
@@ -285,7 +285,7 @@ impl PodLifecycle {
         }
     }
 
-    /// `state` and `lastState`.
+    /// Returns a container's `state` and `lastState` for its status.
     fn container_states(
         &self,
         container: &Container,
@@ -332,7 +332,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Whether all containers had started, so that one without an exit record must have been lost.
+    /// Whether all containers had started. If so, a container without an exit record must have been lost.
     fn had_all_started(&self) -> bool {
         self.phase >= Phase::Running && self.verdict.is_none() && self.initialized()
     }
@@ -411,7 +411,7 @@ fn running(run: &RunningInstance) -> core::ContainerState {
     }
 }
 
-/// The state of a container with no recorded run in a pod that ran and has terminated.
+/// The state to report for a container that has no recorded run, although its pod ran and has terminated.
 fn status_unknown() -> core::ContainerState {
     core::ContainerState {
         terminated: Some(ContainerStateTerminated {

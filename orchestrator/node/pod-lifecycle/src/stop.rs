@@ -14,10 +14,11 @@ use super::start::{ExitCause, InstanceExit};
 use super::teardown::TeardownStep;
 use super::{Intent, PodLifecycle, Rejection, Stage, events};
 
-/// Time to handle SIGTERM after a preStop hook used up the grace period, as in the kubelet.
+/// Time that a container gets to handle SIGTERM after a preStop hook used up the grace period, as in the kubelet.
 const SHORTEST_GRACE: Duration = Duration::from_secs(2);
 
-/// SIGKILL retry interval. A surviving process is blocked in the kernel; retrying is free and covers a lost command.
+/// Interval for resending SIGKILL. A process that survives it is blocked in the kernel, but resending costs nothing and covers a lost
+/// command.
 const KILL_RETRY: Duration = Duration::from_secs(10);
 
 /// Delay after the last container's SIGKILL before the entire sandbox is killed.
@@ -41,7 +42,7 @@ pub(super) struct Stop {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DrainGate {
-    /// Traffic may still arrive, until this time at the latest.
+    /// The pod's endpoints are being drained. Traffic may still arrive, at most until `until`.
     Withdrawing { until: Duration },
     /// Containers are being stopped.
     Open,
@@ -120,7 +121,7 @@ impl PodLifecycle {
         true
     }
 
-    /// Whether this is a sidecar of a terminating pod that must wait for a later container to exit.
+    /// Whether this container is a sidecar that must keep running during termination until a later container has exited.
     fn is_sidecar_needed(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))
@@ -147,7 +148,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Begins to stop one running instance; `grace` replaces the pod's.
+    /// Begins to stop one running container instance. `grace` overrides the pod's grace period.
     pub(super) fn begin_stop(
         &mut self,
         index: usize,
@@ -254,7 +255,7 @@ impl PodLifecycle {
         }
     }
 
-    /// Restarts containers whose image in the spec is not the one they run, after [`IMAGE_RESTART_DELAY`].
+    /// Restarts containers whose spec names a different image than the one they run, after [`IMAGE_RESTART_DELAY`].
     pub(super) fn stop_redefined(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         let scheduled = self.image_restart_at.take();
         let outdated: Vec<_> =
@@ -315,7 +316,7 @@ impl PodLifecycle {
     }
 }
 
-/// The cause of exits that no shim recorded.
+/// The cause of container exits that the pod's shim did not record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LossCause {
     /// The entire sandbox was killed.

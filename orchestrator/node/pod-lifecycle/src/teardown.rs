@@ -14,7 +14,7 @@ use super::{Intent, PodLifecycle, Stage};
 /// Retry interval for deleting the Pod object, since the cluster may temporarily have no leader.
 const DELETE_RETRY: Duration = Duration::from_secs(10);
 
-/// The step of the teardown that is next or under way.
+/// The pod teardown step that is next or in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TeardownStep {
     what: TeardownStage,
@@ -43,7 +43,7 @@ pub(super) enum TeardownResult {
 }
 
 impl TeardownStep {
-    /// The first teardown step. Later steps depend on the intent at that time.
+    /// The first teardown step. Later steps depend on the pod's desired state at that time.
     pub(super) fn first() -> Self {
         Self { what: TeardownStage::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
     }
@@ -57,7 +57,7 @@ impl TeardownStep {
 }
 
 impl PodLifecycle {
-    /// Issues the step that is due.
+    /// Issues the command of the teardown step that is due.
     pub(super) fn drive_teardown(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Teardown(step) = &mut self.stage else { return false };
         let Progress::Due { at } = step.progress else { return false };
@@ -141,7 +141,7 @@ impl PodLifecycle {
         out.push(failed_kill(message));
     }
 
-    /// Moves a finished or halted pod on once it is deleted.
+    /// Starts the deletion of a pod that had finished or was stopped for node shutdown, once it is deleted in the API.
     pub(super) fn leave_rest(&mut self, now: Now) -> bool {
         if self.intent < Intent::Delete {
             return false;

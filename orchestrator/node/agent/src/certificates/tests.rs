@@ -7,7 +7,7 @@ struct Signer(Mutex<SignerState>);
 
 #[derive(Default)]
 struct SignerState {
-    /// `None`: the API is down.
+    /// The response to every request. `None` simulates an unavailable API.
     answer: Option<SignerResponse>,
     requests: usize,
     reasons: Vec<String>,

@@ -16,14 +16,14 @@ use serde_json::Value;
 
 use crate::disk_usage;
 
-/// This directory holds the nodes that specs define only by their numbers. Other file systems are mounted with `nodev`.
+/// The directory for device nodes that CDI specs define only by major and minor number. Other file systems are mounted with `nodev`.
 const CREATED_NODES: &str = "/dev/cdi";
 
 /// The changes that give a container a device. This type and its parts are stored in device records.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct ContainerEdits {
-    /// Each entry has the form `NAME=value`.
+    /// Environment variables, each as `NAME=value`.
     pub(super) env: Vec<String>,
     pub(super) device_nodes: Vec<DeviceNode>,
     pub(super) mounts: Vec<Mount>,
@@ -31,7 +31,7 @@ pub(super) struct ContainerEdits {
     pub(super) additional_gids: Vec<u32>,
 }
 
-/// A device node. The type and the numbers are used only if the host has no such node.
+/// A device node. Its type and its major and minor numbers are used only if the host has no such node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct DeviceNode {
@@ -63,13 +63,13 @@ pub(super) struct Hook {
 }
 
 struct SpecFile {
-    /// A device in a later directory replaces one of the same name in an earlier directory.
+    /// The index of the spec's directory. A device in a later directory replaces one of the same name in an earlier directory.
     priority: usize,
     path: PathBuf,
     spec: Value,
 }
 
-/// Applies the edits of the named devices, and once the common edits of each spec that defines one of them.
+/// Applies the container edits of the named CDI devices. The common edits of each spec that defines one of them are applied once.
 pub(super) fn inject(
     directories: &[PathBuf],
     names: &[&String],
@@ -98,7 +98,7 @@ pub(super) fn inject(
     Ok(())
 }
 
-/// Returns the readable specs and a description of the others. One vendor's broken file does not affect other devices.
+/// Returns the readable CDI specs, and a description of the unreadable ones. One vendor's broken file does not affect other devices.
 fn read_specs(directories: &[PathBuf]) -> (Vec<SpecFile>, String) {
     let (mut files, mut errors) = (Vec::new(), Vec::new());
     for (priority, directory) in directories.iter().enumerate() {
@@ -186,7 +186,7 @@ impl ContainerEdits {
 }
 
 impl DeviceNode {
-    /// Returns the path of the node on the host, and creates one if necessary.
+    /// Returns the host path of the device node, and creates the node if necessary.
     fn source(&self) -> io::Result<String> {
         let path = if self.host_path.is_empty() { &self.path } else { &self.host_path };
         if self.major == 0 || Path::new(path).exists() {

@@ -20,12 +20,12 @@ use super::record::{PreparedClaim, PreparedDevice};
 use crate::interface::PodRef;
 use crate::plugin_watcher::Socket;
 
-/// The supported services, the preferred one first. Their messages are the same.
+/// The supported versions of the DRA gRPC service, the preferred one first. They use the same messages.
 const SERVICES: [(&str, &str); 2] = [
     ("v1.DRAPlugin", "k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin"),
     ("v1beta1.DRAPlugin", "k8s.io.kubelet.pkg.apis.dra.v1beta1.DRAPlugin"),
 ];
-/// This is the kubelet's timeout, which drivers are designed for.
+/// Timeout for calls to a DRA driver. Matches the kubelet's, which drivers are designed for.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(super) struct Driver {
@@ -76,7 +76,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Checks that a claim is reserved for the pod, because `nodeName` bypasses the scheduler. Returns one record for each driver.
+    /// Reads a ResourceClaim and checks that it is reserved for the pod, because `nodeName` bypasses the scheduler. Returns one record for
+    /// each driver.
     async fn read_claim(
         &self,
         pod: &PodRef,
@@ -103,7 +104,7 @@ impl DeviceManager {
         Ok(drivers.into_iter().map(record).collect())
     }
 
-    /// The call is idempotent, so each pod that shares a claim makes it.
+    /// Asks the driver to prepare a ResourceClaim. The call is idempotent, so each pod that shares the claim makes it.
     async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), String> {
         let _exclusive = self.claim_lock(&claim).lock_owned().await;
         let service = self.driver(&claim.driver)?;
@@ -181,7 +182,7 @@ impl DeviceManager {
     }
 }
 
-/// Returns the name of an entry's ResourceClaim, or `None` if the pod's status says that it needs none.
+/// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the pod's status says that it needs none.
 fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, String> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));

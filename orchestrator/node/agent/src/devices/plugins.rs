@@ -24,7 +24,7 @@ use crate::node::NodeFacts;
 use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
 
 const VERSION: &str = "v1beta1";
-/// This is the kubelet's timeout for PreStartContainer, the slowest call.
+/// Timeout for calls to a device plugin. Matches the kubelet's for PreStartContainer, the slowest call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An extended resource that belongs to a device plugin.
@@ -32,7 +32,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Resource {
     /// The plugin, while it is connected.
     plugin: Option<Plugin>,
-    /// The last device list, by ID.
+    /// The plugin's latest device list, by device ID.
     pub(super) devices: BTreeMap<String, api::Device>,
     /// The task of the newest registration. Only that task may update the other fields.
     task: Option<AbortHandle>,
@@ -61,7 +61,7 @@ struct Request<'a> {
     count: usize,
     /// The pod's init containers that exit before this container starts, and whose devices it can therefore reuse.
     exited: &'a [&'a str],
-    /// The pod's containers that start after this one. They have assignments only from an earlier attempt or boot.
+    /// The pod's containers that start after this one. Any devices assigned to them are from an earlier attempt or boot.
     later: &'a [&'a Container],
 }
 
@@ -80,7 +80,7 @@ pub(super) fn handler(manager: Arc<DeviceManager>, directory: PathBuf) -> Handle
 }
 
 impl DeviceManager {
-    /// Starts following a plugin's device list. It replaces an earlier plugin for the same resource.
+    /// Starts watching a device plugin's device list. The plugin replaces an earlier one for the same resource.
     pub(crate) fn register_plugin(
         self: &Arc<Self>,
         name: &str,
@@ -107,7 +107,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Reconnects for as long as the socket exists, and for a minute in any case: a plugin may register before it listens.
+    /// Watches a plugin's device list. Reconnects for as long as the socket exists, and for at least a minute, because a plugin may
+    /// register before it listens.
     async fn follow(self: Arc<Self>, name: String, service: Service) {
         let mut wait = BACKOFF_INITIAL;
         while wait < BACKOFF_MAX || service.socket.exists() {
@@ -252,7 +253,8 @@ impl DeviceManager {
 }
 
 impl State {
-    /// Returns the healthy devices that a container can have: those that its pod holds, its own first, and the free ones.
+    /// Returns the healthy devices that a container may use, as two lists: those that its pod already holds (the container's own first),
+    /// and the free ones.
     fn candidates(&self, request: &Request<'_>) -> Result<(Vec<String>, Vec<String>), String> {
         let (mut taken, mut own, mut reusable) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -282,7 +284,8 @@ impl State {
         Ok(available.into_iter().partition(|it| own.contains(it) || reusable.contains(it)))
     }
 
-    /// Selects the devices and appends the assignment. Another pod may have taken a preferred device in the meantime.
+    /// Selects the devices for a container and records the assignment. A preferred device is skipped if another pod has taken it in the
+    /// meantime.
     fn reserve(
         &mut self,
         request: &Request<'_>,

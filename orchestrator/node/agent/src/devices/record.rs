@@ -44,7 +44,7 @@ pub(super) struct Assignment {
     pub(super) cdi_names: Vec<String>,
 }
 
-/// A ResourceClaim that one driver may have prepared.
+/// A ResourceClaim that one DRA driver has been asked to prepare, and so may have prepared.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PreparedClaim {
     /// The name of the entry in the pod's `spec.resourceClaims`.
@@ -58,7 +58,7 @@ pub(super) struct PreparedClaim {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PreparedDevice {
-    /// The requests that the device serves. An empty list means all.
+    /// The names of the claim's requests that this device satisfies. An empty list means all.
     pub(super) requests: Vec<String>,
     pub(super) pool: String,
     pub(super) name: String,
@@ -85,7 +85,7 @@ impl PreparedClaim {
     }
 }
 
-/// The directories of the records. All methods block.
+/// The on-disk storage for device records. All methods block.
 #[derive(Clone)]
 pub(super) struct Records {
     pods: PathBuf,

@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use super::deleted_pods::RETENTION;
 use crate::disk_usage::entries;
 
-/// Size budget for retained logs. Small, because they count towards the pod's ephemeral storage limit.
+/// Size budget for the logs of a container's earlier attempts. It is small, because they count towards the pod's ephemeral storage limit.
 const BUDGET_BYTES: u64 = 1 << 20;
-/// Minimum size charged per attempt. Caps retention at 32 attempts, which is a few hours of a crash loop.
+/// Minimum size that one attempt's log counts against the budget. This caps retention at 32 attempts, which is a few hours of a crash loop.
 const MIN_CHARGE_BYTES: u64 = 32 << 10;
 
 /// Removes the logs of attempts before `keep_from` that are older than a day or exceed the budget. Newer attempts take priority.

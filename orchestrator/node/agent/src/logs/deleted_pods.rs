@@ -14,11 +14,12 @@ use super::{LogError, LogOptions};
 use crate::disk_usage::{bytes_of, entries};
 use crate::remove_dir;
 
-/// Retention period, long enough to investigate an overnight failure.
+/// How long the logs of a deleted pod are kept: long enough to investigate an overnight failure.
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-/// Size budget of the archive: about one medium-sized image.
+/// Size budget for the logs of all deleted pods: about one medium-sized container image.
 pub(crate) const BUDGET_BYTES: u64 = 128 << 20;
-/// Minimum size charged per pod. Caps the archive at 2,048 pods, enough for one day of a CronJob that runs every minute.
+/// Minimum size that one pod's logs count against the budget. This caps the archive at 2,048 pods, enough for one day of a CronJob that
+/// runs every minute.
 const MIN_CHARGE_BYTES: u64 = 64 << 10;
 
 /// Moves a pod's logs to the archive unless they are empty. Keeps the two newest files of each log.

@@ -2,7 +2,7 @@
 
 use super::LogOrigin;
 
-/// A parsed entry.
+/// A parsed line of a log file in the CRI format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The unparsed timestamp.
@@ -10,7 +10,7 @@ pub struct Entry<'a> {
     pub origin: LogOrigin,
     /// True if the line continues in the next entry.
     pub partial: bool,
-    /// The text without a line end.
+    /// The logged text, without the trailing newline.
     pub text: &'a [u8],
 }
 

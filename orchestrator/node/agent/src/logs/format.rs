@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::entry::Entry;
 use super::{LogOptions, LogOrigin};
 
-/// Whether the client's limit is reached.
+/// Whether the client's byte limit (`limitBytes`) has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     More,
@@ -18,7 +18,7 @@ pub(super) struct Format {
     stream: Option<LogOrigin>,
     timestamps: bool,
     left: Option<u64>,
-    /// The next entry begins a line.
+    /// Whether the next log entry begins a new line of output.
     at_line_start: bool,
 }
 

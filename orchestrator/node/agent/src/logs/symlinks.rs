@@ -11,7 +11,7 @@ fn link_dir(logs: &Path) -> PathBuf {
     logs.with_file_name("containers")
 }
 
-/// Creates the symlink for an existing log under `logs`.
+/// Creates the symlink by which log collectors find an existing container log under `logs`.
 pub(crate) fn create(logs: &Path, pod: &PodRef, instance: &Instance, log: &Path) -> io::Result<()> {
     let id = instance.runtime_id(&pod.uid);
     let name = format!("{}_{}_{}-{id}.log", pod.name, pod.namespace, instance.container);
@@ -31,7 +31,7 @@ pub(crate) fn sweep(logs: &Path) {
     }
 }
 
-/// Whether a log is in mid-rotation, when briefly only its rotated files exist.
+/// Whether a log is being rotated. Only its rotated files exist during that moment.
 fn is_rotating(log: &Path) -> bool {
     let mut siblings =
         log.parent().and_then(|it| fs::read_dir(it).ok()).into_iter().flatten().flatten();

@@ -96,7 +96,7 @@ async fn log_line_bytes_are_preserved() {
 }
 
 #[tokio::test]
-async fn follower_crosses_rotations_and_ends_with_its_container() {
+async fn followed_log_continues_across_rotations_and_ends_when_its_container_exits() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
     append(&path, &line(0, "0"));
@@ -133,7 +133,7 @@ async fn follower_crosses_rotations_and_ends_with_its_container() {
 }
 
 #[tokio::test]
-async fn follower_waits_for_the_first_log_file() {
+async fn followed_log_waits_for_the_first_log_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
     let over = Arc::new(AtomicBool::new(false));

@@ -26,7 +26,7 @@ use crate::volume_manager::BlockReason;
 use crate::volumes::{PublishedVolumes, VolumeDirs};
 use crate::{container, dns, pod_cleanup, runtime_class, user_namespaces};
 
-/// A pod as it runs on this node.
+/// A pod's runtime state on this node.
 pub(crate) struct PodRuntime {
     pub(crate) name: PodRef,
     pub(crate) host: Arc<Host>,
@@ -40,7 +40,7 @@ struct RuntimeState {
     pod: Arc<Pod>,
     volumes: PublishedVolumes,
     images: BTreeMap<String, PulledImage>,
-    /// The user of each container's latest instance, as the shim resolved it.
+    /// The user of each container's latest instance, as the shim resolved it, by container name.
     users: BTreeMap<String, protocol::User>,
     running: RunningSandbox,
 }
@@ -108,7 +108,7 @@ impl PodRuntime {
         self.log_dir().join(container::log_path(instance))
     }
 
-    /// Executes a command that needs only the pod's runtime state.
+    /// Executes a lifecycle command that needs only the pod's runtime state, and returns the resulting event, if any.
     pub(super) async fn execute(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
         match command {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
@@ -203,7 +203,7 @@ impl PodRuntime {
         Ok(())
     }
 
-    /// Refreshes volumes that project API objects. Files of a missing object keep their last content.
+    /// Refreshes volumes that project API objects. If an object is missing, its files keep their last content.
     pub(crate) async fn refresh_volumes(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
         let refreshed = self
@@ -224,7 +224,7 @@ impl PodRuntime {
         }
     }
 
-    /// Starts the shim unless it is running. Returns a subscription unless a listener already exists.
+    /// Starts the shim unless it is running. Returns a subscription to its events, unless they are already being forwarded.
     pub(crate) async fn start_sandbox(
         self: &Arc<Self>,
         listening: bool,

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 
 use crate::http::dial_error;
 
-/// Response size limit. A valid response has seven bytes, and the pod is untrusted.
+/// Maximum size of a gRPC health check response. A valid one has seven bytes, and the pod is untrusted.
 const RESPONSE_BYTES_MAX: usize = 1024;
 
 pub(super) async fn check(
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grpc_probe_passes_only_if_its_service_serves() {
+    async fn grpc_probe_passes_only_if_the_service_reports_serving() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a socket");
         let address = listener.local_addr().expect("an address");
         tokio::spawn(async move {

@@ -56,7 +56,7 @@ fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
     (all, of)
 }
 
-/// An estimate for hosts without the memory controller: the anonymous memory of the processes in a cgroup and its descendants.
+/// Estimates memory usage on hosts without the memory controller, as the anonymous memory of the processes in a cgroup and its descendants.
 fn anonymous_bytes(group: &Path) -> u64 {
     let of_process = |pid: &str| {
         let status = read_to_string(format!("/proc/{pid}/status")).ok()?;

@@ -35,7 +35,7 @@ impl PendingSince {
         Self(Mutex::new(pod.status.as_ref().is_none_or(is_pending).then(Instant::now)))
     }
 
-    /// Records the start latency once. Rejected pods never start and are not counted.
+    /// Records the pod's start latency, once it runs. Rejected pods never start and are not counted.
     pub(crate) fn observe(&self, status: &PodStatus, host: &Host) {
         let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let since = since.take_if(|_| !is_pending(status));

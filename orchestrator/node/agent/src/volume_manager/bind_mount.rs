@@ -14,7 +14,7 @@ use rustix::mount::{
 use super::driver::{DriverError, UsageAmounts, VolumeUsage};
 use crate::mounts;
 
-/// Options that map to mount flags instead of file system data, each with its negation.
+/// Mount options that become mount(2) flags instead of file system data, each with its negation.
 const FLAGS: [(&str, &str, MountFlags); 11] = [
     ("ro", "rw", MountFlags::RDONLY),
     ("nosuid", "suid", MountFlags::NOSUID),

@@ -90,7 +90,7 @@ impl Plugin {
     }
 }
 
-/// Older drivers do not distinguish single-pod from single-node access.
+/// Converts an access mode to CSI's. Older drivers do not distinguish single-pod from single-node access.
 fn access_mode(access: AccessMode, counts_pods: bool) -> Mode {
     match (access, counts_pods) {
         (AccessMode::OneNode | AccessMode::OnePod, false) => Mode::SINGLE_NODE_WRITER,
@@ -213,7 +213,7 @@ fn map(entries: &BTreeMap<String, String>) -> HashMap<String, String> {
     entries.clone().into_iter().collect()
 }
 
-/// Treats a negative number as unset.
+/// Converts a number from a driver, treating a negative one as unset.
 fn unsigned(number: i64) -> u64 {
     number.try_into().unwrap_or(0)
 }

@@ -38,8 +38,8 @@ pub trait VolumeDriver: Send + Sync + 'static {
     /// placed at [`VolumeLocation::staged_device`] (see [`bind_mount`](super::bind_mount::bind_mount)).
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError>;
 
-    /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default bind-mounts the staged
-    /// volume.
+    /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default implementation bind-mounts
+    /// the staged volume.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         let location = &volume.location;
         let staged = if volume.block { location.staged_device() } else { location.staging.clone() };
@@ -55,12 +55,13 @@ pub trait VolumeDriver: Send + Sync + 'static {
     /// PersistentVolume's capacity exceeds that in the PVC status, which is updated afterwards.
     fn expand(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError>;
 
-    /// Returns the volume's usage, or `None` if unknown. The default queries the file system.
+    /// Returns the volume's usage, or `None` if unknown. The default implementation queries the file system.
     fn usage(&self, _: &VolumeLocation, target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
         bind_mount::usage(target)
     }
 
-    /// Unpublishes the volume from a pod whose processes have exited. The default unmounts without accessing the file system.
+    /// Unpublishes the volume from a pod whose processes have exited. The default implementation unmounts without accessing the file
+    /// system.
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
         bind_mount::unmount_all(target)
     }
@@ -92,7 +93,7 @@ pub struct NodeVolume {
     pub location: VolumeLocation,
     /// `volumeMode: Block`: pods get a device, and no file system is made or mounted.
     pub block: bool,
-    /// `spec.csi.fsType`; empty leaves it to the driver.
+    /// `spec.csi.fsType`. If empty, the driver chooses.
     pub file_system: String,
     /// `spec.mountOptions`.
     pub mount_options: Vec<String>,
@@ -115,7 +116,7 @@ pub struct NodeVolume {
 /// A volume's access mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AccessMode {
-    /// `ReadWriteOnce`: the pods of one node.
+    /// `ReadWriteOnce`: all pods of one node may use the volume.
     #[default]
     OneNode,
     /// `ReadWriteOncePod`.
@@ -131,7 +132,7 @@ pub enum AccessMode {
 pub struct PublishRequest {
     /// The directory, or device for a block volume, that the driver creates.
     pub target: PathBuf,
-    /// This pod may not write.
+    /// Whether the volume is read-only for this pod.
     pub read_only: bool,
     /// The pod information that the CSIDriver object requests.
     pub context: BTreeMap<String, String>,
@@ -141,7 +142,7 @@ pub struct PublishRequest {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VolumeUsage {
     pub bytes: UsageAmounts,
-    /// All zero if inodes are not counted.
+    /// Inode usage. All zero if the driver does not count inodes.
     pub inodes: UsageAmounts,
 }
 

@@ -7,8 +7,8 @@ use super::driver::DriverError;
 use super::record::{MountProgress, VolumeId};
 
 impl VolumeManager {
-    /// Calls `end` with the UID of each pod that uses the volume, then releases it from them. A container that starts later must request
-    /// the volume again, and never sees an empty directory instead. Blocks.
+    /// Revokes a volume from its pods (fencing): calls `end` with the UID of each pod that uses it, then releases it. A container that
+    /// starts later must request the volume again, and never sees an empty directory instead. Blocks.
     pub(crate) fn fence(
         &self,
         (driver, handle): (&str, &str),

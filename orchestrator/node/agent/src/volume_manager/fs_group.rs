@@ -15,15 +15,16 @@ use rustix::io::Errno;
 
 use super::driver::DriverError;
 
-/// Maximum walk depth. Each level holds a descriptor.
+/// Maximum depth of the directory walk. Each level holds an open descriptor.
 const DEPTH_MAX: usize = 256;
 
-/// Owner and group may read and write.
+/// The permission bits added to files: read and write for owner and group.
 const FILE_BITS: u32 = 0o660;
-/// Directories also get search permission and setgid, so that new files inherit the group.
+/// The permission bits added to directories: also search permission, and setgid so that new files inherit the group.
 const DIR_BITS: u32 = 0o2770;
 
-/// Applies a group to a volume. With `OnRootMismatch`, a matching root skips the walk, which is safe because the root is changed last.
+/// Applies `fsGroup` to a volume. With `OnRootMismatch`, nothing is done if the root directory already matches, which is safe because the
+/// root is changed last.
 pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result<(), DriverError> {
     let given = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|top| {
         if on_root_mismatch && required_mode(&fstat(&top)?, group).is_none() {
@@ -69,7 +70,7 @@ fn find(folder: impl AsFd, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
     }
 }
 
-/// Lists the file if it is a directory.
+/// Opens the file for listing if it is a directory. Returns `None` otherwise.
 fn list(file: &OwnedFd) -> Result<Option<Dir>, Errno> {
     match openat(file, c".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
         Err(Errno::NOTDIR | Errno::NOENT) => Ok(None),

@@ -11,7 +11,7 @@ use super::bind_mount::{MountOptions, bind_mount, is_mount_point};
 use super::driver::{DriverError, NodeVolume, PublishRequest, VolumeDriver, VolumeLocation};
 use crate::volumes::host_path;
 
-/// The driver name in records. It cannot collide with CSI driver names, which contain no `~`.
+/// The driver name under which hostPath PersistentVolumes are recorded. It cannot collide with CSI driver names, which contain no `~`.
 pub(super) const DRIVER: &str = "kubernetes.io~path";
 
 pub(super) struct PathDriver;

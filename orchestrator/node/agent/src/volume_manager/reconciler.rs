@@ -125,7 +125,7 @@ impl VolumeReconciler {
         self.run_on_thread(move || records.delete(&record.id)).await
     }
 
-    /// Removes the volume's entry, unless a pod requested the volume during teardown.
+    /// Removes the volume from the volume manager, unless a pod requested it during teardown.
     fn retire(&self) -> bool {
         let mut table = self.manager.table();
         let is_unused = table.volumes.get(&self.id).is_none_or(|it| it.volume_state.is_unused());
@@ -165,7 +165,8 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// Updates the mount progress. It is written first, so that no pod starts on state that a process restart would lose.
+    /// Updates the mount progress. It is written to disk before it takes effect, so that no pod starts on state that a process restart
+    /// would lose.
     async fn update_progress(
         &self,
         change: impl FnOnce(&mut MountProgress),
@@ -178,7 +179,7 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// Runs work that may block indefinitely on a dedicated thread.
+    /// Runs work on a dedicated thread, because it may block indefinitely.
     async fn run_on_thread(
         &self,
         work: impl FnOnce() -> Result<(), DriverError> + Send + 'static,
@@ -244,7 +245,8 @@ fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
     Ok(())
 }
 
-/// Never recursive, as in the kubelet: if a driver's mount did not propagate, the pod has written to the bare path.
+/// Removes a path if it is empty. As in the kubelet, removal is never recursive: if a driver's mount did not propagate, the pod's data is
+/// in the underlying directory.
 fn remove_if_empty(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path)? {
         found if found.is_dir() => fs::remove_dir(path),

@@ -53,11 +53,11 @@ pub(super) struct PodMount {
     pub(super) names: Vec<String>,
 }
 
-/// Operations completed since boot.
+/// The mount operations that have been completed for a volume since boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MountProgress {
     pub(super) staged: bool,
-    /// Pod UIDs.
+    /// The UIDs of the pods to which the volume has been published.
     pub(super) published: BTreeSet<String>,
 }
 
@@ -75,7 +75,7 @@ impl Record {
     }
 }
 
-/// Hex SHA-256, which turns any text into a safe file name.
+/// Returns the SHA-256 of the text in hex, which is a safe file name for any text.
 pub(super) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().fold(String::new(), |mut digits, byte| {
         // Writing to a string does not fail.

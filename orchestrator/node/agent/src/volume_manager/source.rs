@@ -20,7 +20,7 @@ use super::host_path;
 use super::record::{PodMount, Record, VolumeId, digest};
 use crate::interface::PodRef;
 
-/// The CSI directory outside pod directories, relative to the kubelet root.
+/// The directory for CSI files that belong to no pod, relative to the kubelet root.
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
 
 /// The pod fields that volume setup needs.
@@ -28,9 +28,9 @@ const PLUGIN: &str = "plugins/kubernetes.io/csi";
 pub(super) struct PodContext {
     pub(super) pod: PodRef,
     pub(super) account: String,
-    /// `fsGroup`.
+    /// The pod's `fsGroup`.
     pub(super) group: Option<u32>,
-    /// `fsGroupChangePolicy: OnRootMismatch`.
+    /// Whether the pod has `fsGroupChangePolicy: OnRootMismatch`.
     pub(super) on_root_mismatch: bool,
     /// Entries of the pod's `spec.volumes`.
     pub(super) volumes: Vec<Value>,
@@ -72,7 +72,7 @@ pub(super) fn string_map(map: &Value) -> BTreeMap<String, String> {
 /// The resolved source of a pod volume.
 pub(super) struct Source {
     pub(super) id: VolumeId,
-    /// The PersistentVolume, synthesized for an inline volume.
+    /// The PersistentVolume. For an inline volume, one is synthesized.
     pub(super) volume: Value,
     pub(super) claim: Option<Value>,
 }
@@ -132,7 +132,7 @@ impl Source {
         self.is_csi() && self.claim.is_none()
     }
 
-    /// The volume's initial record.
+    /// Builds the volume's on-disk record, before any operation has been performed.
     pub(super) fn record(&self, root: &Path) -> Record {
         let VolumeId { driver, handle } = &self.id;
         // API validation rejects slashes in driver names.
@@ -272,7 +272,7 @@ mod tests {
         PodRef { namespace: "ns".to_owned(), name: "db".to_owned(), uid: "u".to_owned() }
     }
 
-    /// Resolves a volume given the PVC `db-data`, controlled by the pod with UID `owner`, and its PV.
+    /// Resolves a pod volume in a cluster that has the PVC `db-data` and its PV. The PVC's controller is the pod with UID `owner`.
     fn found(volume: &Value, owner: &str, spec: Value) -> Result<Source, String> {
         let owners = json!([{"uid": owner, "controller": true}]);
         let claim = json!({"metadata": {"uid": "c", "ownerReferences": owners}, "spec": {"volumeName": "pv"}});
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn inline_volume_uses_pod_namespace_secret_and_needs_opt_in() {
+    fn inline_csi_volume_needs_driver_opt_in_and_reads_secret_from_pod_namespace() {
         let secret = json!({"name": "key", "namespace": "kube-system"});
         let volume = json!({"name": "v", "csi": {"driver": "d", "nodePublishSecretRef": secret}});
         let source = found(&volume, "", Value::Null).expect("a volume");

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use super::record::{MountProgress, Record};
 use super::source::PodContext;
 
-/// Initial and maximum retry backoff. Starts short because a driver may be starting. Object changes trigger an immediate retry.
+/// Initial and maximum backoff for a failed volume operation. It starts short because the driver may still be starting. Object changes
+/// trigger an immediate retry.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
@@ -26,11 +27,11 @@ pub(super) enum Step {
     Close,
     /// Stage the volume if needed and publish it to the pod.
     Publish(String),
-    /// Handle changes while the pod has the volume mounted.
+    /// Handle object changes while the pod has the volume mounted.
     Maintain(String),
 }
 
-/// The reason why a step is incomplete, with a message for pod Events. Later variants take precedence.
+/// The reason why a volume operation is incomplete, with a message for pod Events. Later variants take precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BlockReason {
     /// The step is in progress.
@@ -84,19 +85,20 @@ pub(super) enum NextAction {
     Sleep(Option<Instant>),
 }
 
-/// The result of a step, with the delay after which to repeat it, if any.
+/// The result of a volume operation. On success it holds the delay after which to repeat the operation, if any.
 pub(super) type Outcome = Result<Option<Duration>, BlockReason>;
 
 /// Desired and actual state of one volume on this node.
 pub(super) struct VolumeState {
     pub(super) record: Record,
     pub(super) done: MountProgress,
-    /// The requesting pods, keyed by UID.
+    /// The pods that have requested the volume, by UID.
     pub(super) wanted: BTreeMap<String, Arc<PodContext>>,
-    /// Recorded pods that have released the volume. A pod in neither set has made no request since this process started.
+    /// The UIDs of recorded pods that have released the volume. A recorded pod that is neither here nor in `wanted` has made no request
+    /// since this process started.
     leaving: BTreeSet<String>,
     retries: BTreeMap<Step, ScheduledRetry>,
-    /// True if a dependency changed during the current step.
+    /// True if an object that the running operation depends on has changed since it started.
     outdated: bool,
 }
 
@@ -130,7 +132,7 @@ impl VolumeState {
         }
     }
 
-    /// Handles a change to an object that the steps depend on.
+    /// Handles a change to an object that the volume's operations depend on.
     pub(super) fn dependency_changed(&mut self, now: Instant) {
         self.outdated = true;
         for uid in self.wanted.keys() {
@@ -181,7 +183,7 @@ impl VolumeState {
         });
     }
 
-    /// The reason why a required step is incomplete. `None` if the step is not required.
+    /// The reason why this volume operation is incomplete. `None` if it is not required.
     pub(super) fn block_reason(&self, step: &Step) -> Option<BlockReason> {
         self.steps().contains(step).then(|| {
             let last_failure = self.retries.get(step).and_then(|it| it.last_failure.clone());
@@ -196,7 +198,7 @@ impl VolumeState {
         })
     }
 
-    /// All outstanding steps, whether or not they are due.
+    /// All outstanding volume operations, whether or not they are due.
     fn steps(&self) -> BTreeSet<Step> {
         let leaving = self.leaving.iter().filter(|uid| self.record.users.contains_key(*uid));
         let mut steps: BTreeSet<Step> = leaving.cloned().map(Step::Unpublish).collect();
@@ -226,7 +228,7 @@ mod tests {
         }
     }
 
-    /// The state recovered after a process restart while pod `a` has the volume.
+    /// Returns the state recovered after a process restart, in which pod `a` uses the volume.
     fn found() -> VolumeState {
         let users = BTreeMap::from([("a".to_owned(), PodMount::default())]);
         let done = MountProgress { staged: true, published: BTreeSet::from(["a".to_owned()]) };

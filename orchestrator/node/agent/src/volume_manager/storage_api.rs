@@ -41,7 +41,7 @@ pub enum StorageError {
     /// A transient failure that should be retried.
     #[error("the API server is unreachable: {0}")]
     Unavailable(String),
-    /// Trying again will not help.
+    /// The API server rejected the request. Retrying will not help.
     #[error("{0}")]
     Refused(String),
 }
@@ -50,7 +50,7 @@ pub enum StorageError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct NodeInfo {
     pub(super) id: String,
-    /// 0 is no limit.
+    /// Maximum number of the driver's volumes on this node. 0 means no limit.
     pub(super) volumes_max: u64,
     /// Topology labels.
     pub(super) topology: BTreeMap<String, String>,
@@ -93,7 +93,8 @@ pub(super) async fn set_in_use(
     edit(api, &node_key(node), Some("status"), &change).await
 }
 
-/// Whether a volume needs node expansion. An external resizer marks the PVC; for a `built_in` driver the sizes are compared.
+/// Whether a volume needs node expansion. An external resizer signals this on the PVC. For a `built_in` driver, the sizes of the PVC and PV
+/// are compared.
 pub(super) fn needs_expansion(claim: &Value, volume: &Value, built_in: bool) -> bool {
     let mut conditions = list_at(claim, &["status", "conditions"]).iter();
     let step = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
@@ -104,7 +105,7 @@ pub(super) fn needs_expansion(claim: &Value, volume: &Value, built_in: bool) -> 
         || (built_in && size.is_some_and(|it| it.value() < storage::capacity(volume).value()))
 }
 
-/// Sets the status capacity of the PVC version that was read to the size of its volume.
+/// Sets a PVC's status capacity to the size of its volume, provided that the PVC has not changed since it was read.
 pub(super) async fn mark_expanded(
     api: &dyn StorageApi,
     mut claim: Value,

@@ -9,7 +9,7 @@ use super::driver::VolumeUsage;
 use super::{Entry, VolumeManager, source};
 use crate::interface::PodRef;
 
-/// Cache lifetime of a sample, so that the endpoints of one scrape share it.
+/// How long a usage sample is cached, so that all metrics endpoints of one scrape share it.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// Timeout for driver responses. A late response is cached for the next caller.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ impl UsageCache {
 }
 
 impl VolumeManager {
-    /// Returns the usage of all published volumes. Blocks for at most [`WAIT_TIMEOUT`].
+    /// Returns the usage of all published volumes. Blocks for at most `QUERY_TIMEOUT`.
     pub(crate) fn usage(&self) -> Vec<PodVolumeUsage> {
         let (pending, all_ended) = mpsc::channel();
         self.table().volumes.values().for_each(|entry| self.measure(entry, pending.clone()));
@@ -54,7 +54,7 @@ impl VolumeManager {
         self.table().volumes.values().flat_map(readings).collect()
     }
 
-    /// Queries a volume's driver if the sample is stale, and drops the sender when it responds.
+    /// Queries a volume's driver if the cached sample is stale. Drops `pending` when the driver responds.
     fn measure(&self, entry: &Entry, pending: mpsc::Sender<()>) {
         let (record, done) = (&entry.volume_state.record, &entry.volume_state.done);
         let user = done.published.iter().find_map(|uid| record.users.get(uid));

@@ -23,7 +23,7 @@ pub(super) fn of(source: &Source, node: &str) -> Value {
     })
 }
 
-/// Writes the file that belongs to a staging or target path.
+/// Writes the `vol_data.json` that belongs to a staging or target path.
 pub(super) fn write(path: &Path, data: &Value) -> Result<(), DriverError> {
     let Some(directory) = directory(path) else { return Ok(()) };
     let (file, text) = (directory.join(FILE), data.to_string());
@@ -36,7 +36,7 @@ pub(super) fn write(path: &Path, data: &Value) -> Result<(), DriverError> {
         .map_err(DriverError::of("write", &file))
 }
 
-/// Removes the file that belongs to a staging or target path, if there is one.
+/// Removes the `vol_data.json` that belongs to a staging or target path, if there is one.
 pub(super) fn remove(path: &Path) {
     let Some(directory) = directory(path) else { return };
     let _absent = fs::remove_file(directory.join(FILE));
@@ -49,7 +49,8 @@ pub(super) fn is_block_staging(path: &Path) -> bool {
     path.parent().is_some_and(|it| it.ends_with("volumeDevices/staging"))
 }
 
-/// A mount point has the file next to it. A block volume has one file for all pods, in `volumeDevices/<name>/data`.
+/// Returns the directory of a path's `vol_data.json`. For a mount point, the file is next to it. A block volume has one file for all pods,
+/// in `volumeDevices/<name>/data`.
 fn directory(path: &Path) -> Option<PathBuf> {
     let (parent, name) = (path.parent()?, path.file_name()?);
     if is_block_staging(path) {

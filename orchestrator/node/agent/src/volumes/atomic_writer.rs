@@ -60,7 +60,8 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
     Ok(())
 }
 
-/// Moves the empty directories below `old` to `new`. The files never need one, so they are mount points; mounts follow a rename.
+/// Moves the empty directories below `old` to `new`. Projected files never create an empty directory, so each is a mount point, and its
+/// mount follows the rename.
 fn move_mount_points(old: &Path, new: &Path) -> io::Result<()> {
     for entry in fs::read_dir(old)? {
         let entry = entry?;

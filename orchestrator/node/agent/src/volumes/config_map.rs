@@ -44,7 +44,7 @@ impl Driver for ConfigMapDriver {
     }
 }
 
-/// The files of a ConfigMap.
+/// Returns the files to project from a ConfigMap.
 pub(super) fn files(
     objects: &dyn ObjectReader,
     namespace: &str,

@@ -36,7 +36,7 @@ impl Driver for DownwardApiDriver {
     }
 }
 
-/// The files of these fields.
+/// Returns the files to project for these downward API fields.
 pub(super) fn files(
     request: &Request<'_>,
     items: &[DownwardAPIVolumeFile],

@@ -86,12 +86,13 @@ impl Request<'_> {
 pub(crate) struct PublishedVolume {
     /// The directory or file to mount.
     pub(crate) path: PathBuf,
-    /// No container may write to the volume.
+    /// Whether the volume is read-only for all containers.
     pub(crate) read_only: bool,
-    /// The node created the volume for this pod alone, so it may add mount points to it even if the pod mounts it read-only.
+    /// Whether the node created the volume for this pod alone. If so, the node may add mount points to it even if the pod mounts it
+    /// read-only.
     pub(crate) pod_owned: bool,
-    /// The path is a block device, for `volumeDevices`.
+    /// Whether the path is a block device, for `volumeDevices`.
     pub(crate) block: bool,
-    /// The layers of an image, top first, that are mounted in place of the path.
+    /// For an image volume, the layers to mount instead of `path`, topmost first.
     pub(crate) layers: Vec<String>,
 }

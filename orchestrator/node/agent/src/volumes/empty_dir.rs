@@ -13,7 +13,7 @@ use super::local::FileSystem;
 use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
 use crate::{container, huge_pages};
 
-/// Any user of any of the pod's containers may write.
+/// The mode of an emptyDir: any user in any of the pod's containers may write.
 const MODE: u32 = 0o777;
 /// The setgid bit: new files inherit the directory's group.
 const SET_GROUP: u32 = 0o2000;
@@ -69,7 +69,7 @@ impl Driver for EmptyDirDriver {
     }
 }
 
-/// Creates the directory once. Containers may change its owner and mode afterwards.
+/// Creates the directory unless it exists. An existing one is left as it is, because containers may change its owner and mode.
 fn create_volume_dir(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
     if path.is_dir() {
         return Ok(());
@@ -106,7 +106,7 @@ fn mount_in_memory(
     local.mount(&local.in_memory(), &what)
 }
 
-/// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. Without any, the kernel uses half of the
+/// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. If none is known, the kernel uses half of the
 /// machine's memory.
 fn memory_size(source: &EmptyDirVolumeSource, request: &Request<'_>) -> Option<u64> {
     let limit = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok());

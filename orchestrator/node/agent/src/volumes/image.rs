@@ -13,12 +13,12 @@ use super::driver::Driver;
 use super::{LocalVolume, PublishedVolume, Request, VolumeDirs, VolumeError, volumes_of};
 use crate::sandbox::describe;
 
-/// The image pinned for a volume.
+/// The image that an image volume uses for the life of its pod.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PinnedImage {
     /// The image reference by digest.
     pub(crate) id: String,
-    /// Top first.
+    /// The directories of the unpacked layers, topmost first.
     pub(crate) layers: Vec<String>,
 }
 

@@ -11,7 +11,7 @@ use super::{VolumeDirs, VolumeError, failed};
 use crate::mounts::{self, Mount};
 use crate::remove_dir;
 
-/// A volume's directories. Drivers must mount through this type.
+/// The directories of one pod-local volume. Drivers must mount through this type, which records the mounts.
 pub(crate) struct LocalVolume<'a> {
     pub(super) name: &'a str,
     pub(super) folders: &'a VolumeDirs,
@@ -22,7 +22,7 @@ pub(crate) struct LocalVolume<'a> {
 pub(super) struct FileSystem<'a> {
     /// The file system type, such as `tmpfs` or `ext4`.
     pub(super) kind: &'a str,
-    /// A device, an export, or otherwise an arbitrary name.
+    /// The mount source: a device, an NFS export or an arbitrary name.
     pub(super) source: &'a str,
     pub(super) flags: MountFlags,
     pub(super) options: &'a str,

@@ -86,7 +86,7 @@ impl ProjectedDriver {
         Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
     }
 
-    /// The paths and contents of a private key and its certificates. Falls back to the volume's existing files.
+    /// Returns the paths and contents of the files for a pod certificate and its private key. Falls back to the volume's existing files.
     fn credential(
         &self,
         request: &Request<'_>,

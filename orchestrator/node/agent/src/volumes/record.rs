@@ -26,7 +26,7 @@ enum VersionedRecord {
 struct VolumeRecord {
     /// The driver's name.
     driver: String,
-    /// In mount order. Some may not be mounted.
+    /// The volume's mounts, in mount order. Each is recorded before it is created, so some may not exist.
     mounts: Vec<Mount>,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct VolumeRecords {
 }
 
 impl VolumeRecords {
-    /// Loads the records. A corrupt file counts as empty, so existing mounts are treated as foreign.
+    /// Loads the records. A corrupt file counts as empty, so existing mounts are treated as not the agent's and are left alone.
     pub(super) fn open(pod_dir: &Path) -> Self {
         let file = pod_dir.join(NAME);
         let stored = record::read(&file).unwrap_or_else(|error| {

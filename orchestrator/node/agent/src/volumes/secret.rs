@@ -44,7 +44,7 @@ impl Driver for SecretDriver {
     }
 }
 
-/// The files of a Secret.
+/// Returns the files to project from a Secret.
 pub(super) fn files(
     objects: &dyn ObjectReader,
     namespace: &str,

@@ -148,7 +148,7 @@ fn config_map_update_is_atomic_and_removes_old_keys() {
 }
 
 #[test]
-fn items_choose_paths_and_modes() {
+fn volume_items_set_file_paths_and_modes() {
     let node = Node::with(json!({"a": "1"}));
     let source =
         json!({"name": "conf", "items": [{"key": "a", "path": "deep/er/name", "mode": 256}]});
@@ -158,7 +158,7 @@ fn items_choose_paths_and_modes() {
 }
 
 #[test]
-fn secrets_and_projections_stay_in_memory() {
+fn secret_and_projected_volumes_are_stored_in_memory() {
     let node = Node::with(json!({"a": "1"}));
     let projected = json!({"sources": [
         {"secret": {"name": "key"}},

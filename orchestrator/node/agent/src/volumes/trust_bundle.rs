@@ -12,7 +12,7 @@ use podium_types::{LabelSelector, to_value};
 use super::VolumeError;
 use crate::interface::ObjectReader;
 
-/// The file's content. Empty if the source is optional and no bundle matches.
+/// Returns the content of the projected trust bundle file. It is empty if the source is optional and no ClusterTrustBundle matches.
 pub(super) fn anchors(
     objects: &dyn ObjectReader,
     source: &ClusterTrustBundleProjection,

@@ -26,7 +26,7 @@ use super::pvcs::{claiming, delete, run, start, waiting_message_contains};
 
 const NAME: &str = "csi.test";
 const SOCKET: &str = "kubelet/plugins_registry/test-reg.sock";
-/// SHA-256 of the handle `abc` (FIPS 180-2).
+/// The expected staging path. It contains the SHA-256 of the volume handle `abc` (a FIPS 180-2 test vector).
 const STAGING: &str = "/kubelet/plugins/kubernetes.io/csi/csi.test/ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad/globalmount";
 
 #[derive(Clone)]
@@ -35,11 +35,11 @@ struct Driver {
     /// The node service capabilities.
     capabilities: &'static [u8],
     calls: Arc<Mutex<Vec<String>>>,
-    /// A method that fails.
+    /// The name of the gRPC method that is set to fail.
     broken: Arc<Mutex<&'static str>>,
 }
 
-/// Encodes a string or message field shorter than 128 bytes.
+/// Encodes a protobuf string or message field shorter than 128 bytes.
 fn field(number: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     [&[number << 3 | 2, content.len() as u8][..], &content].concat()
@@ -128,7 +128,7 @@ impl Driver {
     }
 }
 
-/// Creates the PVC `pv`, bound to a volume of this driver whose attachment failed.
+/// Creates the PVC `pv`, bound to a volume of this driver. The volume's VolumeAttachment reports a failure.
 fn provide(machine: &Machine) -> String {
     let secret = json!({"namespace": "system", "name": "key"});
     let csi = json!({"driver": NAME, "volumeHandle": "abc", "fsType": "xfs", "volumeAttributes": {"tier": "fast"},

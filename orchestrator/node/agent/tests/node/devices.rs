@@ -27,7 +27,7 @@ const GPU: &str = "example.com/gpu";
 const PLUGIN: &str = "kubelet/device-plugins/gpu.sock";
 const KUBELET: &str = "kubelet/device-plugins/kubelet.sock";
 
-/// The fake records the names of the methods that were called.
+/// A fake plugin that records the names of the methods that were called.
 #[derive(Clone, Default)]
 struct Fake(Arc<Mutex<Vec<String>>>);
 
@@ -161,7 +161,7 @@ fn instance(machine: &Machine, uid: &str, container: &str) -> String {
         .expect("an instance")
 }
 
-/// Returns the variable `GPU` of the newest instance of the container `c`.
+/// Returns the environment variable `GPU` of the newest instance of the container `c`.
 fn gpu_of(machine: &Machine, uid: &str) -> String {
     let config = machine.shims.config(&machine.shim_dir(uid), &instance(machine, uid, "c"));
     config.env.into_iter().find(|(name, _)| name == "GPU").expect("a device").1

@@ -18,7 +18,7 @@ use podium_shim_protocol::{
     Failure, FailureKind, PodConfig, PodStatus, Reply, Request, WallTime, paths, record,
 };
 
-/// All shims of one node; they outlive the agent, as shims do.
+/// The fake shims of one node. Like real shims, they outlive the agent.
 #[derive(Clone, Default)]
 pub(crate) struct FakeShims(Arc<Mutex<Inner>>);
 
@@ -105,12 +105,12 @@ impl FakeShims {
         state.containers.iter().find(|(config, _)| config.id == id).expect("a container").0.clone()
     }
 
-    /// The instances that a shim knows.
+    /// The IDs of the container instances that a shim has.
     pub(crate) fn ids(&self, dir: &Path) -> Vec<String> {
         self.shim(dir).ids()
     }
 
-    /// Signals that were sent to first processes.
+    /// The signals that were sent to the containers' init processes, with the container IDs.
     pub(crate) fn signals(&self, dir: &Path) -> Vec<(String, i32)> {
         self.shim(dir).state.lock().expect("a lock").signals.clone()
     }

@@ -28,7 +28,7 @@ pub(crate) struct FakeState {
     pub(crate) deleted: BTreeSet<String>,
     pub(crate) attached: BTreeSet<String>,
     pub(crate) config_maps: BTreeMap<String, Value>,
-    /// The text of the bundle `roots`.
+    /// The contents of the ClusterTrustBundle `roots`.
     pub(crate) roots: Option<String>,
     pub(crate) images: BTreeSet<String>,
     pub(crate) pull_error: Option<String>,
@@ -36,7 +36,7 @@ pub(crate) struct FakeState {
     pub(crate) tokens: usize,
     pub(crate) token_life: Option<Duration>,
     pub(crate) requests: usize,
-    /// The response for the next certificate request poll only.
+    /// The signer's response, which only the next poll of a certificate request receives.
     pub(crate) answer: Option<SignerResponse>,
     pub(crate) writes: usize,
     pub(crate) drivers: BuiltInDrivers,

@@ -33,7 +33,7 @@ fn disk(machine: &Machine) -> PathBuf {
     disk
 }
 
-/// Creates foreign mounts under a pod directory: the disk, and a tmpfs with one file.
+/// Creates two mounts under a pod directory that the agent does not own: the disk, and a tmpfs with one file.
 fn mount_in(volume: &Path, disk: &Path) -> [PathBuf; 2] {
     let points = ["disk", "tmpfs"].map(|name| volume.join(name));
     let [bound, tmpfs] = &points;

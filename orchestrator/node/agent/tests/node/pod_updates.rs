@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{FakeState, Machine};
 
-/// Containers `c0`, `c1`… where each size is both millicores and MiB.
+/// Builds a pod spec with containers `c0`, `c1`, and so on. Each size is that container's CPU in millicores and its memory in MiB.
 fn sized(sizes: &[u64]) -> Value {
     let container = |(index, size): (usize, &u64)| {
         let amounts = json!({"cpu": format!("{size}m"), "memory": format!("{size}Mi")});
@@ -98,7 +98,7 @@ async fn resize_updates_container_and_pod_cgroups() {
 }
 
 #[tokio::test]
-async fn log_outlives_its_pod() {
+async fn container_log_stays_readable_after_its_pod_is_deleted() {
     let machine = Machine::new();
     let agent = running(&machine, &[50]).await;
     let logs = machine.path("logs/ns_u_u/c0");

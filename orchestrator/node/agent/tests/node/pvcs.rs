@@ -27,7 +27,7 @@ const DRIVER: &str = "disks";
 struct Disks {
     storage: Storage,
     calls: Mutex<Vec<String>>,
-    /// Calls block while they are in this set.
+    /// The calls that are set to hang. A call blocks for as long as it is in this set.
     hanging: (Mutex<BTreeSet<String>>, Condvar),
 }
 
@@ -157,7 +157,7 @@ fn volume_is_staged_once_and_only_while_in_use_and_attached() {
 }
 
 #[test]
-fn pod_waits_for_its_pvc_and_for_read_write_once_pod_holder() {
+fn pod_waits_for_a_missing_pvc_and_for_a_read_write_once_pod_volume_in_use() {
     let (machine, _) = node(json!({"accessModes": ["ReadWriteOncePod"]}));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
@@ -306,7 +306,7 @@ fn host_path_pv_is_mounted_measured_and_keeps_its_files() {
 }
 
 #[test]
-fn fencing_permanently_terminates_only_the_volumes_pods() {
+fn fencing_a_volume_permanently_terminates_only_the_pods_that_use_it() {
     let (machine, disks) = node(json!({}));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {

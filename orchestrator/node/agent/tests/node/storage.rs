@@ -20,7 +20,7 @@ struct Inner {
     is_down: bool,
 }
 
-/// PVCs and ResourceClaims are in the namespace `ns`.
+/// Builds an object's key. PVCs and ResourceClaims are in the namespace `ns`.
 fn key(resource: GroupResource, name: &str) -> ObjectKey {
     let namespace =
         if [resources::PERSISTENT_VOLUME_CLAIMS, resources::RESOURCE_CLAIMS].contains(&resource) {

@@ -13,7 +13,7 @@ use super::{NodeContext, STATE, VoterParts};
 use crate::machine_api::local::BackupSessionFn;
 
 impl NodeContext {
-    /// Starts this machine's backup agent. A stored state copy is served even if no voter is reachable.
+    /// Starts this machine's backup agent. It serves its stored copy of the state backup even if no voter is reachable.
     pub(super) fn start_backup_agent(&self) -> Box<BackupSessionFn> {
         let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
         let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), spare });

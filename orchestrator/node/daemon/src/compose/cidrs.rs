@@ -11,14 +11,14 @@ use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
 use podium_types::kinds::podium::pod_network::NODE_PREFIX;
 
-/// The cluster DNS uses the tenth address of the Service CIDR.
+/// Offset of the cluster DNS address within the Service CIDR.
 const DNS_OFFSET: u32 = 10;
 
 /// CIDRs and well-known addresses of this node.
 #[derive(Clone, Copy)]
 pub(super) struct Ranges {
     pub(super) node_pods: Cidr,
-    /// The minimum cluster pod CIDR. The store may specify a larger one.
+    /// The smallest cluster pod CIDR that covers both the config and this node. The store may specify a larger one.
     pub(super) cluster_pods: Cidr,
     pub(super) services: Cidr,
     /// The node's own address in its pod CIDR.
@@ -49,7 +49,7 @@ impl Ranges {
     }
 }
 
-/// The smallest network that contains both the configured CIDR and the node's CIDR, which may come from an expanded range.
+/// Returns the smallest network that contains both the configured pod CIDR and this node's, which may come from an enlarged range.
 fn covering_cidr(first: Cidr, part: Cidr) -> Cidr {
     let lengths = (0..=first.prefix_length).rev();
     let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());

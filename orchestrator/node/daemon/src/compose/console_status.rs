@@ -23,7 +23,7 @@ pub(super) struct ReportedState {
     pub(super) cut_off: watch::Sender<Option<String>>,
     /// Whether the Node object is registered.
     pub(super) registered: watch::Sender<bool>,
-    /// The components' health check.
+    /// The health check of the node's components.
     pub(super) health_check: Arc<HealthCheck>,
 }
 
@@ -59,7 +59,7 @@ struct Reporter {
     /// Problem messages, most significant first.
     problems: [watch::Receiver<Option<String>>; 3],
     is_registered: watch::Receiver<bool>,
-    /// Updated on every health check, so that missing reports indicate a hang.
+    /// The node's health. It is updated on every check, so that PID 1 can take missing reports as a hang.
     health: watch::Receiver<Health>,
     health_check: Arc<HealthCheck>,
     started: Instant,

@@ -16,7 +16,7 @@ use crate::machine_api::Machines;
 use crate::machine_api::local::{Metrics, StatsFn, TakeImage, ThisMachine};
 
 impl NodeContext {
-    /// Starts replicating this machine's log. Returns the stored peer logs and the local machine API.
+    /// Starts replicating this machine's log to peers. Returns the peer logs stored here and the local machine API.
     pub(super) fn start_recorder(
         &self,
         os: Arc<OsUpgrader>,
@@ -54,7 +54,7 @@ impl NodeContext {
         (Arc::new(copies), Arc::new(machine))
     }
 
-    /// Access to all machines for a voter's API server.
+    /// Returns the backend through which a voter's API server reaches the machine API of any machine.
     pub(super) fn machines(&self, local: Arc<dyn MachineStreams>) -> Arc<Machines> {
         Arc::new(Machines {
             name: self.name.clone(),

@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use super::{NodeContext, SHUTDOWN_TIMEOUT};
 
 impl NodeContext {
-    /// Announces the addresses assigned to this node. The returned future waits at shutdown until other nodes take them over.
+    /// Announces the load balancer addresses assigned to this node. At shutdown, the returned future waits until other nodes take them
+    /// over.
     pub(super) fn start_announcer(
         &self,
         board: Arc<HeartbeatTable>,

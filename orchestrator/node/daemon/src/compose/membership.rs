@@ -56,7 +56,7 @@ pub(super) struct VoterParts {
 }
 
 impl VoterParts {
-    /// Enables API aggregation for APIServices. Call once pods are reachable.
+    /// Enables API aggregation for APIServices. Call it only after pods are reachable.
     pub(super) fn aggregate(&self, server: &Server) {
         server.set_aggregator(Arc::clone(&self.aggregator));
         let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
@@ -71,7 +71,7 @@ pub(super) fn any_voter(cluster: &Cluster) -> AnyVoter {
     AnyVoter { way, voters, turn: AtomicUsize::new(first.into()) }
 }
 
-/// Sets up a machine with a store replica. It runs the API server and admits itself.
+/// Sets up a machine with a store replica. Such a machine runs the API server and handles its own join request.
 pub(super) async fn voter(
     config: &MachineConfig,
     name: &str,
@@ -177,7 +177,7 @@ pub(super) fn worker(
     })
 }
 
-/// Runs credential renewal after the initial sync, because the CA may have rotated since this machine joined.
+/// Starts renewing the node's API credential after the initial sync, because the CA may have rotated since this machine joined.
 async fn renew_credential(
     name: String,
     at_first: PublishedKeys,

@@ -7,7 +7,7 @@ use podium_membership::netboot::Netboot;
 use super::NodeContext;
 
 impl NodeContext {
-    /// Any node can serve network boot. Admitting a machine requires a voter, which may write Machines.
+    /// Starts the network boot service. Any node can serve it, but only a voter can admit a machine, because that writes a Machine object.
     pub(super) fn start_netboot(&self) {
         if self.config.netboot.is_none() {
             return;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::NodeContext;
 use super::cidrs::Ranges;
 
-/// The initial pod MTU before overlay overhead. Adjusted later to match the machine's interface.
+/// The initial pod MTU, before overlay overhead is subtracted. It is adjusted later to match the machine's interface.
 const ETHERNET_MTU_BYTES: u32 = 1500;
 
 pub(super) fn open_dataplane(ranges: Ranges, overlay: &OverlayMode) -> anyhow::Result<Dataplane> {

@@ -17,7 +17,7 @@ use super::membership::any_voter;
 use super::{NodeContext, hand_over};
 use crate::store_key_rotation::StoreKeyRotator;
 
-/// Timeout for notifying another voter. Allows for a leader election first.
+/// Timeout for reporting a disk failure to another voter. It leaves time for a leader election.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 
@@ -39,8 +39,8 @@ impl NodeContext {
         told
     }
 
-    /// Transfers leadership and reports through other voters when the disk is failing, including just before exit if the store has stopped.
-    /// A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
+    /// When the disk is failing, transfers leadership and reports the failure through other voters. This also happens just before exit if
+    /// the store has stopped. A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
     pub(super) fn step_down_on_disk_failure(
         &self,
         mut findings: watch::Receiver<Vec<NodeProblem>>,
@@ -84,7 +84,7 @@ impl NodeContext {
     }
 }
 
-/// The other voters.
+/// Access to the other voters, for reporting this machine's disk failure.
 struct OtherVoters {
     client: RemoteClient,
     /// This machine's name.

@@ -56,7 +56,7 @@ fn shutdown(kind: ShutdownKind) -> Request {
     Request::Shutdown { kind, reason: "requested through the API".to_owned(), grace: GRACE }
 }
 
-/// Returns the config and its connectivity check results. The node process restarts whenever the active config changes.
+/// Returns the machine config and its connectivity check results. The node process restarts whenever the active config changes.
 async fn show() -> anyhow::Result<Value> {
     let (config, status) = init_client::fetch_config_and_status().await?;
     let text = query(Client::config_text).await?;

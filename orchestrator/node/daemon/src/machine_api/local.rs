@@ -48,7 +48,7 @@ pub(crate) type BackupSessionFn = dyn Fn() -> Connection + Send + Sync;
 /// The machine API implementation for the local machine.
 pub(crate) struct ThisMachine {
     pub(crate) name: String,
-    /// The flight recorder directory, which also holds replicated peer logs.
+    /// The directory with the logs of this machine's recent boots (the flight recorder) and the logs replicated from peers.
     pub(crate) recorder: PathBuf,
     /// Handler for OS image uploads.
     pub(crate) take_image: Box<TakeImage>,
@@ -163,7 +163,7 @@ impl MachineStreams for ThisMachine {
     }
 }
 
-/// The recorded part of a boot's log, sent before any following starts.
+/// The part of a boot's log that is already recorded. It is sent before any new lines are streamed.
 #[derive(Debug)]
 struct LogPage {
     text: String,
@@ -231,7 +231,7 @@ fn follow(log: KernelLog, shown: Option<Duration>) -> BoxStream<'static, io::Res
     parts.boxed()
 }
 
-/// Removes config values from validation errors. Permission to read the status does not include the config.
+/// Removes config values from validation errors. Permission to read the status does not include permission to read the config.
 fn without_secrets(mut status: MachineStatus) -> MachineStatus {
     for problem in &mut status.config.problems {
         problem.reason.truncate(rule(&problem.reason).len());

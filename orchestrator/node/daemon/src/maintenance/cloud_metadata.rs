@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use podium_init::hardware::dmi_attribute;
 use podium_node_common::http_client;
 
-/// The metadata address of all supported clouds.
+/// The address of the instance metadata service, which is the same on all supported clouds.
 pub(super) const ADDRESS: &str = "http://169.254.169.254";
-/// No cloud allows more than 256 KiB of user data.
+/// Maximum size of a response. No cloud allows more than 256 KiB of user data.
 const BYTES_MAX: usize = 512 << 10;
 
 /// A cloud's metadata service.
@@ -27,7 +27,7 @@ pub(super) struct Service {
 enum AuthMethod {
     None,
     Header(&'static str, &'static str),
-    /// Amazon's IMDSv2.
+    /// A session token, as in Amazon's IMDSv2.
     Token,
 }
 

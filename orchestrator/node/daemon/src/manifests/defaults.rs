@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 const LOCAL: &str = "local";
 const REPLICATED: &str = "replicated";
-/// With fewer voters, a replicated volume cannot survive the loss of one.
+/// Minimum number of voters for `replicated` to be the default StorageClass. With fewer, a replicated volume cannot survive the loss of
+/// one.
 const VOTERS_TO_REPLICATE: usize = 3;
 
 /// The default StorageClass for a given voter count. `None` if the cluster or its config already has a default.
@@ -20,14 +21,14 @@ pub(super) fn default_class<'a>(
     (!has_one).then_some(if voters >= VOTERS_TO_REPLICATE { REPLICATED } else { LOCAL })
 }
 
-/// The objects for the `local` class and NFS. The config's manifests take precedence.
+/// The objects for the `local` StorageClass and NFS. The config's manifests take precedence.
 pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
     let [driver, class, snapshots] = on_disks(LOCAL, LOCAL_DRIVER, default);
     let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
     without_overridden(config, vec![driver, nfs, class, snapshots])
 }
 
-/// The objects for the `replicated` class. The config's manifests take precedence.
+/// The objects for the `replicated` StorageClass. The config's manifests take precedence.
 pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
     without_overridden(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
 }

@@ -35,7 +35,7 @@ fn manifests(text: &str) -> Manifests {
     podium_init::config::decode(&yaml).expect("a config").cluster.manifests
 }
 
-/// A leader with a config of its own, on the cluster's store.
+/// Builds the manifest installer of a leader that has this config and uses the cluster's store.
 fn leader(store: &EphemeralStore, text: &str) -> ManifestInstaller {
     let pipeline = Pipeline::new(
         Arc::new(store.clone()),
@@ -192,7 +192,7 @@ async fn local_storage_class_is_created_once_and_stays_deleted() {
 }
 
 #[test]
-fn list_yields_its_items_with_yaml_1_1_scalars() {
+fn manifest_list_is_flattened_and_scalars_parse_as_yaml_1_1() {
     let text =
         "kind: List\nitems:\n- {apiVersion: v1, kind: A, metadata: {name: a}, spec: [0644, yes]}\n";
     let documents = manifests(text).documents().expect("YAML").into_iter();

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 /// Annotation that selects the node's primary address among those known to the cloud.
 const PROVIDED_ADDRESS: &str = "alpha.kubernetes.io/provided-node-ip";
-/// Set by a cloud's route controller.
+/// The Node condition that a cloud's route controller sets.
 const ROUTES_CONDITION: &str = "NetworkUnavailable";
 
 /// Annotates a Node with the machine's preferred address. Returns whether the Node changed.

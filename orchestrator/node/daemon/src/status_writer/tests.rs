@@ -14,7 +14,7 @@ use podium_uplink::worker::{AuthenticatedNode, Dial, NodeService, RemoteClient, 
 use serde_json::json;
 use tokio::sync::watch;
 
-/// Connects node `n1` to a voter in memory.
+/// An in-memory voter to which node `n1` connects.
 struct Voter(NodeService);
 
 impl Dial for Voter {

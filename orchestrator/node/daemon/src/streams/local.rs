@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-/// The containers of this node.
+/// Serves logs, exec and port forwarding for this node's containers, through the agent.
 pub(crate) struct Streams(pub(crate) Agent);
 
 impl PodStreams for Streams {

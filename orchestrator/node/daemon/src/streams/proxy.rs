@@ -16,11 +16,11 @@ use tokio_rustls::TlsStream;
 
 use super::remote;
 
-/// The pod stream backend of a voter's API server.
+/// The backend through which a voter's API server reaches the logs, exec and ports of pods on any node.
 pub(crate) struct PodStreamProxy {
     /// This node's name.
     pub(crate) name: String,
-    /// The containers of this node.
+    /// The backend for this node's own containers.
     pub(crate) local: Arc<dyn PodStreams>,
     /// Connections to the other machines.
     pub(crate) peers: Arc<Peers>,
@@ -43,7 +43,8 @@ impl PodStreamProxy {
         })
     }
 
-    /// Only piped input can back up. Other sessions keep the timeout, and notice a dead node sooner.
+    /// Opens a session for exec or attach. The TCP timeout is cleared only for piped input, which can cause backpressure. Other sessions
+    /// keep it, and notice a dead node sooner.
     async fn open_exec(
         &self,
         node: &str,

@@ -25,11 +25,11 @@ use super::wire::{
     StreamExit, StreamRequest, StreamResponse,
 };
 
-/// A machine's report is a few KiB.
+/// Maximum number of chunks in a machine's status report, which is a few KiB.
 const REPORT_PARTS_MAX: usize = 8;
-/// Usage takes about 1 KiB per pod and per container. A config is no larger.
+/// Maximum number of chunks in a resource usage response, which takes about 1 KiB per pod and per container. A machine config is no larger.
 const USAGE_PARTS_MAX: usize = 64;
-/// Limit on JSON objects and arrays in a response. Usage has about fifteen per pod and per container.
+/// Maximum number of JSON objects and arrays in a response. Resource usage has about fifteen per pod and per container.
 const OBJECTS_MAX: usize = 20_000;
 
 /// Streams a pod's log from the remote node.
@@ -287,7 +287,7 @@ async fn open<S: Session>(mut session: S, stream_request: StreamRequest) -> Resu
     response.accepted().map(|()| session)
 }
 
-/// Opens a stream with a request that older Podium versions do not support.
+/// Opens a stream with a request that the remote machine may not support, if it runs an older Podium version.
 async fn open_newer<S: Session>(
     mut session: S,
     stream_request: StreamRequest,

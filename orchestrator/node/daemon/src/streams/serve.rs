@@ -21,7 +21,7 @@ use super::wire::{
     StreamExit, StreamRequest, StreamResponse,
 };
 
-/// Output queue length. A slow client causes backpressure instead of memory growth.
+/// Number of output chunks that may be queued. A slow client causes backpressure instead of memory growth.
 const PARTS_WAITING: usize = 4;
 
 /// Serves one session. The client has already been authenticated.
@@ -180,7 +180,7 @@ fn document(value: impl serde::Serialize) -> stream::BoxStream<'static, std::io:
     stream::iter([text]).boxed()
 }
 
-/// Receives a file, requesting it only when `take` starts reading. It may be rejected before it is complete.
+/// Receives a file, and asks the client to send it only when `take` starts reading. `take` may reject the file before it is complete.
 async fn receive_file<S, F>(
     session: S,
     bytes: u64,
@@ -219,7 +219,7 @@ where
     Ok(())
 }
 
-/// Forwards `bytes` bytes, or the read error.
+/// Forwards exactly `bytes` bytes from the session to the channel, or the error that interrupts reading.
 async fn receive(
     incoming: &mut (impl AsyncRead + Unpin),
     bytes: u64,

@@ -22,7 +22,7 @@ pub(super) const FRAME_BYTES: usize = 256 * 1024;
 pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 /// Timeout for sending a frame or receiving an expected one.
 pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the other end may take to accept input or output, which a user's process consumes at its own pace. The kubelet's idle
+/// How long the other end may take to accept input or output, which a user's process consumes at its own pace. It equals the kubelet's idle
 /// timeout for streams.
 pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
 
@@ -41,7 +41,8 @@ pub(super) enum StreamRequest {
     MachineLog { machine: String, options: BootLog },
     /// Read the machine's status report as one output chunk.
     MachineReport { machine: String },
-    /// Upload an OS image to the inactive slot. The client sends it on request, and a second response follows when it is written.
+    /// Upload an OS image to the inactive boot slot. The client sends the image when the server asks for it, and a second response follows
+    /// once it is written.
     MachineImage { machine: String, image: OsImage, bytes: u64 },
     /// Connect to a port on the pod IP.
     Reach { pod: Pod, port: u16 },
@@ -73,7 +74,7 @@ pub(super) struct LogParams {
     container: String,
     follow: bool,
     previous: bool,
-    /// Nanoseconds since 1970.
+    /// The time of the earliest log entry to return, in nanoseconds since the Unix epoch.
     since: Option<i128>,
     tail_lines: Option<u64>,
     timestamps: bool,
@@ -97,9 +98,9 @@ pub(super) enum StreamResponse {
     Open,
     /// The request was rejected with this API status.
     Refused { code: u16, message: String },
-    /// The checks that an image has failed: reason, message and field of each.
+    /// The OS image was rejected. Each cause is the reason, message and field of a failed check.
     Unfit { message: String, causes: Vec<(String, String, String)> },
-    /// The image is in its slot.
+    /// The OS image has been written to the inactive boot slot.
     Taken,
     /// The images loaded from the archive.
     Loaded(Vec<LoadedImage>),

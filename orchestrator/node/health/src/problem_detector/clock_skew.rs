@@ -4,18 +4,20 @@
 
 use super::NodeProblem;
 
-/// Hardware clocks count whole seconds, so machines that have just booted differ by up to one.
+/// The clock offset above which skew is reported. Hardware clocks count whole seconds, so machines that have just booted differ by up to
+/// one.
 const SKEWED_MILLISECONDS: u64 = 2000;
-/// The condition clears below this offset.
+/// The clock offset below which the skew condition clears.
 const CLEAR_MILLISECONDS: u64 = 1000;
-/// Consecutive checks needed to change state. Machines step their clocks at different moments, and a single response may be delayed.
+/// Number of consecutive checks needed to raise or clear the condition. Machines step their clocks at different moments, and a single
+/// response may be delayed.
 const DEBOUNCE_CHECKS: u32 = 3;
 
 /// The offset of the local clock from one peer's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ClockSample {
     pub(super) peer: String,
-    /// Negative if the local clock is behind.
+    /// How far the local clock is ahead of the peer's. Negative if it is behind.
     pub(super) ahead_milliseconds: i64,
     /// The measurement error: half the round-trip time.
     pub(super) error_milliseconds: u64,
@@ -24,9 +26,9 @@ pub(super) struct ClockSample {
 /// Clock skew detector with hysteresis.
 #[derive(Debug, Default)]
 pub(super) struct Skew {
-    /// The reported problem and the offset when it was reported.
+    /// The clock offset in milliseconds at the time of the report, and the reported problem.
     reported: Option<(i64, NodeProblem)>,
-    /// Consecutive checks that disagreed with the reported state.
+    /// Number of consecutive checks that disagreed with the reported state.
     against: u32,
 }
 
@@ -53,7 +55,8 @@ impl Skew {
     }
 }
 
-/// The minimum offset from a majority of peers, all in the same direction.
+/// Returns the smallest offset in milliseconds and the problem to report, if the clock differs from a majority of peers by more than
+/// `limit` in the same direction.
 fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
     let sides = [(1, "ClockAhead", "ahead of"), (-1, "ClockBehind", "behind")];
     sides.into_iter().find_map(|(sign, reason, side)| {
@@ -76,7 +79,7 @@ fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
 mod tests {
     use super::*;
 
-    /// The message after the given number of checks against n1, n2…
+    /// Runs this many checks against peers n1, n2, and so on, and returns the problem's message.
     fn after(skew: &mut Skew, checks: u32, ahead: &[i64], error: u64) -> Option<String> {
         let reading = |(ahead, number): (&i64, u32)| ClockSample {
             peer: format!("n{number}"),

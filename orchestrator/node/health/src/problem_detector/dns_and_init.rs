@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 4;
 /// Maximum message length, because field names come from the config.
 const MESSAGE_CHARS_MAX: usize = 600;
 
-/// The problem for upstream nameservers that do not respond to queries.
+/// Returns the node problem to report if upstream nameservers do not respond to queries.
 pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
     let is_own = |it: &&Upstream| it.domains.iter().any(|domain| domain == ".");
     let is_silent = |it: &&Upstream| it.silent_since.is_some();
@@ -35,7 +35,8 @@ pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
     Some(NodeProblem { condition: "NameserversSilent", reason, message })
 }
 
-/// The problem for a rejected or rolled-back config. Reports only field locations, because validation errors may quote secrets.
+/// Returns the node problem to report for a rejected or rolled-back machine config. Reports only field locations, because validation errors
+/// may quote secrets.
 pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
     let location = |problem: &Problem| {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };

@@ -24,12 +24,12 @@ use super::path_mtu::SMALL_BYTES;
 
 const HEADER_BYTES: usize = 16;
 const SEALED_BYTES: usize = HEADER_BYTES + 32;
-/// IP and UDP header sizes. With IPv6, the smallest packet exceeds its nominal size by the difference.
+/// Combined size of the IP and UDP headers. IPv6 headers are larger, so the smallest probe then exceeds its nominal size by the difference.
 const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
 const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
-/// Reply queue length, larger than one round needs.
+/// Capacity of the reply queue, which is more than one probe round needs.
 const WAITING_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ struct EchoHeader {
 /// A reply with its monotonic and wall-clock arrival time.
 type EchoReply = (EchoHeader, Instant, i64);
 
-/// One peer's replies in a round.
+/// One peer's replies in a probe round.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ProbeResults {
     /// The packet sizes that got a reply.
@@ -53,7 +53,7 @@ pub(super) struct ProbeResults {
     pub(super) clock: Option<(i64, u64)>,
 }
 
-/// An echo client that also responds to requests until dropped.
+/// A UDP echo client, which also responds to peers' requests until dropped.
 pub(super) struct Echo {
     socket: Arc<UdpSocket>,
     key: hmac::Key,
@@ -87,8 +87,8 @@ impl Echo {
         Ok(Self { socket, key, round, arrivals })
     }
 
-    /// Sends each peer packets of its sizes. Waits up to the timeout for every peer's reply to its last packet, then a fifth of the timeout
-    /// for reordered replies.
+    /// Sends each peer one packet of each size listed for it. Waits up to the timeout for every peer's reply to its last packet, then a
+    /// fifth of the timeout for reordered replies.
     pub(super) async fn probe(
         &mut self,
         targets: &[(SocketAddr, Vec<u16>)],
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_peers_with_the_token_reply_to_all_sizes() {
+    async fn peer_replies_to_probes_of_any_size_only_if_it_has_the_cluster_token() {
         let [mut prober, peer, stranger] =
             [b"ours", b"ours", b"else"].map(|token| Echo::open(ANY, token).expect("a port"));
         let sizes = vec![1500, SMALL_BYTES];

@@ -18,9 +18,10 @@ use super::NodeProblem;
 
 /// The type of the Node's condition.
 pub const CONDITION: &str = "DiskFailing";
-/// The state file, on tmpfs.
+/// The file that preserves a disk failure across process restarts. It is on tmpfs.
 pub const STATE_FILE: &str = "/run/podium/disk-failing";
-/// Hold time of the condition. Limits voter changes per disk, and lets a temporarily busy disk recover.
+/// How long the condition stays set after the last observed failure. This limits how often one disk causes a change of voters, and lets a
+/// temporarily busy disk recover.
 const HOLD_TIME: Duration = Duration::from_secs(3600);
 const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";

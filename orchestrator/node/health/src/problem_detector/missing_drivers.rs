@@ -30,7 +30,7 @@ pub(super) struct Bus {
 }
 
 impl Bus {
-    /// `sys` is the sysfs mount point.
+    /// Creates the scanner. `sys` is the sysfs mount point.
     pub(super) fn new(sys: &Path) -> Self {
         Self { folder: sys.join("bus/pci/devices"), known: BTreeMap::new() }
     }
@@ -63,7 +63,7 @@ fn read(folder: &Path) -> Option<Device> {
     (!folder.join("physfn").exists()).then_some(Device { kind, id, address })
 }
 
-/// The problem for devices without a driver.
+/// Returns the node problem to report for devices without a driver, if there are any.
 pub(super) fn to_problem(devices: &[Device]) -> Option<NodeProblem> {
     let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.address);
     let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();

@@ -8,13 +8,14 @@
 
 use std::cmp::Reverse;
 
-/// The smallest probe: headers plus the [`super::echo`] payload.
+/// Size of the smallest probe: headers plus the [`super::echo`] payload.
 pub(super) const SMALL_BYTES: u16 = 76;
-/// Sizes probed per round. The exact MTU takes four rounds, or five with jumbo frames.
+/// Number of packet sizes probed per round. Finding the exact MTU takes four rounds, or five with jumbo frames.
 const SEARCH_STEPS: u32 = 8;
-/// Consecutive misses that confirm a limit. At 20% loss in each direction, this happens by chance once in 200,000 times.
+/// Number of consecutive lost full-size probes that confirm a lower MTU. At 20% loss in each direction, this happens by chance once in
+/// 200,000 times.
 const MISSES: u32 = 12;
-/// Rounds without any reply after which a peer's state is reset.
+/// Number of probe rounds without any reply after which a peer's MTU search is reset.
 const SILENCES: u32 = 10;
 
 /// The path MTU search state for one peer.
@@ -25,14 +26,14 @@ pub(super) struct PathMtu {
     passes: u16,
     /// The smallest size above `passes` that got no reply in the last round.
     fails: u16,
-    /// Rounds of this search with some reply, but none to the full-size probe.
+    /// Number of rounds in this search in which smaller probes got a reply but the full-size one did not.
     misses: u32,
     silences: u32,
     limit: Option<u16>,
 }
 
 impl PathMtu {
-    /// Starts from the interface MTU.
+    /// Creates the search state, assuming at first that the path MTU equals the interface MTU.
     pub(super) fn new(link_mtu: u16) -> Self {
         let link_mtu = link_mtu.max(SMALL_BYTES);
         Self { link_mtu, passes: SMALL_BYTES, fails: link_mtu, misses: 0, silences: 0, limit: None }
@@ -82,7 +83,7 @@ impl PathMtu {
         }
     }
 
-    /// Whether the next round should come at once.
+    /// Whether a search is in progress, so that the next probe round should start immediately.
     pub(super) fn is_searching(&self) -> bool {
         (1..MISSES).contains(&self.misses) && self.silences == 0
     }
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn path_mtu_is_tracked_until_limit_or_peer_disappears() {
+    fn path_mtu_follows_changes_and_resets_when_the_peer_stops_responding() {
         let mut path = PathMtu::new(1500);
         for limit in [1400, 1280, 1450] {
             check(&mut path, |size| size <= limit);

@@ -14,7 +14,8 @@ use super::clock_skew::{ClockSample, Skew};
 use super::echo::Echo;
 use super::path_mtu::PathMtu;
 
-/// Peers probed from each group: voters, which every node must reach, and successors by name, so that every node is probed.
+/// Number of peers probed from each of two groups: the voters, which every node must reach, and the next nodes in name order, so that every
+/// node is probed.
 const PEERS_PER_GROUP: usize = 2;
 /// Reply timeout, longer than a round trip around the world.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);

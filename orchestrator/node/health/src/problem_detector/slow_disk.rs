@@ -13,17 +13,19 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{NodeProblem, failing_disk};
 
-/// Per-request threshold for a slow disk, cleared at half this value. A hard disk takes 5 to 20 ms to seek and flush.
+/// Average time per request above which a disk is slow. The problem clears at half this value. A hard disk takes 5 to 20 ms to seek and
+/// flush.
 const SLOW: Duration = Duration::from_millis(50);
-/// Busy time with only slow requests before the disk is reported. Longer than a cache flush.
+/// How long the disk must be busy with only slow requests before it is reported. This is longer than a cache flush takes.
 const SLOW_DURATION: Duration = Duration::from_secs(3);
-/// Per-request threshold for a failing disk. No healthy disk is this slow, even under emulation.
+/// Average time per request above which a disk is failing. No healthy disk is this slow, even under emulation.
 const DYING: Duration = Duration::from_millis(250);
-/// Busy time without a faster request before the disk counts as failing. Occasional two-second stalls do not qualify.
+/// How long the disk must be busy without a request below the failing threshold before it counts as failing. Occasional two-second stalls
+/// do not qualify.
 const FAILING_DURATION: Duration = Duration::from_secs(20);
-/// Every 256 KiB counts as one more request, which corresponds to a threshold of 5 MB/s.
+/// Number of sectors (256 KiB) that count as one additional request. For large transfers, a disk is thus slow below 5 MB/s.
 const SECTORS_A_REQUEST: u64 = 512;
-/// Number of fast checks that clear the problem, and of idle checks before a probe write.
+/// Number of consecutive checks with a fast disk that clear the problem. Also the number with an idle disk before a probe write.
 const CHECKS: u32 = 3;
 
 /// Block device counters since boot.
@@ -32,7 +34,7 @@ struct Counts {
     finished: u64,
     sectors: u64,
     busy_milliseconds: u64,
-    /// A current value, not cumulative.
+    /// The number of requests currently in flight. Unlike the other fields, it is not cumulative.
     in_flight: u64,
 }
 
@@ -47,7 +49,7 @@ impl Counts {
     }
 }
 
-/// The slow disk decision logic. Pure.
+/// Decides from I/O counters whether a disk is slow. It does no I/O itself.
 #[derive(Debug, Default)]
 struct SlowDiskDetector {
     disk: String,
@@ -177,7 +179,7 @@ mod tests {
         SlowDiskDetector { disk: "/dev/sda".to_owned(), factor, ..SlowDiskDetector::default() }
     }
 
-    /// The message after `seconds`, with the given I/O counts in each second.
+    /// Simulates `seconds` with the given I/O counts in each second, and returns the problem's message.
     fn after(
         detector: &mut SlowDiskDetector,
         seconds: u32,

@@ -25,13 +25,13 @@ use crate::{Intent, LifecycleEvent, Phase, PodCommand, PodEvent, PodLifecycle, R
 
 pub(super) const COMPONENT: &str = "kubelet";
 
-/// The work that is held for a quarantined pod.
+/// The events and commands that are held back for a quarantined pod, one whose processing is suspended after a panic.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Quarantine {
     retry_at: Duration,
     /// The newest version of the pod.
     pod: Arc<Pod>,
-    /// The lifecycle could not be created, and the entry holds a placeholder.
+    /// Whether the panic happened while creating the pod's lifecycle, so that the entry holds only a placeholder.
     is_new: bool,
     recovered: Option<RecoveredState>,
     events: Vec<PodEvent>,
@@ -41,7 +41,7 @@ pub(super) struct Quarantine {
 }
 
 impl Quarantine {
-    /// Whether an event calls for a retry. A status update does not, because a retry may cause one.
+    /// Whether this event should trigger a retry of the quarantined pod. A status update does not, because a retry may itself cause one.
     pub(super) fn is_ended_by(&self, event: &PodEvent) -> bool {
         let PodEvent::Desired(pod) = event else {
             return matches!(
@@ -60,7 +60,7 @@ impl Quarantine {
             || old.deletion_timestamp != new.deletion_timestamp
     }
 
-    /// Holds an event. Of the kinds that repeat without a command only the last is kept, which bounds the list.
+    /// Holds back an event. For kinds of event that can recur without a command, only the latest is kept, which bounds the list.
     fn hold(&mut self, event: PodEvent) {
         use PodEvent::{Desired, Evicted, NodeAddressesChanged, ReferencesChanged, Removed, Tick};
         if matches!(
@@ -85,7 +85,7 @@ impl Quarantine {
 }
 
 impl NodePods {
-    /// Adds a pod whose lifecycle could not be created.
+    /// Adds a pod in quarantine, because creating its lifecycle panicked.
     pub(super) fn begin_suspended(
         &mut self,
         now: Now,
@@ -118,7 +118,7 @@ impl NodePods {
         entry.abandon_if_ending(now, out);
     }
 
-    /// Repeats the work that is held for a pod.
+    /// Retries the events and commands that were held back for a quarantined pod.
     pub(super) fn retry(&mut self, now: Now, uid: &str, out: &mut Vec<NodeCommand>) {
         // Taken out, so that admission does not count the pod against itself.
         let Some(mut entry) = self.pods.remove(uid) else { return };
@@ -141,7 +141,7 @@ impl Entry {
         self.quarantine.as_ref().map(|it| it.retry_at).or(self.wake)
     }
 
-    /// Passes an event to the lifecycle, or holds it.
+    /// Passes an event to the pod's lifecycle, or holds it back if the pod is quarantined.
     pub(super) fn take(&mut self, now: Now, event: PodEvent, out: &mut Vec<NodeCommand>) {
         self.take_with(PodLifecycle::step, now, event, out);
     }
@@ -189,7 +189,7 @@ impl Entry {
         }
     }
 
-    /// Begins or extends the quarantine.
+    /// Begins or extends the pod's quarantine, which suspends its processing after a panic.
     fn suspend(&mut self, now: Now, panic: &Panic, out: &mut Vec<NodeCommand>) -> &mut Quarantine {
         self.record(Severity::Warning, PANICKED, panic.event_message(), out);
         let pod = Arc::clone(self.lifecycle.pod());
@@ -213,7 +213,7 @@ impl Entry {
         }
     }
 
-    /// Takes a quarantined pod down by force if it is deleted or evicted.
+    /// Forcibly tears down a quarantined pod if it is deleted or evicted.
     pub(super) fn abandon_if_ending(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         let Some(held) = self.quarantine.as_ref().filter(|_| !self.is_abandoned) else { return };
         let old = &self.lifecycle;
@@ -242,7 +242,7 @@ impl Entry {
         self.take(now, PodEvent::Tick, out);
     }
 
-    /// Records an Event past the queue, which a command that panicked may block.
+    /// Records an Event, bypassing the command queue, which a command that panicked may be blocking.
     fn record(
         &self,
         severity: Severity,
@@ -260,7 +260,7 @@ impl Entry {
     }
 }
 
-/// The pod without any field that may have caused the panic.
+/// Returns a copy of the pod with only its identity, and so without any field that may have caused the panic.
 fn identity(pod: &Pod) -> Arc<Pod> {
     let (from, mut bare) = (&pod.metadata, Pod::default());
     bare.metadata.uid.clone_from(&from.uid);

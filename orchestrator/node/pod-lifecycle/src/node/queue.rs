@@ -49,9 +49,9 @@ impl PodCommand {
 /// The waiting commands of one pod.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CommandQueue {
-    /// Commands waiting for the running barrier.
+    /// The commands that wait for the running barrier command. `None` if no barrier is running.
     behind_barrier: Option<VecDeque<PodCommand>>,
-    /// Commands waiting for the running serial command.
+    /// The commands that wait for the running serial command. `None` if none is running.
     serial: Option<VecDeque<PodCommand>>,
 }
 
@@ -150,7 +150,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_begin_once_in_order_and_behind_their_barrier(steps in steps()) {
+        fn commands_start_once_in_order_and_wait_for_earlier_barriers(steps in steps()) {
             let mut queue = CommandQueue::default();
             let mut running = Vec::<(u32, Dispatch)>::new();
             let mut begun = Vec::<(u32, Dispatch)>::new();

@@ -181,7 +181,7 @@ fn orphaned_pod_is_torn_down() {
 }
 
 #[test]
-fn pod_missing_from_stale_first_list_returns_unless_deleted() {
+fn pod_omitted_by_a_stale_first_list_is_added_again_unless_deleted() {
     let mut node = Node::new();
     node.list(&[], &[left("u", "p"), left("v", "q")]);
     let wanted = pod("u", "p", requesting(100));

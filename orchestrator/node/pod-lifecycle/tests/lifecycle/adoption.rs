@@ -10,7 +10,7 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// A job that fails twice and then succeeds, beside one that succeeds, after an init container.
+/// Builds a pod with an init container and two containers: one fails twice and then succeeds, and the other succeeds at once.
 fn job() -> Node {
     let script = Script {
         containers: [
@@ -38,7 +38,7 @@ fn end(node: &Node) -> (Phase, Vec<(String, i32, Option<i32>)>) {
 }
 
 #[test]
-fn adoption_at_any_point_reaches_the_same_outcome() {
+fn agent_restart_at_any_step_does_not_change_the_pod_outcome() {
     let mut undisturbed = job();
     undisturbed.bind(Ok(()));
     let limit = seconds(10_000);
@@ -64,7 +64,7 @@ fn adoption_at_any_point_reaches_the_same_outcome() {
 }
 
 #[test]
-fn repeated_agent_crashes_reach_the_same_outcome() {
+fn repeated_agent_crashes_do_not_change_the_pod_outcome() {
     let mut node = job();
     node.bind(Ok(()));
     let limit = seconds(10_000);

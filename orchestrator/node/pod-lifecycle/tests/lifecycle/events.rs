@@ -16,7 +16,7 @@ fn script(container: &str, behaviours: Vec<Behaviour>) -> Script {
 }
 
 #[test]
-fn first_start_pulls_creates_and_starts() {
+fn first_start_records_pull_create_and_start_events() {
     let mut node = Node::new(pod(&[], &["redis"], "Always"), Script::default());
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("redis"));
@@ -147,7 +147,7 @@ fn crashing_container_backs_off() {
 }
 
 #[test]
-fn killed_container_runs_again_within_a_second_the_first_time() {
+fn container_restarts_within_a_second_after_its_first_kill() {
     let script = Script {
         present: ["img:1".to_owned()].into(),
         effect_takes: Duration::from_millis(50),
@@ -178,7 +178,7 @@ fn oom_kill_is_reported_as_oom_killed() {
 }
 
 #[test]
-fn liveness_probe_kills_and_restarts() {
+fn failed_liveness_probe_kills_and_restarts_the_container() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["containers"][0]["livenessProbe"] =
         json!({"httpGet": {"port": 1}, "periodSeconds": 5, "failureThreshold": 2});
@@ -250,7 +250,7 @@ fn pod_waits_for_readiness_gate() {
 }
 
 #[test]
-fn deleted_pod_is_stopped_with_its_signal_first() {
+fn deleted_pod_gets_its_stop_signal_before_its_object_is_removed() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("c"));
@@ -289,7 +289,7 @@ fn stop_signal_waits_for_endpoint_draining_or_timeout() {
 }
 
 #[test]
-fn pod_stopping_without_deletion_first_becomes_unready() {
+fn pod_becomes_unready_before_node_shutdown_signals_it() {
     let script = Script { withdrawal_takes: Duration::from_millis(300), ..Script::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script);
     node.bind(Ok(()));
@@ -303,7 +303,7 @@ fn pod_stopping_without_deletion_first_becomes_unready() {
 }
 
 #[test]
-fn container_that_ignores_the_signal_is_killed_after_the_grace() {
+fn container_that_ignores_the_stop_signal_is_killed_after_the_grace_period() {
     let behaviour = Behaviour { stops_after: None, ..Behaviour::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script("c", vec![behaviour]));
     node.bind(Ok(()));
@@ -317,7 +317,7 @@ fn container_that_ignores_the_signal_is_killed_after_the_grace() {
 }
 
 #[test]
-fn grace_can_be_shortened_while_it_runs() {
+fn grace_period_can_be_shortened_during_termination() {
     let behaviour = Behaviour { stops_after: None, ..Behaviour::default() };
     let mut node = Node::new(pod(&[], &["c"], "Always"), script("c", vec![behaviour]));
     node.bind(Ok(()));
@@ -365,7 +365,7 @@ fn failed_post_start_hook_restarts_the_container() {
 }
 
 #[test]
-fn container_after_a_post_start_hook_waits_for_it() {
+fn next_container_waits_for_the_previous_post_start_hook() {
     let mut spec = pod(&[], &["proxy", "app"], "Always");
     spec["spec"]["containers"][0]["lifecycle"] = json!({"postStart": {"exec": {"command": ["x"]}}});
     let mut node = Node::new(spec, Script { hook_takes: seconds(9), ..Script::default() });
@@ -434,7 +434,7 @@ fn rejected_pod_fails_without_starting() {
 }
 
 #[test]
-fn lost_shim_means_a_new_sandbox_and_one_restart() {
+fn shim_crash_recreates_the_sandbox_and_restarts_containers_once() {
     let mut node =
         Node::new(pod(&["i"], &["c"], "Always"), script("i", vec![Behaviour::exit(1, 0)]));
     node.bind(Ok(()));
@@ -523,7 +523,7 @@ fn terminating_pod_runs_only_its_readiness_probe() {
 }
 
 #[test]
-fn active_deadline_ends_the_pod() {
+fn pod_fails_when_its_active_deadline_passes() {
     let mut spec = pod(&[], &["c"], "Always");
     spec["spec"]["activeDeadlineSeconds"] = json!(20);
     let mut node = Node::new(spec, Script::default());

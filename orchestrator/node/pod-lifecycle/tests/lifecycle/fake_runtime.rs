@@ -56,7 +56,7 @@ pub(crate) struct Script {
     pub(crate) volumes: VecDeque<String>,
     /// A fixed probe result per container. The default is success.
     pub(crate) probes: BTreeMap<String, ProbeOutcome>,
-    /// Hooks that fail, and how long hooks take.
+    /// Whether lifecycle hooks fail.
     pub(crate) hooks_fail: bool,
     pub(crate) hook_takes: Duration,
     /// The duration of endpoint draining.
@@ -66,7 +66,7 @@ pub(crate) struct Script {
     /// Scripted resize failures: rejection by the node, and an error from the kernel.
     pub(crate) resize_rejection: Option<Rejection>,
     pub(crate) resize_fails: Option<String>,
-    /// How long each effect takes.
+    /// How long each command takes to execute.
     pub(crate) effect_takes: Duration,
 }
 
@@ -167,7 +167,7 @@ impl Node {
         self.restart(true);
     }
 
-    /// The machine loses power and boots: processes and mounts are gone.
+    /// Simulates a power loss and reboot, after which all processes and mounts are gone.
     pub(crate) fn reboot(&mut self) {
         self.shim = false;
         self.live.clear();
@@ -230,7 +230,7 @@ impl Node {
         self.restart(true);
     }
 
-    /// Kills a container's first process.
+    /// Kills a container's init process.
     pub(crate) fn kill_container(&mut self, container: &str) {
         if let Some(instance) =
             self.live.keys().find(|instance| instance.container == container).cloned()
@@ -254,7 +254,7 @@ impl Node {
         self.update(serde_json::from_value(pod).expect("a pod"));
     }
 
-    /// The conditions in the API beyond those that every pod has, as `type reason`.
+    /// Returns the pod's conditions in the API, other than those that every pod has, each as `type reason`.
     pub(crate) fn extra_conditions(&self) -> Vec<String> {
         let all = self.pod.status.iter().flat_map(|it| it.conditions.iter().flatten()).skip(4);
         all.map(|it| format!("{} {}", it.type_, it.reason.as_deref().unwrap_or("-"))).collect()
@@ -275,14 +275,14 @@ impl Node {
         self.execute(out);
     }
 
-    /// Lets time pass until nothing is due before the limit.
+    /// Advances virtual time by this duration, processing everything that becomes due.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.advance(end) {}
         self.now = end;
     }
 
-    /// Lets time pass until the condition holds; panics after an hour of virtual time.
+    /// Advances virtual time until the condition holds. Panics after an hour.
     pub(crate) fn run_until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         let end = self.now + Duration::from_secs(3600);
         while !condition(self) {
@@ -323,7 +323,7 @@ impl Node {
         true
     }
 
-    /// Applies an effect when its result is delivered, so that an earlier restart sees the old state.
+    /// Delivers a command's result, and only then applies its effect, so that an agent restart before delivery sees the old state.
     fn deliver(&mut self, event: PodEvent) {
         match &event {
             PodEvent::VolumesReady => self.volumes = true,

@@ -33,7 +33,7 @@ fn ephemeral_containers_run_once_and_do_not_affect_the_pod() {
 }
 
 #[test]
-fn pod_that_hangs_in_its_initialisation_can_be_debugged() {
+fn ephemeral_container_starts_while_an_init_container_hangs() {
     let mut node = Node::new(pod(&["i"], &["c"], "Always"), Script::default());
     node.bind(Ok(()));
     debug(&mut node, &["d"]);

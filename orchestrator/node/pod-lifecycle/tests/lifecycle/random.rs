@@ -13,7 +13,7 @@ fn seconds(n: u64) -> Duration {
 }
 
 #[test]
-fn restart_policy_decides_by_the_exit_code() {
+fn container_restarts_according_to_restart_policy_and_exit_code() {
     let table = [
         ("Always", 0, true),
         ("Always", 1, true),
@@ -42,7 +42,7 @@ fn restart_policy_decides_by_the_exit_code() {
 }
 
 #[test]
-fn crashes_are_restarted_at_once_then_after_doubling_delays() {
+fn crashed_container_restarts_at_once_then_after_doubling_delays() {
     let script = Script {
         containers: [("c".to_owned(), vec![Behaviour::exit(1, 1)])].into(),
         ..Script::default()
@@ -99,7 +99,7 @@ fn init_containers_run_one_after_the_other_before_the_rest() {
 }
 
 #[test]
-fn failed_init_container_fails_a_pod_that_never_restarts() {
+fn failed_init_container_fails_the_pod_if_restart_policy_is_never() {
     let script = Script {
         containers: [("i".to_owned(), vec![Behaviour::exit(1, 5)])].into(),
         ..Script::default()
@@ -127,7 +127,7 @@ fn node_shutdown_stops_pod_and_reboot_restarts_it() {
 }
 
 #[test]
-fn halted_pod_that_is_deleted_leaves_nothing() {
+fn pod_stopped_for_node_shutdown_is_cleaned_up_when_deleted() {
     let mut node = Node::new(pod(&[], &["c"], "Always"), Script::default());
     node.bind(Ok(()));
     node.run_until("running", |node| node.is_running("c"));

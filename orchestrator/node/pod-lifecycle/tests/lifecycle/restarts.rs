@@ -20,7 +20,7 @@ fn running(pod: Value, behaviours: Vec<Behaviour>) -> Node {
     node
 }
 
-/// The seconds that a container waits after each of these runs.
+/// Returns the restart delay in seconds after each of these runs of a container.
 fn waits(annotations: Value, runs: &[u64]) -> Vec<u64> {
     let crashes = runs.iter().map(|seconds| Behaviour::exit(*seconds, 1)).collect();
     let mut node = running(pod(&[], &["c"], "Always"), crashes);
@@ -59,7 +59,8 @@ fn restart_rules_override_container_and_pod_policy() {
     }
 }
 
-/// Terminates a pod whose container exits with 0, then reboots. The flag selects whether the API received the status.
+/// Terminates a pod whose container exits with 0, then reboots. `is_reported` selects whether the API received the status before the
+/// reboot.
 fn ended_by(event: PodEvent, policy: &str, is_reported: bool) -> Node {
     let mut node = running(pod(&[], &["c"], policy), Vec::new());
     let before = Arc::clone(&node.pod);
@@ -87,7 +88,7 @@ fn pod_interrupted_by_shutdown_restarts_or_fails_as_disrupted() {
 }
 
 #[test]
-fn evicted_pod_fails_and_is_disrupted_unless_it_broke_its_own_limit() {
+fn evicted_pod_fails_and_is_marked_disrupted_unless_it_exceeded_its_own_limit() {
     let evicted = |message: &str, is_reported| {
         let verdict = Rejection { reason: "Evicted".to_owned(), message: message.to_owned() };
         let node = ended_by(PodEvent::Evicted(verdict), "Never", is_reported);

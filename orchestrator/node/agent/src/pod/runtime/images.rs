@@ -63,7 +63,8 @@ impl PodRuntime {
         }
     }
 
-    /// Pulls and pins the images of image volumes that have none yet. Pod deletion cancels the pull, because teardown waits for it.
+    /// Pulls the image of each image volume that has none yet, and pins the volume to it. Pod deletion cancels the pull, because teardown
+    /// would otherwise wait for it.
     pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
         let (pod, folders) = (self.pod(), self.volume_dirs());
         for (name, source) in image_volumes::of(&pod) {
@@ -112,7 +113,7 @@ impl PodRuntime {
         facts
     }
 
-    /// The registry credentials from those of the pod's `imagePullSecrets` that exist.
+    /// Returns the registry credentials from the pod's `imagePullSecrets`, skipping missing Secrets.
     pub(super) fn credentials(&self) -> Vec<String> {
         let pod = self.pod();
         let secrets = pod

@@ -17,7 +17,7 @@ use crate::sandbox::{self, describe};
 use crate::shim::{Shim, ShimError};
 use crate::{env, hooks, remove_dir, signals, termination_message};
 
-/// Timeout for sending a signal through the shim. The state machine retries.
+/// Timeout for sending a signal through the shim. The pod's state machine retries after a timeout.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout and polling interval for a discarded instance to exit.
@@ -25,7 +25,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl PodRuntime {
-    /// Creates and starts an instance, resuming from its state in the shim. The shim reports the start.
+    /// Creates and starts a container instance, skipping the steps that the shim has already done. The start is reported by a shim event.
     pub(super) async fn run_instance(self: &Arc<Self>, instance: Instance) -> Option<PodEvent> {
         let Ok(_permit) = self.host.starts.acquire().await else { return None };
         let shim = self.shim();
@@ -84,7 +84,7 @@ impl PodRuntime {
         }
     }
 
-    /// The shim's ID of an ephemeral container's target container.
+    /// Returns the ID by which the shim knows an ephemeral container's target container.
     fn target_of(
         &self,
         instance: &Instance,
@@ -188,7 +188,7 @@ impl PodRuntime {
         }
     }
 
-    /// The signal that asks a container to stop: the spec's, the image's, or SIGTERM.
+    /// The signal that asks a container to stop: the one in its spec, else the one in its image, else SIGTERM.
     fn stop_signal(&self, container: &str) -> i32 {
         let pod = self.pod();
         let spec = spec::container(&pod, container);
@@ -223,7 +223,7 @@ impl PodRuntime {
         }
     }
 
-    /// Adds `user` to the container statuses. A container from before a restart of this process keeps the user that was reported.
+    /// Adds `user` to the container statuses. A container that started before this process keeps the user that its status already has.
     pub(crate) fn with_users(&self, mut status: PodStatus) -> PodStatus {
         let pod = self.pod();
         let lists = [
@@ -312,7 +312,7 @@ fn container_user(user: &protocol::User) -> ContainerUser {
     ContainerUser { linux: Some(linux) }
 }
 
-/// Maps a shim error to the start stage that the status reports.
+/// Maps a shim error to the stage at which the container start failed, as reported in the pod status.
 fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
     match error.kind() {
         Some(FailureKind::InvalidConfig | FailureKind::WouldRunAsRoot) => StartStage::Config,

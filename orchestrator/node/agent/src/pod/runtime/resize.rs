@@ -13,7 +13,7 @@ use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
 use crate::stats::unreclaimable_bytes;
 
-/// A cgroup, its owner's description for messages, and its new resources.
+/// The resize of one cgroup: its path, a description of its pod or container for messages, and its new resources.
 struct CgroupResize {
     path: PathBuf,
     owner: String,
@@ -42,7 +42,7 @@ impl PodRuntime {
 }
 
 /// Applies the resize, or changes nothing if a limit would cause an OOM kill. The pod cgroup is last in the list but is written first, so
-/// that no container grows into the old pod limit.
+/// that a growing container does not hit the old pod limit.
 fn resize(groups: &[CgroupResize]) -> Result<(), String> {
     for CgroupResize { path, owner, size } in groups {
         if let Some(limit) =

@@ -10,10 +10,10 @@ use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX, Socket};
 use crate::volume_manager::VolumeManager;
 use crate::volume_manager::storage_api::{self, StorageError};
 
-/// The drivers that have registered.
+/// The CSI drivers that have registered on this node.
 #[derive(Default)]
 pub(crate) struct Registry {
-    /// Newest last. A driver briefly has two entries while it is replaced.
+    /// The registered drivers and their sockets, newest last. A driver briefly has two entries while it is replaced.
     plugins: Mutex<Vec<(Socket, Arc<Plugin>)>>,
     /// Serializes API updates, so that the last one reflects the current state.
     publish_lock: tokio::sync::Mutex<()>,
@@ -24,7 +24,7 @@ impl Registry {
         self.plugins().iter().rfind(|(_, it)| it.name == name).map(|(_, it)| Arc::clone(it))
     }
 
-    /// Returns the name of the driver that had this socket.
+    /// Removes the driver that had this socket, and returns its name.
     fn remove(&self, socket: &Socket) -> Option<String> {
         let mut plugins = self.plugins();
         let index = plugins.iter().position(|(known, _)| known == socket)?;
@@ -74,7 +74,7 @@ impl VolumeManager {
     }
 }
 
-/// Publishes whether the node has this driver, retrying until the API is available.
+/// Publishes in the Node and CSINode whether this node has the driver, retrying until the API is available.
 async fn publish_driver(manager: &VolumeManager, name: &str) -> Result<(), StorageError> {
     let _alone = manager.plugins.publish_lock.lock().await;
     let mut wait = BACKOFF_INITIAL;

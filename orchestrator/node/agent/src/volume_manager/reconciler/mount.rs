@@ -75,7 +75,7 @@ impl VolumeReconciler {
         (!self.is_built_in()).then(|| vol_data::of(source, &self.manager.node))
     }
 
-    /// Resolves the current source of the pod's volume.
+    /// Looks up the PersistentVolume or inline source that the pod's volume currently refers to.
     pub(super) fn source(&self, requester: &PodContext) -> Result<Source, BlockReason> {
         let volume = requester.volumes.first().unwrap_or(&Value::Null);
         let source = source::find(&requester.pod, volume, &|key| self.get(key))?;
@@ -244,7 +244,7 @@ impl VolumeReconciler {
     }
 }
 
-/// Explains why a volume is not attached, given its VolumeAttachment or null.
+/// Explains why a volume is not attached, given its VolumeAttachment, which is null if there is none.
 fn unattached(attachment: &Value) -> BlockReason {
     if let Some(error) = str_at(attachment, &["status", "attachError", "message"]) {
         return BlockReason::AttachFailed(error.to_owned());
