@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{DiskError, failed};
 
-/// Share of STATE that volumes may not use. Image garbage collection starts below 15 % free, and pod eviction below 10 %.
+/// Share of the STATE partition (the machine's data partition) that volumes may not use. Image garbage collection starts below 15 % free,
+/// and pod eviction below 10 %.
 const STATE_KEPT_PERCENT: u64 = 20;
-/// Minimum reserve on STATE: space for the store's log and two snapshots.
+/// Minimum space on the STATE partition that volumes may not use: enough for the store's log and two snapshots.
 const STATE_KEPT_BYTES: u64 = 512 << 20;
-/// Reserve on other disks, for extent trees, which grow as files are written.
+/// Share of other disks that volumes may not use. It is needed for extent trees, which grow as files are written.
 const OTHER_KEPT_PERCENT: u64 = 1;
 
 /// The kind of a volume file. It is derived from the file extension, never from data that a pod can write.
@@ -50,7 +51,7 @@ const FORMS: [(&str, FileKind); 6] = [
 
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
-    /// Empty for STATE.
+    /// The disk's name. Empty for the STATE partition.
     pub(crate) name: String,
     /// The directory of the volume files, created with the first file.
     pub(crate) folder: PathBuf,
@@ -62,7 +63,7 @@ pub(crate) struct VolumeFile {
     pub(crate) disk: Disk,
     pub(crate) path: PathBuf,
     pub(crate) form: FileKind,
-    /// The size without the header.
+    /// The volume's size in bytes, excluding the file's header.
     pub(crate) bytes: u64,
 }
 
@@ -109,7 +110,8 @@ impl Disk {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(holes))
     }
 
-    /// Lists volumes with holes, and the size of those holes. A loop device always punches a hole for a write-zeroes request.
+    /// Lists the volume files that have holes, with the total size of each file's holes. A loop device always punches a hole for a
+    /// write-zeroes request.
     pub(crate) fn holes(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| is_volume(path)).filter_map(|path| {
@@ -155,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn state_reserve_is_a_fifth_with_a_minimum() {
+    fn state_partition_reserves_a_fifth_of_its_size_but_at_least_512_mib() {
         assert_eq!(reserved_bytes(true, 100 << 30), 20 << 30);
         assert_eq!(reserved_bytes(true, 1 << 30), 512 << 20);
         assert_eq!(reserved_bytes(false, 100 << 30), 1 << 30);

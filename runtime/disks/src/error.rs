@@ -17,7 +17,7 @@ pub enum DiskError {
     #[error("not enough disk space: {} MiB are needed, and {} MiB are left for volumes", needed_bytes >> 20, left_bytes >> 20)]
     NoRoom {
         needed_bytes: u64,
-        /// Available space on the disk that has the most.
+        /// The available space on the disk that has the most.
         left_bytes: u64,
     },
     /// The requested disk, or every candidate disk, is not mounted or not configured for volumes.
@@ -25,7 +25,7 @@ pub enum DiskError {
         "no matching disk for volumes is configured and mounted on this machine; check machine.disks"
     )]
     NoDisk,
-    /// The volume has another mode, such as Block instead of Filesystem.
+    /// The volume has a different volume mode, such as Block instead of Filesystem.
     #[error("volume {0} does not have the requested volumeMode")]
     Mode(String),
     /// The volume is busy; the operation can be retried.

@@ -17,19 +17,19 @@ use crate::loop_device::LoopDevice;
 use crate::sparse_copy::{self, Buffer, Extent};
 
 const MIB: u64 = 1 << 20;
-/// The volume directory on disks other than STATE.
+/// The name of the volume directory on disks other than the STATE partition.
 const FOLDER: &str = "podium-volumes";
 
 /// The directories that volume storage uses.
 #[derive(Debug, Clone)]
 pub struct Layout {
-    /// Holds the volume files on STATE and the mount points of all volumes. Its parent must exist.
+    /// The directory on the STATE partition that holds its volume files and the mount points of all volumes. Its parent must exist.
     pub state: PathBuf,
-    /// The parent of the other disks' mount points. All of them are searched for existing files.
+    /// The parent of the other disks' mount points. All these disks are searched for existing files.
     pub others: PathBuf,
-    /// The disks for new files. If empty, STATE is used.
+    /// The names of the disks for new files. If empty, the STATE partition is used.
     pub given: Vec<String>,
-    /// The directory with the templates of [`VOLUMES`].
+    /// The directory with the file system templates listed in [`VOLUMES`].
     pub templates: PathBuf,
     /// A directory on tmpfs, which is empty at each boot.
     pub run: PathBuf,
@@ -38,9 +38,10 @@ pub struct Layout {
 /// The desired state of a volume file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FileSpec<'a> {
-    /// Letters, digits and hyphens.
+    /// The volume's name: letters, digits and hyphens.
     pub name: &'a str,
-    /// The minimum size. It is rounded up to whole MiB, and to the size of the source or of the smallest file system.
+    /// The minimum size in bytes. It is rounded up to whole MiB, and raised to the size of the source or of the smallest file system if
+    /// that is larger.
     pub bytes: u64,
     /// Whether this is a raw block volume.
     pub block: bool,
@@ -111,7 +112,7 @@ impl Disks {
         named.inspect_err(|_| drop(self.remove_partial(spec.name)))
     }
 
-    /// Expands a volume to at least `bytes`, even while it is open, and returns its size. On error the volume stays usable.
+    /// Expands a volume to at least `bytes`, even while it is open, and returns its new size. On error the volume stays usable.
     pub fn grow(&self, name: &str, bytes: u64) -> Result<u64, DiskError> {
         let _turn = self.turns.take(name)?;
         let found = self.get(name)?;
@@ -177,7 +178,7 @@ impl Disks {
         otherwise
     }
 
-    /// STATE and the other mounted disks.
+    /// Returns the STATE partition and the other mounted disks.
     fn all(&self) -> impl Iterator<Item = Disk> + use<> {
         let state = Disk { name: String::new(), folder: self.layout.state.clone() };
         let entries = fs::read_dir(&self.layout.others).into_iter().flatten().flatten();

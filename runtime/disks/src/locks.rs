@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::error::{DiskError, check_name};
 
-/// Long enough for an open or close. A copy can take an hour, so callers that wait for one get an error and retry.
+/// Timeout for acquiring a volume's lock, long enough for an open or close to finish. A copy can take an hour, so callers that wait for one
+/// get an error and retry.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The set of locked volume names.

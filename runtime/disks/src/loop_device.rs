@@ -24,15 +24,15 @@ const CONTROL: &str = "/dev/loop-control";
 const DEVICES: &str = "/sys/block";
 const AUTOCLEAR: u32 = 4;
 const DIRECT_IO: u32 = 16;
-/// Another caller may claim a free device first. The limit exceeds the number of concurrent callers.
+/// Maximum attempts to claim a free loop device, which another caller may claim first. It exceeds the number of concurrent callers.
 const ATTEMPTS: usize = 256;
-/// Device numbers for block volumes, up to the kernel's maximum. The lower numbers suffice for all mounted volumes.
+/// The loop device numbers for block volumes, up to the kernel's maximum. The lower numbers suffice for all mounted volumes.
 const LENT: std::ops::Range<i32> = 4096..1 << 20;
 
 mod raw {
     #![allow(missing_docs, unreachable_pub, clippy::undocumented_unsafe_blocks)]
 
-    /// `struct loop_config`, with its `struct loop_info64` spelled out.
+    /// The kernel's `struct loop_config`, with the fields of its `struct loop_info64` inlined.
     #[repr(C)]
     pub struct Config {
         pub(super) file: i32,
@@ -64,9 +64,9 @@ pub(crate) struct LoopDevice {
 /// The time for which a loop device stays attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeviceLifetime {
-    /// While the device is mounted or open (autoclear), so a crash before the mount leaks nothing.
+    /// The device stays attached while it is mounted or open (autoclear), so a crash before the mount leaks nothing.
     WhileUsed,
-    /// Until [`LoopDevice::detach`].
+    /// The device stays attached until [`LoopDevice::detach`] is called.
     UntilDetached,
 }
 
@@ -154,8 +154,8 @@ impl LoopDevice {
         followed.map(drop).map_err(failed("grow", &self.path()))
     }
 
-    /// Flushes the device, which detaches at its last close. No pod may still have access: the number becomes reusable unless the device is
-    /// still open.
+    /// Flushes the device, and makes it detach at its last close. No pod may still have access, because the device number can be reused
+    /// once nothing has it open.
     pub(crate) fn detach(self) -> Result<(), DiskError> {
         // A failing disk must not block the detach. Writers have seen the error from their own fsync.
         let _ = self.device.sync_all();
@@ -194,7 +194,8 @@ impl LoopDevice {
     }
 }
 
-/// The number of an unattached device that no pod can open. Existing devices in [`LENT`] are skipped, because a pod may have detached them.
+/// Returns the number of an unattached loop device that no pod can open. Existing devices in [`LENT`] are skipped, because a pod may have
+/// detached one and still have access to it.
 fn unused(control: &File, life: DeviceLifetime) -> nix::Result<i32> {
     if life == DeviceLifetime::WhileUsed {
         // SAFETY: the request takes no argument; the descriptor is open for the call.

@@ -64,7 +64,7 @@ pub(crate) fn each(options: &[String]) -> impl Iterator<Item = &str> {
     options.iter().flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// Splits options into mount attributes, where the last one wins, and file system options.
+/// Splits options into mount attributes and file system options. Of two conflicting attributes, the last one wins.
 fn sorted(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
     let (mut attributes, mut own) = (MountAttrFlags::MOUNT_ATTR_NODEV, Vec::new());
     for option in each(options).filter(|option| !IGNORED.contains(option)) {

@@ -32,13 +32,14 @@ pub const MODULES: [&str; 2] = ["nfsv4", "nfsv3"];
 const PORT: u16 = 2049;
 /// NFS versions in the order tried, unless the options specify one.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
-/// The probe timeout, which allows for two lost handshake packets.
+/// Timeout for checking that an NFS server responds. It allows for two lost handshake packets.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The mount timeout. A mount takes about twenty RPCs, and pod deletion waits for it.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Options for creating and deleting directories, which fails after about 30 s and is retried.
+/// Mount options for creating and deleting directories. With them, an operation on an unresponsive server fails after about 30 s and is
+/// retried.
 const SOFT: &str = "soft,timeo=50,retrans=2";
-/// One RPC record with the NFSv4 NULL procedure and no credentials. Servers of other versions also reply.
+/// One RPC record with the NFSv4 NULL procedure and no credentials. Servers of other NFS versions also reply to it.
 const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
 
 /// An NFS export and its mount options.
@@ -52,10 +53,10 @@ pub struct Export {
     pub options: Vec<String>,
 }
 
-/// Mounts exports.
+/// Mounts NFS exports.
 #[derive(Debug, Default)]
 pub struct Client {
-    /// The last timed-out mount of each server, while its thread is alive.
+    /// For each server, the last mount that timed out, for as long as its thread is still blocked.
     timed_out: Mutex<BTreeMap<SocketAddr, Weak<Export>>>,
 }
 
@@ -148,8 +149,8 @@ impl Export {
         options
     }
 
-    /// Negotiates the version. NFSv3 has different export paths than NFSv4, so it is tried after any rejection. The first rejection is
-    /// reported.
+    /// Mounts the export with the first NFS version that the server accepts. NFSv3 has different export paths than NFSv4, so it is tried
+    /// after any rejection. If all fail, the first rejection is reported.
     fn negotiate(&self) -> io::Result<OwnedFd> {
         let mut refusal = None;
         for version in self.versions() {
@@ -222,7 +223,8 @@ pub fn within<T: Send + 'static>(
     waiting.recv_timeout(limit).ok()
 }
 
-/// Probes a server. The kernel sets up one NFS client at a time, so an unresponsive server would block mounts of all others.
+/// Checks that a server responds before it is mounted. The kernel sets up one NFS client at a time, so an unresponsive server would block
+/// mounts of all others.
 fn probe(server: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&server, PROBE_TIMEOUT)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;

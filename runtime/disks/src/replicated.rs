@@ -60,32 +60,34 @@ pub const PORT: u16 = 4420;
 pub struct MirroredVolume<'a> {
     disks: &'a Disks,
     name: &'a str,
-    /// A digest of the name, for kernel objects with short names.
+    /// A digest of the volume's name, used for kernel objects whose names must be short.
     id: [u8; 16],
     runtime_state: RuntimeState,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaLocation {
-    /// On this machine.
+    /// The replica is on this machine.
     Own,
-    /// Exported by another machine.
+    /// The replica is on another machine, which exports it.
     Offered {
         /// The exporting machine's address.
         address: Ipv4Addr,
         /// The export name that was passed to [`MirroredVolume::offer`].
         offer: String,
-        /// The keep-alive timeout, in whole seconds and at least one. I/O is held after at most 1.5 times this timeout.
+        /// The keep-alive timeout, in whole seconds and at least one. If the replica stops responding, its I/O is held (queued) after at
+        /// most 1.5 times this timeout.
         patience: Duration,
     },
 }
 
-/// How much data is copied to a replica that joins the array.
+/// How much data is copied to a replica that joins the RAID array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resync {
-    /// Only chunks that are dirty on either side. The replica must have been in sync, with its slot kept empty ever since.
+    /// Copy only the chunks that are dirty on either side. The replica must have been in sync, and its RAID slot must have stayed empty
+    /// since.
     Partial,
-    /// All used blocks, by calls of [`MirroredVolume::seed`]. The rest of the replica is zeroed.
+    /// Copy all used blocks, through calls to [`MirroredVolume::seed`]. The rest of the replica is zeroed.
     Whole,
 }
 
@@ -108,7 +110,7 @@ pub struct OpenVolume {
     pub bytes: u64,
     /// Whether the file system is mounted.
     pub mounted: bool,
-    /// The members that have not been dropped, by number.
+    /// The RAID members that have not been dropped, by member number.
     pub legs: BTreeMap<u32, RaidMember>,
 }
 
@@ -117,29 +119,29 @@ pub struct OpenVolume {
 pub struct RaidMember {
     /// The export that the member last connected to; `None` for the local replica.
     pub offer: Option<String>,
-    /// Whether the connection is live. A member that is held while connected has a failing disk and must not be reconnected, because data
-    /// lost by a failed flush is not rewritten.
+    /// Whether the connection is live. A member whose I/O is held (queued) although it is connected has a failing disk and must not be
+    /// reconnected, because data lost by a failed flush is not rewritten.
     pub connected: bool,
     pub state: RaidMemberState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaidMemberState {
-    /// The I/O hold is queueing writes, or will queue the next one.
+    /// The member's writes are being queued after an I/O error, or the next one will be.
     Held,
-    /// The member needs more calls of [`MirroredVolume::seed`].
+    /// The member is receiving its initial copy, and needs more calls to [`MirroredVolume::seed`].
     Seeding {
-        /// The part of the volume that has not been scanned yet.
+        /// The number of bytes of the volume that have not been scanned yet.
         left_bytes: u64,
     },
-    /// md is copying the dirty chunks to the member.
+    /// Linux software RAID (md) is copying the dirty chunks to the member.
     Syncing {
-        /// The part of the volume that md has not scanned yet.
+        /// The number of bytes of the volume that the resync has not scanned yet.
         left_bytes: u64,
     },
     /// The member has every acknowledged write.
     InSync,
-    /// md runs without the member: its join was interrupted, or an error passed the I/O hold.
+    /// The RAID array runs without the member: adding it was interrupted, or an I/O error reached the array instead of being held.
     Failed,
 }
 
@@ -151,14 +153,14 @@ impl Disks {
         Ok(MirroredVolume { disks: self, name, id: digest(name), runtime_state })
     }
 
-    /// The names of the mirrored volumes that are open here.
+    /// The names of the replicated volumes that are open on this machine.
     #[must_use]
     pub fn open_mirrors(&self) -> Vec<String> {
         named(&self.layout.run, "")
     }
 }
 
-/// Operations on a machine with a replica.
+/// Operations on any machine that has a replica of the volume.
 impl MirroredVolume<'_> {
     /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica are removed first. The
     /// name must be new and consist of at most 64 letters, digits and hyphens.
@@ -213,10 +215,10 @@ impl MirroredVolume<'_> {
     }
 }
 
-/// Operations on the primary.
+/// Operations on the primary, the node that writes to the volume.
 impl MirroredVolume<'_> {
-    /// Removes any export of the local replica and starts an array of `width` slots with that replica as member `own`. Does nothing if the
-    /// volume is open.
+    /// Removes any export of the local replica and starts a RAID array of `width` slots with that replica as member `own`. Does nothing if
+    /// the volume is open.
     ///
     /// Returns [`DiskError::Missing`] if there is no local replica.
     pub fn open(&self, own: u32, width: u32) -> Result<(), DiskError> {
@@ -235,7 +237,7 @@ impl MirroredVolume<'_> {
         opened.inspect_err(|_| drop(self.tear_down()))
     }
 
-    /// Adds a replica as a member, which then resyncs. Does nothing for an existing member.
+    /// Adds a replica as a RAID member, which then resyncs. Does nothing for an existing member.
     ///
     /// Fails if the replica is unreachable or too small. On error the replica is not a member.
     pub fn join(&self, leg: u32, place: &ReplicaLocation, resync: Resync) -> Result<(), DiskError> {
@@ -262,7 +264,7 @@ impl MirroredVolume<'_> {
         joined.inspect_err(|_| drop(self.give_up(leg)))
     }
 
-    /// Reconnects a disconnected member to a new export of the same replica, and releases its queued writes.
+    /// Reconnects a disconnected RAID member to a new export of the same replica, and releases its queued writes.
     ///
     /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays held.
     pub fn heal(&self, leg: u32, place: &ReplicaLocation) -> Result<(), DiskError> {
@@ -287,8 +289,8 @@ impl MirroredVolume<'_> {
         Ok(())
     }
 
-    /// Drops a member: its queued and future I/O fails, and the volume continues without it. Waits for in-flight I/O, up to the keep-alive
-    /// timeout.
+    /// Drops a RAID member: its queued and future I/O fails, and the volume continues without it. Waits for in-flight I/O, up to the
+    /// keep-alive timeout.
     pub fn give_up(&self, leg: u32) -> Result<(), DiskError> {
         let gate = self.gate(leg);
         let _turn = self.disks.turns.take(gate.name())?;
@@ -297,8 +299,8 @@ impl MirroredVolume<'_> {
         Ok(())
     }
 
-    /// Drops all members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must have
-    /// been killed.
+    /// Drops all RAID members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must
+    /// have been killed.
     pub fn abandon(&self) -> Result<(), DiskError> {
         let each = self.runtime_state.legs().into_iter().map(|leg| self.give_up(leg));
         each.collect::<Vec<_>>().into_iter().collect()
@@ -419,7 +421,8 @@ impl MirroredVolume<'_> {
         Ok(Some(RaidMember { offer, connected, state }))
     }
 
-    /// Creates an I/O hold in front of a replica of at least `bytes`.
+    /// Creates an I/O hold in front of a replica of at least `bytes`. The hold is a dm-multipath device that queues I/O while the replica
+    /// fails.
     fn create_hold(
         &self,
         leg: u32,
@@ -444,7 +447,7 @@ impl MirroredVolume<'_> {
         }
     }
 
-    /// Removes dropped members from the array. Blocks while another member is held.
+    /// Removes dropped members from the RAID array. Blocks while another member's I/O is held.
     fn remove_dropped_members(&self) -> Result<(), DiskError> {
         for leg in self.runtime_state.legs() {
             match self.gate(leg).look()? {

@@ -8,11 +8,12 @@ use std::path::Path;
 
 use rustix::fs::{Advice, Mode, OFlags, SeekFrom, fadvise, seek};
 
-/// The size of one read. Volumes are multiples of it.
+/// The size of one read. Volume sizes are multiples of it.
 pub(crate) const BUFFER_BYTES: u64 = 1 << 20;
-/// The shortest run of zeroes that is skipped. Shorter ones would cost more in requests and extents than they save.
+/// Zeroes to compare data with. Its length is the shortest run of zeroes that a copy skips; shorter runs would cost more in requests and
+/// extents than they save.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
-/// Enough for direct I/O on any disk.
+/// A buffer alignment that suffices for direct I/O on any disk.
 const ALIGNMENT: usize = 4096;
 
 /// A byte range of a file.
@@ -22,8 +23,8 @@ pub(crate) struct Extent {
     pub(crate) bytes: u64,
 }
 
-/// The written extents, relative to the end of the header. All are listed before any is read, because cached readahead zeroes count as
-/// data.
+/// Lists a file's written extents, with offsets relative to the end of its header. All are listed before any is read, because zeroes cached
+/// by readahead would count as data.
 pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Extent>> {
     forget(file);
     let (mut pieces, mut end) = (Vec::new(), head_bytes);
@@ -41,7 +42,7 @@ pub(crate) fn sum(pieces: &[Extent]) -> u64 {
     pieces.iter().map(|piece| piece.bytes).sum()
 }
 
-/// Splits pieces so that each fits into a [`Buffer`].
+/// Splits extents so that each fits into a [`Buffer`].
 pub(crate) fn split(pieces: &[Extent]) -> impl Iterator<Item = Extent> {
     pieces.iter().flat_map(|piece| {
         let end = piece.at.saturating_add(piece.bytes);
@@ -50,7 +51,8 @@ pub(crate) fn split(pieces: &[Extent]) -> impl Iterator<Item = Extent> {
     })
 }
 
-/// The number of bytes that a copy of these pieces takes. The file may be in use, so this leaves nothing in the page cache.
+/// Returns the number of bytes that a sparse copy of these extents would write. The file may be in use, so this leaves nothing in the page
+/// cache.
 pub(crate) fn count_nonzero(path: &Path, head_bytes: u64, pieces: &[Extent]) -> io::Result<u64> {
     let (file, mut buffer) = (open_direct(path, OFlags::RDONLY)?, Buffer::new());
     split(pieces).map(|it| buffer.read(&file, head_bytes, it).map(|data| sum(&data.pieces()))).sum()
@@ -63,11 +65,11 @@ pub(crate) fn open_direct(path: &Path, access: OFlags) -> io::Result<File> {
 /// Memory for one read of up to [`BUFFER_BYTES`], aligned for direct I/O.
 pub(crate) struct Buffer(Vec<u8>);
 
-/// The contents of one piece.
+/// The contents of one extent.
 pub(crate) struct Data<'a> {
     at: u64,
     bytes: &'a [u8],
-    /// The ranges of `bytes` outside of which everything is zero.
+    /// The ranges of `bytes` that contain non-zero data. Everything else is zero.
     nonzero: Vec<Range<usize>>,
 }
 
@@ -76,7 +78,7 @@ impl Buffer {
         Self(vec![0; BUFFER_BYTES as usize + ALIGNMENT])
     }
 
-    /// Reads a piece, whose offset counts from the end of the file's head.
+    /// Reads an extent, whose offset is relative to the end of the file's header.
     pub(crate) fn read(
         &mut self,
         file: &File,
@@ -99,7 +101,7 @@ impl Buffer {
 }
 
 impl Data<'_> {
-    /// The pieces that [`Self::write_to`] writes.
+    /// The extents that [`Self::write_to`] writes.
     pub(crate) fn pieces(&self) -> Vec<Extent> {
         let piece = |it: &Range<usize>| Extent {
             at: self.at.saturating_add(it.start as u64),
@@ -108,7 +110,7 @@ impl Data<'_> {
         self.nonzero.iter().map(piece).collect()
     }
 
-    /// Writes the non-zero parts to the same offsets behind the head of another file.
+    /// Writes the non-zero ranges to another file, at the same offsets relative to the end of its header.
     pub(crate) fn write_to(&self, file: &File, head_bytes: u64) -> io::Result<()> {
         self.nonzero.iter().try_for_each(|range| {
             file.write_all_at(

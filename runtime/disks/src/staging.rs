@@ -21,13 +21,13 @@ use crate::loop_device::{DeviceLifetime, LoopDevice};
 use crate::mount;
 
 const MOUNTS: &str = "open";
-/// The major number of md's devices.
+/// The major device number of Linux software RAID (md) devices.
 const MD: u32 = 9;
 const FROZEN: &str = "frozen";
-/// - `errors=remount-ro`: as for STATE.
-/// - `noinit_itable`: the file was all zeroes, so no thread needs to write them.
+/// The ext4 mount options of volumes. `errors=remount-ro` matches the STATE partition. `noinit_itable` is safe because the file was all
+/// zeroes, so no kernel thread needs to zero the inode tables.
 const OPTIONS: &str = "errors=remount-ro,noinit_itable";
-/// The sector size of block volumes, which all software supports.
+/// The sector size of block volumes. All software supports this size.
 const SECTOR_BYTES: u32 = 512;
 
 impl Disks {
@@ -109,8 +109,8 @@ impl Disks {
         ignore_not_found(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
     }
 
-    /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and a replicated one after
-    /// all replicas have grown.
+    /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and that of a replicated
+    /// volume after all replicas have grown.
     pub(crate) fn grow_open(
         &self,
         name: &str,
@@ -211,8 +211,8 @@ impl Disks {
     }
 }
 
-/// Thaws the volumes that a crashed process left frozen. Call it first at startup, with [`Layout::state`](crate::Layout::state). Tries all
-/// volumes and returns the first error.
+/// Thaws the volumes that a crashed process left frozen. Call it before anything else at startup, with
+/// [`Layout::state`](crate::Layout::state). Tries all volumes and returns the first error.
 pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
     let marks = entries.map(|it| it.path()).filter(|it| it.extension() == Some(FROZEN.as_ref()));

@@ -20,19 +20,19 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 256 * MIB;
-/// Three chunks of dirty bits.
+/// The size of the test volume: three chunks of the write-intent bitmap.
 const BYTES: u64 = 48 * MIB;
 const CHUNKS: [u64; 3] = [0, 16 * MIB, 32 * MIB];
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// A unique number for names.
+/// Returns a unique number for use in names.
 fn fresh() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 struct Machine {
-    /// Also the machine's RAID member number.
+    /// The machine's number, which is also its RAID member number.
     number: u32,
     volume: String,
     disks: Disks,
@@ -122,7 +122,7 @@ impl Machine {
         self.mirror().observe().expect("seen").open.expect("open").legs[&other.number].connected
     }
 
-    /// Writes and flushes one block of `byte` on a new thread.
+    /// Writes and flushes one block filled with `byte` on a new thread.
     fn begin_to_write(&self, at: u64, byte: u8) -> JoinHandle<std::io::Result<()>> {
         let device = File::options().write(true).open(self.mirror().device().expect("open"));
         let device = device.expect("the device");
@@ -151,7 +151,7 @@ impl Machine {
         CHUNKS.map(|at| first_byte(&self.file(), MIB + at))
     }
 
-    /// Writes to the replica directly, bypassing md.
+    /// Writes to the replica directly, bypassing the RAID array.
     fn spoil(&self, at: u64, byte: u8) {
         let file = File::options().write(true).open(self.file()).expect("the copy");
         file.write_all_at(&[byte; 4096], MIB + at).and_then(|()| file.sync_all()).expect("written");
@@ -166,7 +166,7 @@ impl Machine {
         }
     }
 
-    /// The size of the written extents of its replica, without the header.
+    /// The size of the written extents of this machine's replica, without the header.
     fn written_bytes(&self) -> u64 {
         let file = File::open(self.file()).expect("the replica");
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).expect("advised");
@@ -304,7 +304,7 @@ fn disk_failure_holds_writes_until_the_replica_is_dropped() {
 }
 
 #[test]
-fn idle_timeout_is_detected_and_abandoned_volume_closes() {
+fn unreachable_replica_is_detected_while_idle_and_abandoned_volume_can_close() {
     let [a, b] = machines(false);
     a.open(&[&b]);
     let folder = a.mirror().mount(&[]).expect("mounted");

@@ -16,7 +16,7 @@ use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 
 const MIB: u64 = 1 << 20;
 
-/// A machine with the disk `data` of 256 MiB, on a loop device.
+/// A test machine with a 256 MiB disk named `data`, on a loop device.
 struct Machine {
     layout: Layout,
     disks: Disks,
@@ -26,7 +26,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// Moves the calling thread into a new mount namespace.
+    /// Creates the machine, and moves the calling thread into a new mount namespace.
     fn new() -> Self {
         unshare(CloneFlags::CLONE_NEWNS).expect("root");
         mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)
@@ -73,7 +73,7 @@ impl Drop for Machine {
     }
 }
 
-/// Mounts the file of a disk.
+/// Mounts a disk's backing file at `folder`.
 fn plug(disk: &Path, folder: &Path) {
     fs::create_dir_all(folder).expect("a folder");
     let mounted = Command::new("mount").arg("-oloop").args([disk, folder]).status();

@@ -13,9 +13,10 @@ use crate::registry::{self, BlobResponse, Endpoint, RegistryError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArtifactSource {
-    /// `https://…`
+    /// A file at this URL, such as `https://…`.
     Url(String),
-    /// A blob, usually an artifact's only layer. Only the reference's host and repository are used, and registry mirrors apply.
+    /// A blob in a registry, usually an artifact's only layer. Only the reference's host and repository are used, and registry mirrors
+    /// apply.
     Blob(Reference, Digest),
 }
 
@@ -85,7 +86,8 @@ struct Download {
     body: BoxStream<'static, Result<Bytes, RegistryError>>,
     /// The file offset that the current response has reached.
     arrived: u64,
-    /// The bytes delivered to the caller. More than `arrived` if the server ignores ranges and restarts.
+    /// The number of bytes delivered to the caller. It exceeds `arrived` if the server ignores range requests and restarts from the
+    /// beginning.
     delivered: u64,
     retries: Retries,
 }

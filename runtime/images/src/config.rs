@@ -23,7 +23,8 @@ pub struct Config {
     pub limits: Limits,
     /// Images that are never garbage-collected.
     pub pinned: BTreeSet<Reference>,
-    /// The layers of one image to download and unpack concurrently. Three saturate a disk and a CPU; more only use memory.
+    /// The number of an image's layers that are downloaded and unpacked concurrently. Three saturate a disk and a CPU; more only use
+    /// memory.
     pub parallel_layers: usize,
     pub retries: Retries,
 }
@@ -31,14 +32,15 @@ pub struct Config {
 /// The retry policy for downloads, with exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retries {
-    /// Attempts after the first.
+    /// The number of retries after the first attempt.
     pub count: u32,
     /// The delay before the first retry. It doubles each time.
     pub wait: Duration,
 }
 
 impl Retries {
-    /// A longer `Retry-After` fails the pull, which frees its slot for other images. The pod's back-off then applies.
+    /// The longest `Retry-After` that is waited for. A longer one fails the pull, so that other pulls can run. The pod's pull backoff then
+    /// applies.
     pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
     /// Uses up one retry and returns the delay before it, which is at least `retry_after`. `None` means give up.
@@ -52,11 +54,11 @@ impl Retries {
 /// Settings of one registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
-    /// Tried in order, before the registry itself.
+    /// The mirrors to try, in order, before the registry itself.
     pub mirrors: Vec<Mirror>,
     /// Use only the mirrors, never the registry itself.
     pub skip_fallback: bool,
-    /// PEM certificates that replace the system's for the registry itself.
+    /// PEM certificates of the CAs to trust for the registry itself (not its mirrors), instead of the system's.
     pub ca: Option<String>,
     /// Accept any certificate from the registry itself.
     pub skip_verify: bool,
@@ -71,9 +73,9 @@ pub struct Mirror {
     pub url: String,
     /// PEM certificates of the only CAs to trust for this mirror.
     pub ca: Option<String>,
-    /// For basic authentication, together with `password`.
+    /// The user name for basic authentication.
     pub username: Option<String>,
-    /// See `username`.
+    /// The password for basic authentication.
     pub password: Option<String>,
     /// Accept any certificate.
     pub skip_verify: bool,
@@ -101,16 +103,16 @@ impl std::fmt::Debug for Credential {
 /// Image size limits. The defaults admit real images and stop decompression bombs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Compressed bytes of one layer.
+    /// Maximum compressed size of one layer.
     pub layer_download_bytes: u64,
-    /// Unpacked bytes of one layer.
+    /// Maximum unpacked size of one layer.
     pub layer_bytes: u64,
-    /// Unpacked bytes per compressed byte, for layers that unpack to more than `ratio_from_bytes`. gzip reaches 1,032 at most; real layers
-    /// stay below 20.
+    /// Maximum ratio of unpacked to compressed size, for layers that unpack to more than `ratio_from_bytes`. gzip reaches 1,032 at most;
+    /// real layers stay below 20.
     pub ratio: u64,
-    /// See `ratio`.
+    /// The unpacked layer size above which `ratio` is enforced.
     pub ratio_from_bytes: u64,
-    /// Entries of one layer.
+    /// Maximum number of tar entries in one layer.
     pub layer_entries: u64,
     /// The share of the disk that loading an archive must leave free. Loaded images are never garbage-collected, and pods are evicted below
     /// 10 %.
@@ -148,11 +150,11 @@ impl Default for Config {
 /// The platform to select from a multi-platform image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Platform {
-    /// `linux`.
+    /// The operating system, such as `linux`.
     pub os: String,
     /// A `GOARCH` value, such as `amd64` or `arm64`.
     pub architecture: String,
-    /// `v8` and the like. Compared only if an image names one and this is set.
+    /// The CPU variant, such as `v8`. It is compared only if it is set here and in the image.
     pub variant: Option<String>,
 }
 

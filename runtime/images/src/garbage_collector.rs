@@ -20,11 +20,11 @@ pub struct Shortage {
 /// Deletes unused images when the disk fills.
 pub struct Collector {
     images: Images,
-    /// References of everything that is in use or about to be.
+    /// Returns the references of all images that are in use or about to be.
     in_use: Box<dyn Fn() -> BTreeSet<Reference> + Send + Sync>,
     thresholds: Thresholds,
     usage: Usage,
-    /// Layers never change, so each is measured once.
+    /// The cached disk usage of each layer. Layers never change, so each is measured once.
     layer_bytes: BTreeMap<Digest, u64>,
 }
 

@@ -11,11 +11,11 @@ use crate::store::StoredImage;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// The disk usage at which collection starts.
+    /// The disk usage at which image garbage collection starts.
     pub high_percent: u64,
-    /// The disk usage at which collection stops.
+    /// The disk usage at which image garbage collection stops.
     pub low_percent: u64,
-    /// Younger images are kept, because they were probably pulled for a pod that is starting.
+    /// The minimum age of an image that may be deleted. A younger one was probably pulled for a pod that is starting.
     pub age_min: Duration,
 }
 
@@ -41,7 +41,7 @@ impl DiskSpace {
 }
 
 impl Thresholds {
-    /// The bytes to free; zero below the high threshold.
+    /// The number of bytes to free. Zero while disk usage is below the high threshold.
     #[must_use]
     pub fn excess_bytes(&self, disk: DiskSpace) -> u64 {
         if disk.used_percent() < self.high_percent {
@@ -81,7 +81,7 @@ impl Usage {
         }
     }
 
-    /// The deletable images, in deletion order. Usage must have been recorded at the same `now`.
+    /// Returns the deletable images, in deletion order. Image use must have been recorded with the same `now`.
     #[must_use]
     pub fn unused<'a>(
         &self,

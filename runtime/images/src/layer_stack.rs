@@ -12,7 +12,7 @@ use crate::reference::Digest;
 use crate::store::{Store, StoreError};
 use crate::unpack::{self, UnpackError};
 
-/// The most lower directories that overlayfs mounts.
+/// The maximum number of lower directories that overlayfs can mount.
 pub(crate) const LAYERS_MAX: usize = 500;
 
 /// The reason why a downloaded layer was not stored.
@@ -47,7 +47,8 @@ impl LayerStack {
         Self { store: store.clone(), layers: layers.collect(), scratch }
     }
 
-    /// Every ID under which one of the layers may be stored. Lease them before calling another method.
+    /// Returns every ID under which one of the layers may be stored. Lease these IDs, which protects them from garbage collection, before
+    /// calling another method.
     pub(crate) fn ids(&self) -> Vec<&Digest> {
         self.layers.iter().flat_map(|ids| [&ids.diff, &ids.chain]).chain([&self.scratch]).collect()
     }
@@ -57,7 +58,7 @@ impl LayerStack {
         Ok(self.find(&self.layers[index])?.is_some())
     }
 
-    /// Unpacks a layer of `size` compressed bytes and returns its actual diff ID. The layer is stored only if that is the expected
+    /// Unpacks a layer of `size` compressed bytes and returns its actual diff ID. The layer is stored only if the diff ID is the expected
     /// one. All lower layers must be stored. Blocks.
     pub(crate) fn unpack(
         &self,
@@ -88,7 +89,7 @@ impl LayerStack {
         result
     }
 
-    /// The IDs for the image's record, bottom first; at least one. Blocks.
+    /// Returns the layer IDs to store in the image's record, bottom first. There is at least one. Blocks.
     pub(crate) fn finish(&self) -> Result<Vec<Digest>, StoreError> {
         if !self.layers.is_empty() {
             return self.stored(self.layers.len());

@@ -6,13 +6,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::reference::Digest;
 
-/// Leases by digest.
+/// The leases that protect content from garbage collection, by digest.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     counts: Mutex<BTreeMap<Digest, usize>>,
 }
 
-/// Protects content until dropped.
+/// Protects content from garbage collection until dropped.
 #[derive(Debug)]
 pub(crate) struct Lease<'a> {
     leases: &'a Leases,
@@ -23,7 +23,7 @@ pub(crate) struct Lease<'a> {
 pub(crate) struct LeaseLock<'a>(MutexGuard<'a, BTreeMap<Digest, usize>>);
 
 impl Leases {
-    /// Leases content, whether or not it exists. Take the lease before checking for the content.
+    /// Protects content from garbage collection, whether or not it exists yet. Take the lease before checking for the content.
     pub(crate) fn take<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) -> Lease<'_> {
         let digests: BTreeSet<Digest> = digests.into_iter().cloned().collect();
         let mut counts = self.counts();

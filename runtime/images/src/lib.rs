@@ -106,8 +106,8 @@ impl Images {
     }
 
     /// Pulls an image from its registry or a mirror, and records it under `reference`. A tag is always resolved again, but stored content
-    /// is not downloaded. `credential` is for the registry; mirrors have their own. If the future is dropped, the layer being unpacked is
-    /// finished.
+    /// is not downloaded. `credential` is for the registry; mirrors have their own. If the future is dropped, unpacking of the current
+    /// layer still completes.
     ///
     /// The text of a [`PullError`] appears in the pod's Events.
     pub async fn pull(
@@ -120,8 +120,8 @@ impl Images {
         Ok(self.image(reference.clone(), record))
     }
 
-    /// Like [`Images::pull`], for an image that every machine may access. Layers are requested from peers first, and are then served to
-    /// peers.
+    /// Like [`Images::pull`], for an image that every machine may access. Layers are requested from peers before the registry, and are kept
+    /// so that they can be served to peers.
     pub async fn pull_among(
         &self,
         reference: &Reference,
@@ -150,7 +150,7 @@ impl Images {
         Ok(taken.into_iter().map(|(name, record)| self.image(name, record)).collect())
     }
 
-    /// The loaded images, sorted by name.
+    /// The images that were loaded from archives, sorted by name.
     pub fn loaded(&self) -> Result<Vec<ContainerImage>, StoreError> {
         let mut all = self.list()?;
         all.retain(|it| self.inner.store.named(&it.reference).is_some_and(|name| name.is_loaded));
@@ -222,7 +222,7 @@ impl Images {
         self.inner.store.disk_space()
     }
 
-    /// Removes a name. The content stays until [`Images::collect`].
+    /// Removes an image name. The content stays until [`Images::collect`].
     pub fn remove(&self, reference: &Reference) -> Result<(), StoreError> {
         self.inner.store.remove_name(reference)
     }

@@ -30,9 +30,9 @@ use crate::unpack::UnpackError;
 use archive::Archive;
 use contents::{Layer, VerifiedImage};
 
-/// The idle timeout of an upload. Other uploads queue behind it.
+/// Maximum time that an upload may send nothing. Other uploads queue behind it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The additional time allowed per byte, for a minimum rate of 100 kB/s.
+/// The time that an upload is allowed per byte, in addition to the base timeout. It corresponds to a minimum rate of 100 kB/s.
 const MICROSECONDS_PER_BYTE: u64 = 10;
 
 /// The parameters of an archive upload.
@@ -54,9 +54,9 @@ pub enum LoadError {
         "an archive of {bytes} bytes needs twice that space, and the disk has {spare_bytes} to spare"
     )]
     Room {
-        /// The archive's size.
+        /// The archive's size in bytes.
         bytes: u64,
-        /// The free space above the reserve.
+        /// The free space beyond the share of the disk that must stay free.
         spare_bytes: u64,
     },
     /// The upload was incomplete.
@@ -86,13 +86,13 @@ pub(crate) async fn run(
     .await
 }
 
-/// The archive and its unpacked contents must fit at the same time.
+/// Checks that the disk has space for the archive and its unpacked contents at the same time.
 fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
     let spare_bytes = spare(disk, free_percent);
     if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
 }
 
-/// The free space above the reserve.
+/// The free space in bytes beyond the share of the disk that must stay free.
 fn spare(disk: DiskSpace, free_percent: u64) -> u64 {
     disk.free_bytes.saturating_sub((disk.total_bytes / 100).saturating_mul(free_percent))
 }
@@ -120,7 +120,7 @@ async fn receive(
     Ok(file.into_inner().into_std().await)
 }
 
-/// Unpacks and names the archive's images. Blocks.
+/// Unpacks the archive's images and stores them under their names. Blocks.
 fn take(
     inner: &Inner,
     archive: &Archive,
@@ -147,7 +147,7 @@ fn take(
     Ok(taken)
 }
 
-/// Rejects an image that no pod could use, so that the user sees the reason at load time.
+/// Rejects an image that fails the signature policy. No pod could use it, and this way the user sees the reason at load time.
 fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<(), LoadError> {
     match rule_for(&inner.config.signatures, name) {
         Some(rule) if !inner.store.is_signed(image, rule) => Err(invalid(format!(
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenth_of_the_disk_stays_free() {
+    fn archive_is_rejected_if_it_would_leave_less_than_a_tenth_of_the_disk_free() {
         let disk = |free_bytes| DiskSpace { total_bytes: 1000, free_bytes };
         assert!(fits(200, disk(500), 10).is_ok());
         assert!(fits(201, disk(500), 10).is_err());

@@ -13,7 +13,8 @@ use crate::reference::Digest;
 pub(crate) use configuration::Configuration;
 pub use configuration::ImageDefaults;
 
-/// The most indexes and manifests that are read to find one image. Nested indexes could otherwise multiply the work without bound.
+/// The maximum number of indexes and manifests that are read to find one image. Nested indexes could otherwise multiply the work without
+/// bound.
 pub(crate) const DOCUMENTS_MAX: usize = 32;
 
 /// The `Accept` header of manifest requests.
@@ -35,7 +36,7 @@ pub(crate) struct Index {
 
 #[derive(Debug, Deserialize)]
 struct IndexEntry {
-    /// `None` for an unsupported algorithm, which must not make the other entries unusable.
+    /// The entry's digest. `None` for an unsupported algorithm, which must not make the other entries unusable.
     #[serde(deserialize_with = "supported_digest")]
     digest: Option<Digest>,
     #[serde(default, deserialize_with = "null_is_empty")]
@@ -58,7 +59,7 @@ struct ImagePlatform {
     variant: String,
 }
 
-/// One image for one platform.
+/// The manifest of an image for one platform.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) config: Descriptor,
@@ -79,7 +80,7 @@ fn supported_digest<'de, D: serde::Deserializer<'de>>(
     Ok(String::deserialize(deserializer)?.parse().ok())
 }
 
-/// Go writes an empty list as `null`.
+/// Deserializes `null` as an empty list, because that is how Go writes one.
 fn null_is_empty<'de, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Default + Deserialize<'de>,
@@ -132,7 +133,7 @@ impl Index {
         entries.into_iter().filter_map(|entry| entry.digest.as_ref()).take(DOCUMENTS_MAX).collect()
     }
 
-    /// Whether the entry declares its platform. If not, only the image's configuration does.
+    /// Whether the index entry with this digest declares its platform. If not, the platform is known only from the image's configuration.
     pub(crate) fn has_platform(&self, digest: &Digest) -> bool {
         let mut entries = self.manifests.iter().filter(|it| it.digest.as_ref() == Some(digest));
         entries.any(|entry| !entry.platform.architecture.is_empty())
@@ -150,7 +151,7 @@ impl Index {
 }
 
 impl IndexEntry {
-    /// An index may also list signatures, SBOMs and build caches, which have no platform.
+    /// Whether this entry is an image. An index may also list signatures, SBOMs and build caches, which have no platform.
     fn is_image(&self) -> bool {
         let artifact = &self.artifact_type;
         !self.platform.architecture.is_empty()

@@ -12,7 +12,7 @@ pub fn set_panic_boundary(boundary: PanicBoundary) {
     BOUNDARY.get_or_init(|| boundary);
 }
 
-/// `None` if the boundary caught a panic.
+/// Runs `work` inside the panic boundary. Returns `None` if it panicked.
 pub(crate) fn run<T>(work: impl FnOnce() -> T) -> Option<T> {
     let Some(boundary) = BOUNDARY.get() else { return Some(work()) };
     let (mut work, mut result) = (Some(work), None);

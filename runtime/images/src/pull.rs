@@ -28,7 +28,7 @@ pub use save::save;
 /// The size limit of manifests and indexes, from the distribution specification.
 pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
-/// Configurations carry the image's whole history.
+/// The size limit of image configurations. It is large because they carry the image's whole history.
 pub(crate) const CONFIGURATION_BYTES_MAX: usize = 8 << 20;
 
 /// A failed pull (`ErrImagePull`). Messages name the request, the endpoint and the cause.
@@ -47,7 +47,7 @@ pub enum PullError {
     )]
     Digest {
         reference: String,
-        /// `manifest`, `config` or `layer`.
+        /// The kind of content: `manifest`, `config` or `layer`.
         what: &'static str,
         expected: Digest,
         actual: Digest,
@@ -59,7 +59,7 @@ pub enum PullError {
     Unsigned {
         reference: String,
         digest: Digest,
-        /// The image pattern of the rule.
+        /// The image pattern of the signature rule that applies.
         rule: String,
         /// The number of signatures that were not accepted.
         others: usize,
@@ -82,7 +82,7 @@ fn join(places: &[RegistryError]) -> String {
     places.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// An error with its causes: these messages are shown without their sources.
+/// Formats an error with its causes, because pull errors are displayed without their sources.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -94,7 +94,7 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// One pull.
+/// The state of one image pull.
 pub(crate) struct Pull<'a> {
     pub(crate) store: &'a Store,
     pub(crate) config: &'a Config,

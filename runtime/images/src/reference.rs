@@ -29,10 +29,10 @@ pub struct Digest(String);
 pub enum ReferenceError {
     #[error("couldn't parse image name {0:?}: invalid reference format")]
     Format(String),
-    /// Repositories are written in lower case.
+    /// The repository name contains upper-case letters.
     #[error("couldn't parse image name {0:?}: repository name must be lowercase")]
     Uppercase(String),
-    /// Host and repository are too long together.
+    /// The host and repository together exceed 255 characters.
     #[error(
         "couldn't parse image name {0:?}: repository name must not be more than 255 characters"
     )]
@@ -49,7 +49,7 @@ impl Reference {
         &self.host
     }
 
-    /// The path below the host: `library/busybox`.
+    /// The repository path after the host, such as `library/busybox`.
     #[must_use]
     pub fn repository(&self) -> &str {
         &self.repository
@@ -78,7 +78,7 @@ impl Reference {
 }
 
 impl Digest {
-    /// The whole text, `sha256:…`.
+    /// The digest with its algorithm prefix: `sha256:…`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -90,7 +90,7 @@ impl Digest {
         self.0.strip_prefix("sha256:").unwrap_or(&self.0)
     }
 
-    /// The digest with these bytes.
+    /// Creates a digest from the raw bytes of a SHA-256 hash.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         use fmt::Write as _;
@@ -176,7 +176,7 @@ fn is_host(first: &str) -> bool {
         || first.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// A name, an IPv4 address or an IPv6 address in brackets, with or without a port.
+/// Whether this is a host name, an IPv4 address or an IPv6 address in brackets, with or without a port.
 fn is_valid_host(host: &str) -> bool {
     let is_port = |port: &str| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
     let is_label = |label: &str| {
@@ -203,7 +203,8 @@ fn is_tag(tag: &str) -> bool {
         && tag.bytes().all(|byte| word(byte) || b".-".contains(&byte))
 }
 
-/// Runs of lower-case letters and digits, joined by one dot, one or two underscores, or any number of hyphens.
+/// Whether this is a valid repository path component: runs of lower-case letters and digits, joined by one dot, one or two underscores, or
+/// any number of hyphens.
 fn is_path_component(component: &str) -> bool {
     let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = component.as_bytes();

@@ -46,7 +46,8 @@ pub(crate) fn endpoints(
     Ok(endpoints)
 }
 
-/// The endpoint for a single file. A URL below a mirror's uses that mirror's TLS settings and credentials.
+/// Returns the endpoint for downloading a single file. If the URL is under a mirror's URL, that mirror's TLS settings and credentials
+/// apply.
 pub(crate) fn file(config: &Config, url: &str) -> Result<Arc<Endpoint>, RegistryError> {
     let is_below = |mirror: &&Mirror| {
         let rest = url.strip_prefix(mirror.url.trim_end_matches('/'));

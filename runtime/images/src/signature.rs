@@ -22,7 +22,7 @@ const SIGN_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 /// The signing keys required for a set of images.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignatureRule {
-    /// `*`, a registry or a repository prefix, in lower case. The longest match applies.
+    /// The images that the rule applies to: `*`, a registry or a repository prefix, in lower case. The longest match applies.
     pub images: String,
     /// The accepted ECDSA P-256 keys, as DER SubjectPublicKeyInfo. If empty, no signature is required.
     pub keys: Vec<Vec<u8>>,
@@ -32,21 +32,21 @@ pub struct SignatureRule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Signature {
     pub(crate) form: PayloadFormat,
-    /// JSON.
+    /// The signed payload, in JSON.
     pub(crate) payload: String,
-    /// ASN.1, in base64.
+    /// The signature: ASN.1, in base64.
     pub(crate) signature: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PayloadFormat {
-    /// Simple signing, stored under the tag `sha256-….sig`.
+    /// Cosign's simple signing format, stored under the tag `sha256-….sig`.
     Simple,
     /// An in-toto statement in a Sigstore bundle.
     Statement,
 }
 
-/// The rule for an image, if it needs a signature.
+/// Returns the rule that applies to an image, or `None` if the image needs no signature.
 pub(crate) fn rule_for<'a>(
     rules: &'a [SignatureRule],
     reference: &Reference,
@@ -88,7 +88,7 @@ impl Signature {
         Some(Self { form: PayloadFormat::Statement, payload, signature })
     }
 
-    /// The signed message.
+    /// Returns the message that the signature covers.
     fn message(&self) -> String {
         let payload = &self.payload;
         match self.form {

@@ -36,7 +36,7 @@ pub(crate) use checksums::ATTRIBUTE_BYTES_MAX;
 /// The directories whose entries are named by digest and kept while an image needs them.
 const BY_DIGEST: [&str; 8] =
     ["blobs/sha256", "layers", "packed", "implied", "sums", "signatures", "logins", "ingest"];
-/// The extension of entries that await deletion.
+/// The file name extension of content that is marked for deletion.
 const ASIDE: &str = "aside";
 
 /// An I/O error of the image store.
@@ -68,7 +68,7 @@ pub(crate) struct ImageRecord {
     pub(crate) digest: Digest,
     pub(crate) manifest: Digest,
     pub(crate) config: Digest,
-    /// The IDs under which its layers are stored, bottom first (see `stack`).
+    /// The IDs under which the image's layers are stored, bottom first (see `layer_stack`).
     pub(crate) diff_ids: Vec<Digest>,
     pub(crate) size_bytes: u64,
     pub(crate) defaults: ImageDefaults,
@@ -92,7 +92,7 @@ pub struct StoredImage {
     pub names: BTreeSet<Reference>,
     /// The layers, which other images may share.
     pub layers: BTreeSet<Digest>,
-    /// Whether a name from an archive pins the image.
+    /// Whether the image has a name that was loaded from an archive, which protects it from garbage collection.
     pub is_loaded: bool,
 }
 
@@ -167,13 +167,14 @@ impl Store {
         self.root.join("ingest").join(format!("{number}.{kind}"))
     }
 
-    /// Whether an older release unpacked this layer, and created unlisted parent directories without regard to lower layers. Such a
-    /// layer is valid only for the images that already use it.
+    /// Whether an older release unpacked this layer. That release created parent directories missing from the tar without regard to lower
+    /// layers, so such a layer is valid only for the images that already use it.
     pub(crate) fn has_implied_parents(&self, diff_id: &Digest) -> bool {
         self.root.join("implied").join(diff_id.hex()).exists()
     }
 
-    /// The directories of an image's layers, top first. overlayfs rejects a repeated directory, and its topmost use hides the others.
+    /// Returns the directories of an image's layers, top first. A repeated layer is listed only at its topmost position, which hides the
+    /// others, because overlayfs rejects a repeated directory.
     pub(crate) fn lower_directories(&self, ids: &[Digest]) -> Vec<PathBuf> {
         let mut seen = BTreeSet::new();
         ids.iter().rev().filter(|id| seen.insert(*id)).map(|id| self.layer(id)).collect()

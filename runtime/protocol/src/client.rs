@@ -136,7 +136,7 @@ impl Client {
         self.done(&Request::Shutdown, &[])
     }
 
-    /// Runs a process in a container. `stdio` are its standard input, output and error; the shim closes its copies once the process has
+    /// Runs a process in a container. `stdio` holds its standard input, output and error; the shim closes its copies once the process has
     /// them.
     pub fn exec(
         self,
@@ -197,7 +197,7 @@ impl AsFd for Client {
     }
 }
 
-/// A pod's events, in order and with no gap after the initial status.
+/// A stream of a pod's events, in order and with no gap after the initial status.
 #[derive(Debug)]
 pub struct Subscription(Client);
 
@@ -243,7 +243,7 @@ impl Exec {
     }
 }
 
-/// An attachment to a container's standard streams; ends when dropped. Reading end-of-file on it means that the container ended.
+/// An attachment to a container's standard streams, which ends when dropped. End-of-file on it means that the container has exited.
 #[derive(Debug)]
 pub struct Attachment(Client);
 

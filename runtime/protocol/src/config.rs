@@ -12,7 +12,7 @@ pub struct PodConfig {
     pub name: String,
     /// The pod's namespace.
     pub namespace: String,
-    /// Host name inside the pod, at most 64 bytes. Not used with `host_network`, which keeps the node's name.
+    /// The hostname inside the pod, at most 64 bytes. It is ignored with `host_network`, where the pod has the node's hostname.
     pub hostname: String,
     /// The pod's cgroup, as an absolute path below the cgroup2 mount, such as `/kubepods/pod<uid>`.
     pub cgroup: String,
@@ -24,8 +24,8 @@ pub struct PodConfig {
     pub host_pid: bool,
     /// Use the node's System V IPC, message queues and `/dev/shm`.
     pub host_ipc: bool,
-    /// Use the node's mount namespace, as [`Propagation::Bidirectional`] requires. Set it only for such pods: a killed shim then leaks its
-    /// mounts.
+    /// Use the node's mount namespace, as [`Propagation::Bidirectional`] requires. Set it only for pods that need it, because a killed shim
+    /// then leaks its mounts.
     pub host_mounts: bool,
     /// Namespaced sysctls, named with dots or slashes (`net.ipv4.ip_unprivileged_port_start`).
     pub sysctls: Vec<(String, String)>,
@@ -36,11 +36,11 @@ pub struct PodConfig {
     pub log_limits: LogLimits,
     /// All containers share a PID namespace. Incompatible with `host_pid`.
     pub shared_pid: bool,
-    /// Gives the pod a user namespace that maps IDs from 0 to an exclusive range of [`POD_IDS`] host IDs starting here. File owners stay
-    /// the same as seen from the pod. Incompatible with host namespaces.
+    /// If set, the pod gets a user namespace, whose IDs from 0 map to an exclusive range of [`POD_IDS`] host IDs starting at this one. File
+    /// owners stay the same as seen from the pod. Incompatible with host namespaces.
     pub first_host_id: Option<u32>,
-    /// The shared cache of compiled seccomp filters, created if missing. It must not outlive the boot, because filters differ between
-    /// versions. If empty, the pod's directory.
+    /// The shared cache directory for compiled seccomp filters, created if missing. It must not outlive the boot, because filters differ
+    /// between versions. If empty, the pod's directory.
     pub filter_dir: String,
 }
 
@@ -50,14 +50,14 @@ pub const POD_IDS: u32 = 1 << 16;
 /// Container log rotation settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// The size at which a file is rotated to `<name>.1`, and older ones to `.2` and so on.
+    /// The size at which a log file is renamed to `<name>.1`. Older files then become `.2` and so on.
     pub file_bytes: u64,
     /// Files kept per container attempt, the current one included; at least 1.
     pub files: u32,
 }
 
 impl Default for LogLimits {
-    /// The kubelet's own defaults, which is what users' disks and log collectors are sized for.
+    /// Returns the kubelet's defaults, which users' disks and log collectors are sized for.
     fn default() -> Self {
         Self { file_bytes: 10 << 20, files: 5 }
     }
@@ -66,7 +66,7 @@ impl Default for LogLimits {
 /// A container's complete configuration, merged from the image, the pod spec and the node's defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerConfig {
-    /// Unique in the pod over its whole life; letters, digits, `-`, `_` and `.`, at most 64 bytes.
+    /// The container's ID, never reused within the pod: at most 64 bytes of letters, digits, `-`, `_` and `.`.
     pub id: String,
     /// The container's name in the pod spec.
     pub name: String,
@@ -74,7 +74,7 @@ pub struct ContainerConfig {
     pub attempt: u32,
     /// The command and its arguments. The command is looked up in the container's `PATH`. Never empty.
     pub args: Vec<String>,
-    /// Environment in order. `PATH`, `HOME`, `HOSTNAME` and (with a terminal) `TERM` are added where missing.
+    /// The environment variables, in order. `PATH`, `HOME`, `HOSTNAME` and (with a terminal) `TERM` are added where missing.
     pub env: Vec<(String, String)>,
     /// The working directory, created if missing. Empty means `/`.
     pub working_dir: String,
@@ -89,20 +89,21 @@ pub struct ContainerConfig {
     pub mounts: Vec<Mount>,
     pub security: Security,
     pub resources: Resources,
-    /// Terminal and standard input.
+    /// The terminal and standard input settings.
     pub stdio: Stdio,
     /// Log file relative to [`PodConfig::log_dir`]: `<container>/<attempt>.log`.
     pub log_path: String,
-    /// The ID of a running container whose PID namespace this one joins, and with which it exits. Otherwise creation fails with
-    /// [`crate::FailureKind::NotFound`] or [`crate::FailureKind::WrongState`]. Ignored if all containers already share a PID namespace.
+    /// The ID of a running container whose PID namespace this one joins, and with which it exits. If that container is missing or not
+    /// running, creation fails with [`crate::FailureKind::NotFound`] or [`crate::FailureKind::WrongState`]. Ignored if all containers
+    /// already share a PID namespace.
     pub pid_namespace_of: Option<String>,
     /// The container's devices. Not supported with a user namespace.
     pub devices: Vec<Device>,
     /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's content.
     pub anonymous_volumes: Vec<String>,
-    /// Directory for those copies, created if needed. Never used by two attempts.
+    /// The directory for the writable copies of `anonymous_volumes`, created if needed. Never shared between attempts.
     pub anonymous_volume_dir: String,
-    /// The name of the container's cgroup within the pod's, under the same rules as `id`. It defaults to `id`.
+    /// The name of the container's cgroup, a child of the pod's cgroup. The rules for `id` apply, and it defaults to `id`.
     pub cgroup_name: Option<String>,
     /// The OCI hooks, in the order in which each stage runs them.
     pub hooks: Vec<Hook>,
@@ -125,10 +126,10 @@ pub struct Hook {
 /// A block or character device of the node that a container may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Absolute path on the node.
+    /// The absolute path of the device on the node.
     pub source: String,
-    /// The absolute path in the container. Below `/dev`, a node owned by the container's user is created. Elsewhere a mount must provide
-    /// the node.
+    /// The absolute path in the container. Below `/dev`, a device node owned by the container's user is created. Elsewhere a mount must
+    /// provide the device node.
     pub destination: String,
     pub read_only: bool,
 }
@@ -142,7 +143,7 @@ pub struct RunAs {
     pub uid: Option<u32>,
     /// Overrides the group (`securityContext.runAsGroup`).
     pub gid: Option<u32>,
-    /// Groups besides those that `/etc/group` gives the user (`supplementalGroups`, `fsGroup`).
+    /// Supplementary groups, in addition to the user's groups in `/etc/group` (`supplementalGroups`, `fsGroup`).
     pub supplemental_groups: Vec<u32>,
     /// Refuse to create a container that would run as user 0 ([`crate::FailureKind::WouldRunAsRoot`]).
     pub non_root: bool,
@@ -167,9 +168,9 @@ pub struct Mount {
     pub layers: Vec<String>,
     /// The volume's name in the pod spec, for error messages. Empty for files that the node provides.
     pub volume: String,
-    /// `read_only` also applies to the mounts below the source.
+    /// Whether `read_only` also applies to the mounts below the source.
     pub recursive_read_only: bool,
-    /// The shim may create the mount points of nested mounts in the source despite `read_only`.
+    /// Whether the shim may create mount points for nested mounts in the source, even if `read_only` is set.
     pub allow_mount_points: bool,
 }
 
@@ -188,7 +189,7 @@ pub enum Propagation {
 /// A container's security context.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Security {
-    /// All capabilities and devices, nothing masked, no system call filter.
+    /// Grants all capabilities and devices, masks no paths and applies no seccomp filter.
     pub privileged: bool,
     /// Changes to the default set of capabilities.
     pub capabilities: Capabilities,
@@ -202,8 +203,8 @@ pub struct Security {
     pub unmasked_proc: bool,
 }
 
-/// Changes to the default set of capabilities. Names with or without `CAP_`, any case; `ALL` is understood. As in containerd,
-/// `ALL` is applied before single names, and at each step a drop wins over an addition.
+/// Changes to the default set of capabilities. Names may have any case, with or without `CAP_`, and `ALL` means every capability. As in
+/// containerd, `ALL` is applied before single names, and at each step a drop wins over an addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     pub add: Vec<String>,
@@ -213,10 +214,10 @@ pub struct Capabilities {
 /// A container's seccomp profile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
-    /// The shim's allow-list.
+    /// The shim's default allow-list of system calls.
     #[default]
     RuntimeDefault,
-    /// No filter.
+    /// No seccomp filter.
     Unconfined,
 }
 
@@ -228,11 +229,11 @@ pub struct Resources {
     pub cpu_weight: Option<u64>,
     /// `cpu.max`; see [`cpu_quota`].
     pub cpu_quota: Option<CpuQuota>,
-    /// `memory.max`. Swap is never allowed on top.
+    /// `memory.max`. No swap is allowed in addition.
     pub memory_max_bytes: Option<u64>,
     /// `pids.max`.
     pub pids_max: Option<u64>,
-    /// The init process's `oom_score_adj`, -1000 to 1000. For a pod, the shim's.
+    /// The init process's `oom_score_adj`, -1000 to 1000. In a pod's resources, it applies to the shim.
     pub oom_score_adj: Option<i32>,
 }
 
@@ -271,7 +272,7 @@ pub struct Stdio {
     pub terminal: bool,
     /// Keep standard input open for [`crate::Request::Attach`]; otherwise it reads end-of-file.
     pub stdin: bool,
-    /// Close standard input when the first attached client that wrote to it goes away.
+    /// Close standard input when the first attached client that wrote to it disconnects.
     pub stdin_once: bool,
 }
 

@@ -13,7 +13,7 @@ use rustix::net::{
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The protocol's version. Agent and shim always come from one image, since an upgrade reboots.
+/// The protocol's version. The agent and the shim always come from the same OS image, because an upgrade reboots the machine.
 pub const VERSION: u16 = 3;
 
 /// The maximum frame length. A container's environment may contain several ConfigMaps of 1 MiB.
@@ -29,14 +29,14 @@ pub enum FrameError {
         "shim protocol version mismatch: the peer uses version {0}, but this process uses {VERSION}"
     )]
     Version(u16),
-    /// Longer than [`FRAME_BYTES_MAX`], or shorter than a version.
+    /// The frame is longer than [`FRAME_BYTES_MAX`], or too short to hold the version number.
     #[error("invalid shim protocol frame length {0}")]
     Length(usize),
     #[error("invalid message in a shim protocol frame")]
     Message(#[source] postcard::Error),
 }
 
-/// The bytes of one frame.
+/// Encodes a message as one frame.
 ///
 /// # Errors
 ///
@@ -62,17 +62,17 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Adds bytes that arrived.
+    /// Adds received bytes to the decoder's buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Adds descriptors that arrived.
+    /// Adds received file descriptors to the decoder's queue.
     pub fn push_fds(&mut self, fds: impl IntoIterator<Item = OwnedFd>) {
         self.fds.extend(fds);
     }
 
-    /// The next whole message, if there is one.
+    /// Returns the next complete message, if there is one.
     ///
     /// # Errors
     ///
@@ -130,8 +130,8 @@ impl Decoder {
     }
 }
 
-/// Sends a prefix of `bytes` with at most [`FRAME_FDS_MAX`] descriptors, and returns its length. Send the rest without descriptors. On
-/// error, including `WouldBlock`, nothing was sent.
+/// Sends as much of `bytes` as the socket accepts, with at most [`FRAME_FDS_MAX`] descriptors, and returns the number of bytes sent. Send
+/// the rest without descriptors. On error, including `WouldBlock`, nothing was sent.
 pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FRAME_FDS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// The pod's configuration.
+/// The path of the pod's configuration file.
 #[must_use]
 pub fn pod_config(dir: &Path) -> PathBuf {
     dir.join("pod.bin")
@@ -14,31 +14,32 @@ pub fn runtime(dir: &Path) -> PathBuf {
     dir.join("runtime")
 }
 
-/// The shim's socket.
+/// The path of the shim's socket.
 #[must_use]
 pub fn socket(dir: &Path) -> PathBuf {
     dir.join("shim.sock")
 }
 
-/// The shim's PID in decimal, written before the socket accepts connections. PIDs are reused, so check liveness through the socket.
+/// The path of the file with the shim's PID in decimal, written before the socket accepts connections. PIDs are reused, so check liveness
+/// through the socket.
 #[must_use]
 pub fn pid_file(dir: &Path) -> PathBuf {
     dir.join("shim.pid")
 }
 
-/// The shim's error log.
+/// The path of the shim's error log.
 #[must_use]
 pub fn shim_log(dir: &Path) -> PathBuf {
     dir.join("shim.log")
 }
 
-/// A container's directory.
+/// The path of a container's directory.
 #[must_use]
 pub fn container(dir: &Path, id: &str) -> PathBuf {
     dir.join("containers").join(id)
 }
 
-/// One container's exit record.
+/// The path of a container's exit record.
 #[must_use]
 pub fn exit_record(dir: &Path, id: &str) -> PathBuf {
     container(dir, id).join("exit")

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The prefix of every record file. Records outlive upgrades and rollbacks, so it is independent of [`crate::frame::VERSION`].
+/// The format version at the start of every record file. Records outlive upgrades and rollbacks, so it is independent of
+/// [`crate::frame::VERSION`].
 const VERSION: u16 = 1;
 
 #[derive(Debug, Error)]
@@ -73,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn record_reads_back_and_a_missing_one_is_none() {
+    fn record_round_trips_and_missing_file_reads_as_none() {
         let folder = folder("roundtrip");
         let path = folder.join("exit");
         assert_eq!(read::<ExitRecord>(&path).unwrap(), None);

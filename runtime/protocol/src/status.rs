@@ -9,7 +9,7 @@ use crate::{ContainerConfig, ExecConfig, TerminalSize};
 pub enum Request {
     /// Get the pod's status. Answered by [`Reply::Status`].
     Status,
-    /// As `Status`, and every later change as a [`Reply::Event`].
+    /// Like `Status`, but every later change also follows as a [`Reply::Event`].
     Subscribe,
     /// Create a container, whose init process waits for `Start`. Answered by [`Reply::Created`].
     Create(Box<ContainerConfig>),
@@ -20,10 +20,10 @@ pub enum Request {
         id: String,
         /// The signal's number.
         signal: i32,
-        /// Kill every process of the container instead; `signal` must then be 9.
+        /// Kill every process of the container, instead of signalling only its init process. `signal` must then be 9.
         all: bool,
     },
-    /// Remove the mounts, cgroup and files of an unstarted or exited container, except its exit record and log. Answered by
+    /// Remove the mounts, cgroup and files of an unstarted or exited container, but keep its exit record and log. Answered by
     /// [`Reply::Done`], even for an unknown container.
     Remove { id: String },
     /// Run a process in a running container. Answered by [`Reply::ExecStarted`], later [`Reply::ExecExited`].
@@ -65,7 +65,7 @@ pub enum Reply {
 /// The status of a pod, as its shim reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodStatus {
-    /// The pod's UID, to detect a directory that belongs to another pod.
+    /// The pod's UID, by which the agent detects a shim directory that belongs to another pod.
     pub uid: String,
     /// The shim's PID. `/proc/<pid>/ns/net` is the pod's network namespace.
     pub pid: i32,
@@ -112,7 +112,7 @@ pub enum ContainerState {
         pid: i32,
         started_at: WallTime,
     },
-    /// All processes have exited, the output is logged, and the exit record is on disk.
+    /// All of the container's processes have exited, its output is logged, and its exit record is on disk.
     Exited(ExitRecord),
 }
 
@@ -123,9 +123,9 @@ pub struct ExitRecord {
     pub code: i32,
     /// The terminating signal.
     pub signal: Option<i32>,
-    /// The cgroup's `oom_kill` counter rose and the init process died of SIGKILL.
+    /// Whether the container was OOM-killed: its cgroup's `oom_kill` counter rose and its init process died of SIGKILL.
     pub oom_killed: bool,
-    /// `None` if the container never started.
+    /// The start time. `None` if the container never started.
     pub started_at: Option<WallTime>,
     /// The exit time of the init process.
     pub finished_at: WallTime,
@@ -170,7 +170,7 @@ pub enum FailureKind {
     InvalidConfig,
     /// `runAsNonRoot` is set and the user is 0: `CreateContainerConfigError`.
     WouldRunAsRoot,
-    /// The command is missing or not executable: `RunContainerError`, or exit code 126 or 127 for exec.
+    /// The command is missing or not executable: `RunContainerError`, or exit code 126 or 127 for an exec request.
     CannotExecute,
     /// A system error that may be transient: `CreateContainerError`.
     System,

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// A tmpfs in this program's own mount namespace.
+/// The directory for the benchmark's files: a tmpfs in this program's own mount namespace.
 const HOME: &str = "/run";
 const IMAGE: &str = "/run/image";
 const GROUP: &str = "/podium-start-times";

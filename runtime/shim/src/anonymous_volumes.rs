@@ -19,7 +19,7 @@ use crate::mount_points::{KERNEL_MOUNTS, MountTree};
 /// The kernel's limit for an extended attribute's value, and for the list of names (xattr(7)).
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// Creates the declared directories in the image, and returns those that need a volume.
+/// Creates the directories that the image declares with `VOLUME`, and returns those that need an anonymous volume.
 ///
 /// A directory at or below a mount of the pod gets none: it would hide the data of a persistent volume. A path that cannot be a
 /// directory is ignored.
@@ -73,7 +73,7 @@ fn copy_entry(
     copy_attributes(from, to, &metadata)
 }
 
-/// The owner comes first, because changing it clears set-user-ID bits and file capabilities.
+/// Copies a file's attributes. The owner is set first, because changing it clears set-user-ID bits and file capabilities.
 fn copy_attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     if !metadata.is_symlink() {

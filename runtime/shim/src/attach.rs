@@ -10,23 +10,23 @@ use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use crate::log::Stream;
 use crate::poll::{Poll, Source};
 
-/// A client that reads nothing for this long is detached, because it blocks the container. It matches the API server's timeout, which
-/// allows for pagers.
+/// A client that reads nothing for this long is detached, because it blocks the container. This matches the API server's timeout, which
+/// allows for a user who pauses in a pager.
 const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// An attached client's own descriptors.
+/// The stdio descriptors of a client that is attached to a container.
 #[derive(Debug)]
 pub(crate) struct Attachment {
-    /// The client's number.
+    /// The number that identifies the client in the poll set.
     pub(crate) client: u64,
-    /// The source of the container's input; `None` after end-of-file.
+    /// The client's end of the container's input, and its number in the poll set. `None` after end-of-file.
     pub(crate) stdin: Option<(u64, OwnedFd)>,
     stdout: OutputSink,
     stderr: OutputSink,
 }
 
 impl Attachment {
-    /// `stdin` must already be in the poll set under the given number.
+    /// Creates the attachment. `stdin` must already be in the poll set under the given number.
     pub(crate) fn new(
         client: u64,
         stdin: Option<(u64, OwnedFd)>,
@@ -40,7 +40,7 @@ impl Attachment {
         [&mut self.stdout, &mut self.stderr]
     }
 
-    /// Copies what the container wrote.
+    /// Forwards container output to the client.
     pub(crate) fn copy(&mut self, stream: Stream, bytes: &[u8]) {
         let to = match stream {
             Stream::Stdout => &mut self.stdout,
@@ -58,7 +58,7 @@ impl Attachment {
         self.outlets().into_iter().for_each(OutputSink::flush);
     }
 
-    /// Polls for writability while output is buffered. Returns whether any is.
+    /// Polls for writability while output is buffered. Returns whether any output is buffered.
     pub(crate) fn watch(&mut self, poll: &mut Poll) -> bool {
         let client = self.client;
         let mut late = false;
@@ -77,7 +77,7 @@ impl Attachment {
         late
     }
 
-    /// Whether the client has exceeded the read timeout.
+    /// Whether the client has read nothing for longer than the read timeout.
     pub(crate) fn is_stuck(&self) -> bool {
         [&self.stdout, &self.stderr]
             .iter()
@@ -108,9 +108,9 @@ impl Attachment {
 struct OutputSink {
     fd: OwnedFd,
     waiting: Vec<u8>,
-    /// The number in the poll set, while output is buffered.
+    /// The number that identifies the descriptor in the poll set. It is in the set only while output is buffered.
     number: Option<u64>,
-    /// The time of the last progress, or of the start of buffering.
+    /// When the client last accepted output, or when buffering started.
     progress_at: Instant,
 }
 
@@ -146,11 +146,11 @@ impl OutputSink {
 /// A container's standard input, with its buffer.
 #[derive(Debug)]
 pub(crate) struct Input {
-    /// The number in the poll set.
+    /// The number that identifies the descriptor in the poll set.
     pub(crate) number: u64,
     pub(crate) fd: OwnedFd,
     pending: Vec<u8>,
-    /// Close once everything is written.
+    /// Whether to close the input once the buffer has been written.
     pub(crate) closing: bool,
 }
 

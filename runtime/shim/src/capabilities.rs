@@ -109,7 +109,7 @@ fn matching(name: &str) -> Result<Vec<&'static str>, UnknownCapability> {
     }
 }
 
-/// A predicate for the capabilities in this process's bounding set.
+/// Returns a predicate that tells whether a capability is in this process's bounding set.
 pub(crate) fn held_by_shim() -> impl Fn(&str) -> bool {
     let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = text
@@ -178,20 +178,20 @@ mod tests {
     }
 
     #[test]
-    fn drop_all_then_add_one_leaves_one() {
+    fn dropping_all_capabilities_and_adding_one_leaves_only_that_one() {
         let set = decide(false, &changes(&["NET_BIND_SERVICE"], &["ALL"]), |_| true).unwrap();
         assert_eq!(Vec::from_iter(set), ["NET_BIND_SERVICE"]);
     }
 
     #[test]
-    fn default_set_matches_containerd_and_names_are_lenient() {
+    fn default_capabilities_match_containerd_and_names_ignore_case_and_prefix() {
         let set = decide(false, &changes(&["cap_sys_time"], &["KILL"]), |_| true).unwrap();
         assert_eq!(set.len(), 14);
         assert!(set.contains("SYS_TIME") && !set.contains("KILL"));
     }
 
     #[test]
-    fn unknown_name_is_an_error_that_names_it() {
+    fn unknown_capability_is_named_in_the_error() {
         assert_eq!(
             decide(false, &changes(&["FLY"], &[]), |_| true).unwrap_err().to_string(),
             "\"FLY\" is not a capability"
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn single_drop_wins_over_add_all_but_not_over_privileged() {
+    fn dropping_one_capability_overrides_add_all_but_not_privileged() {
         let set = decide(false, &changes(&["ALL"], &["CHOWN"]), |_| true).unwrap();
         assert!(set.len() == 40 && !set.contains("CHOWN"));
         assert_eq!(decide(true, &changes(&[], &["ALL"]), |_| true).unwrap().len(), 41);

@@ -73,7 +73,7 @@ impl ManagedCgroup {
         self.group.path()
     }
 
-    /// The OCI `cgroupsPath`: absolute below the mount.
+    /// The OCI `cgroupsPath`: an absolute path within the cgroup2 mount.
     pub(crate) fn oci_path(&self) -> PathBuf {
         Path::new("/").join(self.path().strip_prefix(cgroup::ROOT).unwrap_or(self.path()))
     }
@@ -84,7 +84,7 @@ impl ManagedCgroup {
         fs::write(&path, "0").map_err(|source| CgroupError::Io { action: "enter", path, source })
     }
 
-    /// Sends SIGKILL to every process in the group and below it.
+    /// Sends SIGKILL to every process in the cgroup and its descendants.
     pub(crate) fn kill(&self) -> Result<(), CgroupError> {
         let path = || self.path().to_owned();
         self.group.kill().map_err(|source| CgroupError::Io {
@@ -114,7 +114,7 @@ impl ManagedCgroup {
             .unwrap_or(0)
     }
 
-    /// Sets limits. Swap is never allowed on top of memory, and a container that runs out of memory is killed as a whole.
+    /// Sets limits. No swap is allowed in addition to the memory limit, and an OOM kill ends all of a container's processes.
     pub(crate) fn limit(
         &self,
         resources: &Resources,
@@ -178,7 +178,7 @@ fn make(path: &Path) -> Result<(), CgroupError> {
     }
 }
 
-/// Enables controllers for the children of `path`. A missing one is reported when a limit needs it.
+/// Enables controllers for the children of `path`. A missing controller is reported only when a limit needs it.
 fn enable_controllers(path: &Path) {
     for controller in CONTROLLERS {
         let _ = fs::write(path.join("cgroup.subtree_control"), format!("+{controller}"));

@@ -9,19 +9,19 @@ use podium_shim_protocol::frame::{self, Decoder};
 use podium_shim_protocol::{Reply, Request};
 use rustix::event::epoll::EventFlags;
 
-/// A client with a larger backlog is disconnected. It can reconnect and request the status.
+/// Maximum unsent output per client. A client with a larger backlog is disconnected, and can reconnect and request the status.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
 /// The current use of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Requests and replies.
+    /// The client sends requests and receives replies.
     Asking,
-    /// Events.
+    /// The client has subscribed and receives events.
     Subscribed,
-    /// Waiting for the exit of this process.
+    /// The client waits for the exit of the exec'd process with this PID.
     Exec(i32),
-    /// An attachment to the container of this number.
+    /// The client is attached to the container with this number.
     Attached(u64),
 }
 
@@ -66,7 +66,7 @@ impl Client {
         self.decoder.next_message()
     }
 
-    /// The descriptors that came with requests so far.
+    /// Takes the file descriptors that have arrived with requests so far.
     pub(crate) fn take_fds(&mut self) -> Vec<OwnedFd> {
         std::iter::from_fn(|| self.decoder.take_fd()).collect()
     }

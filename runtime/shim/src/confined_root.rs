@@ -15,10 +15,11 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a directory service.
+/// Maximum size of a file that is read. `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a
+/// directory service.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 
-/// A directory that lookups cannot escape.
+/// A root directory that path lookups cannot escape.
 #[derive(Debug)]
 pub(crate) struct ConfinedRoot {
     root: OwnedFd,
@@ -31,13 +32,13 @@ impl From<OwnedFd> for ConfinedRoot {
 }
 
 impl ConfinedRoot {
-    /// Opens the root itself; `path` is the shim's own and trusted.
+    /// Opens the root directory. `path` is chosen by the shim and is trusted.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let root = open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         Ok(Self { root })
     }
 
-    /// The empty path is the root itself, which may be a file.
+    /// Opens a path within the root. The empty path is the root itself, which may be a file.
     fn find(&self, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
         if path.as_os_str().is_empty() {
             return rustix::io::fcntl_dupfd_cloexec(&self.root, 0);

@@ -23,7 +23,7 @@ use crate::external_runtime::SandboxedContainer;
 use crate::failure;
 use crate::log::{Log, Stream};
 
-/// SIGRTMAX: the kernel knows 64 signals on every architecture that this runs on.
+/// The highest signal number (SIGRTMAX). The kernel has 64 signals on every supported architecture.
 const SIGNAL_LAST: i32 = 64;
 
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +47,7 @@ pub(crate) enum Runtime {
 }
 
 pub(crate) struct Container {
-    /// The container's number in the poll set.
+    /// The number that identifies the container in the poll set.
     pub(crate) number: u64,
     pub(crate) id: String,
     name: String,
@@ -67,7 +67,7 @@ pub(crate) struct Container {
     pub(crate) waits: bool,
 }
 
-/// A stream that the shim reads.
+/// A container output stream that the shim reads.
 #[derive(Debug)]
 pub(crate) struct Output {
     pub(crate) number: u64,
@@ -187,7 +187,7 @@ impl Container {
         }
     }
 
-    /// The record of a container whose last process is gone.
+    /// Returns the container's exit record, once its last process has exited.
     pub(crate) fn record(&self) -> Option<ExitRecord> {
         let State::Ending { started_at, end, finished_at, .. } = self.state else { return None };
         if self.group.is_populated() {
@@ -222,7 +222,7 @@ impl Container {
         true
     }
 
-    /// Whether a stream has something to read, or has ended.
+    /// Whether a stream has data to read or has reached end-of-file.
     pub(crate) fn has_output(&self, stream: Stream) -> bool {
         self.outputs
             .iter()

@@ -65,7 +65,7 @@ impl ContainerDir {
         self.path.join("config.json")
     }
 
-    /// The filter that exec'd processes load.
+    /// The path of the compiled seccomp filter, which exec'd processes load.
     pub(crate) fn filter(&self) -> PathBuf {
         self.path.join("seccomp.bpf")
     }
@@ -358,7 +358,7 @@ struct Pipes {
 }
 
 impl Pipes {
-    /// The container's ends belong to its user, so that it may open `/dev/stdout` and the like.
+    /// Creates the pipes. The container's ends are owned by its user, so that it may open `/dev/stdout` and similar paths.
     fn make(keep_stdin: bool, uid: u32) -> io::Result<Self> {
         let (stdout_read, stdout) = io::pipe()?;
         let (stderr_read, stderr) = io::pipe()?;

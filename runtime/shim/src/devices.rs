@@ -16,14 +16,14 @@ use thiserror::Error;
 
 #[derive(Debug, Error)]
 pub(crate) enum DeviceError {
-    /// An invalid rule, which is a bug.
+    /// The device filter program is invalid, which is a bug in the shim.
     #[error("cannot build the device filter")]
     Program(#[from] program::ProgramError),
     #[error("the kernel rejected the device filter")]
     Kernel(#[from] bpf::BpfError),
     #[error("cannot open the cgroup for the device filter")]
     Group(#[from] io::Error),
-    /// The rule cannot be expressed; a bug.
+    /// A device rule cannot be expressed in the OCI format, which is a bug in the shim.
     #[error("cannot convert a device rule for the cgroup device filter")]
     Rule(#[from] oci_spec::OciSpecError),
     /// The source is missing or is not a device.
@@ -103,7 +103,7 @@ fn rule(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
     pub(crate) path: PathBuf,
-    /// `b` or `c`.
+    /// The device type: `b` for block or `c` for character.
     pub(crate) kind: char,
     pub(crate) major: u32,
     pub(crate) minor: u32,
@@ -112,10 +112,10 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
 }
 
-/// The bits of a mode that let owner and group write.
+/// The mode bits that let the owner and group write.
 const WRITABLE: u32 = 0o220;
 
-/// The container's node for a device, owned by this user and group.
+/// Returns the device node to create in the container for a device, owned by this user and group.
 pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceError> {
     let found = fs::metadata(&device.source)
         .ok()

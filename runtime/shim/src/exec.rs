@@ -39,10 +39,10 @@ use crate::seccomp::Filter;
 use crate::workload::Workload;
 use crate::{failure, terminal};
 
-/// The timeout for reaching execve(2). The container can delay that through its CPU limit or a signal.
+/// Timeout for a new process to reach execve(2). The container can delay that through its CPU limit or a signal.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Errors pass between processes as text, so their types do not matter.
+/// A result with an untyped error. Errors pass between processes as text, so their types do not matter.
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A process that was started, and its terminal's master side if it has one.
@@ -87,14 +87,14 @@ pub(crate) fn start(
     started.map_err(|error| failure::of_runtime(&*error))
 }
 
-/// A process to exec: the container's process spec with other arguments.
+/// A process to exec: the container's process spec with a different command line.
 struct ExecProcess {
     process: Process,
-    /// The container's OCI spec, with `process`.
+    /// The container's OCI spec, which includes `process`.
     spec: Spec,
     workload: Workload,
     group: ManagedCgroup,
-    /// The container's init process. `namespaces` are those that it does not share with the shim.
+    /// A descriptor for the container's init process. `namespaces` lists those that it does not share with the shim.
     first: OwnedFd,
     namespaces: CloneFlags,
 }
@@ -129,7 +129,8 @@ impl ExecProcess {
         })
     }
 
-    /// Until the process has opened its terminal, its standard streams are the socket by which it sends the master side.
+    /// Starts the process with a terminal. Until it has opened the terminal, its standard streams are the socket over which it sends the
+    /// master side.
     fn start_with_terminal(&self) -> Outcome<StartedProcess> {
         let (ours, theirs) = UnixStream::pair()?;
         let pid = self.start([&OwnedFd::from(theirs); 3])?;
@@ -159,7 +160,8 @@ impl ExecProcess {
         Ok(pid.ok_or("the exec process was killed before it started the command")?.as_raw())
     }
 
-    /// Gives the helper the container's namespaces and credentials, and closes all files except its standard streams and `kept`.
+    /// Gives the forked helper process the container's namespaces and credentials, and closes all files except its standard streams and
+    /// `kept`.
     fn enter(&self, [stdin, stdout, stderr]: [&OwnedFd; 3], kept: [RawFd; 2]) -> Outcome {
         let (process, user, kernel) = (&self.process, self.process.user(), create_syscall());
         self.group.enter()?;
@@ -190,7 +192,7 @@ impl ExecProcess {
         Ok(self.workload.validate(&self.spec)?)
     }
 
-    /// Forks the process, which execs the command. The helper reports its PID.
+    /// Runs in the helper process: forks the process that execs the command, and writes its PID to `number`.
     fn spawn(&self, mut number: UnixStream) -> Outcome {
         if let Some(pid) = fork(CloneFlags::CLONE_PARENT)? {
             return Ok(number.write_all(pid.to_string().as_bytes())?);

@@ -33,7 +33,7 @@ pub(crate) use spec::{adapt, unsupported_in_container, unsupported_in_pod};
 /// The ID of the sandbox's root container, and the name of its cgroup.
 pub(crate) const SANDBOX: &str = "sandbox";
 
-/// A pod's external runtime.
+/// The external OCI runtime, such as gVisor, that runs a pod's containers instead of libcontainer.
 #[derive(Debug)]
 pub(crate) struct ExternalRuntime {
     cli: CommandLine,
@@ -43,14 +43,14 @@ pub(crate) struct ExternalRuntime {
     session_count: Cell<u64>,
 }
 
-/// A container in the sandbox.
+/// A container in the external runtime's sandbox.
 pub(crate) struct SandboxedContainer {
     runtime: Rc<ExternalRuntime>,
     id: String,
     bundle: PathBuf,
-    /// The runtime takes the standard streams at the start. A container with a terminal has none.
+    /// The container's standard streams, held until the runtime takes them at the start. `None` for a container with a terminal.
     stdio: Option<[OwnedFd; 3]>,
-    /// The monitor begins to wait when this is closed.
+    /// The standard input of the monitor process. Closing it makes the monitor start waiting for the container's exit.
     monitor: Option<ChildStdin>,
 }
 
@@ -81,7 +81,7 @@ impl ExternalRuntime {
         self.sandbox_pid.get() == Some(pid)
     }
 
-    /// Creates a container whose bundle is complete. Returns it with the PID of its monitor.
+    /// Creates a container whose bundle is complete. Returns it with the PID of the monitor process that waits for its exit.
     pub(crate) fn create(
         self: &Rc<Self>,
         pod: &Pod,
@@ -130,8 +130,9 @@ impl ExternalRuntime {
     }
 }
 
-/// Older versions of gVisor take a network namespace with `net.core.rmem_default` for the host's, but current kernels show that file in
-/// every namespace. [`unsupported_in_pod`] has ensured that the pod has its own network and mount namespaces.
+/// Runs `start` with `/proc/sys/net/core` hidden. Older versions of gVisor mistake a network namespace that has `net.core.rmem_default` for
+/// the host's, but current kernels show that file in every namespace. [`unsupported_in_pod`] has ensured that the pod has its own network
+/// and mount namespaces.
 fn without_core_sysctls(start: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     const DIRECTORY: &str = "/proc/sys/net/core";
     mount("tmpfs", DIRECTORY, "tmpfs", MountFlags::RDONLY, c"")?;
@@ -175,7 +176,8 @@ pub fn pause() -> ! {
     }
 }
 
-/// Waits for the end of standard input, then for a container of the pod in `dir`. Returns its exit code, or 137 if the sandbox is gone.
+/// Runs as the monitor process: waits for the end of standard input, then for the exit of a container of the pod in `dir`. Returns the
+/// container's exit code, or 137 if the sandbox is gone.
 #[must_use]
 pub fn monitor(dir: &Path, id: &OsStr) -> ExitCode {
     let wait = || {

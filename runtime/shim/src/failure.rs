@@ -6,7 +6,7 @@ use podium_shim_protocol::{Failure, FailureKind};
 
 use crate::workload::CANNOT_EXECUTE;
 
-/// An error and its causes on one line.
+/// Formats an error and its causes as one line.
 pub(crate) fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -34,7 +34,8 @@ pub(crate) fn new(kind: FailureKind, message: impl Into<String>) -> Failure {
     Failure { kind, message: message.into() }
 }
 
-/// Classifies a libcontainer error by the marker that the shim's code in the container adds, and trims the message to it.
+/// Classifies a libcontainer error by the marker that the shim's code adds to errors inside the container, and trims the message to the
+/// marked part.
 pub(crate) fn of_runtime(error: &dyn Error) -> Failure {
     // libcontainer's cleanup may fail by running too early. The shim retries its own cleanup afterwards.
     const CLEANUP: &str = ". error during cleanup";

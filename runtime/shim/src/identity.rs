@@ -26,10 +26,10 @@ pub(crate) enum IdentityError {
     /// No line of `/etc/group` has this name.
     #[error("unable to find group {0}: no matching entries in the image's /etc/group")]
     NoGroup(String),
-    /// `runAsNonRoot` and user 0.
+    /// `runAsNonRoot` is set, but the user ID is 0.
     #[error("container has runAsNonRoot and would run as root")]
     Root,
-    /// setresuid(2) takes this ID to mean "unchanged", which would leave the process root.
+    /// The ID is -1, which setresuid(2) takes to mean "unchanged". The process would then stay root.
     #[error("user or group ID {} is reserved", u32::MAX)]
     Reserved,
     /// The image's files cannot be read.
@@ -50,7 +50,7 @@ struct GroupLine<'a> {
     members: &'a str,
 }
 
-/// Decides the identity for a container whose root is `root`.
+/// Resolves the user and groups for a container whose root file system is `root`.
 pub(crate) fn decide(root: &ConfinedRoot, run_as: &RunAs) -> Result<Identity, IdentityError> {
     let passwd = root.read("/etc/passwd")?.unwrap_or_default();
     let group = root.read("/etc/group")?.unwrap_or_default();
@@ -106,13 +106,13 @@ pub(crate) fn decide(root: &ConfinedRoot, run_as: &RunAs) -> Result<Identity, Id
     Ok(Identity { uid, gid, groups, home: home(&passwd, uid).unwrap_or_else(|| "/".to_owned()) })
 }
 
-/// The home directory that the text of a passwd file gives a user.
+/// Looks up a user's home directory in the contents of a passwd file.
 pub(crate) fn home(passwd: &str, uid: u32) -> Option<String> {
     let home = passwd.lines().filter_map(passwd_line).find(|line| line.uid == uid)?.home;
     (!home.is_empty() && !home.contains('\0')).then(|| home.to_owned())
 }
 
-/// passwd(5): `name:password:uid:gid:comment:home:shell`. As in containerd, fields may be missing and an unreadable gid is 0.
+/// Parses a passwd(5) line: `name:password:uid:gid:comment:home:shell`. As in containerd, fields may be missing and an unreadable gid is 0.
 /// A line without a readable uid is skipped; containerd would run that user as root.
 fn passwd_line(line: &str) -> Option<Passwd<'_>> {
     let (name, uid, mut fields) = entry(line)?;
@@ -120,13 +120,13 @@ fn passwd_line(line: &str) -> Option<Passwd<'_>> {
     Some(Passwd { name, uid, gid, home: fields.nth(1).unwrap_or_default() })
 }
 
-/// group(5): `name:password:gid:members`.
+/// Parses a line of group(5): `name:password:gid:members`.
 fn group_line(line: &str) -> Option<GroupLine<'_>> {
     let (name, gid, mut fields) = entry(line)?;
     Some(GroupLine { name, gid, members: fields.next().unwrap_or_default() })
 }
 
-/// The name, the ID and the remaining fields of a line in either file.
+/// Splits a line of `/etc/passwd` or `/etc/group` into the name, the ID and the remaining fields.
 fn entry(line: &str) -> Option<(&str, u32, impl Iterator<Item = &str>)> {
     let mut fields = line.split(':').map(str::trim);
     let name = fields.next().filter(|name| !name.is_empty() && !name.starts_with('#'))?;
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_spec_overrides_the_image() {
+    fn pod_spec_overrides_the_image_user() {
         let run_as = RunAs {
             uid: Some(5),
             gid: Some(7),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_names_and_root_are_refused_by_name() {
+    fn unknown_user_or_group_and_root_with_run_as_non_root_are_rejected() {
         assert!(of(&image_user("nosuch")).unwrap_err().to_string().contains("user nosuch"));
         assert!(of(&image_user("redis:nosuch")).unwrap_err().to_string().contains("group nosuch"));
         let run_as = RunAs { non_root: true, ..image_user("root") };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_policy_ignores_the_images_memberships() {
+    fn strict_groups_policy_ignores_group_memberships_from_the_image() {
         let run_as =
             RunAs { strict_groups: true, supplemental_groups: vec![9], ..image_user("redis") };
         assert_eq!(of(&run_as).unwrap().groups, [9, 1000]);

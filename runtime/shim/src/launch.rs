@@ -92,7 +92,7 @@ fn close_inherited() -> io::Result<()> {
     Ok(())
 }
 
-/// Reports readiness to the launcher, and detaches from its standard streams.
+/// Reports readiness to the launcher, and detaches from the launcher's standard streams.
 fn report_ready(dir: &Path) -> io::Result<()> {
     let log = OpenOptions::new().append(true).create(true).open(paths::shim_log(dir))?;
     rustix::stdio::dup2_stderr(&log)?;

@@ -24,7 +24,7 @@ const ENTRIES_BYTES_KEPT: usize = 64 << 10;
 pub(crate) struct Log {
     path: PathBuf,
     limits: LogLimits,
-    /// `None` before the first successful open, and while it fails.
+    /// The open log file. `None` until opening it succeeds.
     file: Option<File>,
     size: u64,
     lost: DroppedOutput,
@@ -34,9 +34,9 @@ pub(crate) struct Log {
 /// Output that could not be written.
 #[derive(Debug, Default)]
 struct DroppedOutput {
-    /// Since the container was created.
+    /// The number of bytes dropped since the container was created.
     total_bytes: u64,
-    /// The size and cause of a loss that the log does not mention yet.
+    /// The size in bytes and the cause of dropped output that has not yet been noted in the log.
     unmentioned: Option<(u64, String)>,
 }
 
@@ -61,7 +61,7 @@ impl Log {
         self.lost.total_bytes
     }
 
-    /// Logs what `stream` wrote.
+    /// Logs output that the container wrote to `stream`.
     pub(crate) fn write(&mut self, stream: Stream, bytes: &[u8], now: WallTime) {
         let mut entries = std::mem::take(&mut self.entries);
         entries.clear();
@@ -91,7 +91,7 @@ impl Log {
         self.lost.unmentioned = Some((earlier + count, error.to_string()));
     }
 
-    /// Writes whole entries, rotating between them, and returns how many bytes of `entries` are in a file now.
+    /// Writes log entries, rotating the file only between entries. Returns how many bytes of `entries` were written.
     fn put(&mut self, entries: &[u8]) -> (usize, io::Result<()>) {
         let mut rest = entries;
         while !rest.is_empty() {
@@ -105,7 +105,8 @@ impl Log {
         (entries.len(), Ok(()))
     }
 
-    /// The length of the complete entries that fit into the current file. An entry larger than the limit goes into an empty file.
+    /// Returns the length in bytes of the leading complete entries that fit into the current file. An entry larger than the size limit goes
+    /// into an empty file.
     fn fitting(&self, entries: &[u8]) -> usize {
         let room =
             usize::try_from(self.limits.file_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn single_file_limit_starts_over() {
+    fn log_limited_to_one_file_starts_a_new_file_when_full() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("0.log");
         let mut log = Log::open(path.clone(), limits(60, 1));

@@ -8,7 +8,7 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with,
 };
 
-/// `lo` is the first link of every network namespace.
+/// The interface index of `lo`, which is the first link of every network namespace.
 const LO_INDEX: i32 = 1;
 const RTM_NEWLINK: u16 = 16;
 const NLM_F_REQUEST_ACK: u16 = 1 | 4;
@@ -29,7 +29,7 @@ pub(crate) fn bring_up() -> io::Result<()> {
     outcome(answer.get(..length).unwrap_or(&[]))
 }
 
-/// `struct nlmsghdr` (16 bytes) and `struct ifinfomsg` (16 bytes), native byte order (rtnetlink(7)).
+/// Builds the netlink request: `struct nlmsghdr` (16 bytes) and `struct ifinfomsg` (16 bytes), in native byte order (rtnetlink(7)).
 fn request() -> Vec<u8> {
     let mut message = Vec::with_capacity(32);
     message.extend_from_slice(&32u32.to_ne_bytes());
@@ -45,7 +45,7 @@ fn request() -> Vec<u8> {
     message
 }
 
-/// The kernel's answer is an error message whose code is 0 for success.
+/// Parses the kernel's netlink reply, which is an error message whose code is 0 for success.
 fn outcome(answer: &[u8]) -> io::Result<()> {
     let kind = answer.get(4..6).and_then(|bytes| bytes.try_into().ok()).map(u16::from_ne_bytes);
     let code = answer.get(16..20).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);

@@ -38,14 +38,14 @@ pub(crate) enum MountPointError {
     FileOnDirectory(PathBuf, #[source] io::Error),
 }
 
-/// The mounts of a container that does not exist yet.
+/// The mounts planned for a container that has not been created yet.
 pub(crate) struct MountTree {
-    /// Destinations in mount order. Kernel filesystems have no content here.
+    /// Each mount's destination and content, in mount order. The content is `None` for kernel filesystems.
     mounts: Vec<(PathBuf, Option<ConfinedRoot>)>,
 }
 
 impl MountTree {
-    /// The root filesystem, the kernel filesystems and the pod's `/dev/shm`.
+    /// Creates the tree with the root filesystem, the kernel filesystems and the pod's `/dev/shm`.
     pub(crate) fn new(root: &Path, shm: &Path) -> io::Result<Self> {
         let mut mounts = vec![(PathBuf::from("/"), Some(ConfinedRoot::open(root)?))];
         mounts.extend(KERNEL_MOUNTS.map(|path| (PathBuf::from(path), None)));
@@ -96,7 +96,7 @@ impl MountTree {
         mount.read(rest).ok()?
     }
 
-    /// The absolute path without symlinks and `..`. Components that do not exist are kept.
+    /// Resolves a path to an absolute one without symlinks and `..`. Components that do not exist are kept.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let mut pending: VecDeque<OsString> = path.iter().map(OsString::from).collect();
         let mut resolved = PathBuf::from("/");

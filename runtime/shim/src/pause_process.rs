@@ -26,10 +26,10 @@ use crate::seccomp::Filter;
 
 /// The pause process's success message. Anything else is an error message.
 const DONE: &str = "done";
-/// A user and group that owns nothing and is mapped in every pod's user namespace.
+/// The ID of a user and group that owns nothing and is mapped in every pod's user namespace.
 const NOBODY: u32 = 65_534;
 
-/// A namespace, kept by a descriptor.
+/// A namespace, kept alive by an open descriptor.
 #[derive(Debug)]
 pub(crate) struct Namespace(pub(crate) File);
 
@@ -39,7 +39,7 @@ impl Namespace {
         File::open(format!("/proc/{pid}/ns/{kind}")).map(Self)
     }
 
-    /// A path that works in the shim's children, even after they have lost access to other processes.
+    /// Returns a path to the namespace that works in the shim's children, even after they have lost access to other processes.
     pub(crate) fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
@@ -78,7 +78,7 @@ impl PauseProcess {
     }
 }
 
-/// fork(2) with flags of clone(2), which must not share memory. `None` in the child.
+/// Like fork(2), but with clone(2) flags, which must not share memory. Returns the child's PID, or `None` in the child.
 pub(crate) fn fork(flags: CloneFlags) -> io::Result<Option<i32>> {
     assert!(!flags.contains(CloneFlags::CLONE_VM));
     let flags = libc::c_long::from(flags.bits() | libc::SIGCHLD);

@@ -24,7 +24,8 @@ use crate::user_namespace::UserNamespace;
 /// The default size of a pod's `/dev/shm`, as in Docker.
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
-/// Lets containers bind low ports and send pings without capabilities, as containerd does for pods with a network of their own.
+/// Default sysctls that let containers bind low ports and send pings without capabilities, as containerd sets for pods with their own
+/// network namespace.
 const NETWORK_SYSCTLS: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
     ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
@@ -74,7 +75,7 @@ pub(crate) struct Pod {
     /// The source of the containers' `/dev/shm`.
     pub(crate) shm: PathBuf,
     pub(crate) users: Option<UserNamespace>,
-    /// PID 1 of a shared PID namespace.
+    /// The pause process, which is PID 1 of a shared PID namespace.
     pub(crate) pause: Option<PauseProcess>,
     /// The runtime that replaces libcontainer, if any.
     pub(crate) external: Option<Rc<ExternalRuntime>>,
@@ -82,7 +83,7 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    /// Sets the sysctls of network interfaces, once: an init container may change them afterwards.
+    /// Sets the sysctls of network interfaces. This happens only once, because an init container may change them afterwards.
     pub(crate) fn configure_interfaces(&self) -> Result<(), SetUpError> {
         if !self.interfaces_configured.get() {
             sysctl::apply(&self.config, Stage::Interfaces)?;
@@ -91,7 +92,7 @@ impl Pod {
         Ok(())
     }
 
-    /// Maps a user or group ID of the pod to the node's.
+    /// Maps a user or group ID inside the pod to the corresponding ID on the node.
     pub(crate) fn host_id(&self, id: u32) -> u32 {
         self.config.first_host_id.unwrap_or(0).saturating_add(id)
     }

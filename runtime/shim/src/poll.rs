@@ -11,10 +11,10 @@ use rustix::io::Errno;
 
 use crate::log::Stream;
 
-/// An event source.
+/// An event source in the shim's epoll set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// A new connection.
+    /// The listening socket has a new connection.
     Listener,
     /// A signal arrived.
     Signals,
@@ -24,7 +24,7 @@ pub(crate) enum Source {
     Output(u64, Stream),
     /// A container's standard input is writable.
     Input(u64),
-    /// An attached client has standard input for a container; the number is the client's.
+    /// The attached client with this number has input for a container.
     Attached(u64),
     /// The output pipe of the attached client with this number is writable again.
     Outlet(u64),
@@ -42,7 +42,7 @@ impl Poll {
         Ok(Self { epoll: epoll::create(CreateFlags::CLOEXEC)?, sources: BTreeMap::new(), next: 1 })
     }
 
-    /// A number that was never used before.
+    /// Returns a new, never used number to identify a descriptor in the poll set.
     pub(crate) fn number(&mut self) -> u64 {
         self.next += 1;
         self.next
@@ -79,7 +79,7 @@ impl Poll {
         self.sources.get(&number).copied()
     }
 
-    /// Waits for events, and returns the ready numbers with their flags.
+    /// Waits for events, and returns the numbers of the ready descriptors with their event flags.
     pub(crate) fn wait(&self, timeout: Option<Duration>) -> io::Result<Vec<(u64, EventFlags)>> {
         let timeout = timeout.map(|timeout| Timespec {
             tv_sec: i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX),

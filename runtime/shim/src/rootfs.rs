@@ -23,7 +23,7 @@ pub(crate) enum RootError {
         #[source]
         source: io::Error,
     },
-    /// There is nothing to mount.
+    /// The image has no layers to mount.
     #[error("the container has no layers")]
     NoLayers,
 }
@@ -33,7 +33,7 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(rustix::io::Errno)
     move |error| RootError::Io { action, path, source: error.into() }
 }
 
-/// Mounts layers, top first, at `root`, which must be an empty folder: as the root of a container, or read-only.
+/// Mounts layers, top first, at the empty directory `root`. The mount is the writable root of the container `writer`, or else read-only.
 ///
 /// Layers are added one by one (`lowerdir+`, Linux 6.8): a single option string is limited to a page, which some forty layers fill.
 /// `volatile` leaves out syncing, since what a container writes outside its volumes never outlives it.
@@ -78,7 +78,8 @@ pub(crate) fn unmount_root(root: &Path) {
     let _ = unmount(root, UnmountFlags::DETACH);
 }
 
-/// Allows a retry with the same directories after a failed creation. overlayfs marks the work directory of a volatile mount as unusable.
+/// Makes a container's overlay directories reusable after its creation failed. This is needed because overlayfs marks the work directory of
+/// a volatile mount as unusable.
 pub(crate) fn let_reuse(config: &ContainerConfig) {
     let _ = fs::remove_dir_all(Path::new(&config.work_dir).join("work/incompat"));
 }

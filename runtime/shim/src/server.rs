@@ -28,10 +28,10 @@ use crate::{failure, time};
 /// The poll interval while a container is exiting or a cgroup is draining. SIGCHLD normally wakes the loop earlier.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The interval for checking slow attached clients, whose timeout is minutes.
+/// Interval for checking whether slow attached clients have timed out, which takes minutes.
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One read from a container's stream. Output of empty lines grows forty-fold in the log, which bounds what is worth reading at once.
+/// Size of one read from a container's output. It is small, because output of empty lines grows forty-fold when formatted for the log.
 const READ_BYTES: usize = 16 << 10;
 
 pub(crate) struct Server {
@@ -48,7 +48,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Takes over a listening socket.
+    /// Creates the server, which takes ownership of the listening socket.
     pub(crate) fn new(pod: Pod, listener: UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         // At shutdown PID 1 signals every process; the shim stays until its containers are gone and it is told to end.
@@ -170,7 +170,7 @@ impl Server {
         }
     }
 
-    /// The pod as clients see it.
+    /// Returns the pod status that is reported to clients.
     fn status(&self) -> PodStatus {
         PodStatus {
             uid: self.pod.config.uid.clone(),

@@ -13,7 +13,7 @@ use crate::devices::Node;
 use crate::identity::Identity;
 use crate::native;
 
-/// Masked paths, which expose the machine or other containers.
+/// Paths that are masked in containers, because they expose the machine or other containers.
 const MASKED: [&str; 11] = [
     "/proc/acpi",
     "/proc/asound",
@@ -28,16 +28,17 @@ const MASKED: [&str; 11] = [
     "/sys/firmware",
 ];
 
-/// Masked hardware paths, which hosts of virtual machines have.
+/// Hardware paths that are masked in containers. Hosts of virtual machines have them.
 const MASKED_HARDWARE: [&str; 2] =
     ["/sys/devices/virtual/powercap", "/sys/devices/system/cpu/cpu0/thermal_throttle"];
 
-/// Kernel files that a container may read, not write.
+/// Kernel paths that are read-only in containers.
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Where deferred mounts wait. libcontainer populates `/dev` after mounting, and fails at an entry that exists. So a volume at
-/// `/dev`, or at one of [`DEV_ENTRIES`], is mounted here, and [`crate::workload`] puts it in place afterwards.
+/// The temporary location of mounts that belong in `/dev`. libcontainer populates `/dev` after mounting, and fails if an entry already
+/// exists. A volume at `/dev`, or at one of [`DEV_ENTRIES`], is therefore mounted here, and [`crate::workload`] moves it into place
+/// afterwards.
 const WAITING_DEV: &str = "/dev/.volume";
 
 /// The devices and symlinks that libcontainer creates in `/dev`.
@@ -57,7 +58,7 @@ pub(crate) struct SpecInputs<'a> {
     pub(crate) root: &'a Path,
     /// The pod's `/dev/shm`.
     pub(crate) shm: &'a Path,
-    /// The container's cgroup, absolute below the cgroup2 mount.
+    /// The container's cgroup, as an absolute path within the cgroup2 mount.
     pub(crate) cgroup: &'a Path,
     pub(crate) identity: &'a Identity,
     pub(crate) capabilities: &'a BTreeSet<&'static str>,
@@ -69,7 +70,7 @@ pub(crate) struct SpecInputs<'a> {
     pub(crate) users: Option<PathBuf>,
 }
 
-/// Builds the spec.
+/// Builds the container's OCI runtime spec.
 pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
     let security = &parts.container.security;
     let mut linux = json!({
@@ -99,13 +100,13 @@ pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
     })
 }
 
-/// Whether the container has a system call filter.
+/// Whether the container has a seccomp filter.
 pub(crate) fn is_filtered(container: &ContainerConfig) -> bool {
     let wanted = container.security.seccomp == podium_shim_protocol::Seccomp::RuntimeDefault;
     wanted && !container.security.privileged
 }
 
-/// The mounts that wait in [`WAITING_DEV`]: where each one is, and where it belongs.
+/// Returns the mounts that are temporarily placed in [`WAITING_DEV`], each with its temporary and its final path.
 pub(crate) fn deferred_mounts(container: &ContainerConfig) -> Vec<(PathBuf, PathBuf)> {
     if brings_dev(container) {
         return vec![(WAITING_DEV.into(), "/dev".into())];
@@ -123,12 +124,12 @@ pub(crate) fn is_mounted_over(container: &ContainerConfig, path: &Path) -> bool 
         .any(|mount| path.starts_with(mount_point(container, &mount.destination)))
 }
 
-/// Whether one of the container's mounts is its `/dev`.
+/// Whether one of the container's mounts has the destination `/dev`.
 fn brings_dev(container: &ContainerConfig) -> bool {
     container.mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"))
 }
 
-/// Where libcontainer is to mount what the container finds at `destination`.
+/// Returns the path at which libcontainer mounts the volume for `destination`. It differs for mounts that are moved into `/dev` later.
 fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     match Path::new(destination).strip_prefix("/dev") {
         Ok(rest) if brings_dev(container) || DEV_ENTRIES.map(Path::new).contains(&rest) => {
@@ -138,7 +139,7 @@ fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     }
 }
 
-/// Privileged containers see the node's cgroups, as with containerd. Monitors and eBPF agents rely on that.
+/// Whether the container sees the node's cgroups. Privileged containers do, as with containerd, and monitors and eBPF agents rely on that.
 fn has_host_cgroups(parts: &SpecInputs<'_>) -> bool {
     parts.container.security.privileged && parts.users.is_none()
 }
@@ -212,7 +213,7 @@ fn environment(parts: &SpecInputs<'_>) -> Vec<String> {
     env
 }
 
-/// The kernel's filesystems, then the container's own mounts.
+/// Returns the OCI mounts: the kernel filesystems, then the container's own mounts.
 fn mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
     let container = parts.container;
     let points = container.mounts.iter().map(|own| json!(mount_point(container, &own.destination)));
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_container_is_filtered_masked_and_unprivileged() {
+    fn default_container_has_seccomp_masked_paths_and_limited_capabilities() {
         let spec =
             spec(&PodConfig { hostname: "web-0".to_owned(), ..PodConfig::default() }, &container());
         assert!(is_filtered(&container()));
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn privileged_container_is_neither_filtered_nor_masked() {
+    fn privileged_container_has_no_seccomp_filter_or_masked_paths() {
         let security = Security { privileged: true, ..Security::default() };
         let spec = spec(
             &PodConfig { host_pid: true, ..PodConfig::default() },

@@ -27,7 +27,8 @@ use crate::pause_process::Namespace;
 use crate::rootfs::{self, RootError};
 use crate::user_namespace::UserNamespace;
 
-/// The retry limit for lookups that a concurrent rename aborts. Constant renaming only keeps the attacker's own pod from starting.
+/// Maximum attempts of a path lookup that concurrent renames abort. An attacker who renames constantly only keeps their own pod from
+/// starting.
 const LOOKUPS_MAX: usize = 64;
 
 #[derive(Debug, Error)]
@@ -72,7 +73,7 @@ pub(crate) fn stage(
     bind(&Mount { source, ..mount.clone() }, point, None)
 }
 
-/// mount_setattr(2) on a detached tree. `users` is the namespace of an ID-mapped mount.
+/// Calls mount_setattr(2) on a detached mount tree. `users` is the user namespace for an ID-mapped mount.
 pub(crate) fn set_attributes(
     tree: &OwnedFd,
     flags: MountAttrFlags,
@@ -91,7 +92,8 @@ pub(crate) fn set_attributes(
         .map_err(io::Error::other)
 }
 
-/// The layer directories, ID-mapped beside `point` if the pod has a user namespace. An overlay itself cannot be ID-mapped.
+/// Returns the layer directories to mount. If the pod has a user namespace, each is first bind-mounted next to `point` with ID mapping,
+/// because an overlay itself cannot be ID-mapped.
 pub(crate) fn layers(
     layers: &[String],
     point: &Path,
@@ -108,7 +110,7 @@ pub(crate) fn layers(
     layers.iter().enumerate().map(shift).collect()
 }
 
-/// Mounts an image beside `point`, and returns the mount point.
+/// Mounts an image's layers at a directory next to `point`, and returns that directory.
 fn stack(
     image: &[String],
     point: &Path,
@@ -125,7 +127,7 @@ fn stack(
     Ok(whole)
 }
 
-/// Unmounts the staged sources, once the container has its own mounts.
+/// Unmounts the temporary (staged) mounts of the sources, once the container has its own mounts.
 pub(crate) fn clear(staged: &Path) {
     for entry in fs::read_dir(staged).into_iter().flatten().flatten() {
         // Make it private first, or a shared mount would propagate the unmount to the node.

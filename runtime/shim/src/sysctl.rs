@@ -8,7 +8,7 @@ use podium_shim_protocol::PodConfig;
 use crate::native;
 use crate::pod::SetUpError;
 
-/// When a sysctl is set.
+/// The point in pod setup at which a sysctl is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// When the pod's namespaces are created.
@@ -32,7 +32,7 @@ pub(crate) fn apply(config: &PodConfig, stage: Stage) -> Result<(), SetUpError> 
     Ok(())
 }
 
-/// The path below `/proc/sys`. If the first separator is a dot, dots and slashes swap roles (sysctl.d(5)).
+/// Converts a sysctl name to its path below `/proc/sys`. If the first separator is a dot, dots and slashes swap roles (sysctl.d(5)).
 fn path_of(name: &str) -> String {
     if name.matches(['.', '/']).next() == Some("/") {
         return name.to_owned();
@@ -40,7 +40,7 @@ fn path_of(name: &str) -> String {
     name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/")
 }
 
-/// `None` unless the sysctl belongs to a namespace that the pod does not share with the node.
+/// Returns the stage at which to set a sysctl. `None` unless it belongs to a namespace that the pod does not share with the node.
 fn stage_of(config: &PodConfig, path: &str) -> Option<Stage> {
     let parts: Vec<&str> = path.split('/').collect();
     if parts.iter().any(|part| matches!(*part, "" | "." | "..")) {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn sysctls_of_the_machine_are_refused() {
+    fn sysctls_that_would_affect_the_node_are_rejected() {
         let host = PodConfig { host_network: true, host_ipc: true, ..PodConfig::default() };
         for (name, stage) in [
             ("net.core.somaxconn", Some(Stage::Namespaces)),

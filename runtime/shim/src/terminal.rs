@@ -12,7 +12,7 @@ use rustix::process::Uid;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-/// A socket that libcontainer sends the terminal to.
+/// The console socket, over which libcontainer sends the master side of a container's terminal.
 #[derive(Debug)]
 pub(crate) struct Console {
     listener: UnixListener,
@@ -31,7 +31,8 @@ impl Console {
         &self.path
     }
 
-    /// The terminal, once the process runs: by then libcontainer has connected and sent it, so this never waits.
+    /// Receives the terminal's master side. Call it once the process runs: libcontainer has sent the descriptor by then, so this never
+    /// waits.
     pub(crate) fn receive(self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _) = self.listener.accept()?;
@@ -61,7 +62,8 @@ pub(crate) fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> 
     Ok(tcsetwinsize(terminal, size)?)
 }
 
-/// Gives the container's side of a terminal to its user, who could not open `/dev/stdout` otherwise. The group stays `tty`.
+/// Makes the container's user the owner of the terminal's container side. That user could not open `/dev/stdout` otherwise. The group stays
+/// `tty`.
 pub(crate) fn set_owner(master: &OwnedFd, uid: u32) -> io::Result<()> {
     let peer =
         ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;

@@ -15,11 +15,11 @@ use rustix::thread::{capabilities, set_capabilities};
 use crate::pause_process::Namespace;
 use crate::staging;
 
-/// A user namespace with its ids mapped.
+/// A user namespace whose ID maps have been written.
 #[derive(Debug)]
 pub(crate) struct UserNamespace {
     pub(crate) namespace: Namespace,
-    /// The node's ID for the pod's root.
+    /// The ID on the node that the pod's root user maps to.
     pub(crate) first_host_id: u32,
 }
 
@@ -40,7 +40,7 @@ impl UserNamespace {
         staging::set_attributes(tree, flags, true, Some(&self.namespace))
     }
 
-    /// Runs `make` so that new files belong to the pod's root.
+    /// Runs `make` so that new files belong to the pod's root user.
     pub(crate) fn as_root<T>(&self, make: impl FnOnce() -> T) -> io::Result<T> {
         let held = capabilities(None)?;
         let group = setfsgid(Gid::from_raw(self.first_host_id));

@@ -13,7 +13,7 @@ use crate::sparse_copy::{self, Extent};
 type Chunk<Data> = io::Result<(u64, Data)>;
 
 impl Disks {
-    /// Returns a snapshot's size and its written chunks of `part_bytes`, with their offsets.
+    /// Returns a snapshot's size and its written data, in chunks of `part_bytes` with their offsets.
     ///
     /// Fails if the file is missing or is not a snapshot, because a volume could change while it is read.
     #[allow(

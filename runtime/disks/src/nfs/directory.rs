@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-/// The recursion limit. Deeper directories are first moved to the top. Each level holds two descriptors and a stack frame.
+/// Maximum recursion depth. Deeper directories are first moved to the top directory. Each level holds two descriptors and a stack frame.
 const LEVELS_MAX: usize = 32;
-/// Flags that open only a real directory.
+/// Flags that open only a directory, and never follow a symlink.
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Creates a world-writable directory, or keeps an existing one.
@@ -48,7 +48,7 @@ fn empty(folder: &OwnedFd, top: &OwnedFd, level: usize) -> Result<bool, Errno> {
     Ok(has_moved)
 }
 
-/// Removes one entry. The result is that of [`empty`].
+/// Removes one entry. Like [`empty`], returns whether entries were moved to `top`.
 fn remove(folder: &OwnedFd, name: &CStr, top: &OwnedFd, level: usize) -> Result<bool, Errno> {
     match openat(folder, name, FOLDER, Mode::empty()) {
         Err(Errno::NOENT) => Ok(false),

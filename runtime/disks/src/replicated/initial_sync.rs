@@ -20,12 +20,12 @@ use crate::error::{DiskError, failed};
 use crate::loop_device::LoopDevice;
 use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
 
-/// The most that one NVMe Write Zeroes command can cover with any sector size: its sector count has 16 bits.
+/// The most bytes that one NVMe Write Zeroes command can cover with any sector size, because its sector count has 16 bits.
 const ZEROING_BYTES: u64 = 32 << 20;
 
 impl MirroredVolume<'_> {
-    /// Copies the volume's initial data to a new member (seeding) for about `budget`, and adds the member to the array when the copy is
-    /// complete. Does nothing for a member that is not being seeded. On an I/O error the member is dropped.
+    /// Copies the volume's initial data to a new member (seeding) for about the time `budget`, and adds the member to the array when the
+    /// copy is complete. Does nothing for a member that is not being seeded. On an I/O error the member is dropped.
     pub fn seed(&self, leg: u32, budget: Duration) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;
@@ -74,7 +74,7 @@ impl MirroredVolume<'_> {
     }
 }
 
-/// Makes the replica equal to the array from offset `at` on, and returns the offset that it has reached.
+/// Copies the array's used data to the replica, starting at offset `at`. Returns the offset reached.
 fn copy_used(
     array: &RaidArray,
     gate: &HoldStatus,
@@ -110,7 +110,7 @@ fn copy_used(
     Ok(at)
 }
 
-/// The start of the first buffer-sized range from `at` on that may contain data.
+/// Returns the start of the first buffer-sized range at or after `at` that may contain data.
 fn next_data(replica: &File, at: u64) -> u64 {
     match seek(replica, SeekFrom::Data(HEAD_BYTES.saturating_add(at))) {
         Ok(found) => (found.saturating_sub(HEAD_BYTES) / BUFFER_BYTES).saturating_mul(BUFFER_BYTES),

@@ -18,11 +18,11 @@ use crate::error::{DiskError, failed};
 const SECTOR_BYTES: u64 = 512;
 const MULTIPATH: &str = "multipath";
 
-/// A handle to one member's I/O hold, which may not exist.
+/// A handle to one RAID member's I/O hold: a dm-multipath device that queues I/O while the replica fails. The device may not exist.
 #[derive(Debug)]
 pub(super) struct IoHold(String);
 
-/// The status of an existing I/O hold.
+/// The status of an existing I/O hold, the dm-multipath device in front of a RAID member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HoldStatus {
     pub(super) device: u64,
@@ -32,7 +32,7 @@ pub(super) struct HoldStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HoldState {
-    /// I/O passes to the device with this number.
+    /// I/O passes through to the underlying device, which has this device number.
     Open(u64),
     Held,
     GivenUp,
@@ -62,7 +62,7 @@ impl IoHold {
         Ok(self.with("get the status of", |mapper| mapper.status(&self.0))?.map(seen))
     }
 
-    /// Creates the hold over the first `bytes` of a device.
+    /// Creates the dm-multipath device, covering the first `bytes` of the device with the number `behind`.
     pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
         let device =
             self.with("create", |mapper| mapper.create(&self.0, &multipath_table(behind, bytes)?))?;
@@ -73,7 +73,7 @@ impl IoHold {
         self.with("redirect", |mapper| mapper.replace(&self.0, &multipath_table(behind, bytes)?))
     }
 
-    /// Extends the hold. Fails while I/O is queued, because a table reload would resend it to the failed path.
+    /// Extends the dm-multipath device to `bytes`. Fails while I/O is queued, because a table reload would resend it to the failed path.
     pub(super) fn extend(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
         match self.look()? {
             Some(seen) if seen.bytes >= bytes => Ok(seen),
@@ -93,7 +93,7 @@ impl IoHold {
         self.with("fail the I/O of", |mapper| mapper.replace(&self.0, &errors))
     }
 
-    /// Removes the device, with retries because md releases it asynchronously.
+    /// Removes the device, with retries because the RAID driver (md) releases it asynchronously.
     pub(super) fn remove(&self) -> Result<(), DiskError> {
         self.with("remove", |mapper| {
             retry_on(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
@@ -109,7 +109,7 @@ impl IoHold {
     }
 }
 
-/// Builds the multipath table. The size is checked here, because the kernel's check comes too late and leaves the hold blocked.
+/// Builds the multipath table. The size is checked here, because the kernel's check comes too late and leaves the device blocked.
 fn multipath_table(behind: u64, bytes: u64) -> io::Result<Target> {
     let (path, sectors) = (format!("{}:{}", major(behind), minor(behind)), bytes / SECTOR_BYTES);
     let size = sysfs::read(&Path::new("/sys/dev/block").join(&path).join("size"));

@@ -25,7 +25,7 @@ mod raw {
     nix::ioctl_write_ptr!(run, 9, 0x30, [u32; 3]);
 }
 
-/// Tells an empty array to take its geometry from version 1.2 superblocks.
+/// Tells an empty RAID array to take its geometry from version 1.2 superblocks.
 pub(super) fn expect_superblocks(array: &File) -> io::Result<()> {
     let mut info = [0; 18];
     info[..2].copy_from_slice(&[1, 2]);

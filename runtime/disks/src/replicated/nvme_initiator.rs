@@ -20,9 +20,9 @@ use crate::error::{DiskError, check_name, failed};
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
 const SUBSYSTEMS: &str = "/sys/class/nvme-subsystem";
-/// Keeps NQNs below their limit of 223 bytes with the longest volume name.
+/// Maximum length of an export name. It keeps NVMe qualified names (NQNs) below their limit of 223 bytes with the longest volume name.
 const OFFER_BYTES_MAX: usize = 64;
-/// One queue of this depth saturates 10 Gbit/s, and each entry costs memory on both machines.
+/// The NVMe queue depth. One queue of this depth saturates 10 Gbit/s, and each entry costs memory on both machines.
 const QUEUE_DEPTH: u32 = 32;
 
 /// An export's subsystem NQN and its only allowed host NQN. Discovery shows the subsystem only to that host.
@@ -51,7 +51,7 @@ impl Nqns {
     }
 }
 
-/// A handle to a connection, which may not exist.
+/// A handle to an NVMe/TCP connection to a replica. The connection may not exist.
 #[derive(Debug)]
 pub(super) struct Connection(pub(super) Nqns);
 

@@ -78,7 +78,7 @@ fn subsystem(name: &str) -> PathBuf {
     Path::new(TARGET).join("subsystems").join(name)
 }
 
-/// Finds or creates the nvmet port of an address. It listens while it links to an export.
+/// Finds or creates the NVMe target (nvmet) port for an address. The port listens while it is linked to an export.
 fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
     static ALONE: Mutex<()> = Mutex::new(());
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);

@@ -24,11 +24,11 @@ const RESYNC_KIB_PER_SECOND: &str = "16384";
 /// The number of chunk ranges that fit into one sysfs write.
 const RANGES_AT_ONCE: usize = 128;
 
-/// A handle to a volume's array, which may not exist.
+/// A handle to a volume's Linux software RAID (md) array, which may not exist.
 #[derive(Debug)]
 pub(super) struct RaidArray(String);
 
-/// A member's state in md.
+/// The state of a RAID member, as the kernel's md driver reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MemberState {
     InSync,
@@ -68,7 +68,8 @@ impl RaidArray {
         self.bytes().saturating_sub(done.unwrap_or(0_u64).saturating_mul(512))
     }
 
-    /// md reports a member as in sync before flushing it. The flush is done when the recovery ends or the next one starts.
+    /// Whether a member's resynced data is still being flushed. md reports a member as in sync before flushing it. The flush is done when
+    /// the recovery ends or the next one starts.
     pub(super) fn is_flushing(&self) -> bool {
         let is_written = |folder: &String| {
             self.member_in(folder) == Some(MemberState::Behind)
@@ -120,7 +121,7 @@ impl RaidArray {
         add().map_err(failed("add a replica to", &self.device()))
     }
 
-    /// Removes a dropped member.
+    /// Removes a dropped member from the RAID array.
     pub(super) fn remove(&self, gate: &HoldStatus) -> Result<(), DiskError> {
         if self.member(gate).is_none() {
             return Ok(());
@@ -139,7 +140,7 @@ impl RaidArray {
         }
     }
 
-    /// Makes md use the full size of an extended I/O hold.
+    /// Makes the RAID array use the full size of a member whose dm-multipath device (I/O hold) has been extended.
     pub(super) fn use_all_of(&self, gate: &HoldStatus) -> Result<(), DiskError> {
         self.write(&format!("dev-{}/size", gate.name()), "0")
     }
@@ -148,8 +149,8 @@ impl RaidArray {
         self.write_when_idle("component_size", bytes / 1024)
     }
 
-    /// Marks the range added by an expansion as dirty on disk. md marks it only in memory, so writes there set no on-disk bits, and an
-    /// absent replica would miss them once the volume has been closed.
+    /// Marks the range beyond `bytes`, which an expansion added, as dirty in the on-disk bitmap. md marks it only in memory, so writes
+    /// there would set no on-disk bits, and an absent replica would miss them once the volume has been closed.
     pub(super) fn dirty_behind(&self, bytes: u64) -> Result<(), DiskError> {
         let (first, end) = (superblock::chunks(bytes), superblock::chunks(self.bytes()));
         if first >= end {
@@ -165,7 +166,7 @@ impl RaidArray {
         }
     }
 
-    /// Merges the replica's dirty bits, which cover writes that the primary lacks, before md overwrites them.
+    /// Merges a joining replica's dirty bits into the array's bitmap before md overwrites them. They cover writes that the primary lacks.
     fn take_dirty_bits(&self, copy: &File, shape: ArrayGeometry) -> io::Result<()> {
         for ranges in superblock::dirty(copy, shape)?.chunks(RANGES_AT_ONCE) {
             let words: Vec<_> =
@@ -186,7 +187,7 @@ impl RaidArray {
         }
     }
 
-    /// Retries a write that md rejects during a resync, or while it checks whether one is needed.
+    /// Writes an attribute of the array, with retries. md rejects the write during a resync, or while it checks whether one is needed.
     fn write_when_idle(&self, name: &str, value: u64) -> Result<(), DiskError> {
         let path = self.at(name);
         retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))

@@ -43,7 +43,7 @@ impl RuntimeState {
         named(&self.0, "").iter().filter_map(|name| name.parse().ok()).collect()
     }
 
-    /// Records a new member, which is not known to be in sync until [`RuntimeState::joined`].
+    /// Records a new RAID member, which is not known to be in sync until [`RuntimeState::joined`].
     pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
         self.end_seeding(leg)?;
         self.put(&format!("{leg}.{JOINING}"), "")?;
@@ -73,7 +73,7 @@ impl RuntimeState {
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
-    /// The offset up to which a member has been seeded; `None` unless it is being seeded.
+    /// The offset up to which a RAID member has received its initial copy. `None` unless that copy is in progress.
     pub(super) fn seeded(&self, leg: u32) -> Option<u64> {
         fs::read_to_string(self.0.join(format!("{leg}.{SEEDED}"))).ok()?.parse().ok()
     }

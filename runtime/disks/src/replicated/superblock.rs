@@ -8,14 +8,14 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 
-/// The header size, and so the offset of the volume data.
+/// The size of a replica's header (RAID superblock and bitmap), and so the offset of the volume data.
 pub(crate) const HEAD_BYTES: u64 = 1 << 20;
-/// The bytes per bitmap bit. The first write to a clean chunk waits for its bit, and a resync copies whole chunks. The header has bits for
-/// 127 TiB.
+/// The number of volume bytes that one bit of the write-intent bitmap covers. The first write to a clean chunk waits until its bit is set,
+/// and a resync copies whole chunks. The header has bits for 127 TiB.
 const CHUNK_BYTES: u32 = 16 << 20;
-/// A chunk becomes clean after two to three such periods without a write.
+/// The period at which md clears bitmap bits. A chunk becomes clean after two to three periods without a write.
 const CLEANING_SECONDS: u32 = 5;
-/// The maximum number of members, including dropped ones that have not been removed.
+/// The maximum number of RAID members, including dropped ones that have not been removed.
 pub(super) const NUMBERS: u32 = 16;
 
 const SECTOR_BYTES: u64 = 512;
@@ -23,9 +23,11 @@ const SUPERBLOCK_AT: u64 = 4096;
 const BITMAP_AT: u64 = 8192;
 const BITMAP_HEAD_BYTES: usize = 256;
 const SPARE: u16 = 0xffff;
-/// md ignores the bitmap at assembly if the event count equals the count at the last clearing, which is 0 here.
+/// The superblock's event count for the replica that starts the array. It must differ from the count at which the bitmap was last cleared
+/// (0 here), or md ignores the bitmap at assembly.
 const EVENTS_AT_OPENING: u64 = 2;
-/// md fully resyncs a replica whose event count predates the last clearing. A high count leaves that decision to the caller.
+/// The superblock's event count for a joining replica. md fully resyncs a replica whose count predates the last clearing of the bitmap, so
+/// a high count leaves that decision to the caller.
 const EVENTS_AT_JOINING: u64 = 1 << 62;
 
 /// The parameters that all replicas of an open volume share.
@@ -43,7 +45,7 @@ pub(super) fn write_first(copy: &File, shape: ArrayGeometry) -> io::Result<()> {
     copy.sync_all()
 }
 
-/// Writes the superblock of a replica that joins as member `number`. If the named slot is taken, md picks an empty one.
+/// Writes the superblock of a replica that joins as member `number`. If the RAID slot that it names is taken, md picks an empty one.
 pub(super) fn write_joining(copy: &File, shape: ArrayGeometry, number: u32) -> io::Result<()> {
     copy.write_all_at(&superblock(shape, number, EVENTS_AT_JOINING), SUPERBLOCK_AT)?;
     copy.sync_all()
@@ -73,7 +75,7 @@ fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
     ranges
 }
 
-/// `struct mdp_superblock_1` of a RAID1 that is clean, with a bitmap and without a list of bad blocks.
+/// Encodes the `struct mdp_superblock_1` of a clean RAID 1 array that has a bitmap and no bad block list.
 fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
     const SUM_AT: usize = 216;
     const SLOTS_AT: usize = 256;
@@ -106,7 +108,7 @@ fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
     block
 }
 
-/// `bitmap_super_t`
+/// Encodes the header of the write-intent bitmap, the kernel's `bitmap_super_t`.
 fn bitmap(shape: ArrayGeometry) -> [u8; BITMAP_HEAD_BYTES] {
     let mut block = [0; BITMAP_HEAD_BYTES];
     let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);

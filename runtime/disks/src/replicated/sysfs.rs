@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{DiskError, failed};
 
-/// The retry timeout. The kernel's work takes milliseconds, but the machine may be busy.
+/// How long an operation is retried while the kernel is not ready. The kernel's work takes milliseconds, but the machine may be busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -46,7 +46,7 @@ fn full(names: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn collection_runs_from_high_to_low_threshold() {
+fn image_gc_starts_at_the_high_threshold_and_frees_down_to_the_low_one() {
     let excess = |used_percent: u64| {
         let disk = DiskSpace { total_bytes: 10_000, free_bytes: 10_000 - used_percent * 100 };
         Thresholds::default().excess_bytes(disk)

@@ -132,7 +132,7 @@ enum Change {
     Directory,
     Fifo,
     Symlink(String),
-    /// To a file, FIFO or symbolic link that this layer or a lower one has listed.
+    /// A hard link to a file, FIFO or symbolic link that this layer or a lower one contains.
     Hardlink(Index),
     Whiteout,
     Opaque,
@@ -310,7 +310,7 @@ fn device_nodes_are_skipped_and_hide_lower_files() {
 }
 
 #[test]
-fn stacks_of_zero_and_of_the_most_layers_mount() {
+fn images_with_zero_and_with_the_maximum_number_of_layers_mount() {
     for count in [0, LAYERS_MAX] {
         let layers: Vec<_> =
             (0..count).map(|it| Layer::new().file(&it.to_string(), "").bytes()).collect();
@@ -320,7 +320,7 @@ fn stacks_of_zero_and_of_the_most_layers_mount() {
 }
 
 #[test]
-fn layer_is_shared_between_bases_only_if_self_contained() {
+fn layer_is_shared_between_base_images_only_if_independent_of_lower_layers() {
     let fixture = Fixture::new();
     let on = |base: Layer| {
         let listed = Layer::new().folder("app").file("app/x", "");
@@ -333,7 +333,7 @@ fn layer_is_shared_between_bases_only_if_self_contained() {
 }
 
 #[test]
-fn older_layer_with_implied_parents_is_kept_but_not_reused() {
+fn layer_unpacked_by_older_release_is_kept_but_not_reused_for_new_images() {
     let fixture = Fixture::new();
     let layers =
         [Layer::new().symlink("lib", "usr"), Layer::new().file("lib/x", "")].map(Layer::bytes);

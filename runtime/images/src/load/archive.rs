@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 
 use super::{LoadError, invalid};
 
-/// An image typically has a few dozen files.
+/// Maximum number of entries in an archive. An image typically has a few dozen files.
 const ENTRIES_MAX: usize = 20_000;
 /// The magic numbers of gzip and zstd.
 const COMPRESSED: [[u8; 2]; 2] = [[0x1f, 0x8b], [0x28, 0xb5]];
@@ -22,7 +22,7 @@ enum Entry {
         at: u64,
         bytes: u64,
     },
-    /// Docker writes a duplicate layer as a link to `../<id>/layer.tar`.
+    /// A link to another entry. Docker writes a duplicate layer as a link to `../<id>/layer.tar`.
     Link(String),
 }
 

@@ -18,7 +18,7 @@ use crate::manifest::{Configuration, DOCUMENTS_MAX, Document, ImageDefaults};
 use crate::pull::{CONFIGURATION_BYTES_MAX, MANIFEST_BYTES_MAX};
 use crate::reference::{Digest, Reference, ReferenceError};
 
-/// All names must fit into one response between machines.
+/// Maximum number of image names in an archive. All of them must fit into one response between machines.
 const NAMES_MAX: usize = 256;
 /// The annotations that name an image: containerd's full name, then the OCI one, which may be only a tag.
 const ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
@@ -26,9 +26,9 @@ const ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.
 /// An entry of the archive's image list.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Entry {
-    /// A manifest, or an index of several.
+    /// An entry of an OCI layout: a manifest, or an index of several manifests.
     Layout(Digest),
-    /// A legacy Docker entry. All names of the image share the paths.
+    /// An entry in Docker's legacy format. The paths are shared by all names of the image.
     Docker { config: Arc<str>, layers: Arc<[String]> },
 }
 
@@ -38,7 +38,7 @@ pub(super) struct VerifiedImage {
     pub(super) manifest: Digest,
     pub(super) config: Digest,
     pub(super) size_bytes: u64,
-    /// Bottom first.
+    /// The image's layers, bottom first.
     pub(super) layers: Vec<Layer>,
     pub(super) defaults: ImageDefaults,
 }
@@ -142,7 +142,7 @@ fn docker(archive: &Archive) -> Result<ImageList, LoadError> {
 }
 
 impl Entry {
-    /// Reads the image's documents.
+    /// Reads the image's manifest and configuration.
     pub(super) fn read(
         self,
         archive: &Archive,

@@ -35,24 +35,24 @@ pub struct ImageDefaults {
     /// Further arguments, or the whole command if there is no entrypoint.
     #[serde(deserialize_with = "null_is_empty")]
     pub cmd: Vec<String>,
-    /// `NAME=value` each.
+    /// Environment variables, each as `NAME=value`.
     #[serde(deserialize_with = "null_is_empty")]
     pub env: Vec<String>,
-    /// `user[:group]`, names or numbers; empty means root.
+    /// The user, as `user[:group]` with names or numbers. Empty means root.
     pub user: String,
-    /// Empty means `/`.
+    /// The working directory. Empty means `/`.
     pub working_dir: String,
-    /// `SIGTERM`, `TERM` or a number; empty means SIGTERM.
+    /// The stop signal, such as `SIGTERM`, `TERM` or a number. Empty means SIGTERM.
     pub stop_signal: String,
-    /// Paths that are meant to be volumes.
+    /// The paths that the image declares with `VOLUME`.
     #[serde(deserialize_with = "null_is_empty")]
     pub volumes: BTreeMap<String, serde_json::Value>,
-    /// `port/protocol` each.
+    /// The ports that the image declares, each as `port/protocol`.
     #[serde(deserialize_with = "null_is_empty")]
     pub exposed_ports: BTreeMap<String, serde_json::Value>,
 }
 
-/// Version 1 of the stored image record allows `null` for an empty collection.
+/// Deserializes `null` as an empty collection, which version 1 of the stored image record allows.
 fn null_is_empty<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -66,7 +66,7 @@ impl Configuration {
         parsed.map(|Lenient(configuration)| configuration).map_err(|error| error.to_string())
     }
 
-    /// Fails with the image's `os/architecture` if it names another platform.
+    /// Fails if the image is for another platform. The error is the image's `os/architecture`.
     pub(crate) fn check_platform(&self, platform: &Platform) -> Result<(), String> {
         if self.platform.matches(platform) { Ok(()) } else { Err(self.platform.to_string()) }
     }
@@ -124,7 +124,7 @@ fn value<'de, T: DeserializeOwned + Default, M: MapAccess<'de>>(
     Ok(map.next_value::<Option<T>>()?.unwrap_or_default())
 }
 
-/// Docker also accepts one string in place of a list.
+/// Reads a list of strings. As in Docker, a single string is accepted in place of a list.
 fn strings<'de, M: MapAccess<'de>>(map: &mut M) -> Result<Vec<String>, M::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a list of strings")]
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configuration_accepts_what_go_accepts() {
+    fn image_configuration_is_parsed_as_leniently_as_in_go() {
         let text = br#"{"Config":{"User":null,"WorkingDir":null,"StopSignal":null,"Volumes":{"/a":null},"entrypoint":"/app",
             "Cmd":["old"],"CMD":["new",null],"Labels":{"a":"\ud800"},"Env":["A=?"]},"RootFS":{"diff_ids":null},"os":null}"#;
         let bytes = text.map(|byte| if byte == b'?' { 0xff } else { byte });

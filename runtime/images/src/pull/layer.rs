@@ -35,7 +35,8 @@ impl Pull<'_> {
             .await
     }
 
-    /// Downloads a layer unless it is stored. The lock is released before waiting for lower layers, or two pulls could deadlock.
+    /// Downloads a layer unless it is stored. The layer's lock is released before waiting for lower layers, because two pulls could
+    /// otherwise deadlock.
     async fn fetch_layer(
         &self,
         remote: &RemoteRepository<'_>,
@@ -61,7 +62,7 @@ impl Pull<'_> {
             .map_err(|error| self.disk(StoreError::of("open the download", &path)(error)))
     }
 
-    /// Unpacks and deletes a download. Returns its actual diff ID.
+    /// Unpacks a downloaded layer and deletes the download. Returns the layer's actual diff ID.
     async fn unpack_layer(
         &self,
         file: File,

@@ -15,7 +15,7 @@ use super::download::hash_file;
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 
-/// The base timeout per peer, plus a microsecond per byte. Registries are rarely slower.
+/// The base timeout for fetching a layer from one peer. A microsecond per byte is added. Registries are rarely slower than that.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Another machine that has pulled an image.

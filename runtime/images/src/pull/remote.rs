@@ -11,7 +11,7 @@ use crate::config::{Config, Credential, Retries};
 use crate::reference::{Digest, Reference};
 use crate::registry::{Endpoint, RegistryError, endpoints};
 
-/// A repository at its registry and mirrors.
+/// An image repository, as served by its registry and that registry's mirrors.
 pub(super) struct RemoteRepository<'a> {
     pub(super) reference: &'a Reference,
     pub(super) endpoints: Vec<Arc<Endpoint>>,
@@ -87,7 +87,7 @@ impl<'a> RemoteRepository<'a> {
         }
     }
 
-    /// Lists every endpoint's error, unless one delivered invalid content, which is then reported alone.
+    /// Combines the endpoints' errors into one that lists them all. If an endpoint delivered invalid content, only that error is reported.
     fn combine(&self, errors: BTreeMap<usize, PullError>) -> PullError {
         let mut all = Vec::new();
         for error in errors.into_values() {
@@ -127,7 +127,7 @@ impl PullError {
     }
 }
 
-/// Logs the failures that a fallback would otherwise hide, and returns the endpoints that did more than lack the content.
+/// Logs the failures that a fallback would otherwise hide, and returns the endpoints that failed for a reason other than missing content.
 fn log_faulty(errors: BTreeMap<usize, PullError>) -> Vec<usize> {
     let mut faulty = Vec::new();
     for (index, error) in errors {

@@ -17,7 +17,7 @@ pub(super) struct Root {
     /// The endpoint that resolved the reference.
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) digest: Digest,
-    /// `None` if the caller already has the image.
+    /// The document's contents. `None` if the caller already has the image.
     bytes: Option<Bytes>,
 }
 

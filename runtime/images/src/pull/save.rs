@@ -68,7 +68,8 @@ async fn save_with(
     Ok(root.digest)
 }
 
-/// `documents` starts with the root. The layer files are named by digest, and are deleted once they are in the archive.
+/// Writes the image archive. `documents` starts with the top-level manifest or index. The layer files are named by digest, and are deleted
+/// once they are in the archive.
 fn write_archive(
     target: &Path,
     name: &Reference,

@@ -14,10 +14,10 @@ use crate::signature::{PayloadFormat, Signature, SignatureRule, rule_for};
 
 /// The limit on signatures examined per image and format. Anyone with push access can add more.
 const SIGNATURES_MAX: usize = 32;
-/// A bundle with its proofs has some 10 kB.
+/// Maximum size of a signature. A Sigstore bundle with its proofs has about 10 kB.
 const SIGNATURE_BYTES_MAX: usize = 256 << 10;
 const SIMPLE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
-/// The media type prefix; a version follows.
+/// The media type prefix of Sigstore bundles. A version follows it.
 const BUNDLE: &str = "application/vnd.dev.sigstore.bundle";
 
 struct Search<'a> {
@@ -104,14 +104,14 @@ impl Search<'_> {
         counts
     }
 
-    /// Fetches a manifest; null if not found.
+    /// Fetches a manifest. Returns JSON null if it does not exist.
     async fn manifest(&self, selector: &str) -> Result<Value, PullError> {
         let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX);
         Ok(json(&or_empty(self.remote.retry(fetch).await)?))
     }
 
-    /// Fetches a blob; empty if not found or too large for a signature.
+    /// Fetches a blob. Returns no bytes if it does not exist or is too large for a signature.
     async fn blob(&self, layer: &Value) -> Result<Vec<u8>, PullError> {
         let fits = layer["size"].as_u64().is_some_and(|size| size <= SIGNATURE_BYTES_MAX as u64);
         let Some(digest) = digest(layer).filter(|_| fits) else { return Ok(Vec::new()) };

@@ -39,7 +39,7 @@ impl Challenge {
     }
 }
 
-/// `name="value", name=value`; a quoted value may hold commas and escaped quotes.
+/// Parses challenge parameters of the form `name="value", name=value`. A quoted value may hold commas and escaped quotes.
 fn parameters(text: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let mut rest = text.trim_start_matches([' ', ',']);
@@ -71,7 +71,7 @@ fn parameters(text: &str) -> Vec<(String, String)> {
     found
 }
 
-/// The token scope for an API path, for a challenge that names none.
+/// Derives the token scope from a registry API path, for use when the challenge names no scope.
 pub(super) fn pull_scope(path: &str) -> Option<String> {
     let repository = path.split_once("/v2/")?.1.rsplitn(3, '/').nth(2)?;
     Some(format!("repository:{repository}:pull"))

@@ -16,7 +16,7 @@ pub(crate) struct Endpoint {
     transport: Transport,
     /// The path that repository names are appended to, usually `/v2`.
     api_root: String,
-    /// The registry that this endpoint mirrors. Sent as `?ns=`, by which one cache can serve several registries.
+    /// The registry that this endpoint mirrors. It is sent as `?ns=`, so that one cache can serve several registries.
     mirror_of: Option<String>,
 }
 
@@ -74,7 +74,7 @@ impl Endpoint {
         }
     }
 
-    /// A manifest or index of at most `limit` bytes.
+    /// Fetches a manifest or index of at most `limit` bytes.
     pub(crate) async fn manifest(
         &self,
         repository: &str,
@@ -96,7 +96,7 @@ impl Endpoint {
         Ok(bytes)
     }
 
-    /// The index of the manifests that refer to `digest`.
+    /// Fetches the index of the manifests that refer to `digest` (the OCI referrers API).
     pub(crate) async fn referrers(
         &self,
         repository: &str,
@@ -108,7 +108,7 @@ impl Endpoint {
         self.transport.read(self.get(&Request::get(&what), url).await?, limit, &what).await
     }
 
-    /// A blob of at most `limit` bytes.
+    /// Fetches a blob of at most `limit` bytes.
     pub(crate) async fn blob(
         &self,
         repository: &str,

@@ -23,7 +23,7 @@ pub enum RegistryError {
         /// The cause.
         reason: String,
     },
-    /// Status 404.
+    /// The server responded with HTTP 404.
     #[error("{place}: {what} not found: {code}")]
     NotFound {
         /// The endpoint's URL.
@@ -33,7 +33,7 @@ pub enum RegistryError {
         /// The registry's error code, such as `manifest unknown`.
         code: String,
     },
-    /// Status 401 or 403.
+    /// The server responded with HTTP 401 or 403.
     #[error("{place}: {what}: {reason}")]
     Unauthorized {
         /// The endpoint's URL.
@@ -71,7 +71,7 @@ pub enum RegistryError {
         /// The cause.
         reason: String,
     },
-    /// An `https` endpoint uses plain HTTP.
+    /// The endpoint's URL is `https`, but the server responded in plain HTTP.
     #[error("{place}: {what}: server gave HTTP response to HTTPS client")]
     PlainHttp {
         /// The endpoint's URL.
@@ -79,7 +79,7 @@ pub enum RegistryError {
         /// The requested object.
         what: String,
     },
-    /// An `http` endpoint uses TLS.
+    /// The endpoint's URL is `http`, but the server requires TLS.
     #[error("{place}: {what}: client sent an HTTP request to an HTTPS server")]
     TlsRequired {
         /// The endpoint's URL.
@@ -106,7 +106,7 @@ pub enum RegistryError {
         what: String,
         /// The status and the server's message.
         reason: String,
-        /// From `Retry-After`; zero without that header.
+        /// The delay from the `Retry-After` header, or zero if there is none.
         retry_after: Duration,
     },
     /// Any other response.
@@ -216,7 +216,8 @@ impl RegistryError {
     }
 }
 
-/// `Retry-After` is seconds or a date (RFC 9110, 10.2.3). A date is compared with the server's clock if the response has a `Date`.
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3). A date is compared with the server's clock if the
+/// response has a `Date`.
 fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
@@ -226,7 +227,7 @@ fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     }
 }
 
-/// TLS errors are wrapped in I/O errors, which do not return them as their source.
+/// Finds the TLS error in an error chain. It is wrapped in an I/O error, which does not return it as its source.
 fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     if let Some(found) = error.downcast_ref::<rustls::Error>() {
         return Some(found);
@@ -243,7 +244,8 @@ fn certificate_reason(error: &CertificateError) -> String {
     }
 }
 
-/// The first error of a response body, such as `manifest unknown`. Semicolons are removed: they separate endpoints in a pull error.
+/// Extracts the first error from a response body, such as `manifest unknown`. Semicolons are removed, because they separate endpoints in a
+/// pull error.
 fn registry_message(body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).ok()?;
     let first = &body["errors"][0];

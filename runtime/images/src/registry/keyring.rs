@@ -36,7 +36,8 @@ pub fn credentials_for(docker_configs: &[String], image: &Reference) -> Vec<Cred
     credentials
 }
 
-/// Returns the host and the repository prefix. A leading API version, as in `https://index.docker.io/v1/`, is not part of the prefix.
+/// Splits a key of a Docker config into the host and the repository prefix. A leading API version, as in `https://index.docker.io/v1/`, is
+/// not part of the prefix.
 fn split_key(key: &str) -> (String, &str) {
     let key = key.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = key.split_once('/').unwrap_or((key, ""));
@@ -70,7 +71,8 @@ fn label_matches(pattern: &str, label: &str) -> bool {
         .is_some()
 }
 
-/// `auth` (base64 of `username:password`, with or without padding and line breaks) takes precedence over the separate fields.
+/// Reads the credential of a Docker config entry. `auth` (base64 of `username:password`, with or without padding and line breaks) takes
+/// precedence over the separate fields.
 fn credential(entry: &Value) -> Option<Credential> {
     let text = |name| field(entry, name).and_then(Value::as_str);
     let joined = text("auth").and_then(|auth| {
@@ -83,7 +85,7 @@ fn credential(entry: &Value) -> Option<Credential> {
     Some(Credential { username: username.to_owned(), password: password.to_owned() })
 }
 
-/// Go matches JSON field names case-insensitively.
+/// Looks up a JSON field case-insensitively, as Go does.
 fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|it| it.1)
 }

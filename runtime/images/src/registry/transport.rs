@@ -17,13 +17,13 @@ use super::RegistryError;
 use super::auth::{Authorization, Challenge, Token, pull_scope};
 use crate::config::{Config, Credential, Mirror};
 
-/// A registry that does not accept a connection in this time is down.
+/// Connect timeout. A registry that does not accept a connection in this time is considered down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// A registry that sends nothing for this long has hung. Slow links still send something.
+/// Read timeout. A registry that sends nothing for this long has hung, because even slow links deliver some data.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit of Go's HTTP client.
+/// Maximum number of redirects, the same as in Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;
-/// Limit for error bodies and tokens.
+/// Maximum size of error bodies and token responses.
 const SMALL_BYTES_MAX: usize = 1 << 20;
 
 /// The connections and tokens of one endpoint, for one repository.
@@ -32,9 +32,10 @@ pub(super) struct Transport {
     server: Mirror,
     certificates: String,
     proxy: Proxy,
-    /// For the endpoint's origin and for all others. Built on first use, because most fallback endpoints are never contacted.
+    /// The HTTP clients: one for the endpoint's origin and one for all other origins. Built on first use, because most fallback endpoints
+    /// are never contacted.
     clients: [OnceLock<Result<Client, String>>; 2],
-    /// By origin.
+    /// The cached `Authorization` values, by origin.
     authorizations: Mutex<BTreeMap<String, Authorization>>,
 }
 
@@ -75,7 +76,8 @@ impl Transport {
         self.base.as_str().trim_end_matches('/').to_owned()
     }
 
-    /// Follows redirects, answering one challenge at each hop, and returns the last response whatever its status.
+    /// Sends a request. Follows redirects, answering one authentication challenge at each hop, and returns the last response whatever its
+    /// status.
     pub(super) async fn send(
         &self,
         request: &Request<'_>,
@@ -154,7 +156,7 @@ impl Transport {
         })
     }
 
-    /// Answers the challenge of a 401 from `url`. Returns `None` if there is nothing to answer with.
+    /// Answers the authentication challenge of a 401 response from `url`. Returns `None` if there is no way to answer it.
     async fn authorize(
         &self,
         url: &Url,
@@ -203,7 +205,8 @@ impl Transport {
         token.ok_or_else(|| self.unexpected(what, "the token server sent no token".to_owned()))
     }
 
-    /// An endpoint's own CA replaces the public ones for that endpoint only: its token server and blob storage may use either.
+    /// Returns the HTTP client for a URL. An endpoint's own CA replaces the public CAs for that endpoint only; its token server and blob
+    /// storage may use either.
     fn client(&self, url: &Url) -> Result<&Client, RegistryError> {
         let ca = self.server.ca.as_deref();
         let pinned = ca.filter(|_| is_same_server(&self.base, url));
@@ -223,7 +226,8 @@ impl Transport {
         })
     }
 
-    /// Names the server that failed if it is not the endpoint: firewalls often allow a registry but not its CDN.
+    /// Describes a request for an error message. Names the server if it is not the endpoint, because firewalls often allow a registry but
+    /// not its CDN.
     fn describe(&self, what: &str, url: &Url) -> String {
         if url.origin() == self.base.origin() {
             return what.to_owned();

@@ -11,7 +11,7 @@ use crate::config::Credential;
 use crate::reference::Digest;
 use crate::signature::{Signature, SignatureRule};
 
-/// The limit of credentials per image. Beyond it, credentials are checked with the registry again.
+/// Maximum number of credentials recorded per image. Any further credentials are checked with the registry again.
 const LOGINS_MAX: usize = 256;
 
 impl Store {

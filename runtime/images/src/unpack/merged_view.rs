@@ -13,7 +13,7 @@ use rustix::io::Errno;
 /// The overlayfs attribute of a directory that hides the same directory in lower layers.
 pub(super) const OPAQUE: &str = "trusted.overlay.opaque";
 
-/// The most symbolic links that Linux follows in one path.
+/// The maximum number of symbolic links that Linux follows in one path.
 const LINKS_MAX: usize = 40;
 
 /// `PATH_MAX` of Linux.
@@ -21,17 +21,17 @@ const PATH_BYTES_MAX: usize = 4096;
 
 /// A read-only view of a stack of layers.
 pub(super) struct MergedView {
-    /// Top first: index 0 is the layer being unpacked.
+    /// The layer directories, top first. Index 0 is the layer being unpacked.
     roots: Vec<PathBuf>,
-    /// Whether any result could have been different on other lower layers.
+    /// Whether any lookup so far could have had a different result with different lower layers.
     pub(super) depends_on_lower: bool,
 }
 
 /// A path in the merged tree, which need not exist.
 pub(super) struct Node {
-    /// Relative to the root, with no symbolic link among its parents.
+    /// The path relative to the root. None of its parents is a symbolic link.
     pub(super) path: PathBuf,
-    /// The file that is visible there.
+    /// The file that is visible at this path, if any.
     pub(super) file: Option<VisibleFile>,
     /// For a directory, the layers that contribute entries to it.
     layers: Vec<usize>,
@@ -74,7 +74,7 @@ impl MergedView {
         Ok(nodes)
     }
 
-    /// Looks up one name in `parent`, or in the root, without following it.
+    /// Looks up one name in `parent`, or in the root, without following a symbolic link.
     pub(super) fn child(&mut self, parent: Option<&Node>, name: &OsStr) -> io::Result<Node> {
         let (path, layers) = match parent {
             Some(parent) => (parent.path.join(name), parent.layers.clone()),

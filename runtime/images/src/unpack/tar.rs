@@ -18,10 +18,10 @@ use sparse::Sparse;
 
 const BLOCK: usize = 512;
 
-/// Long names and links. Linux allows paths of 4,096 bytes.
+/// Maximum size of a long name or link target. Linux allows paths of 4,096 bytes.
 const NAME_BYTES_MAX: u64 = 8 << 10;
 
-/// pax records of one entry: a long path, a long link, and extended attributes of at most 64 KiB each.
+/// Maximum size of one entry's pax records, enough for a long path, a long link, and extended attributes of at most 64 KiB each.
 const PAX_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,14 +44,14 @@ pub(super) struct Entry {
     pub(super) attributes: Attributes,
     /// The size of a regular file, including holes.
     pub(super) size: u64,
-    /// The ranges of the file that the content fills, in order.
+    /// The ranges of the file that the entry's content fills, in order. Anything else is a hole.
     pub(super) extents: Vec<Range<u64>>,
 }
 
 /// A tar archive being read.
 pub(super) struct Archive<R> {
     inner: R,
-    /// The unread content and padding of the current entry.
+    /// The number of unread bytes of the current entry's content.
     content: u64,
     padding: u64,
 }
@@ -174,7 +174,7 @@ impl<R: Read> Archive<R> {
         Ok(until_nul(&self.small(size, NAME_BYTES_MAX)?).to_vec())
     }
 
-    /// The whole content of a small entry.
+    /// Reads the whole content of an entry that has at most `most` bytes.
     fn small(&mut self, size: u64, most: u64) -> Result<Vec<u8>, UnpackError> {
         if size > most {
             return Err(damaged(format!(
@@ -215,7 +215,7 @@ fn kind_of(flag: u8, path: &[u8]) -> Result<Kind, UnpackError> {
     })
 }
 
-/// The name field, after the prefix field of ustar and star.
+/// Returns the path in a header: the name field, preceded by the prefix field in the ustar and star formats.
 fn header_path(header: &Header) -> Vec<u8> {
     let bytes = header.as_bytes();
     let prefix_end = if bytes.ends_with(b"tar\0") { 476 } else { 500 };
@@ -231,7 +231,7 @@ fn until_nul(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-/// A number in a header: octal with optional padding, or GNU's signed base 256. A blank field is zero.
+/// Parses a number in a header: octal with optional padding, or GNU's signed base 256. A blank field is zero.
 fn numeric_field<T: TryFrom<i128>>(bytes: &[u8]) -> Option<T> {
     let value = match bytes {
         [first @ 0x80..=0xff, rest @ ..] => {
@@ -257,7 +257,7 @@ fn invalid(path: &[u8], what: &str) -> UnpackError {
 }
 
 impl Overrides {
-    /// Reads pax records: `<length> <key>=<value>\n`, where the length counts all of the record.
+    /// Reads pax records: `<length> <key>=<value>\n`, where the length covers the whole record.
     fn read(&mut self, mut records: &[u8]) -> Result<(), UnpackError> {
         // Consecutive pax headers must not accumulate without a bound.
         self.xattrs.clear();
@@ -318,7 +318,7 @@ fn number<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Seconds with any number of decimals, possibly negative.
+/// Parses a pax time: seconds with any number of decimals, possibly negative.
 #[allow(clippy::arithmetic_side_effects, reason = "the digits add up to less than a second")]
 fn pax_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;

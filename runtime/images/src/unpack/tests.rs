@@ -270,7 +270,7 @@ fn file_replaces_a_symlink_without_following_it() {
 }
 
 #[test]
-fn invalid_entries_are_reported_by_name() {
+fn invalid_entry_is_named_in_the_error() {
     let error = |layer: Layer| Sandbox::new().unpack(&layer.bytes()).unwrap_err().to_string();
     for map in ["0,1", "0,3", "9,2", "4,1,2,1", "0,2,4", "18446744073709551615,2"] {
         let records =

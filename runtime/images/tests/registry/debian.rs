@@ -43,7 +43,7 @@ fn make_image(folder: &Path) {
     );
 }
 
-/// The recipe from the registry's manual, which produces a certificate with `CA:TRUE`.
+/// Generates a self-signed certificate as the registry's manual describes, which gives it `CA:TRUE`.
 fn self_signed(folder: &Path) -> String {
     run(
         folder,

@@ -13,7 +13,7 @@ async fn serving_redis() -> (TestRegistry, Vec<u8>) {
     (registry, manifest)
 }
 
-/// A machine that uses `cache` as the mirror of every registry, and the name of `redis:e2e` at `upstream`.
+/// Returns a machine that uses `cache` as the mirror of every registry, and the reference of `redis:e2e` at `upstream`.
 fn behind(cache: &TestRegistry, upstream: &TestRegistry) -> (Machine, String) {
     let configure = |config: &mut Config| {
         config.certificates = upstream.ca.clone();

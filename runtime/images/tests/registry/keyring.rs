@@ -14,7 +14,7 @@ fn secret(key: &str, username: &str) -> Value {
 }
 
 #[test]
-fn keys_match_by_host_glob_port_and_path_prefix() {
+fn docker_config_keys_match_by_host_glob_port_and_path_prefix() {
     for (key, image, matches) in [
         ("r.io/images", "r.io/images", true),
         ("r.io/images", "r.io/images/app:1", true),
@@ -42,7 +42,7 @@ fn keys_match_by_host_glob_port_and_path_prefix() {
 }
 
 #[test]
-fn all_matches_are_returned_most_specific_first() {
+fn all_matching_credentials_are_returned_most_specific_first() {
     let keys = [("*.io", "d"), ("r.io", "b"), ("r.io", "c"), ("r.io/x", "a"), ("r.io", "b")];
     let secrets = keys.map(|(key, username)| secret(key, username));
     assert_eq!(logins(&secrets, "r.io/x/app"), ["a p", "b p", "c p", "d p"]);

@@ -23,7 +23,7 @@ use podium_images::{
 use serde_json::json;
 use server::{TestImage, TestRegistry, archive, gzip};
 
-/// A machine that knows one registry as the mirror of `k8s.gcr.io`, and never contacts that host itself.
+/// A test machine that uses one registry as the mirror of `k8s.gcr.io`, and never contacts `k8s.gcr.io` itself.
 pub(crate) struct Machine {
     folder: tempfile::TempDir,
     config: Config,
@@ -82,7 +82,7 @@ fn names(folder: impl AsRef<Path>) -> Vec<String> {
     names
 }
 
-/// Bytes that do not compress.
+/// Returns incompressible bytes.
 fn noise(length: usize) -> Vec<u8> {
     let mut state = 88_172_645_463_325_252_u64;
     let mut step = || {
@@ -115,7 +115,7 @@ fn refused(result: Result<ContainerImage, PullError>) -> String {
 }
 
 #[tokio::test]
-async fn image_comes_through_the_mirror_and_is_kept() {
+async fn image_is_pulled_through_the_mirror_and_stored() {
     let registry = TestRegistry::start().await;
     let manifest = registry.publish("redis", "e2e", &redis());
     let mut machine = Machine::of(&registry);
@@ -227,7 +227,7 @@ async fn basic_and_token_authentication_check_the_password() {
 }
 
 #[tokio::test]
-async fn pods_own_credential_goes_to_the_registry_itself() {
+async fn pod_credential_authenticates_to_the_upstream_registry() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "1", &redis());
     registry.change(|behaviour| behaviour.basic = Some("me:mine".to_owned()));
@@ -354,7 +354,7 @@ async fn download_resumes_after_a_restart() {
 }
 
 #[tokio::test]
-async fn dead_registry_is_named_with_the_reason() {
+async fn pull_error_names_the_failing_registry_and_the_cause() {
     let registry = TestRegistry::start().await;
     registry.change(|behaviour| behaviour.always = Some(500));
     let error = refused(Machine::of(&registry).pull("k8s.gcr.io/redis:e2e").await);
@@ -425,7 +425,7 @@ async fn unlisted_directory_inherits_from_the_lower_layer() {
 }
 
 #[tokio::test]
-async fn collection_keeps_what_is_in_use_and_layers_it_shares() {
+async fn gc_keeps_images_in_use_and_the_layers_they_share() {
     let registry = TestRegistry::start().await;
     let kept = redis();
     registry.publish("redis", "e2e", &kept);
@@ -532,7 +532,7 @@ async fn moved_tag_keeps_the_old_image() {
 }
 
 #[tokio::test]
-async fn image_whose_layer_is_missing_counts_as_absent_and_heals() {
+async fn image_with_a_missing_layer_counts_as_absent_until_pulled_again() {
     let registry = TestRegistry::start().await;
     registry.publish("redis", "e2e", &redis());
     let machine = Machine::of(&registry);

@@ -6,7 +6,7 @@ use tokio::io::AsyncRead;
 
 use super::*;
 
-/// A peer. Without an image store it sends endless garbage.
+/// A fake peer that serves layers from its image store or, if it has none, sends endless garbage.
 struct FakePeer(Option<Images>);
 
 impl LayerPeer for FakePeer {

@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 #[test]
-fn exceptions_and_loopback_bypass_the_proxy() {
+fn excluded_hosts_and_loopback_bypass_the_proxy() {
     for (except, host, is_proxied) in [
         ("", "a.test", true),
         ("", "localhost:5000", false),

@@ -42,9 +42,9 @@ pub(crate) struct State {
 /// Fault and authentication settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Behaviour {
-    /// `name:password`
+    /// Requires basic authentication with this `name:password`.
     pub(crate) basic: Option<String>,
-    /// Requires a token, and issues it for these credentials. Empty for anonymous tokens.
+    /// Requires a bearer token, and issues it for these credentials. An empty string issues tokens to anonymous clients.
     pub(crate) token_for: Option<String>,
     /// The number of blob downloads to interrupt halfway.
     pub(crate) break_off: u32,
@@ -54,7 +54,7 @@ pub(crate) struct Behaviour {
     pub(crate) busy: u32,
     /// Answers everything with this status.
     pub(crate) always: Option<u16>,
-    /// Uses 429 with this `Retry-After` for `busy`.
+    /// Answers the `busy` requests with 429 and this `Retry-After` instead of 503.
     pub(crate) retry_after: Option<&'static str>,
     /// Answers HEAD with this status and no digest.
     pub(crate) head_status: Option<u16>,
@@ -295,7 +295,7 @@ impl State {
     }
 }
 
-/// Half of the content, then a connection that breaks.
+/// Builds a response that sends half of the content and then breaks the connection.
 fn broken(content: Vec<u8>, status: u16) -> Response<Body> {
     let length = content.len();
     let half = Bytes::from(content).slice(..length / 2);
@@ -323,7 +323,7 @@ pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// A plain archive with these files.
+/// Builds an uncompressed tar archive with these files.
 pub(crate) fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (path, content) in files {

@@ -30,7 +30,7 @@ fn holding(registry: &TestRegistry, content: &str, mut layer: Value) -> Vec<u8> 
     json!({"schemaVersion": 2, "layers": [layer]}).to_string().into()
 }
 
-/// Publishes a signature of the image `of` under the signature tag of `at`.
+/// Publishes a signature for the image with digest `of`, under the signature tag of the image with digest `at`.
 fn sign(registry: &TestRegistry, key: &KeyPair, of: &Digest, at: &Digest) {
     let critical = json!({"image": {"docker-manifest-digest": of}, "type": "cosign container image signature"});
     let payload = json!({"critical": critical, "optional": null}).to_string();

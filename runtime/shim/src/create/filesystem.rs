@@ -15,7 +15,7 @@ use crate::rootfs::{self, RootError};
 use crate::staging::{self, StagingError};
 use crate::{anonymous_volumes, failure};
 
-/// Returns the mounts in mount order, with staged sources and resolved destinations, and the container's user.
+/// Prepares a container's file system. Returns its mounts in mount order, with staged sources and resolved destinations, and its user.
 pub(super) fn prepare(
     pod: &Pod,
     config: &ContainerConfig,

@@ -33,7 +33,8 @@ impl CommandLine {
         self.state.join("log.json")
     }
 
-    /// Returns a command with the global flags. It and the processes that it leaves run in `group`, or else in the caller's cgroup.
+    /// Builds a runtime command with the global flags. The command and any processes that it leaves behind run in the cgroup `group`, or
+    /// else in the caller's.
     pub(super) fn command(&self, group: Option<&ManagedCgroup>) -> io::Result<Command> {
         let mut command = Command::new(&self.binary);
         command.args(self.arguments.lines()).args(["--ignore-cgroups", "--log-format=json"]);
@@ -43,7 +44,7 @@ impl CommandLine {
         Ok(command)
     }
 
-    /// Runs a command to its end. Errors come from the log file, because containers inherit the standard streams.
+    /// Runs a command to completion. Errors are read from the runtime's log file, because containers inherit the standard streams.
     pub(super) fn run(&self, command: &mut Command) -> io::Result<()> {
         fs::write(self.log(), "")?;
         let status = command.status()?;

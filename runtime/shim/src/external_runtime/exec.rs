@@ -14,17 +14,18 @@ use crate::cgroup::ManagedCgroup;
 use crate::exec::StartedProcess;
 use crate::terminal;
 
-/// The files of a running exec.
+/// The files of a running exec session.
 #[derive(Debug)]
 pub(super) struct Session {
     container: String,
     process_file: PathBuf,
-    /// This file receives the PID inside the sandbox.
+    /// The file to which the runtime writes the process's PID inside the sandbox.
     pid_file: PathBuf,
 }
 
 impl Session {
-    /// Cleans up after the `exec` command. If the command was killed, as after a probe's timeout, its process is still running.
+    /// Cleans up after the `exec` command. If the command was killed, as after a probe's timeout, its process in the sandbox is still
+    /// running and must be killed too.
     pub(super) fn close(self, cli: &CommandLine, was_killed: bool) {
         if was_killed && let Ok(pid) = fs::read_to_string(&self.pid_file) {
             cli.run_in_background(&["kill", "--pid", &pid, &self.container, "KILL"]);

@@ -10,7 +10,8 @@ use super::SANDBOX;
 const CONTAINER_TYPE: &str = "io.kubernetes.cri.container-type";
 const SANDBOX_ID: &str = "io.kubernetes.cri.sandbox-id";
 
-/// Returns the first pod setting that needs the node's kernel. With `hostNetwork`, the sandbox would take over the node's addresses.
+/// Returns the first pod setting that the external runtime cannot provide, because it needs the node's kernel. With `hostNetwork`, the
+/// sandbox would take over the node's addresses.
 pub(crate) fn unsupported_in_pod(pod: &PodConfig) -> Option<&'static str> {
     first(&[
         (pod.host_network, "hostNetwork"),
@@ -22,7 +23,7 @@ pub(crate) fn unsupported_in_pod(pod: &PodConfig) -> Option<&'static str> {
     ])
 }
 
-/// Returns the first container setting that needs the node's kernel.
+/// Returns the first container setting that the external runtime cannot provide, because it needs the node's kernel.
 pub(crate) fn unsupported_in_container(container: &ContainerConfig) -> Option<&'static str> {
     first(&[
         (container.security.privileged, "securityContext.privileged"),
@@ -38,7 +39,7 @@ fn first(settings: &[(bool, &'static str)]) -> Option<&'static str> {
     settings.iter().find_map(|(is_set, name)| is_set.then_some(*name))
 }
 
-/// Returns the spec of the root container, which runs `shim --pause` in an empty directory.
+/// Returns the OCI spec of the sandbox's root container, which runs `shim --pause` in an empty directory.
 pub(super) fn sandbox(pod: &PodConfig, root: &Path, shim: &Path, oom_score: Option<i32>) -> Value {
     let network = format!("/proc/{}/ns/net", std::process::id());
     json!({
@@ -55,7 +56,7 @@ pub(super) fn sandbox(pod: &PodConfig, root: &Path, shim: &Path, oom_score: Opti
     })
 }
 
-/// Converts the spec that [`crate::spec`] built for libcontainer.
+/// Adapts the OCI spec that [`crate::spec`] built for libcontainer to the external runtime.
 pub(crate) fn adapt(spec: &mut Value, pod: &PodConfig, container: &ContainerConfig) {
     spec["annotations"] = json!({CONTAINER_TYPE: "container", SANDBOX_ID: SANDBOX});
     // Inside the sandbox a path is only a name: containers with the same one share a PID namespace.

@@ -4,19 +4,19 @@ use podium_shim_protocol::WallTime;
 
 use crate::time::append_rfc3339;
 
-/// A longer line is written in pieces of this size, as log collectors expect of CRI runtimes.
+/// Maximum text per log entry. A longer line is split into entries of this size, as log collectors expect of CRI runtimes.
 const PIECE_BYTES: usize = 16 << 10;
 
 /// A container's output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stream {
-    /// Standard output, or its terminal.
+    /// Standard output, or the container's terminal.
     Stdout,
     /// Standard error.
     Stderr,
 }
 
-/// Appends the entries for `bytes` to `out`.
+/// Formats `bytes` as CRI log entries and appends them to `out`.
 pub(super) fn append(out: &mut Vec<u8>, stream: Stream, bytes: &[u8], now: WallTime) {
     let mut head = Vec::with_capacity(48);
     append_rfc3339(&mut head, now);
@@ -43,7 +43,7 @@ pub(super) fn append(out: &mut Vec<u8>, stream: Stream, bytes: &[u8], now: WallT
     }
 }
 
-/// How many bytes of a container's output are in these entries.
+/// Returns the number of bytes of container output in these log entries.
 pub(super) fn text_bytes(entries: &[u8]) -> u64 {
     let of = |entry: &[u8]| {
         let mut fields = entry.splitn(4, |byte| *byte == b' ').skip(2);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn line_of_exactly_one_piece_is_one_entry() {
+    fn line_of_exactly_the_maximum_entry_size_is_not_split() {
         let mut log = Vec::new();
         let mut line = vec![b'x'; PIECE_BYTES];
         line.push(b'\n');

@@ -15,7 +15,7 @@ use crate::poll::Source;
 use crate::{failure, time};
 
 impl Server {
-    /// Puts a new container's streams into the poll set.
+    /// Adds a new container's streams to the poll set.
     pub(super) fn watch_streams(
         &mut self,
         container: &mut Container,
@@ -48,7 +48,7 @@ impl Server {
         self.apply_backpressure(index);
     }
 
-    /// Handles a slow client's pipe becoming writable.
+    /// Resumes output to a slow attached client whose pipe has become writable.
     pub(super) fn catch_up(&mut self, client: u64) {
         let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
         else {

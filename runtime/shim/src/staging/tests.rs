@@ -11,7 +11,7 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
 use super::{StagingError, clear, stage};
 
-/// The number of race attempts. Each has two or three lookups, so the directory is often swapped between them.
+/// The number of attempts to provoke the race. Each has two or three lookups, so the directory is often swapped between them.
 const TRIES: usize = 1_000;
 
 /// A volume, a sibling directory that must stay unreachable, and a staging directory.
@@ -130,7 +130,7 @@ fn symlinks_inside_the_volume_are_followed() {
 }
 
 #[test]
-fn missing_directories_get_the_volumes_mode() {
+fn missing_sub_path_directories_are_created_with_the_mode_of_the_volume() {
     in_own_mounts(|| {
         let folders = TestDirs::new();
         fs::set_permissions(&folders.volume, fs::Permissions::from_mode(0o3777)).unwrap();

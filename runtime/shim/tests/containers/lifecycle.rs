@@ -17,7 +17,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>) -> (FailureKind, 
 }
 
 #[test]
-fn exit_codes_and_signals_are_exact_and_on_disk() {
+fn exit_code_and_signal_are_reported_exactly_and_recorded_on_disk() {
     let pod = TestPod::start();
     for (id, script, code, signal) in [
         ("ok", "exit 0", 0, None),
@@ -129,7 +129,7 @@ fn containers_share_the_pods_network_ipc_and_host_name() {
 }
 
 #[test]
-fn host_network_and_host_pid_are_the_machines() {
+fn host_network_and_host_pid_use_the_namespaces_of_the_node() {
     let pod = TestPod::start_with(|config| {
         config.host_network = true;
         config.host_pid = true;
@@ -233,7 +233,7 @@ fn failed_creation_reports_a_reason_and_cleans_up() {
 }
 
 #[test]
-fn limit_without_a_controller_is_an_error_that_names_it() {
+fn limit_without_its_cgroup_controller_fails_and_names_the_controller() {
     let pod = TestPod::start();
     if pod.group().path().join("memory.max").exists() {
         // This machine has the controller: then the limit must hold.
@@ -261,7 +261,7 @@ fn shim_reports_why_it_cannot_start() {
 }
 
 #[test]
-fn states_only_move_forward() {
+fn requests_in_the_wrong_container_state_are_rejected() {
     let pod = TestPod::start();
     let mut client = pod.client();
     client.create(pod.container("a", "exit 0")).unwrap();

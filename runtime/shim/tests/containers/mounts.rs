@@ -6,7 +6,7 @@ use podium_shim_protocol::Mount;
 
 use crate::support::TestPod;
 
-/// Runs a test with the node's users and in a user namespace.
+/// Runs a test twice: without and with a user namespace.
 fn with_each_user_mode(test: impl Fn(&TestPod)) {
     for first_host_id in [None, Some(1 << 30)] {
         let pod = TestPod::start_with(|config| config.first_host_id = first_host_id);

@@ -9,10 +9,10 @@ use podium_shim_protocol::{ContainerConfig, Mount, paths};
 
 use crate::support::{TestPod, wait_until};
 
-/// The node's ID for root in a pod with a user namespace.
+/// The ID on the node that root maps to in a pod with a user namespace.
 const ROOT: u32 = 3 << 16;
 
-/// The standard output of a container that must succeed.
+/// Runs a container that must succeed, and returns its standard output.
 fn output(pod: &TestPod, config: ContainerConfig) -> String {
     let (record, finished) = pod.run_to_end(config);
     assert_eq!(record.code, 0, "{}{}", finished.stdout, finished.stderr);
@@ -144,7 +144,7 @@ fn image_volume_is_read_only() {
 }
 
 #[test]
-fn exec_has_the_namespaces_and_user_of_init() {
+fn exec_has_the_namespaces_and_user_of_the_container_init_process() {
     for root in [None, Some(ROOT)] {
         let pod = TestPod::start_with(|it| it.first_host_id = root);
         let script = "for kind in /proc/$$/ns/*; do readlink $kind; done; id; env | sort; cd /proc/$$; \

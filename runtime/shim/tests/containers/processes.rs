@@ -35,7 +35,7 @@ fn environment_keeps_its_order_and_takes_home_from_a_mounted_passwd() {
 }
 
 #[test]
-fn invalid_process_setting_is_named() {
+fn invalid_process_setting_is_named_in_the_error() {
     let pod = TestPod::start();
     let error = |config| pod.client().create(config).unwrap_err().to_string();
     let mut config = pod.container("a", "true");

@@ -16,7 +16,7 @@ fn field<'a>(lines: &[(&'a str, &'a str)], name: &str) -> &'a str {
 }
 
 #[test]
-fn init_and_exec_have_the_same_capabilities() {
+fn container_init_and_exec_processes_have_the_same_capabilities() {
     let pod = TestPod::start();
     let (_, first) = pod.run_to_end(pod.container("first", "cat /proc/self/status"));
     pod.run(pod.container("a", "echo up; sleep 600"));
@@ -41,7 +41,7 @@ fn init_and_exec_have_the_same_capabilities() {
 }
 
 #[test]
-fn no_new_privileges_hold_for_both_kinds_of_process() {
+fn no_new_privileges_applies_to_container_init_and_exec_processes() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "cat /proc/self/status; echo up; sleep 600");
     config.security = Security { no_new_privileges: true, ..Security::default() };
@@ -69,7 +69,7 @@ fn container_has_only_standard_descriptors() {
 }
 
 #[test]
-fn machine_is_masked_and_read_only() {
+fn kernel_paths_are_masked_or_read_only_in_the_container() {
     let pod = TestPod::start();
     let script = "wc -c < /proc/interrupts; ls /sys/firmware | wc -l; touch /sys/x; echo 1 > /proc/sys/kernel/pid_max; touch /sys/fs/cgroup/x; \
                   mkdir /sys/fs/cgroup/y; mount -t tmpfs x /tmp; unshare -n true; chroot / true && echo chroot; ls /dev | sort | grep -v core; ls /sys/fs/cgroup | grep -c cgroup.procs";
@@ -163,7 +163,7 @@ fn working_dir_is_created_in_its_volume() {
     assert!(data.join("deep/er").is_dir());
 }
 
-/// The machine's own programs, dynamically linked and many-threaded, work under the filter.
+/// The host's own programs, which are dynamically linked and multi-threaded, work under the default seccomp filter.
 #[test]
 fn ordinary_programs_run_under_the_filter() {
     let pod = TestPod::start();
@@ -203,7 +203,7 @@ fn ordinary_programs_run_under_the_filter() {
 }
 
 #[test]
-fn mounts_are_as_asked_and_the_upper_layer_takes_writes() {
+fn mounts_match_their_config_and_root_writes_go_to_the_upper_layer() {
     let pod = TestPod::start();
     let data = pod.dir().join("data");
     fs::create_dir(&data).unwrap();
@@ -241,7 +241,7 @@ fn mounts_are_as_asked_and_the_upper_layer_takes_writes() {
 }
 
 #[test]
-fn read_only_root_takes_no_writes() {
+fn read_only_root_rejects_writes() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "touch /x; touch /tmp/y; echo tried");
     config.security.read_only_root = true;
@@ -282,7 +282,7 @@ fn hostile_image_cannot_reach_the_node() {
 }
 
 #[test]
-fn shims_files_are_not_in_the_container() {
+fn shim_files_are_not_visible_in_the_container() {
     let pod = TestPod::start();
     let dir = pod.dir().display().to_string();
     let script =

@@ -78,7 +78,7 @@ fn exec_has_its_own_streams_and_exit_code() {
 }
 
 #[test]
-fn exec_with_a_terminal_gets_a_pts_of_the_asked_size() {
+fn exec_with_a_terminal_gets_a_pty_of_the_requested_size() {
     let pod = TestPod::start();
     pod.run(pod.container("a", "echo up; sleep 600"));
     pod.wait_for_log("a", "up");
@@ -114,7 +114,7 @@ fn terminal_works_with_the_longest_container_id() {
 }
 
 #[test]
-fn exec_dies_with_its_connection() {
+fn exec_process_is_killed_when_its_connection_closes() {
     let pod = TestPod::start();
     pod.run(pod.container("a", "echo up; sleep 600"));
     pod.wait_for_log("a", "up");
@@ -182,7 +182,7 @@ fn slow_client_loses_nothing_and_closed_client_does_not_block() {
 }
 
 #[test]
-fn container_with_a_terminal_logs_it_and_can_be_resized() {
+fn container_terminal_is_logged_and_can_be_resized() {
     let pod = TestPod::start();
     let mut config = pod.container(
         "a",

@@ -17,7 +17,7 @@ use podium_shim_protocol::{
     paths, record,
 };
 
-/// Longer than anything here takes, even beside compilers on two cores.
+/// The timeout for every wait in these tests. It suffices even while compilers run on the same two cores.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A pod with its shim running; killed when dropped.
@@ -54,7 +54,7 @@ impl TestPod {
         pod
     }
 
-    /// A pod whose shim is not started yet.
+    /// Creates a pod without starting its shim.
     pub(crate) fn prepare(change: impl FnOnce(&mut PodConfig)) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         own_mounts();
@@ -92,7 +92,7 @@ impl TestPod {
         self.dir().join("image")
     }
 
-    /// busybox with its usual links, in the older of two layers.
+    /// Builds a two-layer image whose lower layer has busybox and its usual links.
     fn make_image(&self) {
         let bin = self.image().join("bin");
         fs::create_dir_all(&bin).unwrap();
@@ -153,7 +153,7 @@ impl TestPod {
         pid
     }
 
-    /// Runs a script to its end and returns how it ended and what it wrote.
+    /// Runs a container to completion, and returns its exit record and output.
     pub(crate) fn run_to_end(&self, config: ContainerConfig) -> (ExitRecord, ProcessOutput) {
         let id = config.id.clone();
         self.run(config);
@@ -169,7 +169,7 @@ impl TestPod {
         )
     }
 
-    /// The standard output of a container that must succeed.
+    /// Runs a container that must succeed, and returns its standard output.
     pub(crate) fn output(&self, config: ContainerConfig) -> String {
         let (exit, finished) = self.run_to_end(config);
         assert_eq!(exit.code, 0, "{}", finished.stderr);

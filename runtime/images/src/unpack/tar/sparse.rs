@@ -7,9 +7,9 @@ use tar::Header;
 
 use super::{Archive, BLOCK, number, numeric_field};
 
-/// Bounds the memory for one map at 16 MiB. Go's `archive/tar` accepts fewer.
+/// Maximum count of numbers in a sparse map, which bounds its memory at 16 MiB. Go's `archive/tar` accepts fewer.
 const NUMBERS_MAX: usize = 2 << 20;
-/// The width of a number in an old GNU map.
+/// The width of a number in a sparse map of the old GNU format.
 const FIELD_BYTES: usize = 12;
 
 /// The sparse map of an entry, as far as it has been read. Methods return `None` for a malformed map.
@@ -18,7 +18,7 @@ pub(super) struct Sparse {
     pub(super) name: Option<Vec<u8>>,
     /// The size including holes.
     size: Option<u64>,
-    /// Offsets and lengths, alternating.
+    /// The extents of the file, as alternating offsets and lengths.
     numbers: Vec<u64>,
     major_version: u64,
 }
@@ -56,7 +56,7 @@ impl Sparse {
         }
     }
 
-    /// The size of the file, and the ranges that the rest of the current entry's content fills.
+    /// Returns the size of the file, and the ranges of it that the entry's remaining content fills.
     pub(super) fn layout(
         mut self,
         archive: &mut Archive<impl Read>,
@@ -77,7 +77,8 @@ impl Sparse {
         (stored == archive.content).then_some((size, extents))
     }
 
-    /// In version 1.0 the content starts with the count of extents and the map: one number per line, padded to whole blocks.
+    /// Reads a sparse map of format 1.0, in which the content starts with the count of extents and the map: one number per line, padded to
+    /// whole blocks.
     fn read_leading_map(&mut self, content: &mut impl Read) -> Option<()> {
         let (mut wanted, mut value) = (None, 0_u64);
         loop {
