@@ -86,10 +86,30 @@ pub fn assert_same_object(found: &Value, reported: &Value) {
     let version = |it: &Value| it["metadata"]["resourceVersion"].as_str()?.parse::<u64>().ok();
     assert_eq!(found["metadata"]["uid"], reported["metadata"]["uid"], "{found} is not {reported}");
     if version(found) <= version(reported) {
+        let [found, reported] = [found, reported].map(with_owned_leaves);
         for (field, value) in reported.as_object().expect("an object") {
             assert_eq!(&found[field], value, "{field} of {}", reported["metadata"]["name"]);
         }
     }
+}
+
+/// Removes the `.` markers from `managedFields`. They are computed on read, and 0.1.0 put them on other structs than Kubernetes does.
+fn with_owned_leaves(object: &Value) -> Value {
+    fn strip(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(strip),
+            Value::Object(fields) => {
+                fields.remove(".");
+                fields.values_mut().for_each(strip);
+            }
+            _ => {}
+        }
+    }
+    let mut object = object.clone();
+    if let Some(entries) = object.pointer_mut("/metadata/managedFields") {
+        strip(entries);
+    }
+    object
 }
 
 fn directory(name: &str) -> PathBuf {

@@ -31,6 +31,14 @@ const EXEMPT_TYPES: &[&str] = &[
     // Not part of any record or message.
     "container, attempt",
     "problems",
+    // The JSON of `podium plan`, which is computed for each request.
+    "Drain, Lose, Upgrade, Apply",
+    "revision, quorum, blockers, warnings, pods, workloads, reboots, unknowns",
+    "voters, available, holds",
+    "reason, object, message",
+    "workload, pod, from, to, pending",
+    "workload, ready_before, ready_after, nodes",
+    "revision, machines, checked, single_points_of_failure",
     // Defined by Kubernetes APIs.
     "api_version, kind, name, uid, controller, block_owner_deletion",
     "None, Metadata, Request, RequestResponse",

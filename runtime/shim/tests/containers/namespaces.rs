@@ -120,7 +120,7 @@ fn user_namespace_maps_a_limited_id_range() {
     let mut config = pod.container("b", "true");
     config.run_as.uid = Some(70_000);
     let refused = pod.client().create(config).unwrap_err().to_string();
-    assert!(refused.contains("below 65536, not 70000"), "{refused}");
+    assert!(refused.contains("below 65536, but uses 70000"), "{refused}");
 }
 
 #[test]

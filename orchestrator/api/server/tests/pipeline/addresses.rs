@@ -223,7 +223,7 @@ fn ipv6_pod_cidr_can_be_set_only_once_and_never_removed() {
         }
         add_ipv6(&world).await;
         let second = refused(ipv6("r", "fd00:97::/112", "fd00:245::/64")).await;
-        assert!(second.ends_with("from fd00:244::/64 already"), "{second}");
+        assert!(second.ends_with("already has the IPv6 pod CIDR fd00:244::/64"), "{second}");
         world.create(resources::SERVICE_CIDRS, range("r", "fd00:97::/112")).await.expect("more");
         let bare = json!({"metadata": {"annotations": null}});
         assert_eq!(error_of(world.merge(&range_key("ipv6"), "", bare).await).0, 422);

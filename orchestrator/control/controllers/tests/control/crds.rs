@@ -85,7 +85,7 @@ fn crd_deletion_waits_for_and_reports_remaining_objects() {
     cluster.settle();
     assert_eq!(cluster.names(&GADGETS), ["held"]);
     assert!(cluster.api.get(&objects::key_of(&owned)).is_none());
-    let waits = "gadgets.example.org default/held waits for example.org/hold";
+    let waits = "deletion of gadgets.example.org default/held is waiting for the finalizers example.org/hold";
     assert_eq!(condition(&cluster, &definition, "Terminating")["message"], waits);
     let late = make(&mut cluster, &json!({"name": "late", "namespace": "default"}));
     assert!(late.is_err_and(|why| why.contains("terminating")));

@@ -111,7 +111,9 @@ impl InvariantChecker {
             }
             Step::Patch { key, .. } | Step::Update { key, .. } => {
                 let after = owner(key, world);
-                if before.owner.is_some() && after.is_some() && before.owner != after {
+                // A StatefulSet passes a PVC to the pod that it scales away, as in Kubernetes.
+                let is_claim = key.resource == resources::PERSISTENT_VOLUME_CLAIMS;
+                if !is_claim && before.owner.is_some() && after.is_some() && before.owner != after {
                     self.broken.push(Invariant::OwnerStays(key.clone()));
                 }
             }

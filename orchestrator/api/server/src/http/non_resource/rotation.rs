@@ -108,7 +108,10 @@ impl Server {
     ) -> Result<Option<String>, Status> {
         let Some(ConnectionCredential::Certificate(leaf)) = warrant else { return Ok(None) };
         let user = user_of(Some(std::slice::from_ref(leaf)), &AdminKey(Vec::new()));
-        let is_person = user == *context.user && user.is_in(PEOPLE);
+        let is_own = user.name == context.user.name
+            && user.uid == context.user.uid
+            && user.groups == context.user.groups;
+        let is_person = is_own && user.is_in(PEOPLE);
         match (self.certifier.get(), user.uid.as_deref(), request(context)?) {
             (Some(certifier), Some(uid), Some(request)) if is_person => {
                 let renewed = certifier.certify_person(&user.name, uid, &request)?;

@@ -138,7 +138,7 @@ async fn invalid_webhook_response_fails_only_its_write() {
 async fn oversized_webhook_response_is_not_read_in_full() {
     let (server, hook) = (server().await, Webhook::start(lying).await);
     server.register(VALIDATING, "c", entry(&hook, &["configmaps"], json!({}))).await;
-    server.refused("POST", CONFIG_MAPS, &named("flood"), (500, "more than 3145728 bytes")).await;
+    server.refused("POST", CONFIG_MAPS, &named("flood"), (500, "limit of 3145728 bytes")).await;
     server.create(CONFIG_MAPS, &named("honest")).await;
     // 3 MiB were read; the two sockets' buffers hold the rest.
     assert!(hook.flooded_bytes() < 48 << 20, "{}", hook.flooded_bytes());

@@ -97,7 +97,7 @@ fn overload_is_reported_drops_normal_events_and_clears_itself() {
         panic!("{actions:?}");
     };
     let note = patch["metadata"]["annotations"][BEHIND].as_str().expect("a note");
-    assert!(note.starts_with("by 6 s; 933 objects wait"), "{note}");
+    assert!(note.starts_with("by 6 s; 933 objects are waiting"), "{note}");
     assert_eq!((&object["type"], &object["reason"]), (&json!("Warning"), &json!("Overloaded")));
     assert_eq!(driver.backlog(now(7_000)).dropped_events, 2);
 
