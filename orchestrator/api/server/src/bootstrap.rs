@@ -34,8 +34,7 @@ const ROLE_ROUNDS: usize = 3;
 pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Result<(), Status> {
     let pipeline = &pipeline.without_dynamic_admission();
     for name in namespace::ALL {
-        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        create(pipeline, &ObjectKey::of_namespace(name), object).await?;
+        ensure_namespace(pipeline, name).await?;
     }
     for (name, value) in SYSTEM {
         let key = ObjectKey::new(resources::PRIORITY_CLASSES, "", name);
@@ -92,6 +91,8 @@ pub async fn ensure_dns_service(pipeline: &Pipeline) -> Result<(), Status> {
     let Some(address) = pipeline.config().reserved.first().filter(|_| is_missing) else {
         return Ok(());
     };
+    // On the first boot, this can run before `ensure`.
+    ensure_namespace(pipeline, namespace::SYSTEM).await?;
     let ports = json!([
         {"name": "dns", "port": 53, "protocol": "UDP"},
         {"name": "dns-tcp", "port": 53, "protocol": "TCP"},
@@ -107,6 +108,11 @@ pub async fn ensure_dns_service(pipeline: &Pipeline) -> Result<(), Status> {
         "spec": {"clusterIP": address, "ports": ports},
     });
     create(pipeline, &key(resources::SERVICES), service).await.map(drop)
+}
+
+async fn ensure_namespace(pipeline: &Pipeline, name: &str) -> Result<(), Status> {
+    let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+    create(pipeline, &ObjectKey::of_namespace(name), object).await.map(drop)
 }
 
 /// Creates or completes the default roles and bindings.

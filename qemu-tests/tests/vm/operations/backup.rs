@@ -79,7 +79,7 @@ fn a_backup_that_fails_says_why(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(PLAN)?;
     refused(rig.podium(&["backup", "now"]), "not BackedUp")?;
     let cause = rig.field("kube-system", "trouble/backupplan.cluster", ".cause")?;
-    ensure!(cause.contains("no Secret forgotten"), "{cause}");
+    ensure!(cause.contains("Secret forgotten in kube-system does not exist"), "{cause}");
     let metrics = rig.kubectl.run(&["get", "--raw", "/metrics"])?;
     ensure!(metrics.contains("podium_backup_ok{task=\"backup\"} 0"), "no metric says so");
     rig.kubectl.run(&["delete", "backupplan", "cluster"]).map(drop)
