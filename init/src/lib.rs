@@ -1,5 +1,6 @@
 //! Library of Podium's init (PID 1): machine-level types and protocols shared with other components.
 //!
+//! - [`Architecture`]: the supported CPU architectures.
 //! - [`config`]: the strictly validated YAML machine config.
 //! - [`protocol`]: the control socket, through which `node` requests status, config, reboot and power-off.
 //! - [`ca_discovery`]: token-based discovery of the cluster CA.
@@ -22,6 +23,7 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod architecture;
 pub mod ca_discovery;
 pub mod config;
 pub mod device_mapper;
@@ -40,3 +42,5 @@ pub mod replicated_volumes;
 pub mod sealing;
 pub mod slots;
 pub mod stderr;
+
+pub use architecture::{Architecture, UnknownArchitecture};
