@@ -13,7 +13,8 @@
 //!
 //! Invariants: only an ACK for our transaction from the selected server configures an address; while rebinding, another server may only
 //! confirm the current address. The address is removed when the lease expires or its server sends a NAK. Nothing is sent while the link is
-//! down, and discovery restarts when it comes up, because the network may have changed.
+//! down. Discovery restarts when it comes up, because the network may have changed, and asks for the same address. The lease stays
+//! configured meanwhile, until it expires or another replaces it (RFC 2131, section 3.7).
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -32,6 +33,10 @@ use message::{Incoming, Kind, Outgoing};
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 /// The maximum back-off (RFC 2131, section 4.1).
 const LONGEST_RETRY: Duration = Duration::from_secs(64);
+/// The maximum back-off at the start of an exchange. A switch port with spanning tree drops all frames for 30 to 50 s after link-up.
+const EARLY_RETRY: Duration = Duration::from_secs(4);
+/// The time for which [`EARLY_RETRY`] applies.
+const EARLY_PERIOD: Duration = Duration::from_secs(60);
 /// The number of unanswered DHCPREQUESTs before discovery restarts.
 const REQUEST_ATTEMPTS: u32 = 4;
 /// RFC 2131 section 4.4.5: renewals are repeated no more often than this.
@@ -100,6 +105,16 @@ pub enum Action {
 pub struct Client {
     random: u64,
     state: State,
+    /// The lease from before a loss of carrier, until the client is bound again.
+    retained: Option<RetainedLease>,
+}
+
+#[derive(Clone, Debug)]
+struct RetainedLease {
+    held: ActiveLease,
+    /// The number of DHCPDISCOVERs sent when another address was first offered. Such offers count only from the next one on, so that a
+    /// faster second server does not change the address.
+    contested_at: Option<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -131,16 +146,22 @@ struct ActiveLease {
 impl Client {
     /// A client that waits for its link; `seed` makes transaction numbers and jitter differ between machines.
     pub fn new(seed: u64) -> Self {
-        Self { random: seed, state: State::Stopped }
+        Self { random: seed, state: State::Stopped, retained: None }
     }
 
     /// The lease that is configured now.
     pub fn lease(&self) -> Option<&Lease> {
+        self.held().map(|held| &held.lease)
+    }
+
+    fn held(&self) -> Option<&ActiveLease> {
         match &self.state {
-            State::Stopped | State::Selecting { .. } | State::Requesting { .. } => None,
+            State::Stopped | State::Selecting { .. } | State::Requesting { .. } => {
+                self.retained.as_ref().map(|retained| &retained.held)
+            }
             State::Bound { held }
             | State::Renewing { held, .. }
-            | State::Rebinding { held, .. } => Some(&held.lease),
+            | State::Rebinding { held, .. } => Some(held),
         }
     }
 
@@ -181,10 +202,11 @@ impl Client {
 
     /// The time of the next [`Event::Tick`] for [`Client::step`], on the clock of `now`; `None` if nothing is due.
     pub fn next_wake(&self) -> Option<Duration> {
+        let expiry = self.held().map(|held| held.since + held.lease.valid_for);
         match &self.state {
-            State::Stopped => None,
+            State::Stopped => expiry,
             State::Selecting { exchange } | State::Requesting { exchange, .. } => {
-                Some(exchange.next)
+                Some(expiry.map_or(exchange.next, |expiry| expiry.min(exchange.next)))
             }
             State::Bound { held } => Some(held.since + held.lease.renew_after),
             State::Renewing { held, exchange } => {
@@ -205,7 +227,8 @@ impl Client {
                 }
             }
             Event::LinkDown => {
-                out.extend(self.lease().cloned().map(Action::Release));
+                let held = self.held().cloned();
+                self.retained = held.map(|held| RetainedLease { held, contested_at: None });
                 self.state = State::Stopped;
             }
             Event::Received(message) => self.receive(now, *message, out),
@@ -218,6 +241,12 @@ impl Client {
             (State::Selecting { exchange }, Incoming::Offer { transaction, server, address })
                 if transaction == exchange.transaction =>
             {
+                if let Some(retained) = &mut self.retained
+                    && retained.held.ours() != address
+                    && *retained.contested_at.get_or_insert(exchange.attempts) == exchange.attempts
+                {
+                    return;
+                }
                 let exchange = Exchange { attempts: 0, next: now, ..*exchange };
                 self.state = State::Requesting { exchange, server, address };
                 self.tick(now, out);
@@ -243,6 +272,7 @@ impl Client {
                 State::Requesting { exchange, server, .. },
                 Incoming::Nak { transaction, server: from },
             ) if transaction == exchange.transaction && from == *server => {
+                out.extend(self.retained.take().map(|it| Action::Release(it.held.lease)));
                 self.select(now, out);
             }
             (
@@ -259,11 +289,16 @@ impl Client {
 
     fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
         let jitter = self.jitter();
+        let expired = self.retained.take_if(|it| now >= it.held.since + it.held.lease.valid_for);
+        out.extend(expired.map(|it| Action::Release(it.held.lease)));
         match &mut self.state {
             State::Stopped => {}
             State::Selecting { exchange } => {
                 if exchange.repeat(now, jitter) {
-                    out.push(Action::Send(exchange.message(now, Kind::Discover)));
+                    let address = self.retained.as_ref().map(|it| it.held.ours());
+                    let kind =
+                        address.map_or(Kind::Discover, |address| Kind::Rediscover { address });
+                    out.push(Action::Send(exchange.message(now, kind)));
                 }
             }
             State::Requesting { exchange, server, address } => {
@@ -322,6 +357,7 @@ impl Client {
             out.push(Action::Release(old.clone()));
         }
         out.push(Action::Configure(lease.clone()));
+        self.retained = None;
         self.state = State::Bound { held: ActiveLease { lease, since: now } };
     }
 
@@ -350,12 +386,14 @@ impl Client {
 }
 
 impl Exchange {
-    /// Returns whether a retransmission is due and schedules the next: after 1, 2, 4 … 64 seconds, with jitter from the second on.
+    /// Returns whether a retransmission is due and schedules the next: after 1, 2, 4, 4 … and later 64 seconds, with jitter from the
+    /// second on.
     fn repeat(&mut self, now: Duration, jitter: Duration) -> bool {
         if now < self.next {
             return false;
         }
-        let wait = FIRST_RETRY.saturating_mul(1 << self.attempts.min(6)).min(LONGEST_RETRY);
+        let longest = if now < self.began + EARLY_PERIOD { EARLY_RETRY } else { LONGEST_RETRY };
+        let wait = FIRST_RETRY.saturating_mul(1 << self.attempts.min(6)).min(longest);
         self.next = now + if self.attempts == 0 { wait } else { wait + jitter };
         self.attempts += 1;
         true

@@ -33,6 +33,8 @@ const OPTION_ROUTES: u8 = 121;
 const PARAMETERS: &[u8] = &[1, 121, 3, 6, 12, 15, 26, 42, 51, 58, 59];
 /// The maximum message size advertised to servers: the receive buffer minus headers.
 const MAX_MESSAGE_BYTES: u16 = 1472;
+/// The size of a BOOTP message. Relay agents and servers may drop shorter ones (RFC 1542, section 2.1).
+const MIN_MESSAGE_BYTES: usize = 300;
 /// The minimum for IPv4 (RFC 791). A smaller MTU option is ignored.
 const SMALLEST_MTU: u16 = 576;
 
@@ -51,7 +53,10 @@ impl Outgoing {
     pub fn unicast_addresses(&self) -> Option<(Ipv4Addr, Ipv4Addr)> {
         match self.kind {
             Kind::Renew { server: Some(server), ours } => Some((ours, server)),
-            Kind::Renew { server: None, .. } | Kind::Discover | Kind::Request { .. } => None,
+            Kind::Renew { server: None, .. }
+            | Kind::Discover
+            | Kind::Rediscover { .. }
+            | Kind::Request { .. } => None,
         }
     }
 }
@@ -60,6 +65,10 @@ impl Outgoing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Discover,
+    /// A DHCPDISCOVER that asks for the address of the previous lease.
+    Rediscover {
+        address: Ipv4Addr,
+    },
     /// A DHCPREQUEST that accepts an offer.
     Request {
         server: Ipv4Addr,
@@ -87,6 +96,9 @@ pub fn datagram(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Vec
     let mac = EthernetAddress(mac);
     let (ours, requested, server, message_type) = match message.kind {
         Kind::Discover => (Ipv4Addr::UNSPECIFIED, None, None, DhcpMessageType::Discover),
+        Kind::Rediscover { address } => {
+            (Ipv4Addr::UNSPECIFIED, Some(address), None, DhcpMessageType::Discover)
+        }
         Kind::Request { server, address } => {
             (Ipv4Addr::UNSPECIFIED, Some(address), Some(server), DhcpMessageType::Request)
         }
@@ -120,6 +132,7 @@ pub fn datagram(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Vec
     let mut bytes = vec![0; dhcp.buffer_len()];
     // This cannot fail, because the buffer was sized for this message.
     let _ = dhcp.emit(&mut DhcpPacket::new_unchecked(&mut bytes));
+    bytes.resize(bytes.len().max(MIN_MESSAGE_BYTES), 0);
     bytes
 }
 
@@ -129,7 +142,7 @@ pub fn broadcast(mac: [u8; 6], hostname: Option<&str>, message: &Outgoing) -> Ve
     let mac = EthernetAddress(mac);
     let ours = match message.kind {
         Kind::Renew { ours, .. } => ours,
-        Kind::Discover | Kind::Request { .. } => Ipv4Addr::UNSPECIFIED,
+        Kind::Discover | Kind::Rediscover { .. } | Kind::Request { .. } => Ipv4Addr::UNSPECIFIED,
     };
     let udp = UdpRepr { src_port: CLIENT_PORT, dst_port: SERVER_PORT };
     let ip = Ipv4Repr {

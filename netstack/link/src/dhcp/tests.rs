@@ -194,12 +194,75 @@ fn other_transactions_are_ignored() {
     assert_eq!(client.lease(), None);
 }
 
+/// Offers a lease in response to `discover`, acknowledges the request, and returns the resulting actions.
+fn grant(client: &mut Client, seconds: u64, discover: &Outgoing, lease: &Lease) -> Vec<Action> {
+    let std::net::IpAddr::V4(address) = lease.address.address else { panic!("an IPv4 lease") };
+    let transaction = discover.transaction;
+    let offer = Incoming::Offer { transaction, server: lease.server, address };
+    step(client, seconds, Event::received(offer));
+    step(client, seconds, Event::received(Incoming::Ack { transaction, lease: lease.clone() }))
+}
+
 #[test]
-fn link_flap_restarts_discovery() {
+fn link_flap_keeps_the_lease_and_prefers_its_address() {
     let mut client = bound();
-    assert_eq!(step(&mut client, 10, Event::LinkDown), [Action::Release(lease())]);
-    assert_eq!(client.next_wake(), None);
-    assert_eq!(sent(&step(&mut client, 20, Event::LinkUp)).kind, Kind::Discover);
+    assert_eq!(step(&mut client, 10, Event::LinkDown), []);
+    let discover = sent(&step(&mut client, 20, Event::LinkUp));
+    assert_eq!(discover.kind, Kind::Rediscover { address: OURS });
+    assert_eq!(client.lease(), Some(&lease()));
+    let other = Lease { address: Cidr::v4(Ipv4Addr::new(10, 0, 2, 99), 24), ..lease() };
+    assert_eq!(grant(&mut client, 20, &discover, &other), []);
+    assert_eq!(grant(&mut client, 20, &discover, &lease()), [Action::Configure(lease())]);
+    assert_eq!(client.next_wake(), Some(at(1820)));
+}
+
+#[test]
+fn lease_of_another_network_replaces_the_retained_one() {
+    let mut client = bound();
+    step(&mut client, 10, Event::LinkDown);
+    let server = Ipv4Addr::new(10, 9, 9, 1);
+    let other = Lease { address: Cidr::v4(Ipv4Addr::new(10, 9, 9, 9), 24), server, ..lease() };
+    let first = sent(&step(&mut client, 20, Event::LinkUp));
+    grant(&mut client, 20, &first, &other);
+    let second = sent(&step(&mut client, 21, Event::Tick));
+    let actions = grant(&mut client, 21, &second, &other);
+    assert_eq!(actions, [Action::Release(lease()), Action::Configure(other)]);
+}
+
+#[test]
+fn retained_lease_expires_with_or_without_carrier() {
+    for has_carrier in [false, true] {
+        let mut client = bound();
+        step(&mut client, 10, Event::LinkDown);
+        if has_carrier {
+            step(&mut client, 3599, Event::LinkUp);
+        }
+        assert_eq!(client.next_wake(), Some(at(3600)));
+        assert_eq!(step(&mut client, 3600, Event::Tick).first(), Some(&Action::Release(lease())));
+        assert_eq!(client.lease(), None);
+    }
+}
+
+#[test]
+fn discovery_is_frequent_while_spanning_tree_may_block_and_then_backs_off() {
+    let (mut client, mut last) = (Client::new(1), Duration::ZERO);
+    step(&mut client, 0, Event::LinkUp);
+    while last < at(300) {
+        let now = client.next_wake().expect("a retransmission");
+        let allowed = if last < at(60) { at(1)..=at(5) } else { at(64)..=at(65) };
+        assert!(allowed.contains(&(now - last)), "{last:?} to {now:?}");
+        client.step(now, Event::Tick, &mut Vec::new());
+        last = now;
+    }
+}
+
+#[test]
+fn messages_are_padded_to_the_bootp_minimum() {
+    for kind in [Kind::Discover, Kind::Renew { server: Some(SERVER), ours: OURS }] {
+        let message = Outgoing { transaction: 7, seconds: 0, kind };
+        assert_eq!(datagram(MAC, None, &message).len(), 300);
+        assert!(datagram(MAC, Some(&"a".repeat(63)), &message).len() > 300);
+    }
 }
 
 #[test]
