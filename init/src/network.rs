@@ -21,6 +21,7 @@ use crate::supervisor::{Event, Supervisor};
 
 mod bonds_vlans;
 pub(crate) mod child;
+mod link_order;
 mod links;
 mod time;
 

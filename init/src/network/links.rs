@@ -18,6 +18,7 @@ use podium_link::packet::PacketSocket;
 use podium_link::routes::{StaticRoute, kernel_routes};
 
 use super::child::report;
+use super::link_order::{self, Candidate, Scope};
 use super::{NetworkConfig, Report, bonds_vlans};
 use crate::console::chain;
 
@@ -35,12 +36,19 @@ pub(super) struct Links {
     watch: LinkWatch,
     links: BTreeMap<u32, ManagedLink>,
     fresh: bool,
+    /// See [`link_order::withhold_until`].
+    withheld_until: Option<Duration>,
+    /// Whether a lease has been reported. From then on, none is withheld.
+    has_reported: bool,
 }
 
 #[derive(Debug)]
 struct ManagedLink {
     link: Link,
     mac: [u8; 6],
+    is_usb: bool,
+    /// Time at which the link was found or its carrier last changed.
+    since: Duration,
     addressing: Addressing,
     /// Route metric.
     metric: u32,
@@ -87,6 +95,11 @@ impl LeaseWait {
 }
 
 impl ManagedLink {
+    fn candidate(&self) -> Candidate {
+        let scope = self.client.lease().map(|lease| Scope::of(lease, self.is_usb));
+        Candidate { scope, carrier: self.link.carrier, since: self.since }
+    }
+
     fn status(&self) -> LinkStatus {
         let fixed = self.addressing.addresses.iter().copied().filter(|_| self.fixed);
         let advertised =
@@ -129,7 +142,15 @@ impl Links {
         {
             report_error(&error);
         }
-        Ok(Self { config, netlink, watch, links: BTreeMap::new(), fresh: true })
+        Ok(Self {
+            config,
+            netlink,
+            watch,
+            links: BTreeMap::new(),
+            fresh: true,
+            withheld_until: None,
+            has_reported: false,
+        })
     }
 
     /// Refreshes the links if the kernel reported a change, and advances every DHCP client.
@@ -148,12 +169,18 @@ impl Links {
         for link in self.links.values_mut() {
             link.lease_wait = link.lease_wait.next(now, link.client.lease().is_some());
         }
+        if self.is_automatic() && !self.has_reported {
+            let candidates: Vec<_> = self.links.values().map(ManagedLink::candidate).collect();
+            self.withheld_until = link_order::withhold_until(&candidates, now);
+            let has_reported = self.leases().next().is_some();
+            self.has_reported = has_reported;
+        }
     }
 
     /// Returns the earliest timer deadline.
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let wakes = |link: &ManagedLink| [link.client.next_wake(), link.lease_wait.end()];
-        self.links.values().flat_map(wakes).flatten().min()
+        self.links.values().flat_map(wakes).flatten().chain(self.withheld_until).min()
     }
 
     /// Returns the descriptors to poll.
@@ -163,18 +190,56 @@ impl Links {
         std::iter::once(self.watch.as_fd()).chain(sockets).collect()
     }
 
-    pub(super) fn status(&self) -> NetworkStatus {
+    /// Whether the config leaves the choice of links to [`link_order`].
+    fn is_automatic(&self) -> bool {
+        self.config.network.links.is_empty()
+    }
+
+    /// Returns the links in order of preference.
+    fn ordered(&self) -> Vec<&ManagedLink> {
         let mut links: Vec<&ManagedLink> = self.links.values().collect();
         links.sort_by_key(|link| link.metric);
-        let leases = || links.iter().filter_map(|link| link.client.lease());
+        if self.is_automatic() {
+            links.sort_by_key(|link| link.candidate().rank());
+        }
+        links
+    }
+
+    /// Returns the reason why the node must not use this link's lease, if there is one.
+    fn exclusion(&self, link: &ManagedLink) -> Option<&'static str> {
+        match link.candidate().scope.filter(|_| self.is_automatic())? {
+            Scope::Routed => None,
+            Scope::Local => self.withheld_until.map(|_| "waiting for a link with a default route"),
+            Scope::Management => Some("not used: a point-to-point management link"),
+        }
+    }
+
+    fn used(&self) -> impl Iterator<Item = &ManagedLink> {
+        self.ordered().into_iter().filter(|link| self.exclusion(link).is_none())
+    }
+
+    fn leases(&self) -> impl Iterator<Item = &Lease> {
+        self.used().filter_map(|link| link.client.lease())
+    }
+
+    pub(super) fn status(&self) -> NetworkStatus {
+        let link_status = |link: &ManagedLink| {
+            let mut status = link.status();
+            if let Some(reason) = self.exclusion(link) {
+                status.addresses.clear();
+                status.lease = format!("{}; {reason}", status.lease);
+            }
+            status
+        };
         let mut status = NetworkStatus {
-            links: links.iter().map(|link| link.status()).collect(),
-            gateways: links.iter().flat_map(|link| link.gateways()).collect(),
-            nameservers: leases()
+            links: self.ordered().into_iter().map(link_status).collect(),
+            gateways: self.used().flat_map(ManagedLink::gateways).collect(),
+            nameservers: self
+                .leases()
                 .flat_map(|lease| &lease.nameservers)
                 .map(|server| IpAddr::V4(*server))
                 .collect(),
-            domain: leases().find_map(|lease| lease.domain.clone()),
+            domain: self.leases().find_map(|lease| lease.domain.clone()),
         };
         if !self.config.network.nameservers.is_empty() {
             status.nameservers.clone_from(&self.config.network.nameservers);
@@ -184,16 +249,12 @@ impl Links {
 
     /// Returns the hostname assigned by DHCP.
     pub(super) fn hostname(&self) -> Option<String> {
-        self.links
-            .values()
-            .filter_map(|link| link.client.lease())
-            .find_map(|lease| lease.hostname.clone())
+        self.leases().find_map(|lease| lease.hostname.clone())
     }
 
     /// Returns the NTP servers provided by DHCP.
     pub(super) fn time_servers(&self) -> Vec<String> {
-        let leases = self.links.values().filter_map(|link| link.client.lease());
-        leases.flat_map(|lease| &lease.time_servers).map(Ipv4Addr::to_string).collect()
+        self.leases().flat_map(|lease| &lease.time_servers).map(Ipv4Addr::to_string).collect()
     }
 
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
@@ -209,7 +270,12 @@ impl Links {
         let advertised = self.netlink.advertised_addresses()?;
         for (index, link) in &mut self.links {
             let own = advertised.iter().filter(|(of, _)| of == index);
+            let had_none = link.advertised.is_empty();
             link.advertised = own.map(|(_, address)| *address).collect();
+            // The first advertisement shows that the switch port has only now begun to forward.
+            if had_none && !link.advertised.is_empty() && link.lease_wait != LeaseWait::Leased {
+                link.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
+            }
         }
         Ok(())
     }
@@ -223,7 +289,11 @@ impl Links {
     ) -> Result<(), NetlinkError> {
         let (index, Some(mac)) = (link.index, link.mac) else { return Ok(()) };
         if !self.links.contains_key(&index) {
-            set_accept_ra(&link.name, addressing.dhcp);
+            // With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is 2.
+            set_sysctl("ipv6", &link.name, "accept_ra", if addressing.dhcp { "2" } else { "0" });
+            // A lease outlasts a loss of carrier. Meanwhile, traffic takes the routes of other links.
+            let ignore = if addressing.dhcp { "1" } else { "0" };
+            set_sysctl("ipv4", &link.name, "ignore_routes_with_linkdown", ignore);
         }
         if !link.up {
             self.netlink.set_up(index, true)?;
@@ -235,6 +305,8 @@ impl Links {
         let configured = self.links.entry(index).or_insert_with(|| ManagedLink {
             link: link.clone(),
             mac,
+            is_usb: is_usb(&link.name),
+            since: now,
             addressing,
             metric,
             client: Client::new(seed),
@@ -247,6 +319,9 @@ impl Links {
         });
         // A bond inherits the MAC address of its first member.
         (configured.link, configured.mac) = (link.clone(), mac);
+        if link.carrier != had_carrier {
+            configured.since = now;
+        }
         if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
             configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
         }
@@ -338,6 +413,7 @@ impl Links {
     }
 
     fn configure(&mut self, index: u32, lease: &Lease) -> Result<(), NetlinkError> {
+        let is_automatic = self.is_automatic();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
         let (mtu, metric) = (configured.link.mtu, configured.metric);
         let wanted = configured.addressing.mtu.or(lease.mtu.map(u32::from));
@@ -352,7 +428,9 @@ impl Links {
                     && own.prefix_length <= it.destination.prefix_length
             })
         };
-        let leased = lease.routes.iter().filter(|it| !is_ours(it));
+        let is_management =
+            is_automatic && Scope::of(lease, configured.is_usb) == Scope::Management;
+        let leased = lease.routes.iter().filter(|it| !is_management && !is_ours(it));
         let wanted: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
         let routes = kernel_routes(index, metric, &[lease.address], &wanted);
         let before = std::mem::replace(&mut configured.routes, routes.clone());
@@ -364,11 +442,15 @@ impl Links {
     }
 }
 
-/// Sets accept_ra. With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is 2.
-fn set_accept_ra(link: &str, accept: bool) {
-    let file = format!("/proc/sys/net/ipv6/conf/{link}/accept_ra");
-    match std::fs::write(&file, if accept { "2" } else { "0" }) {
-        // Without the file the link has no IPv6.
+fn is_usb(link: &str) -> bool {
+    let bus = std::fs::read_link(format!("/sys/class/net/{link}/device/subsystem"));
+    bus.is_ok_and(|bus| bus.ends_with("usb"))
+}
+
+fn set_sysctl(family: &str, link: &str, name: &str, value: &str) {
+    let file = format!("/proc/sys/net/{family}/conf/{link}/{name}");
+    match std::fs::write(&file, value) {
+        // Without the file the link lacks the IP family.
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             report(&Report::Warning(format!("{file}: {error}")));
         }
