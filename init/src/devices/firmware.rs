@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use podium_init::Architecture;
 use rustix::fs::{IFlags, ioctl_setflags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
@@ -61,7 +62,7 @@ fn load_option(partition: &Partition) -> Vec<u8> {
     let sectors = last.saturating_sub(*first).saturating_add(1);
     let drive =
         [&number.to_le_bytes()[..], &first.to_le_bytes(), &sectors.to_le_bytes(), &id.0, &[2, 2]];
-    let file = utf16(r"\EFI\BOOT\BOOTX64.EFI");
+    let file = utf16(&format!(r"\EFI\BOOT\BOOT{}.EFI", Architecture::HOST.efi_suffix()));
     let path =
         [node([4, 1], &drive.concat()), node([4, 4], &file), node([0x7f, 0xff], &[])].concat();
     [&ACTIVE.to_le_bytes()[..], &length(path.len()), &utf16(NAME), &path].concat()
