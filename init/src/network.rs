@@ -32,7 +32,7 @@ pub(crate) struct NetworkConfig {
     pub(crate) network: Network,
     /// Hostname to send to DHCP servers.
     pub(crate) hostname: Option<String>,
-    /// Configured NTP servers. If empty, those from DHCP are used.
+    /// Configured NTP servers. If empty, see [`time::Source::select`].
     pub(crate) time_servers: Vec<String>,
     /// Makes DHCP transactions differ between machines.
     pub(crate) seed: u64,
@@ -76,9 +76,10 @@ pub(crate) enum Report {
         /// Hostname assigned by a DHCP server.
         hostname: Option<String>,
     },
-    /// A time server answered.
+    /// The clock was compared with its source.
     Time {
-        server: IpAddr,
+        /// `None` for the hypervisor's clock.
+        server: Option<IpAddr>,
         /// Correction to add to the wall clock.
         offset_milliseconds: i64,
         /// Monotonic time of the query. The offset is stale if the clock has been set since.
@@ -124,7 +125,11 @@ impl NetworkSupervisor {
             warn(&chain(&failed));
         }
         match self.desired.replace(desired.clone()) {
-            None => self.step(Event::Start),
+            None => {
+                // The module has no modalias, and fails to load unless the hypervisor is KVM.
+                let _ = modules.load("ptp_kvm");
+                self.step(Event::Start);
+            }
             Some(before) if before == desired => {}
             Some(before) => {
                 if before.network.links != desired.network.links {

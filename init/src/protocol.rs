@@ -336,7 +336,7 @@ pub enum StateStatus {
 /// The machine's interfaces, gateways and DNS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkStatus {
-    /// The Ethernet links that init configures, by name.
+    /// The Ethernet links that init configures, in order of preference.
     pub links: Vec<LinkStatus>,
     /// Default gateways.
     pub gateways: Vec<IpAddr>,
@@ -387,14 +387,14 @@ pub struct LinkStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockStatus {
     pub source: ClockSource,
-    /// Size of the last correction from a time server, in milliseconds. Positive if the clock was behind; 0 if it was accurate.
+    /// Size of the last clock step, in milliseconds. Positive if the clock was behind; 0 if it was accurate.
     pub stepped_milliseconds: i64,
 }
 
 /// Source of the wall clock's time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClockSource {
-    /// The hardware clock (RTC), which was later than the image's build time.
+    /// The hardware clock (RTC), which was later than the image's build time, or the hypervisor's clock.
     #[default]
     Hardware,
     /// The image's build time, because the clock was earlier than that.

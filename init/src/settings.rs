@@ -18,6 +18,8 @@ pub(crate) struct Settings {
     pub(crate) clock: ClockStatus,
     /// Monotonic time of the last clock step from a time server.
     pub(crate) clock_set_at: Duration,
+    /// Whether a time source has been applied since the boot.
+    pub(crate) was_synchronized: bool,
     /// sysctls set by the machine config.
     pub(crate) tuning: sysctl::SysctlOverrides,
 }
@@ -28,6 +30,7 @@ impl Settings {
             hostname: "podium".to_owned(),
             clock: ClockStatus::default(),
             clock_set_at: Duration::ZERO,
+            was_synchronized: false,
             tuning: sysctl::SysctlOverrides::default(),
         }
     }

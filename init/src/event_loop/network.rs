@@ -40,16 +40,20 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
     init.broadcast(&Event::Network(status));
 }
 
-fn correct_clock(init: &mut Init, server: IpAddr, offset_milliseconds: i64) {
-    let Some(status) = clock::correct(server, offset_milliseconds, init.release.built) else {
+fn correct_clock(init: &mut Init, server: Option<IpAddr>, offset_milliseconds: i64) {
+    let source = server.map_or("the hypervisor".to_owned(), |server| server.to_string());
+    let (built, was_synchronized) = (init.release.built, init.settings.was_synchronized);
+    let Some(status) = clock::correct(server, offset_milliseconds, built, was_synchronized) else {
         warn(&format!(
-            "ignoring the time server {server}: its offset of {offset_milliseconds} ms cannot be applied"
+            "ignoring the time from {source}: its offset of {offset_milliseconds} ms cannot be applied"
         ));
         return;
     };
+    init.settings.was_synchronized = true;
     info(&match status.stepped_milliseconds {
-        0 => format!("the clock is right, by the time server {server}"),
-        off => format!("clock set from {server}, it was off by {off} ms"),
+        0 if was_synchronized => return,
+        0 => format!("the clock is right, by the time from {source}"),
+        off => format!("clock set from {source}, it was off by {off} ms"),
     });
     if status.stepped_milliseconds != 0 {
         init.settings.clock_set_at = clock::monotonic();

@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use podium_init::native::is_native;
+use podium_init::protocol::NetworkStatus;
 use podium_init::protocol::frame::{self, FrameBuffer};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::thread::CapabilitySet;
@@ -33,11 +35,8 @@ fn configure() -> io::Result<()> {
     // Permanently drop all other capabilities before reading any network input.
     crate::spawn::keep_capabilities(CAPABILITIES)?;
     let config = read_config()?;
-    let (servers, for_clock) = mpsc::channel();
-    let from_config = !config.time_servers.is_empty();
-    if from_config {
-        let _ = servers.send(config.time_servers.clone());
-    }
+    let (sources, for_clock) = mpsc::channel();
+    let (configured, hypervisor) = (config.time_servers.clone(), time::hypervisor_clock());
     std::thread::Builder::new().name("clock".to_owned()).spawn(move || time::follow(&for_clock))?;
     let mut links = Links::open(config).map_err(io::Error::other)?;
     let stdin = io::stdin();
@@ -46,9 +45,15 @@ fn configure() -> io::Result<()> {
         links.step(uptime());
         let status = links.status();
         if last.as_ref() != Some(&status) {
-            if !from_config {
-                let _ = servers.send(links.time_servers());
-            }
+            // A native machine cannot set the clock, and has no use for a default source.
+            let network = if is_native() { &NetworkStatus::default() } else { &status };
+            let leased = links.time_servers();
+            let _ = sources.send(time::Source::select(
+                &configured,
+                &leased,
+                hypervisor.as_deref(),
+                network,
+            ));
             report(&Report::Network { status: status.clone(), hostname: links.hostname() });
             last = Some(status);
         }

@@ -1,4 +1,4 @@
-//! SNTP client thread (the counterpart of systemd-timesyncd): queries NTP servers and reports clock offsets. PID 1 sets the clock.
+//! SNTP client thread (the counterpart of systemd-timesyncd): queries its [`Source`] and reports clock offsets. PID 1 sets the clock.
 //!
 //! One server is polled about every minute, round-robin, because a paused VM resumes with all its clocks behind and cannot detect that
 //! locally. Only if that server reports an offset are the others queried, and [`selection`] decides. After a clock jump, polling is more
@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -15,6 +16,10 @@ use podium_link::sntp::{PACKET_BYTES, PORT, SntpError, SntpRequest};
 use super::Report;
 use super::child::report;
 use crate::settings::clock::monotonic;
+
+mod source;
+
+pub(super) use source::{Source, hypervisor_clock};
 
 /// NTP's usual minimum poll interval (RFC 5905: 2⁶ s). It costs 76 bytes a minute and bounds how long the clock can be wrong.
 const INTERVAL: Duration = Duration::from_secs(64);
@@ -28,14 +33,14 @@ const BURST: Duration = Duration::from_millis(250);
 /// A slower response is too imprecise to use.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Polls the servers received on the channel, until the channel closes.
-pub(super) fn follow(servers: &Receiver<Vec<String>>) {
-    let mut current: Vec<String> = Vec::new();
+/// Polls the source last received on the channel, until the channel closes.
+pub(super) fn follow(sources: &Receiver<Source>) {
+    let mut current = Source::None;
     let (mut retry, mut wait) = (RETRY_MIN, INTERVAL);
     let mut last: Option<Outcome> = None;
     let mut burst = Burst { booted_at: booted_at(), wait: INTERVAL };
     for turn in 0.. {
-        match servers.recv_timeout(wait) {
+        match sources.recv_timeout(wait) {
             Ok(new) if new == current => {}
             Ok(new) => {
                 (current, retry, last) = (new, RETRY_MIN, None);
@@ -44,15 +49,16 @@ pub(super) fn follow(servers: &Receiver<Vec<String>>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
         wait = INTERVAL;
-        if current.is_empty() {
-            continue;
-        }
         let asked_at = monotonic();
-        let outcome = poll_servers(rotated(addresses(&current), turn), query);
+        let outcome = match &current {
+            Source::None => continue,
+            Source::Servers(names) => poll_servers(rotated(addresses(names), turn), query),
+            Source::Hypervisor(device) => poll_hypervisor(device),
+        };
         if let Some(news) = outcome.report(last.as_ref(), asked_at) {
             report(&news);
         }
-        if matches!(outcome, Outcome::InSync(_)) {
+        if matches!(outcome, Outcome::InSync(_) | Outcome::Hypervisor { .. }) {
             retry = RETRY_MIN;
         } else {
             wait = retry;
@@ -90,8 +96,10 @@ fn booted_at() -> Duration {
 enum Outcome {
     /// The clock is within tolerance.
     InSync(ServerSample),
-    /// The clock must be stepped.
+    /// The clock is out of tolerance.
     Off(ServerSample),
+    /// The hypervisor's clock was read.
+    Hypervisor { offset_milliseconds: i64 },
     /// No majority of servers agrees.
     Disputed(Vec<ServerSample>),
     /// No server responded.
@@ -103,9 +111,16 @@ impl Outcome {
     fn report(&self, last: Option<&Self>, asked_at: Duration) -> Option<Report> {
         match self {
             Self::Off(answer) => Some(time(answer, asked_at)),
-            // Report only once, so that PID 1 knows the clock is synchronized.
-            Self::InSync(answer) => (!matches!(last, Some(Self::InSync(_) | Self::Off(_))))
-                .then(|| time(answer, asked_at)),
+            Self::InSync(answer) => {
+                // An offset within the error bound is noise.
+                let is_noise =
+                    answer.offset_milliseconds.unsigned_abs() <= answer.error_milliseconds;
+                let offset_milliseconds = if is_noise { 0 } else { answer.offset_milliseconds };
+                Some(time(&ServerSample { offset_milliseconds, ..*answer }, asked_at))
+            }
+            &Self::Hypervisor { offset_milliseconds } => {
+                Some(Report::Time { server: None, offset_milliseconds, asked_at })
+            }
             Self::Disputed(answers) if !matches!(last, Some(Self::Disputed(_))) => {
                 let descriptions = answers.iter().map(|answer| {
                     format!("{} says {} ms", answer.server, answer.offset_milliseconds)
@@ -123,7 +138,25 @@ impl Outcome {
 
 fn time(answer: &ServerSample, asked_at: Duration) -> Report {
     let ServerSample { server, offset_milliseconds, .. } = *answer;
-    Report::Time { server, offset_milliseconds, asked_at }
+    Report::Time { server: Some(server), offset_milliseconds, asked_at }
+}
+
+/// Uses the largest of three offsets, because a delay between reading the two clocks can only lower the result.
+fn poll_hypervisor(device: &Path) -> Outcome {
+    let offset = (0..3).filter_map(|_| source::read_clock(device).ok().map(offset_to)).max();
+    offset.map_or(Outcome::NoResponse, |offset_milliseconds| Outcome::Hypervisor {
+        offset_milliseconds,
+    })
+}
+
+/// Returns the milliseconds by which the wall clock is behind this Unix time.
+fn offset_to(time: Duration) -> i64 {
+    let ours = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    milliseconds(time).saturating_sub(milliseconds(ours))
+}
+
+fn milliseconds(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Queries one server and, if the clock appears to be off, further ones up to [`SERVERS`].
@@ -197,11 +230,9 @@ fn query(server: SocketAddr) -> io::Result<ServerSample> {
             answered => break answered.map_err(io::Error::other)?,
         }
     };
-    let ours = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let milliseconds = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     Ok(ServerSample {
         server: server.ip(),
-        offset_milliseconds: milliseconds(reading.time).saturating_sub(milliseconds(ours)),
+        offset_milliseconds: offset_to(reading.time),
         error_milliseconds: milliseconds(reading.error).unsigned_abs(),
     })
 }
@@ -259,11 +290,14 @@ mod tests {
     }
 
     #[test]
-    fn steps_and_first_synchronization_are_reported() {
+    fn offsets_are_reported_without_noise_and_disputes_only_once() {
         const AT: Duration = Duration::from_secs(7);
         let (right, off) = (Outcome::InSync(answer(0, 0)), Outcome::Off(answer(0, DAY)));
         assert_eq!(right.report(None, AT), Some(time(&answer(0, 0), AT)));
-        assert_eq!(right.report(Some(&right), AT), None);
+        for (measured, reported) in [(-10, 0), (-11, -11)] {
+            let report = Outcome::InSync(answer(0, measured)).report(Some(&right), AT);
+            assert_eq!(report, Some(time(&answer(0, reported), AT)));
+        }
         assert_eq!(off.report(Some(&off), AT), Some(time(&answer(0, DAY), AT)));
         let disputed = Outcome::Disputed(vec![answer(0, DAY), answer(1, 0)]);
         assert!(matches!(disputed.report(Some(&right), AT), Some(Report::Warning(_))));

@@ -1,10 +1,16 @@
 //! Wall clock management: keeps the clock no earlier than the image's build time, and applies NTP corrections.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use podium_init::protocol::{ClockSource, ClockStatus};
 use podium_link::sntp::selection::TOLERANCE_MILLISECONDS;
 use rustix::time::{ClockId, Timespec, clock_settime};
+
+mod adjtimex;
+
+/// The largest offset that is slewed once the clock has been synchronized, as in systemd-timesyncd. That takes 800 s.
+const SLEW_MILLISECONDS_MAX: u64 = 400;
 
 /// Advances the clock to the image's build time if it is earlier. A machine without an RTC starts in 1970, and the real time cannot precede
 /// the build.
@@ -14,11 +20,12 @@ pub(crate) fn at_least(built: Duration) -> ClockStatus {
     ClockStatus { source, stepped_milliseconds: 0 }
 }
 
-/// Steps the clock by the time servers' agreed offset, if that exceeds the tolerance. Rejects a time before the image's build.
+/// Corrects the clock by its source's offset, and has the kernel keep the RTC up to date. Rejects a time before the image's build.
 pub(crate) fn correct(
-    server: std::net::IpAddr,
+    server: Option<IpAddr>,
     offset_milliseconds: i64,
     built: Duration,
+    was_synchronized: bool,
 ) -> Option<ClockStatus> {
     let offset = Duration::from_millis(offset_milliseconds.unsigned_abs());
     let wanted = if offset_milliseconds < 0 {
@@ -29,14 +36,29 @@ pub(crate) fn correct(
     if wanted < built {
         return None;
     }
-    let is_off = offset > Duration::from_millis(TOLERANCE_MILLISECONDS);
-    if is_off && !set(wanted) {
-        return None;
+    let (stepped, slewed) = step_and_slew(offset_milliseconds, was_synchronized);
+    if podium_init::native::is_native() {
+        // The clock belongs to the host.
+        (stepped == 0).then_some(())?;
+    } else {
+        if stepped != 0 {
+            adjtimex::step(stepped).ok()?;
+        }
+        adjtimex::slew(slewed).ok()?;
+        adjtimex::mark_synchronized(slewed.saturating_abs()).ok()?;
     }
-    Some(ClockStatus {
-        source: ClockSource::Sntp { server },
-        stepped_milliseconds: if is_off { offset_milliseconds } else { 0 },
-    })
+    let source = server.map_or(ClockSource::Hardware, |server| ClockSource::Sntp { server });
+    Some(ClockStatus { source, stepped_milliseconds: stepped })
+}
+
+/// Divides an offset into a step and a slew, one of which is zero. Drift is slewed, so that it never moves the clock backwards.
+fn step_and_slew(offset_milliseconds: i64, was_synchronized: bool) -> (i64, i64) {
+    let limit = if was_synchronized { SLEW_MILLISECONDS_MAX } else { TOLERANCE_MILLISECONDS };
+    if offset_milliseconds.unsigned_abs() > limit {
+        (offset_milliseconds, 0)
+    } else {
+        (0, offset_milliseconds)
+    }
 }
 
 /// Reads the monotonic clock, which all processes share.
@@ -53,4 +75,17 @@ fn set(time: Duration) -> bool {
     let Ok(tv_sec) = i64::try_from(time.as_secs()) else { return false };
     clock_settime(ClockId::Realtime, Timespec { tv_sec, tv_nsec: i64::from(time.subsec_nanos()) })
         .is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drift_is_slewed_and_jumps_are_stepped() {
+        assert_eq!(step_and_slew(-100, false), (0, -100));
+        assert_eq!(step_and_slew(-101, false), (-101, 0));
+        assert_eq!(step_and_slew(-400, true), (0, -400));
+        assert_eq!(step_and_slew(401, true), (401, 0));
+    }
 }
