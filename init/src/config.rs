@@ -16,7 +16,7 @@ pub use machine::{DriveMatch, Encryption, Install, Machine, Proxy, Storage, Tain
 pub use manifests::Manifests;
 pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
-pub use yaml::text_from_bytes;
+pub use yaml::{is_foreign_user_data, text_from_bytes};
 
 pub mod diff;
 pub mod document;

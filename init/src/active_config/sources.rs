@@ -9,7 +9,7 @@ use podium_init::config::{self, Problem};
 use podium_init::native;
 use podium_init::protocol::ConfigSource;
 
-use crate::console::warn;
+use crate::console::{info, warn};
 use crate::disk::media::{self, Medium};
 use crate::esp;
 use crate::modules::ModuleLoader;
@@ -49,6 +49,13 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
         if let Some(Medium { device, file_system }) = media::find(label, modules)
             && let Some(text) = on(&device, file_system, file)?
         {
+            if source == ConfigSource::NoCloud && config::is_foreign_user_data(&text) {
+                info(&format!(
+                    "ignoring {file} on {}: it is not a machine config",
+                    device.display()
+                ));
+                continue;
+            }
             return Ok(Some((source, text)));
         }
     }

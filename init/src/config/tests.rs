@@ -392,3 +392,19 @@ fn machine_config_format_matches_its_fixtures() {
         .json::<document::Document>("document")
         .check();
 }
+
+#[test]
+fn cloud_init_user_data_is_foreign_unless_it_holds_a_machine_config() {
+    for (text, is_foreign) in [
+        ("#cloud-config\nhostname: vm101\nmanage_etc_hosts: true\n", true),
+        ("\u{feff}#cloud-config\r\n", true),
+        ("#!/bin/sh\n", true),
+        ("Content-Type: multipart/mixed; boundary=x\n", true),
+        (" \n", true),
+        ("#cloud-config\nkind: MachineConfig\n", false),
+        ("#cloud-config\napiVersion: podium.dev/v1\nkind: MachineConfg\n", false),
+        ("cluster: {name: demo}\n", false),
+    ] {
+        assert_eq!(super::is_foreign_user_data(text), is_foreign, "{text}");
+    }
+}

@@ -52,6 +52,17 @@ pub fn text_from_bytes(bytes: &[u8]) -> Result<String, Problem> {
     }
 }
 
+/// Whether user data is empty or meant for cloud-init, as hypervisors and clouds generate it, and so is not an invalid machine config.
+#[must_use]
+pub fn is_foreign_user_data(text: &str) -> bool {
+    const HEADERS: [&str; 6] =
+        ["#cloud-", "#!", "#include", "## template:", "content-type:", "mime-version:"];
+    let start = text.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
+    // Some tools insist on `#cloud-config`, which is a comment in a machine config.
+    let is_ours = text.contains("MachineConfig") || text.contains("podium.dev/v1");
+    !is_ours && (start.is_empty() || HEADERS.iter().any(|header| start.starts_with(header)))
+}
+
 /// Deserializes the file's one document; empty documents around it are ignored.
 pub(super) fn parse(yaml: &str, outline: &SourceMap) -> Result<Document, Problem> {
     if let Ok(document) = serde_saphyr::from_str(yaml) {
