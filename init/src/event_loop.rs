@@ -25,8 +25,8 @@ mod signals;
 
 pub(crate) use signals::block_signals;
 
-/// Pod grace period for a shutdown triggered by the power button or a signal. Allows for the default 30 s termination grace period and a
-/// preceding preStop hook.
+/// Pod grace period for a shutdown triggered by the power button, the guest agent or a signal. Allows for the default 30 s termination
+/// grace period and a preceding preStop hook.
 const GRACE: Duration = Duration::from_secs(90);
 
 /// The event source behind a polled descriptor.
@@ -77,6 +77,7 @@ fn tick(init: &mut Init) {
     }
     init.network.tick();
     init.recorder.tick();
+    init.guest_agent.tick();
     init.step_assessment(boot_assessment::Event::Tick);
     init.feed_watchdog();
     console_screen::show(init);
@@ -90,6 +91,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.node_report_timeout().and_then(|patience| init.node.report_deadline(patience)),
         init.network.next_wake(),
         init.recorder.next_wake(),
+        init.guest_agent.next_wake(),
         init.config.next_wake(),
         init.installer.next_wake(),
         init.boot_slots.next_wake(),

@@ -15,6 +15,7 @@ use crate::control_socket::ControlSocket;
 use crate::devices::Devices;
 use crate::disk::state::StatePartition;
 use crate::disk::storage;
+use crate::guest_agent::GuestAgent;
 use crate::install::Installer;
 use crate::modules::Modules;
 use crate::network::NetworkSupervisor;
@@ -44,6 +45,7 @@ pub(crate) struct Init {
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
     pub(crate) recorder: RecorderSupervisor,
+    pub(crate) guest_agent: GuestAgent,
     pub(crate) screen: ConsoleScreen,
     /// Set once the boot has opened the control socket.
     pub(crate) control: Option<ControlSocket>,
@@ -68,6 +70,7 @@ impl Init {
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
             recorder: RecorderSupervisor::new(),
+            guest_agent: GuestAgent::new(),
             screen: ConsoleScreen::default(),
             control: None,
             shutdown: None,
@@ -160,6 +163,7 @@ impl Init {
                 info("ending all processes");
                 self.network.stop();
                 self.recorder.stop();
+                self.guest_agent.stop();
                 shutdown::signal_all(Signal::SIGTERM);
             }
             Some(shutdown::Action::Kill) => shutdown::signal_all(Signal::SIGKILL),

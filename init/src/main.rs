@@ -1,8 +1,9 @@
 //! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One binary has six roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
+//! One binary has seven roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
 //! ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record` saves logs ([`recorder_supervisor`]), and
-//! `init install` installs Podium to a disk ([`install::child`]). As `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
+//! `init install` installs Podium to a disk ([`install::child`]). `init guest-agent` answers the hypervisor ([`guest_agent`]). As
+//! `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
 //!
 //! Layers of PID 1. No module depends on one above it:
 //!
@@ -20,7 +21,7 @@
 //!  recorder_supervisor  supervises the flight recorder   boot_timeout     detects hangs before the watchdog is armed
 //!  install              installation to disk             console_screen   status on display and serial console
 //!  control_socket       connections of other processes   shutdown         the shutdown sequence
-//!  hardware_wait        time blocked on drivers and disks
+//!  hardware_wait        time blocked on drivers and disks  guest_agent     supervises the QEMU guest agent
 //! ```
 //!
 //! PID 1 must never panic (this binary has no unwrap, expect or indexing), block on the network, parse network input, or wait for a process
@@ -42,6 +43,7 @@ mod devices;
 mod disk;
 mod esp;
 mod event_loop;
+mod guest_agent;
 mod hardware_wait;
 mod init;
 mod install;
@@ -74,6 +76,7 @@ fn main() -> ExitCode {
         Some("modules") => modules::child::run(),
         Some("record") => recorder_supervisor::run(),
         Some("install") => install::child::run(),
+        Some(guest_agent::ROLE) => guest_agent::child::run(),
         Some(native::PROBE_ARGUMENT) => ExitCode::SUCCESS,
         Some(_) | None if std::process::id() == 1 => process_1(),
         Some(_) | None => {

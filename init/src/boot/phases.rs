@@ -102,6 +102,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     failed.extend(modules.load_for_devices());
     init.devices.power_buttons = PowerButton::find();
     init.screen = ConsoleScreen::open();
+    init.guest_agent.start();
     let found = format!(
         "{} modules, {} disks, {} power buttons",
         modules.count(),

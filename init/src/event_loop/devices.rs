@@ -8,6 +8,7 @@ use crate::console::{chain, warn};
 use crate::devices::power::PowerButton;
 use crate::devices::uevent::Uevents;
 use crate::disk::storage;
+use crate::guest_agent;
 use crate::init::Init;
 
 pub(super) fn handle_uevents(init: &mut Init) {
@@ -15,6 +16,9 @@ pub(super) fn handle_uevents(init: &mut Init) {
     while let Some(event) = init.devices.uevents.as_ref().and_then(Uevents::next) {
         if event.subsystem == "input" {
             init.devices.power_buttons = PowerButton::find();
+        }
+        if event.subsystem == guest_agent::SUBSYSTEM && init.shutdown.is_none() {
+            init.guest_agent.start();
         }
         if !event.added {
             continue;

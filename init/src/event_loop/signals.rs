@@ -14,8 +14,6 @@ use crate::console::warn;
 use crate::init::Init;
 use crate::shutdown;
 
-const SUCCESS: &str = "exit code 0";
-
 /// Blocks the signals that PID 1 handles and returns a signalfd. They stay pending until it is read.
 pub(crate) fn block_signals() -> Option<SignalFd> {
     let mut set = SigSet::empty();
@@ -47,9 +45,11 @@ pub(super) fn handle(init: &mut Init, signals: Option<&SignalFd>) {
 fn reap(init: &mut Init) {
     loop {
         match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(pid, code)) => exited(init, pid, format!("exit code {code}")),
+            Ok(WaitStatus::Exited(pid, code)) => {
+                exited(init, pid, Some(code), format!("exit code {code}"));
+            }
             Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                exited(init, pid, format!("signal {}", signal as i32));
+                exited(init, pid, None, format!("signal {}", signal as i32));
             }
             Ok(WaitStatus::StillAlive) => return,
             Ok(_) | Err(Errno::EINTR) => {}
@@ -61,7 +61,7 @@ fn reap(init: &mut Init) {
     }
 }
 
-fn exited(init: &mut Init, pid: Pid, how: String) {
+fn exited(init: &mut Init, pid: Pid, code: Option<i32>, how: String) {
     let Ok(pid) = u32::try_from(pid.as_raw()) else { return };
     if init.node.pid() == Some(pid) {
         if init.shutdown.is_none() && !init.node.is_replaced() {
@@ -75,6 +75,10 @@ fn exited(init: &mut Init, pid: Pid, how: String) {
     } else if init.recorder.pid() == Some(pid) {
         init.recorder.exited(pid);
     } else if init.installer.pid() == Some(pid) {
-        configure::installed(init, how == SUCCESS);
+        configure::installed(init, code == Some(0));
+    } else if init.guest_agent.pid() == Some(pid)
+        && let Some(kind) = init.guest_agent.exited(pid, code)
+    {
+        init.shut_down(kind, "the hypervisor's request to the guest agent", GRACE);
     }
 }
