@@ -1,5 +1,5 @@
-//! Root-cause diagnostics for `podium why`: one sentence per object with the problem and its cause, plus a remedy, derived from existing
-//! cluster state.
+//! Root-cause analysis for the `podium why` command. For each unhealthy object, it derives from the cluster state one sentence with the
+//! problem and its cause, and a remedy.
 //!
 //! ```text
 //!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, PVC, node, scheduler, container
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A diagnosis follows the arrows and reports the root cause. The crate is pure: the caller supplies the objects and the time, and no state
-//! is kept between runs. Healthy objects are only partially parsed (`glance`); unhealthy ones are parsed in full, with their Events.
+//! is kept between runs. Healthy objects are only partially parsed (`summary`); unhealthy ones are parsed in full, with their Events.
 //!
 //! [`service_path`] uses the same approach to find where a pod's connections to a Service are dropped.
 //!
@@ -85,7 +85,7 @@ pub struct TroubleReport {
     pub more: usize,
 }
 
-/// The reason an object has no diagnosis.
+/// The reason why a requested object could not be diagnosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LookupError {
     /// The object does not exist, or its kind is not diagnosed.

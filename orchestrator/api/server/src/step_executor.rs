@@ -1,4 +1,5 @@
-//! Executes controller steps as pipeline calls. Also issues tokens, which are not steps because they write nothing.
+//! Executes the API writes that controllers request (`Step` values, such as create, patch or delete) through the API server's request
+//! pipeline. Also issues service account tokens, which are not steps because they write nothing.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -34,7 +35,7 @@ fn or_internal_error(attempt: CallOutcome) -> Result<u64, Status> {
     attempt.map_err(|panic| Status::panicked(&panic))?
 }
 
-/// [`make_all`] for a caller that handles panics itself. A panic in one call does not stop the others.
+/// Like [`make_all`], but returns each call's panic to the caller. A panic in one call does not stop the others.
 pub async fn make_all_contained(
     pipeline: &Pipeline,
     user: &User,

@@ -1,4 +1,5 @@
-//! Cluster bootstrap driver: runs the decision logic, executes its actions and publishes hellos.
+//! Cluster bootstrap driver: runs the bootstrap decision logic, executes the resulting actions, and publishes this machine's state to its
+//! peers in hello messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -73,7 +74,7 @@ impl Bootstrapper {
         &self.config
     }
 
-    /// Returns the hello to publish before any peer is known.
+    /// Returns the status message (hello) to publish before any peer is known.
     #[must_use]
     pub fn first_hello(&self) -> Hello {
         let standing = self.config.standing.clone();
@@ -144,7 +145,7 @@ impl Bootstrapper {
     ) -> Fingerprint {
         let limit = self.config.host.sleep(self.config.peer_timeout);
         if let Either::Left((Err(reason), _)) = select(peers.propose(to, set), limit).await {
-            tracing::info!(%to, reason, "bootstrap proposal was not accepted");
+            tracing::info!(%to, reason, "a peer did not accept this machine's proposal to bootstrap a cluster");
         }
         to
     }
@@ -164,7 +165,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Resolves at the next hello after this call.
+    /// Completes when the next hello (a peer's status message) arrives after this call.
     pub fn news(&self) -> BoxFuture<'static, ()> {
         match self.hello_source.get() {
             Some(hello_source) => hello_source.changed(),

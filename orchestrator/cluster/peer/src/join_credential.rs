@@ -1,7 +1,7 @@
 //! Join credentials (the counterpart of kubeadm bootstrap tokens).
 //!
-//! A join token is a signing key whose public key the cluster stores. A signature is bound to one machine's key, so it is useless to any
-//! observer, including a rogue voter. The cluster decides whether a token is still valid.
+//! A join token is a signing key whose public key the cluster stores. A joining machine uses the token to sign its own identity key, so the
+//! signature is useless to anyone else, including a compromised control-plane machine. The cluster decides whether a token is still valid.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-/// A machine that requests to join and has proven its key.
+/// A machine that requests to join the cluster and has authenticated with its identity key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoiningMachine {
     /// Self-reported identity.
@@ -21,7 +21,7 @@ pub struct JoiningMachine {
     pub ticket: JoinCredential,
 }
 
-/// The token that a machine has proven.
+/// The token with which a joining machine has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinCredential {
     /// The cluster token from the config.

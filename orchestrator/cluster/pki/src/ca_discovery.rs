@@ -1,4 +1,5 @@
-//! Token-authenticated CA discovery (the counterpart of kubeadm's token-based discovery); see `podium_init::ca_discovery`.
+//! Lets a client that knows only the cluster token obtain the CA certificate (the counterpart of kubeadm's token-based discovery); see
+//! `podium_init::ca_discovery`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -16,7 +17,8 @@ pub struct CaDiscoveryHandler {
 }
 
 impl CaDiscoveryHandler {
-    /// `token` keys the proof. `authority_pem` returns the roots, and `server` returns this node's serving certificate.
+    /// Creates the handler. `token` is the key with which responses are authenticated. `authority_pem` returns the CA roots, and `server`
+    /// returns this node's serving certificate.
     pub fn new(
         token: &[u8],
         authority_pem: impl Fn() -> String + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! Stream multiplexing (`podium-trunk/1`): all of a worker's sessions with one voter share one connection.
+//! Stream multiplexing (`podium-trunk/1`): all of a worker's sessions with one voter (control-plane machine) share one connection.
 //!
 //! A voter needs one file descriptor per worker and no handshake per call. Each stream carries the same protocol as a dedicated connection:
 //! [`crate::worker`] or [`crate::heartbeat`]. An unread stream blocks no other, and a large list delays a heartbeat acknowledgement by at
@@ -107,7 +107,8 @@ impl Drop for MuxConnection {
     }
 }
 
-/// Serves an authenticated worker's connection until it ends. Without a `desk`, only heartbeats are accepted.
+/// Serves an authenticated worker's connection until it ends. `desk` handles API calls and watches; without it, only heartbeats are
+/// accepted.
 pub async fn serve(
     session: impl Session,
     peer: &AuthenticatedNode,
@@ -127,7 +128,9 @@ pub async fn serve(
                 let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, peer));
                 served.await.map_err(|error| error.to_string())
             }
-            (SessionKind::Calls, None) => Err("this node is not a voter".to_owned()),
+            (SessionKind::Calls, None) => {
+                Err("cannot serve the worker's API calls: this node is not a voter".to_owned())
+            }
         };
         if let Err(error) = ended {
             tracing::debug!(node, ?purpose, error, "a worker's stream ended");

@@ -3,7 +3,7 @@
 //! An eviction decrements that number in the transaction that deletes the pod, and adds the pod to `disruptedPods`. The pod counts as
 //! unhealthy until its deletion is observed, so a stale cache cannot grant the same disruption twice.
 //!
-//! Evictions are rejected in `podium-api`. A PDB only blocks evictions; it does not keep pods alive.
+//! The API server (`podium-api`) enforces the budget. A PDB only blocks evictions; it does not keep pods alive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -194,7 +194,7 @@ fn replicas(world: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
         let Some(uid) = likeness.controller() else { continue };
         let Some((owner, replicas)) = world.by_uid(uid).and_then(|it| scale(world, it)) else {
             let pod = tally.pods().next().map_or("", |pod| &pod.key.name);
-            return Err(format!("found no controller with a scale for pod {pod:?}"));
+            return Err(format!("found no scalable controller for pod {pod:?}"));
         };
         wanted.insert(owner, i64::from(replicas));
     }

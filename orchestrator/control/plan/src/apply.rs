@@ -1,4 +1,5 @@
-//! Simulates `kubectl apply`: sends each object through the forked API pipeline with the permissions of the requesting user.
+//! Simulates `kubectl apply` for `podium plan`. Writes each object to a private copy of the store, through the normal API request pipeline
+//! and with the requesting user's permissions.
 
 use std::sync::Arc;
 
@@ -38,7 +39,9 @@ pub(crate) fn run(
         let Some(resource) =
             resources.all().find(|it| it.kind.api_version() == version && it.kind.name == kind)
         else {
-            let message = format!("is rejected: {version} has no such kind; install its CRD first");
+            let message = format!(
+                "is rejected: API version {version} has no such kind; install its CRD first"
+            );
             simulation.findings.block("Rejected", format!("{kind} {name}"), message);
             continue;
         };

@@ -1,7 +1,7 @@
 //! Kubernetes' CEL authorizer library, as in `authorizer.group('apps').resource('deployments').check('create').allowed()`.
 //!
-//! A worker process has no RBAC data. It records each check as a SubjectAccessReview spec, and the parent resends the request with the
-//! review's status.
+//! Expressions run in a child process that has no RBAC data. The child returns each check as a SubjectAccessReview spec. The API server
+//! decides the review, and then sends the expression again together with the result.
 
 use std::sync::Arc;
 
@@ -124,7 +124,7 @@ impl<'a> Authorizer<'a> {
         if !self.questions.contains(&spec) {
             self.questions.push(spec);
         }
-        Err("the authorization check is still pending".to_owned())
+        Err("the CEL authorizer check has not been evaluated yet".to_owned())
     }
 }
 

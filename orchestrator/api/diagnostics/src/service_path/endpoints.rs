@@ -1,4 +1,5 @@
-//! Connectivity trace from a Service port to its endpoints: endpoint selection, NetworkPolicies and node health.
+//! Later stages of `podium path`, which traces a pod's connection to a Service without sending packets: endpoint selection, NetworkPolicies
+//! and node health.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -292,7 +293,10 @@ impl<'a> PathTrace<'a> {
         if !healthy.is_empty() {
             self.passes(
                 Stage::Node,
-                format!("the tunnel or route from {home} leads to {}: ready", listed(&healthy)),
+                format!(
+                    "the tunnel or route from {home} leads to ready nodes: {}",
+                    listed(&healthy)
+                ),
             );
         }
     }
@@ -316,7 +320,7 @@ impl<'a> PathTrace<'a> {
         if let Some(it) = true_condition(node, "MTUTooLarge") {
             return Some((
                 false,
-                format!("large packets of {name} may be lost: {}", message_of(it)),
+                format!("large packets to or from node {name} may be dropped: {}", message_of(it)),
             ));
         }
         (ready["status"] != "True")

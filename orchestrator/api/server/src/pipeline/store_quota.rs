@@ -1,4 +1,5 @@
-//! The store's quota, like etcd's `--quota-backend-bytes`: the configured size, or a default from the memory of the smallest voter.
+//! Computes the size limit of the store, like etcd's `--quota-backend-bytes`. The limit is either configured, or derived from the memory of
+//! the smallest control-plane machine.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -25,7 +26,7 @@ const VOTER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 pub(super) type CachedQuota = Arc<Mutex<Option<(u64, Duration)>>>;
 
 impl Pipeline {
-    /// The bytes that users' objects may take in the store.
+    /// Returns the storage quota: the number of bytes that users' objects may occupy in the store.
     #[must_use]
     pub fn store_quota(&self) -> u64 {
         if let Some(bytes) = self.config.store_bytes {

@@ -44,7 +44,8 @@ pub struct RotationController {
 }
 
 impl RotationController {
-    /// `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy of the keys.
+    /// Creates the controller. `by_itself` enables automatic rotation of token-signing keys. It must be off if a third party serves a copy
+    /// of the keys.
     pub fn new(pipeline: Pipeline, by_itself: bool) -> Self {
         let period = by_itself.then_some(TOKEN_KEY_SECONDS);
         Self { pipeline, period, spread: PROPAGATION_DELAY, published_at: BTreeMap::new() }
@@ -159,7 +160,9 @@ impl RotationController {
             }
             // A concurrent rotation request changed the record, which triggers another pass.
             Ok(Outcome::Refused { .. }) => {}
-            Err(error) => tracing::debug!(%key, %error, "cannot advance the key rotation yet"),
+            Err(error) => {
+                tracing::debug!(%key, %error, "cannot advance the key rotation; will retry")
+            }
         }
     }
 
@@ -172,7 +175,10 @@ impl RotationController {
         let Some(step) = published.and_then(|it| it.step(view)) else { return true };
         let made = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
         made.inspect_err(|status| {
-            tracing::debug!(message = status.message, "cannot publish the trust bundle yet");
+            tracing::debug!(
+                message = status.message,
+                "cannot publish the CA trust bundle; will retry"
+            );
         })
         .is_ok()
     }

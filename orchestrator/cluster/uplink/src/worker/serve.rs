@@ -1,4 +1,4 @@
-//! Voter-side handler for node API calls. [`super::watch_server`] serves the node-scoped watch.
+//! Handler on a voter (control-plane machine) for the API calls of worker nodes. [`super::watch_server`] serves their watches.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub trait NodeCertifier: Send + Sync {
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String>;
 }
 
-/// A voter's service for nodes.
+/// Serves the watches and API calls of nodes, on a voter (control-plane machine).
 #[derive(Clone)]
 pub struct NodeService {
     /// The API pipeline that serves watches and calls.
@@ -201,7 +201,7 @@ fn certify(
     let AuthenticatedNode { node, key, .. } = peer;
     match authority.certify_node(node, key, request) {
         Ok(certificate) => {
-            tracing::info!(%node, "a node has a new certificate");
+            tracing::info!(%node, "issued a new client certificate to a node");
             VoterResponse::Certified(certificate)
         }
         Err(reason) => refused(Status::bad_request(reason)),

@@ -1,6 +1,6 @@
-//! Scheduling queues: pending pods with the same group and spec share a queue, oldest first.
+//! The scheduler's queues of pending pods. Pods with the same namespace, controller, labels and spec share one queue, oldest first.
 //!
-//! The scheduler's result for the first pod of a queue applies to all of it.
+//! Such pods are interchangeable for scheduling, so the scheduler's result for the first pod applies to the whole queue.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use podium_types::ObjectKey;
 use super::pod_counts::decrement;
 use crate::pod::{Pod, PodClass, Spec, Unschedulable};
 
-/// An iterator over a queue's pods, ordered by creation time and key.
+/// An iterator over the pods of one scheduling queue, ordered by creation time and key.
 pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Pod>>;
 
 /// A queue of equivalent pending pods.

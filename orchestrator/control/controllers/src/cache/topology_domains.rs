@@ -1,8 +1,9 @@
-//! Interned topology domains: numbers the values of one node label, so that topology spread can count in arrays.
+//! Assigns an integer index to each topology domain (each value of a node label, such as a zone), so that the scheduler's topology spread
+//! plugin can count pods in arrays.
 
 use std::collections::BTreeMap;
 
-/// One value of the label: a zone, a rack, a host.
+/// A topology domain: one value of a node label, such as a zone, a rack or a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Domain(u32);
 

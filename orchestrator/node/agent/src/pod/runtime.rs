@@ -1,4 +1,5 @@
-//! Per-pod runtime: executes lifecycle commands and holds the state that they share.
+//! Executes the lifecycle commands of one pod, such as creating its sandbox or starting a container, and holds the state that those
+//! commands share.
 
 mod images;
 mod instances;
@@ -170,7 +171,7 @@ impl PodRuntime {
             }
             PodCommand::Forget => self.forget().await,
             other => {
-                tracing::error!(pod = %self.name, command = ?other, "no handler for pod command");
+                tracing::error!(pod = %self.name, command = ?other, "internal error: the agent has no handler for a pod command");
             }
         }
     }

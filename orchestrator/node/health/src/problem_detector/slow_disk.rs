@@ -1,5 +1,5 @@
-//! Slow disk detection for the STATE disk, from the kernel's counters of normal I/O (Documentation/block/stat.rst). This also works on
-//! workers, which have no Raft log to sync.
+//! Slow disk detection for the disk of the STATE partition (`/var`), from the kernel's counters of normal I/O
+//! (Documentation/block/stat.rst). This also works on workers, which have no Raft log to sync.
 //!
 //! The metric is busy time per completed request, not queueing latency: a healthy disk under heavy load has long queues. An idle disk gives
 //! no signal. Probe writes are issued only while the disk is considered slow, to detect recovery.
@@ -112,7 +112,7 @@ impl SlowDiskDetector {
     fn dying(&self) -> Option<NodeProblem> {
         let NodeProblem { message, .. } = self.reported.as_ref()?;
         let lasts = FAILING_DURATION.saturating_mul(self.factor);
-        let words = || format!("{message}, and has been no better for {} s", lasts.as_secs());
+        let words = || format!("{message}, and has not improved for {} s", lasts.as_secs());
         (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
     }
 
