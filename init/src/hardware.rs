@@ -171,6 +171,7 @@ pub fn dmi_attribute(what: &str) -> String {
 }
 
 /// Returns a one-line hardware summary.
+#[cfg(target_os = "linux")]
 pub fn summary() -> String {
     let made = ["sys_vendor", "product_name", "product_serial"].map(dmi_attribute).join(" ");
     let processors = std::thread::available_parallelism().map_or(1, usize::from);

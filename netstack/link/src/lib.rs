@@ -12,7 +12,9 @@
 
 mod cidr;
 pub mod dhcp;
+#[cfg_attr(not(target_os = "linux"), path = "netlink/types.rs")]
 pub mod netlink;
+#[cfg(target_os = "linux")]
 pub mod packet;
 pub mod pxe;
 pub mod routes;

@@ -33,13 +33,11 @@ mod bridge;
 mod overlay;
 mod proxy_arp;
 mod slaac;
+mod types;
 
-pub use bonds_vlans::BondMode;
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
 pub use proxy_arp::OnLink;
-
-/// The alias of a veth that serves as a native machine's NIC. Such a link has no [`Link::kind`], like hardware.
-pub const NIC_ALIAS: &str = "podium-nic";
+pub use types::{BondMode, NIC_ALIAS, Route};
 
 const EOPNOTSUPP: i32 = 95;
 const EEXIST: i32 = 17;
@@ -87,22 +85,6 @@ pub struct Link {
     pub ethernet: bool,
     /// The kind of a virtual interface, such as `bridge`; `None` for hardware.
     pub kind: Option<String>,
-}
-
-/// A route of the main table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// Prefix length 0 is the default route.
-    pub destination: Cidr,
-    /// The next hop; `None` for a directly connected network.
-    pub gateway: Option<IpAddr>,
-    /// The link's index.
-    pub link: u32,
-    pub preferred_source: Option<IpAddr>,
-    /// Lower wins; 0 selects the IP family's default.
-    pub metric: u32,
-    /// Treats the gateway as directly reachable even if it is outside the interface's subnets.
-    pub onlink: bool,
 }
 
 /// A connection to the kernel's routing subsystem.

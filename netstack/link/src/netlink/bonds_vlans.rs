@@ -5,23 +5,11 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
     self, InfoBond, InfoData, InfoKind, InfoVlan, LinkAttribute, LinkInfo, LinkMessage,
 };
-use serde::{Deserialize, Serialize};
 
-use super::{EEXIST, Netlink, NetlinkError};
+use super::{BondMode, EEXIST, Netlink, NetlinkError};
 
 /// The bond's `miimon` interval in milliseconds, as the kernel documentation recommends. The default disables monitoring.
 const MIIMON_MILLISECONDS: u32 = 100;
-
-/// A Linux bonding mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BondMode {
-    /// One active member; needs no switch configuration.
-    ActiveBackup,
-    /// Link aggregation negotiated with the switch (IEEE 802.3ad).
-    Lacp,
-    /// Hash-based balancing; needs static aggregation on the switch.
-    BalanceXor,
-}
 
 impl Netlink {
     /// Creates an empty bond unless the name exists.

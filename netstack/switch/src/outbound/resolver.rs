@@ -50,7 +50,8 @@ impl Resolver {
         if Arc::strong_count(self) > QUERIES_MAX {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (sender, receiver) = Socket::pair(Domain::UNIX, Type::DGRAM.nonblocking(), None)?;
+        let (sender, receiver) = Socket::pair(Domain::UNIX, Type::DGRAM, None)?;
+        [&sender, &receiver].into_iter().try_for_each(|socket| socket.set_nonblocking(true))?;
         let resolver = Arc::clone(self);
         std::thread::Builder::new().name("dns".to_owned()).spawn(move || {
             let failure = || dns::response(&query, SERVER_FAILURE, &[]);

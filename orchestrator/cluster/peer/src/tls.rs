@@ -217,6 +217,7 @@ impl Tls {
         // Failing to set these options only delays detection of a broken connection.
         let _ = socket.set_tcp_nodelay(true);
         let _ = socket.set_tcp_keepalive(&keepalive);
+        #[cfg(target_os = "linux")]
         let _ = socket.set_tcp_user_timeout(Some(self.peer_timeout.saturating_mul(2)));
     }
 }
