@@ -24,6 +24,11 @@ const FEATURES: [(&str, &str); 12] = [
     ("svm", "SVM"),
     ("vmx", "VMX"),
 ];
+/// The same for arm64, where the label name is the kernel's in upper case.
+const ARM_FEATURES: [&str; 13] = [
+    "aes", "asimd", "asimddp", "atomics", "bf16", "crc32", "i8mm", "pmull", "sha2", "sha3",
+    "sha512", "sve", "sve2",
+];
 /// PCI device classes relevant to scheduling: network, display, coprocessors and accelerators.
 const CLASSES: [&str; 4] = ["02", "03", "0b40", "12"];
 
@@ -68,8 +73,11 @@ pub enum DriveKind {
 }
 
 impl NetworkPort {
-    /// Looks up an interface by name. Returns `None` for virtual interfaces.
+    /// Looks up an interface by name. Returns `None` for virtual interfaces and [those of another NIC](is_part_of_another_nic).
     pub fn named(name: &str) -> Option<Self> {
+        if is_part_of_another_nic(name) {
+            return None;
+        }
         let folder = Path::new("/sys/class/net").join(name);
         let device = match text(&folder.join("ifalias")).as_str() {
             podium_link::netlink::NIC_ALIAS => folder.clone(),
@@ -112,6 +120,12 @@ impl fmt::Display for Drive {
         }
         write!(out, ")")
     }
+}
+
+/// Whether the kernel has put this interface under another NIC with the same MAC address, like an SR-IOV function under Azure's
+/// `hv_netvsc`. Only the upper NIC may be configured. A bond or bridge, unlike a NIC, has no device.
+pub fn is_part_of_another_nic(name: &str) -> bool {
+    Path::new("/sys/class/net").join(name).join("master/device").exists()
 }
 
 /// Returns all NICs, sorted by name.
@@ -188,9 +202,13 @@ pub fn labels() -> BTreeSet<String> {
 }
 
 fn labels_of(processors: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTreeSet<String> {
-    let flags = processors.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
-    let features = FEATURES.iter().filter(|(flag, _)| flags.split(' ').any(|it| it == *flag));
-    let features = features.map(|(_, name)| format!("cpu-cpuid.{name}"));
+    let has = |key: &str, flag: &str| {
+        let line = processors.lines().find(|line| line.starts_with(key));
+        line.is_some_and(|line| line.split(' ').any(|it| it == flag))
+    };
+    let x86 = FEATURES.iter().filter(|(flag, _)| has("flags", flag)).map(|(_, name)| *name);
+    let arm = ARM_FEATURES.into_iter().filter(|flag| has("Features", flag));
+    let features = x86.chain(arm).map(|name| format!("cpu-cpuid.{}", name.to_uppercase()));
     let kinds = drives.iter().filter(|drive| drive.is_fixed).flat_map(|drive| match drive.kind {
         DriveKind::Hdd => ["rotationaldisk"].as_slice(),
         DriveKind::Ssd => &["nonrotationaldisk"],
@@ -283,5 +301,7 @@ mod tests {
             "/storage-nvme",
         ];
         assert_eq!(names, expected);
+        let arm = labels_of("Features\t: fp aes sve2\n", &[], &[]);
+        assert_eq!(arm, ["AES", "SVE2"].map(|name| format!("{LABELS}/cpu-cpuid.{name}")).into());
     }
 }

@@ -1,7 +1,7 @@
 //! Creation of the configured bonds and VLANs from the available NICs. [`super::links`] assigns their addresses and routes.
 
 use podium_init::config::{Addressing, LinkKind, Network};
-use podium_init::hardware::NetworkPort;
+use podium_init::hardware::{NetworkPort, is_part_of_another_nic};
 use podium_link::netlink::{Link, Netlink, NetlinkError};
 
 use super::links::report_error;
@@ -81,5 +81,5 @@ pub(super) fn clear(netlink: &mut Netlink) -> Result<(), NetlinkError> {
 
 /// Virtual links (bridges, veths, overlays) belong to the node.
 fn is_port(link: &Link) -> bool {
-    link.ethernet && link.kind.is_none()
+    link.ethernet && link.kind.is_none() && !is_part_of_another_nic(&link.name)
 }
