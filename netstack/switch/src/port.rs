@@ -11,6 +11,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use crate::PortConfig;
 
@@ -26,6 +27,9 @@ pub(crate) struct Port {
     backlog: VecDeque<Vec<u8>>,
     /// Frames lost because the VM did not read them.
     pub(crate) dropped: u64,
+    /// See [`crate::Switch::set_forward_delay`].
+    forward_delay: Duration,
+    first_frame_at: Option<Instant>,
 }
 
 impl Port {
@@ -45,16 +49,30 @@ impl Port {
             connected: false,
             backlog: VecDeque::new(),
             dropped: 0,
+            forward_delay: Duration::ZERO,
+            first_frame_at: None,
         })
     }
 
-    /// Returns the next frame from the VM, or `None` if there is none or QEMU has exited.
-    pub(crate) fn receive<'a>(&self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn set_forward_delay(&mut self, delay: Duration) {
+        (self.forward_delay, self.first_frame_at) = (delay, None);
+    }
+
+    fn is_forwarding(&self) -> bool {
+        self.first_frame_at.map_or(Duration::ZERO, |at| at.elapsed()) >= self.forward_delay
+    }
+
+    /// Returns the next frame from the VM, or `None` if there is none, QEMU has exited or the port does not forward yet.
+    pub(crate) fn receive<'a>(&mut self, buffer: &'a mut [u8]) -> Option<&'a [u8]> {
         let length = self.receiving.recv(buffer).ok()?;
-        buffer.get(..length)
+        self.first_frame_at.get_or_insert_with(Instant::now);
+        buffer.get(..length).filter(|_| self.is_forwarding())
     }
 
     pub(crate) fn send(&mut self, frame: Vec<u8>) {
+        if !self.is_forwarding() {
+            return;
+        }
         if self.backlog.len() >= BACKLOG_FRAMES_MAX {
             self.dropped += 1;
             return;
@@ -113,16 +131,38 @@ mod tests {
     use super::*;
     use crate::MacAddress;
 
-    #[test]
-    fn restarted_vm_can_send_before_it_receives() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let config = PortConfig {
+    fn config(folder: &tempfile::TempDir) -> PortConfig {
+        PortConfig {
             mac: MacAddress::of_vm(0),
             address: Ipv4Addr::new(10, 77, 0, 10),
             name: "n1".to_owned(),
             switch_path: folder.path().join("switch"),
             guest_path: folder.path().join("guest"),
-        };
+        }
+    }
+
+    #[test]
+    fn port_drops_frames_both_ways_until_the_forward_delay_after_the_first() {
+        const DELAY: Duration = Duration::from_secs(30);
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = config(&folder);
+        let mut port = Port::bind(&config).expect("bound");
+        let guest = UnixDatagram::bind(&config.guest_path).expect("bound");
+        guest.set_nonblocking(true).expect("set");
+        port.set_forward_delay(DELAY);
+        for forwards in [false, true] {
+            guest.send_to(b"frame", &config.switch_path).expect("the switch takes it");
+            assert_eq!(port.receive(&mut [0; 64]).is_some(), forwards);
+            port.send(b"answer".to_vec());
+            assert_eq!(guest.recv(&mut [0; 64]).is_ok(), forwards);
+            port.first_frame_at = port.first_frame_at.and_then(|at| at.checked_sub(DELAY));
+        }
+    }
+
+    #[test]
+    fn restarted_vm_can_send_before_it_receives() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let config = config(&folder);
         let mut port = Port::bind(&config).expect("bound");
         for word in [b"first", b"later"] {
             let _ = std::fs::remove_file(&config.guest_path);

@@ -51,6 +51,7 @@ pub struct Counters {
 enum Command {
     Forward(u16, Vec<SocketAddrV4>, mpsc::Sender<io::Result<SocketAddr>>),
     Condition(PortId, PortId, LinkCondition),
+    ForwardDelay(PortId, Duration),
     Lease(Vec<Lease>),
     Time(Option<i64>),
     Skew(MacAddress, i64),
@@ -141,6 +142,11 @@ impl Switch {
         condition: LinkCondition,
     ) -> Result<(), SwitchError> {
         self.send_command(Command::Condition(from, to, condition))
+    }
+
+    /// Drops a VM's frames in both directions until `delay` after its next frame, as a port with spanning tree does after link-up.
+    pub fn set_forward_delay(&self, port: PortId, delay: Duration) -> Result<(), SwitchError> {
+        self.send_command(Command::ForwardDelay(port, delay))
     }
 
     /// Replaces the DHCP leases. A machine gets its new lease at its next boot, and port forwards follow it.
@@ -237,6 +243,11 @@ impl Worker {
                 }
                 Ok(Command::Condition(from, to, condition)) => {
                     self.fabric.set_condition(from, to, condition);
+                }
+                Ok(Command::ForwardDelay(port, delay)) => {
+                    if let Some(port) = self.ports.get_mut(port.0) {
+                        port.set_forward_delay(delay);
+                    }
                 }
                 Ok(Command::Lease(leases)) => self.gateway.lease_anew(leases),
                 Ok(Command::Time(offset)) => self.gateway.set_time(offset),
