@@ -98,6 +98,8 @@ pub struct Storage {
     pub disk: DriveMatch,
     /// Whether the disk holds volumes of the `local` StorageClass.
     pub volumes: bool,
+    /// Whether a disk that is not blank may be overwritten.
+    pub wipe: bool,
 }
 
 impl Storage {

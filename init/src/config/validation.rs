@@ -133,6 +133,11 @@ pub(super) fn check(
 /// Returns the lowest config level that can read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
+    let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
+    if disks.clone().any(|disk| disk.wipe.is_some()) {
+        return 7;
+    }
     if cluster.node_eviction_seconds.is_some()
         || document.registries.iter().any(registries::needs_level_6)
     {
@@ -141,8 +146,6 @@ fn level(document: &Document) -> u32 {
     if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
         return 5;
     }
-    let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
-    let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
     if disks.any(|disk| disk.volumes.is_some()) {
         return 4;
     }

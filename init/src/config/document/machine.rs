@@ -139,6 +139,10 @@ pub struct Storage {
     /// Create new volumes of the `local` StorageClass on this disk instead of STATE.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<bool>,
+    /// Destroy the contents of the selected disk if it is not blank and is the only match. Disks that Podium has partitioned are never
+    /// wiped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wipe: Option<bool>,
 }
 
 /// Time synchronization settings.

@@ -65,6 +65,13 @@ fn new_notations_mean_the_same_and_need_level_6() {
 }
 
 #[test]
+fn wiping_a_data_disk_needs_level_7() {
+    let wiping = config("machine: {disks: [{name: data, disk: {path: /dev/sdb}, wipe: true}]}");
+    assert_eq!((wiping.machine.disks[0].wipe, wiping.level), (true, 7));
+    assert!(!config("machine: {disks: [{name: data, disk: {}}]}").machine.disks[0].wipe);
+}
+
+#[test]
 fn registry_transport_and_eviction_settings_need_level_6() {
     for rest in [
         "  nodeEvictionSeconds: 60",

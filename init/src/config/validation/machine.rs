@@ -129,7 +129,7 @@ impl Validator<'_> {
 
     fn disks(&mut self, at: &str, disks: Vec<document::Storage>) -> Vec<Storage> {
         let mut names = BTreeSet::new();
-        let check = |(number, document::Storage { name, disk, volumes })| {
+        let check = |(number, document::Storage { name, disk, volumes, wipe })| {
             let field = format!("{at}[{number}].name");
             self.label(&field, &name);
             if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
@@ -138,7 +138,12 @@ impl Validator<'_> {
                 self.problem(field, reason);
             }
             let disk = self.drives(&format!("{at}[{number}].disk"), disk);
-            Storage { name, disk, volumes: volumes.unwrap_or_default() }
+            Storage {
+                name,
+                disk,
+                volumes: volumes.unwrap_or_default(),
+                wipe: wipe.unwrap_or_default(),
+            }
         };
         disks.into_iter().enumerate().map(check).collect()
     }
