@@ -154,7 +154,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     {
         fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
     }
-    let mut files = disk::esp_files(version, &uki, boot_manager);
+    let mut files = disk::esp_files(podium_init::Architecture::Amd64, version, &uki, boot_manager);
     files.extend(enrolment);
     disk::write(&artifacts.disk, &files, variant.esp_bytes())?;
     Ok(artifacts)
@@ -185,10 +185,8 @@ fn extra_files(
     let variant = &options.variant;
     let firmware = variant.firmware_files()?.into_iter();
     files.extend(firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)));
-    let mut loader = disk::loader_files(boot_manager);
-    loader.extend(enrolment.clone());
-    let esp = disk::esp(&loader, &[1; 32], variant.esp_bytes())?;
-    files.insert("lib/podium/esp.template".to_owned(), ext4_template::pack(&esp));
+    let architecture = podium_init::Architecture::Amd64;
+    files.extend(disk::esp_templates(architecture, boot_manager, enrolment, variant.esp_bytes())?);
     for volume in podium_init::ext4::VOLUMES {
         let template = ext4_template::make_volume(&options.out, volume)?;
         files.insert(format!("lib/podium/{}", volume.name), template);

@@ -1,16 +1,23 @@
 //! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition.
 //!
-//! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE is left zeroed; `init` formats it and grows it to the
-//! end of the real disk. All GUIDs derive from a hash of the UKI, so builds are reproducible and different versions get different GUIDs.
+//! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE holds only the mark [`UNFORMATTED`]; `init` formats it
+//! and grows it to the end of the real disk. All GUIDs derive from a hash of the UKI, so builds are reproducible and different versions get
+//! different GUIDs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use podium_init::Architecture;
+use podium_init::ext4::UNFORMATTED;
 use podium_init::os_image::OsVersion;
-use podium_init::slots::{BootCounter, file_name};
+pub use podium_init::slots::SectorSize;
+use podium_init::slots::{BootCounter, file_name, loader_path};
 use sha2::{Digest, Sha256};
+
+use crate::ext4_template;
 
 /// The EFI system partition's type (UEFI 2.10, table 5.7).
 pub const ESP_TYPE: &str = "C12A7328-F81F-11D2-BA4B-00A0C93EC93B";
@@ -19,13 +26,12 @@ pub const STATE_TYPE: &str = "706F6469-756D-4E5F-8374-617465000000";
 /// Human-readable name of the STATE partition.
 pub const STATE_NAME: &str = "PODIUM-STATE";
 
-const SECTOR_BYTES: u64 = 512;
 const MIB: u64 = 1 << 20;
-/// Fallback boot path, which firmware uses for a disk that has no boot entry.
-pub(crate) const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
 const SETTINGS: &str = "loader/loader.conf";
-/// FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting, has to extend it.
+/// Minimum FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting, has to extend it.
 const CLUSTER_BYTES: u32 = 1024;
+/// Minimum ESP size with 4096-byte sectors, because FAT32 has at least 65,525 clusters.
+const ESP_4096_BYTES_MIN: u64 = 264 * MIB;
 /// Minimum size for the ext4 template. On a real disk, STATE grows to fill the remaining space.
 const STATE_BYTES: u64 = 512 * MIB;
 /// Offset of the EFI system partition: after the partition table, and 1 MiB-aligned like every partition.
@@ -60,16 +66,21 @@ pub type EspFiles<'a> = BTreeMap<String, &'a [u8]>;
 
 /// Returns the files of an ESP that boots `uki` through systemd-boot. The image has a boot counter, so that every installation reveals
 /// whether boot counting works on its firmware.
-pub fn esp_files<'a>(version: OsVersion, uki: &'a [u8], boot_manager: &'a [u8]) -> EspFiles<'a> {
-    let mut files = loader_files(boot_manager);
+pub fn esp_files<'a>(
+    architecture: Architecture,
+    version: OsVersion,
+    uki: &'a [u8],
+    boot_manager: &'a [u8],
+) -> EspFiles<'a> {
+    let mut files = loader_files(architecture, boot_manager);
     files.insert(format!("EFI/Linux/{}", file_name(version, Some(BootCounter::NEW))), uki);
     files
 }
 
 /// Returns the ESP's boot manager files, without an OS image.
-pub(crate) fn loader_files(boot_manager: &[u8]) -> EspFiles<'_> {
+fn loader_files(architecture: Architecture, boot_manager: &[u8]) -> EspFiles<'_> {
     BTreeMap::from([
-        (LOADER.to_owned(), boot_manager),
+        (loader_path(architecture), boot_manager),
         ("EFI/Linux/".to_owned(), [].as_slice()),
         // No menu, no editor, no default: the newest entry with tries left boots at once.
         (SETTINGS.to_owned(), b"timeout 0\neditor no\n"),
@@ -85,20 +96,68 @@ pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], by_itself: bool) -> Es
     keys.iter().map(|(name, bytes)| file((name, bytes))).chain(settings).collect()
 }
 
-/// Writes the disk image to `path` as a sparse file.
+/// Returns the installer's ESP templates, one for each sector size, by path in the initramfs.
+pub(crate) fn esp_templates(
+    architecture: Architecture,
+    boot_manager: &[u8],
+    enrolment: &EspFiles<'_>,
+    esp_bytes: u64,
+) -> Result<Vec<(String, Vec<u8>)>, DiskError> {
+    let mut files = loader_files(architecture, boot_manager);
+    files.extend(enrolment.clone());
+    let template = |sector_size: SectorSize| {
+        let esp = esp(&files, &[1; 32], esp_bytes, sector_size)?;
+        let path = sector_size.esp_template().trim_start_matches('/');
+        Ok((path.to_owned(), ext4_template::pack(&esp)))
+    };
+    SectorSize::ALL.into_iter().map(template).collect()
+}
+
+/// Writes the disk image to `path` as a sparse file, for a disk with 512-byte sectors.
 pub fn write(path: &Path, files: &EspFiles<'_>, esp_bytes: u64) -> Result<(), DiskError> {
+    write_for(SectorSize::Bytes512, path, files, esp_bytes)
+}
+
+/// Writes a disk image with the same ESP files as `from`, for a disk with this sector size. STATE is not copied.
+pub fn convert(from: &Path, to: &Path, sector_size: SectorSize) -> Result<(), DiskError> {
+    let esp_bytes = esp_of(File::open(from)?)?.seek(SeekFrom::End(0))?;
+    let (found, mut files) = (read_esp(from)?, EspFiles::new());
+    for (path, bytes) in &found {
+        let unreadable = || io::Error::other(format!("cannot read {path} in {}", from.display()));
+        let bytes = bytes.as_deref().ok_or_else(unreadable)?;
+        files.insert(path.trim_start_matches('/').to_owned(), bytes);
+    }
+    write_for(sector_size, to, &files, esp_bytes)
+}
+
+/// Returns the sector size that a disk image's partition table was written for, or `None` if it has no table.
+pub fn sector_size_of(disk: &File) -> Option<SectorSize> {
+    SectorSize::ALL.into_iter().find(|size| {
+        let mut signature = [0; 8];
+        disk.read_exact_at(&mut signature, size.bytes()).is_ok() && signature == *b"EFI PART"
+    })
+}
+
+fn write_for(
+    sector_size: SectorSize,
+    path: &Path,
+    files: &EspFiles<'_>,
+    esp_bytes: u64,
+) -> Result<(), DiskError> {
     let mut seed = Sha256::new();
     for (name, bytes) in files {
         seed.update(name);
         seed.update(bytes);
     }
     let seed: [u8; 32] = seed.finalize().into();
+    let esp = esp(files, &seed, esp_bytes, sector_size)?;
+    let esp_bytes = esp.len() as u64;
     let total = ESP_START + esp_bytes + STATE_BYTES + MIB;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     file.set_len(total)?;
-    write_table(&mut file, &seed, total, esp_bytes)?;
-    let esp = esp(files, &seed, esp_bytes)?;
-    write_sparse(&mut file, ESP_START, &esp)?;
+    write_table(&mut file, &seed, total, esp_bytes, sector_size)?;
+    file.write_all_at(used_part(&esp), ESP_START)?;
+    file.write_all_at(UNFORMATTED, ESP_START + esp_bytes)?;
     file.sync_all()?;
     Ok(())
 }
@@ -108,17 +167,21 @@ fn write_table(
     seed: &[u8; 32],
     total: u64,
     esp_bytes: u64,
+    sector_size: SectorSize,
 ) -> Result<(), DiskError> {
-    let sectors = u32::try_from(total / SECTOR_BYTES - 1).unwrap_or(u32::MAX);
+    let sector = |bytes: u64| sector_size.sectors(bytes);
+    let sectors = u32::try_from(sector(total) - 1).unwrap_or(u32::MAX);
     gpt::mbr::ProtectiveMBR::with_lb_size(sectors)
         .overwrite_lba0(file)
         .map_err(|error| DiskError::Io(io::Error::other(error)))?;
     let mut disk = gpt::GptConfig::new()
         .writable(true)
-        .logical_block_size(gpt::disk::LogicalBlockSize::Lb512)
+        .logical_block_size(match sector_size {
+            SectorSize::Bytes512 => gpt::disk::LogicalBlockSize::Lb512,
+            SectorSize::Bytes4096 => gpt::disk::LogicalBlockSize::Lb4096,
+        })
         .create_from_device(&mut *file, Some(guid(seed, "disk")))
         .map_err(DiskError::Gpt)?;
-    let sector = |bytes: u64| bytes / SECTOR_BYTES;
     let partitions = BTreeMap::from([
         (
             1,
@@ -194,18 +257,29 @@ fn fs_options() -> fatfs::FsOptions {
     fatfs::FsOptions::new().time_provider(&Epoch)
 }
 
-/// Builds the ESP's FAT32 file system in memory.
-pub(crate) fn esp(files: &EspFiles<'_>, seed: &[u8; 32], bytes: u64) -> Result<Vec<u8>, DiskError> {
+/// Builds the ESP's FAT32 file system in memory. It is larger than `bytes` if the sector size requires that.
+fn esp(
+    files: &EspFiles<'_>,
+    seed: &[u8; 32],
+    bytes: u64,
+    sector_size: SectorSize,
+) -> Result<Vec<u8>, DiskError> {
+    let (bytes, sector_bytes) = match sector_size {
+        SectorSize::Bytes512 => (bytes, 512),
+        SectorSize::Bytes4096 => (bytes.max(ESP_4096_BYTES_MIN), 4096),
+    };
+    let cluster_bytes = CLUSTER_BYTES.max(u32::from(sector_bytes));
     let mut disk = Cursor::new(vec![0u8; usize::try_from(bytes).unwrap_or_default()]);
     let [a, b, c, d, ..] = *seed;
     let options = fatfs::FormatVolumeOptions::new()
         .fat_type(fatfs::FatType::Fat32)
-        .bytes_per_cluster(CLUSTER_BYTES)
+        .bytes_per_sector(sector_bytes)
+        .bytes_per_cluster(cluster_bytes)
         .volume_id(u32::from_le_bytes([a, b, c, d]))
         .volume_label(*b"PODIUM-ESP ");
     let free = fill(&mut disk, options, files)?;
     let file = files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0);
-    if free < 2 * file.next_multiple_of(CLUSTER_BYTES.into()) {
+    if free < 2 * file.next_multiple_of(cluster_bytes.into()) {
         return Err(DiskError::Room { file, free });
     }
     Ok(disk.into_inner())
@@ -235,26 +309,21 @@ pub(crate) fn fill(
     Ok(u64::from(room.free_clusters()) * u64::from(room.cluster_size()))
 }
 
-/// Writes only non-zero chunks, so that the file stays sparse.
-fn write_sparse(file: &mut File, at: u64, bytes: &[u8]) -> io::Result<()> {
-    const CHUNK: usize = 64 * 1024;
-    let mut at = at;
-    for chunk in bytes.chunks(CHUNK) {
-        if chunk.iter().any(|byte| *byte != 0) {
-            file.seek(SeekFrom::Start(at))?;
-            file.write_all(chunk)?;
-        }
-        at += u64::try_from(chunk.len()).unwrap_or_default();
-    }
-    Ok(())
+/// Returns a file system without its unused end, which stays a hole. Zeros before that are data, and importers may not preserve holes.
+fn used_part(bytes: &[u8]) -> &[u8] {
+    static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+    let last = bytes.chunks(ZEROS.len()).rposition(|chunk| chunk != ZEROS).unwrap_or_default();
+    // One more chunk covers the padding at the end of the last file.
+    bytes.get(..(last + 2) * ZEROS.len()).unwrap_or(bytes)
 }
 
 /// Returns the ESP of a disk image, sized by the sector count in its boot sector.
-fn esp_of(mut disk: File) -> io::Result<fscommon::StreamSlice<File>> {
-    let mut sectors = [0; 4];
-    disk.seek(SeekFrom::Start(ESP_START + 32))?;
-    disk.read_exact(&mut sectors)?;
-    let bytes = u64::from(u32::from_le_bytes(sectors)) * SECTOR_BYTES;
+fn esp_of(disk: File) -> io::Result<fscommon::StreamSlice<File>> {
+    let (mut sector_bytes, mut sectors) = ([0; 2], [0; 4]);
+    disk.read_exact_at(&mut sector_bytes, ESP_START + 11)?;
+    disk.read_exact_at(&mut sectors, ESP_START + 32)?;
+    let bytes =
+        u64::from(u32::from_le_bytes(sectors)) * u64::from(u16::from_le_bytes(sector_bytes));
     fscommon::StreamSlice::new(disk, ESP_START, ESP_START + bytes)
 }
 
@@ -353,7 +422,7 @@ mod tests {
     #[test]
     fn disk_image_is_reproducible_and_readable_by_sfdisk() {
         let folder = tempfile::tempdir().expect("a folder");
-        let files = esp_files(VERSION, b"a kernel", b"a boot manager");
+        let files = esp_files(Architecture::Amd64, VERSION, b"a kernel", b"a boot manager");
         let (one, two) = (folder.path().join("one.raw"), folder.path().join("two.raw"));
         write(&one, &files, ESP_BYTES).expect("written");
         write(&two, &files, ESP_BYTES).expect("written");
@@ -373,8 +442,12 @@ mod tests {
     fn esp_config_can_be_overwritten() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
-        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)
-            .expect("written");
+        write(
+            &path,
+            &esp_files(Architecture::Amd64, VERSION, b"a kernel", b"a boot manager"),
+            ESP_BYTES,
+        )
+        .expect("written");
         put_config(&path, "kind: a long first version\n").expect("put");
         put_config(&path, "kind: second\n").expect("put");
         assert_eq!(read_esp_file(&path, "podium/config.yaml").expect("read"), b"kind: second\n");
@@ -391,8 +464,9 @@ mod tests {
 
     #[test]
     fn slot_files_have_valid_fat_dates() {
-        let files = esp_files(VERSION, b"a kernel", b"a boot manager");
-        let bytes = Cursor::new(esp(&files, &[1; 32], ESP_BYTES).expect("written"));
+        let files = esp_files(Architecture::Amd64, VERSION, b"a kernel", b"a boot manager");
+        let bytes =
+            Cursor::new(esp(&files, &[1; 32], ESP_BYTES, SectorSize::Bytes512).expect("written"));
         let volume = fatfs::FileSystem::new(bytes, fatfs::FsOptions::new()).expect("a volume");
         let folder = volume.root_dir().open_dir("EFI/Linux").expect("the slots");
         let slots: Vec<_> =
@@ -408,18 +482,30 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("disk.raw");
         let large = vec![1; 43 << 20];
-        let refused = write(&path, &esp_files(VERSION, &large, b"a boot manager"), ESP_BYTES);
+        let refused = write(
+            &path,
+            &esp_files(Architecture::Amd64, VERSION, &large, b"a boot manager"),
+            ESP_BYTES,
+        );
         assert!(matches!(refused, Err(DiskError::Room { .. })), "{refused:?}");
-        write(&path, &esp_files(VERSION, &large[..42 << 20], b"a boot manager"), ESP_BYTES)
-            .expect("room");
+        write(
+            &path,
+            &esp_files(Architecture::Amd64, VERSION, &large[..42 << 20], b"a boot manager"),
+            ESP_BYTES,
+        )
+        .expect("room");
     }
 
     #[test]
     fn built_disk_accepts_upgrade_image() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, image) = (folder.path().join("disk.raw"), folder.path().join("image"));
-        write(&path, &esp_files(VERSION, b"a kernel", b"a boot manager"), ESP_BYTES)
-            .expect("written");
+        write(
+            &path,
+            &esp_files(Architecture::Amd64, VERSION, b"a kernel", b"a boot manager"),
+            ESP_BYTES,
+        )
+        .expect("written");
         std::fs::write(&image, b"another kernel").expect("written");
         let mut partition = Partition::open_inside(&path, ESP_START).expect("a partition");
         let newer = OsVersion { patch: 4, ..VERSION };
@@ -429,5 +515,38 @@ mod tests {
         put_config(&path, "kind: MachineConfig\n").expect("put");
         let slots = Partition::open_inside(&path, ESP_START).expect("a partition").slots().len();
         assert_eq!(slots, 2);
+    }
+
+    #[test]
+    fn arm64_disk_converted_to_4096_byte_sectors_accepts_upgrade_image() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let [original, path, image] =
+            ["512.raw", "4096.raw", "image"].map(|it| folder.path().join(it));
+        let files = esp_files(Architecture::Arm64, VERSION, b"a kernel", b"a boot manager");
+        write(&original, &files, ESP_BYTES).expect("written");
+        convert(&original, &path, SectorSize::Bytes4096).expect("converted");
+        let disk = File::open(&path).expect("opened");
+        assert_eq!(sector_size_of(&disk), Some(SectorSize::Bytes4096));
+        let mut mark = [0; 18];
+        disk.read_exact_at(&mut mark, 265 * MIB).expect("read");
+        assert_eq!(&mark, b"PODIUM-UNFORMATTED");
+
+        let kernel = b"another kernel".repeat(1000);
+        std::fs::write(&image, &kernel).expect("written");
+        let mut partition = Partition::open_inside(&path, ESP_START).expect("a partition");
+        let newer = OsVersion { patch: 4, ..VERSION };
+        partition.stage(newer, &File::open(&image).expect("opened")).expect("staged");
+        let read = |name| read_esp_file(&path, name).expect(name);
+        assert_eq!(read("EFI/Linux/podium-1.2.4+0-0.efi"), kernel);
+        assert_eq!(read("EFI/Linux/podium-1.2.3+3-0.efi"), b"a kernel");
+        assert_eq!(read("EFI/BOOT/BOOTAA64.EFI"), b"a boot manager");
+
+        let script = r"printf 'v\np\nq\n' | fdisk -b 4096 4096.raw";
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-c", script]).current_dir(&folder).output().expect("fdisk runs");
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains("No errors detected"), "{report}");
+        assert!(report.contains("264M EFI System"), "{report}");
     }
 }

@@ -92,7 +92,9 @@ pub fn iso(
 
     // Firmware reads only FAT. A single image needs no boot manager.
     let keys = enrolment.iter().map(|(name, bytes)| (format!("keys/{name}"), bytes.as_slice()));
-    let files: EspFiles<'_> = keys.chain([(disk::LOADER.to_owned(), uki)]).collect();
+    let files: EspFiles<'_> = keys
+        .chain([(podium_init::slots::loader_path(podium_init::Architecture::Amd64), uki)])
+        .collect();
     let mut fat = Cursor::new(vec![0; (uki.len() + (2 << 20)).next_multiple_of(1 << 20)]);
     disk::fill(&mut fat, fatfs::FormatVolumeOptions::new(), &files)?;
     fs::write(&boot, fat.into_inner())?;

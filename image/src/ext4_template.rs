@@ -174,4 +174,22 @@ mod tests {
             assert!(first.len() < 128 << 10, "{}: {} bytes", template.name, first.len());
         }
     }
+
+    #[test]
+    fn state_template_passes_fsck_on_a_disk_that_is_not_zeroed() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (template, device) = (folder.path().join("template"), folder.path().join("device"));
+        fs::write(&template, make(folder.path()).expect("mke2fs is installed")).expect("written");
+        let file = fs::File::create(&device).expect("created");
+        file.set_len(u64::from(SIZE_MIB) << 20).expect("sized");
+        // The bitmaps and inode tables are in the first 9 MiB, and each block group starts with its own metadata.
+        let garbage = vec![0xA5; 9 << 20];
+        for group in 0..u64::from(SIZE_MIB) / 128 {
+            let length = if group == 0 { garbage.len() } else { 1 << 20 };
+            file.write_all_at(&garbage[..length], group << 27).expect("written");
+        }
+        podium_init::ext4::make(&template, &device).expect("formatted");
+        let output = Command::new("e2fsck").arg("-fn").arg(&device).output().expect("e2fsck runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    }
 }

@@ -16,6 +16,9 @@ pub use ioctl::{freeze, resize, set_uuid, thaw};
 pub const BLOCK_BYTES: u64 = 4096;
 /// Directory of the templates in the initramfs.
 pub const TEMPLATES: &str = "/lib/podium";
+/// The first bytes of STATE in a disk image, until it is formatted. Zeros would not do: importers omit them, and the unwritten blocks of an
+/// encrypted cloud volume read as random data.
+pub const UNFORMATTED: &[u8] = b"PODIUM-UNFORMATTED\0";
 /// Magic of the journal superblock, and offset of its first transaction's sequence number (linux/jbd2.h).
 const JOURNAL: [u8; 8] = [0xc0, 0x3b, 0x39, 0x98, 0, 0, 0, 4];
 const SEQUENCE_AT: u64 = 0x18;

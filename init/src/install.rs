@@ -17,7 +17,6 @@ use podium_init::maintenance;
 use crate::console::{chain, info, warn};
 use crate::devices::firmware;
 use crate::disk::encryption::EncryptionHeader;
-use crate::disk::gpt::SECTOR;
 use crate::disk::selection::{Contents, Disk};
 use crate::disk::{media, scan};
 use crate::modules::ModuleLoader;
@@ -112,9 +111,7 @@ pub(crate) fn plan(
     // The boot disk may already have Podium, and the config may come from installer media left in a drive.
     check_boot_drive(modules)?;
     let drive = choose(&scan::drives(), install)?.clone();
-    if let Some(bytes) = drive.sector_bytes().filter(|bytes| *bytes != SECTOR) {
-        return Err(format!("{drive} has sectors of {bytes} bytes; Podium needs {SECTOR}"));
-    }
+    scan::sector_size(&drive).map_err(|reason| format!("{drive} is not supported: {reason}"))?;
     if let Some(encryption) = &machine.encryption {
         let head = EncryptionHeader::new(encryption, modules);
         head.map_err(|error| format!("machine.state.encryption: {}", chain(&error)))?;
@@ -161,10 +158,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
         )),
         [(drive, _)] if install.wipe => Ok(drive),
         [(drive, disk)] => {
-            let what = match &disk.contents {
-                Contents::Foreign(what) => what,
-                Contents::Partitioned(..) | Contents::Blank => "it has partitions",
-            };
+            let what = disk.contents.describe();
             Err(format!("{drive} holds data ({what}); `machine.install.wipe: true` destroys it"))
         }
         _ => Err(format!(
@@ -177,6 +171,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
 #[cfg(test)]
 mod tests {
     use podium_init::config::DriveMatch;
+    use podium_init::slots::SectorSize;
 
     use super::*;
 
@@ -185,7 +180,8 @@ mod tests {
             let contents =
                 if *is_blank { Contents::Blank } else { Contents::Foreign("XFS".into()) };
             let drive = Drive { path: (*path).into(), bytes: gibibytes << 30, ..Drive::default() };
-            (drive, Disk { path: (*path).into(), sectors: gibibytes << 21, contents })
+            let (bytes, sector_size) = (drive.bytes, SectorSize::Bytes512);
+            (drive, Disk { path: (*path).into(), bytes, sector_size, contents })
         };
         let drives: Vec<_> = disks.iter().map(disk).collect();
         let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };

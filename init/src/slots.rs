@@ -22,12 +22,14 @@
 //! - `plan` turns an operation into ordered sector writes.
 //! - `device` implements [`Partition`].
 
+use crate::Architecture;
 use crate::os_image::{OsImageId, OsVersion};
 
 mod device;
 mod directory;
 mod fat32;
 mod plan;
+mod sector_size;
 
 #[cfg(test)]
 mod tests;
@@ -35,11 +37,10 @@ mod tests;
 pub use device::{Partition, SlotsError};
 pub use fat32::{FatError, fuzz};
 pub use plan::NoSpace;
+pub use sector_size::{SectorSize, UnsupportedSectorSize};
 
 /// Directory that the boot manager scans for images.
 const FOLDER: &str = "EFI/Linux";
-/// Path of the boot manager.
-const LOADER: &str = "EFI/BOOT/BOOTX64.EFI";
 /// Boot attempts for a version that the boot manager selects by default.
 const TRIES: u16 = 3;
 /// Sentinel attempt count for an image that the boot manager skipped. No real count gets this high.
@@ -130,6 +131,11 @@ pub struct BootPreference {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no image of {0} in the other slot")]
 pub struct NoSlot(pub OsVersion);
+
+/// Path of the boot manager: the fallback path, which firmware uses for a disk that has no boot entry (UEFI 2.10, 3.5.1.1).
+pub fn loader_path(architecture: Architecture) -> String {
+    format!("EFI/BOOT/BOOT{}.EFI", architecture.efi_suffix())
+}
 
 /// The file name of the first image on a new partition.
 pub fn file_name(version: OsVersion, tries: Option<BootCounter>) -> String {

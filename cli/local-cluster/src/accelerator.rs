@@ -7,7 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use podium_init::Architecture;
+
+use crate::boot::OsImage;
 use crate::process::Child;
+use crate::vm::platform;
 
 /// The CPU virtualization mode of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -26,13 +30,16 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(8);
 /// The TCG CPU model: all instructions, so that any container runs, minus features that slow emulation. Linux treats this CPU family as
 /// non-speculating, which is true of TCG, and skips retpolines. `erms` makes memory copies bytewise, `la57` adds a page table level, and
 /// the others are checked on each access. This cuts pod start time by a third.
-const EMULATED: &str = "max,vendor=CentaurHauls,family=5,-erms,-la57,-mpx,-smap,-pku,-pks";
+const EMULATED_AMD64: &str = "max,vendor=CentaurHauls,family=5,-erms,-la57,-mpx,-smap,-pku,-pks";
+/// Likewise for arm64. Pointer authentication runs a cipher on each function call, and SVE and SME enlarge each context switch. The models
+/// of real cores would make Linux enable Spectre and Meltdown mitigations.
+const EMULATED_ARM64: &str = "max,pauth=off,sve=off,sme=off,lpa2=off";
 
 impl Accelerator {
-    /// Detects the accelerator that can run `kernel`. Also returns the reason, for display.
+    /// Detects the accelerator that can run `image`. Also returns the reason, for display.
     #[must_use]
-    pub fn detect(kernel: &Path) -> (Self, String) {
-        match kvm_unusable_reason(kernel) {
+    pub fn detect(image: &OsImage) -> (Self, String) {
+        match kvm_unusable_reason(image) {
             None => (Self::Kvm, "KVM: a trial boot of the kernel worked".to_owned()),
             Some(reason) => (Self::Tcg, format!("software emulation: {reason}")),
         }
@@ -42,24 +49,31 @@ impl Accelerator {
     /// an instruction while another vCPU rewrites it, so a self-patching kernel crashes on `int3`. Single-vCPU machines and clusters lose
     /// no speed.
     #[must_use]
-    pub fn arguments(self) -> &'static [&'static str] {
+    pub fn arguments(self, architecture: Architecture) -> Vec<&'static str> {
         match self {
-            Self::Kvm => &["-accel", "kvm", "-cpu", "host"],
-            Self::Tcg => &["-accel", "tcg,thread=single", "-cpu", EMULATED],
-            Self::Native => &[],
+            Self::Kvm => vec!["-accel", "kvm", "-cpu", "host"],
+            Self::Tcg => vec!["-accel", "tcg,thread=single", "-cpu", emulated(architecture)],
+            Self::Native => Vec::new(),
         }
+    }
+
+    /// Returns the accelerator for a guest on a host that has this one. KVM runs only the host's architecture.
+    #[must_use]
+    pub fn for_guest(self, architecture: Architecture) -> Self {
+        if self == Self::Kvm && architecture != Architecture::HOST { Self::Tcg } else { self }
     }
 
     /// Returns the CPU model that guests see.
     #[must_use]
-    pub fn processor(self) -> Option<String> {
+    pub fn processor(self, architecture: Architecture) -> Option<String> {
         match self {
             Self::Kvm | Self::Native => {
                 let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").ok()?;
-                let model = cpuinfo.lines().find(|line| line.starts_with("model name"))?;
-                Some(model.split_once(':')?.1.trim().to_owned())
+                let is_model =
+                    |line: &&str| ["model name", "CPU part"].iter().any(|it| line.starts_with(it));
+                Some(cpuinfo.lines().find(is_model)?.split_once(':')?.1.trim().to_owned())
             }
-            Self::Tcg => Some(EMULATED.to_owned()),
+            Self::Tcg => Some(emulated(architecture).to_owned()),
         }
     }
 
@@ -85,8 +99,22 @@ impl Accelerator {
     }
 }
 
+fn emulated(architecture: Architecture) -> &'static str {
+    match architecture {
+        Architecture::Amd64 => EMULATED_AMD64,
+        Architecture::Arm64 => EMULATED_ARM64,
+    }
+}
+
 /// Returns the reason why KVM is unusable, or `None` if it works.
-fn kvm_unusable_reason(kernel: &Path) -> Option<String> {
+fn kvm_unusable_reason(image: &OsImage) -> Option<String> {
+    match image.architecture() {
+        Ok(Architecture::HOST) => {}
+        Ok(guest) => {
+            return Some(format!("the image is {guest} and the host {}", Architecture::HOST));
+        }
+        Err(error) => return Some(format!("{error:#}")),
+    }
     let device = std::fs::OpenOptions::new().read(true).write(true).open("/dev/kvm");
     if let Err(error) = device {
         return Some(format!("/dev/kvm: {error}"));
@@ -97,7 +125,7 @@ fn kvm_unusable_reason(kernel: &Path) -> Option<String> {
             "/dev/kvm exists, but the CPU has neither the vmx nor the svm flag".to_owned(),
         );
     }
-    match trial_boot(kernel) {
+    match trial_boot(&image.kernel()) {
         Ok(true) => None,
         Ok(false) => Some("/dev/kvm exists, but a test boot of the kernel failed".to_owned()),
         Err(error) => Some(format!("cannot run a test boot under KVM: {error:#}")),
@@ -112,16 +140,23 @@ fn has_virtualisation(cpuinfo: &str) -> bool {
 fn trial_boot(kernel: &Path) -> anyhow::Result<bool> {
     let folder = tempfile::tempdir()?;
     let console = folder.path().join("console");
-    let mut command = Command::new("qemu-system-x86_64");
+    let mut command = Command::new(platform::program(Architecture::HOST));
     command
-        .args(["-machine", "q35", "-m", "256", "-nodefaults", "-no-user-config"])
+        .args([
+            "-machine",
+            platform::machine(Architecture::HOST),
+            "-m",
+            "256",
+            "-nodefaults",
+            "-no-user-config",
+        ])
         .args(["-display", "none", "-no-reboot"])
-        .args(Accelerator::Kvm.arguments())
+        .args(Accelerator::Kvm.arguments(Architecture::HOST))
         .arg("-serial")
         .arg(format!("file:{}", console.display()))
         .arg("-kernel")
         .arg(kernel)
-        .args(["-append", "console=ttyS0 panic=-1"])
+        .args(["-append", &format!("console={} panic=-1", platform::console(Architecture::HOST))])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
@@ -142,5 +177,13 @@ mod tests {
         assert!(has_virtualisation("flags : vmx\n"));
         assert!(!has_virtualisation("flags : fpu svm_lock lm\nbugs : vmx\n"));
         assert!(!has_virtualisation(""));
+    }
+
+    #[test]
+    fn kvm_runs_only_guests_of_the_host_architecture() {
+        for guest in Architecture::ALL {
+            let is_kvm = Accelerator::Kvm.for_guest(guest) == Accelerator::Kvm;
+            assert_eq!(is_kvm, guest.kernel_name() == std::env::consts::ARCH);
+        }
     }
 }

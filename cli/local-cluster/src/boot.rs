@@ -1,8 +1,10 @@
 //! OS image files on the host, located through the manifest that `podium image build` writes.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use podium_init::Architecture;
 use podium_init::os_image::OsVersion;
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +17,7 @@ pub const MANIFEST: &str = "image.json";
 pub enum Firmware {
     /// QEMU loads kernel and initramfs itself.
     Direct,
-    /// OVMF, systemd-boot and the UKI on the machine's first disk.
+    /// UEFI firmware, systemd-boot and the UKI on the machine's first disk.
     Uefi,
 }
 
@@ -97,6 +99,15 @@ impl OsImage {
         Ok(podium_init::os_image::Manifest::read(&uki)?.version)
     }
 
+    /// Returns the architecture in the PE header of the unified kernel image.
+    pub fn architecture(&self) -> anyhow::Result<Architecture> {
+        let (uki, mut head) = (self.uki(), Vec::new());
+        let read = std::fs::File::open(&uki).and_then(|it| it.take(4096).read_to_end(&mut head));
+        read.with_context(|| uki.display().to_string())?;
+        pe_architecture(&head)
+            .with_context(|| format!("{} is not a UEFI program for amd64 or arm64", uki.display()))
+    }
+
     /// The raw disk image.
     #[must_use]
     pub fn disk(&self) -> PathBuf {
@@ -108,4 +119,10 @@ impl OsImage {
     pub fn command_line(&self) -> &str {
         &self.manifest.command_line
     }
+}
+
+fn pe_architecture(head: &[u8]) -> Option<Architecture> {
+    let signature_at = u32::from_le_bytes(*head.get(0x3c..)?.first_chunk()?);
+    let header = head.get(usize::try_from(signature_at).ok()?..)?.strip_prefix(b"PE\0\0")?;
+    Architecture::from_pe_machine(u16::from_le_bytes(*header.first_chunk()?))
 }

@@ -21,11 +21,12 @@ use crate::layout::Layout;
 use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
 use crate::topology::Topology;
-use crate::vm::{Vm, VmOptions};
+use crate::vm::{Board, Vm};
 use crate::{Provider, native};
 
 pub mod api;
 mod initial_voters;
+mod machines;
 pub mod port_forward;
 mod provider;
 
@@ -54,6 +55,12 @@ pub struct ClusterOptions {
     pub layout: Layout,
     /// The OS image directory.
     pub image: PathBuf,
+    /// The image directories of machines that boot another image, such as one for another architecture.
+    pub machine_images: Vec<(u16, PathBuf)>,
+    /// The virtual hardware of every machine.
+    pub board: Board,
+    /// The time of every hardware clock at power-on, as for [`Vm::set_clock`].
+    pub clock: Option<String>,
     pub provider: Provider,
     /// The machine config's `timings.factor`; by default the accelerator's.
     pub timings_factor: Option<u32>,
@@ -127,6 +134,9 @@ impl ClusterOptions {
         Self {
             layout,
             image,
+            machine_images: Vec::new(),
+            board: Board::default(),
+            clock: None,
             provider: Provider::Qemu,
             timings_factor: None,
             machines: 1,
@@ -175,8 +185,10 @@ impl ClusterOptions {
 /// Inputs for assembling a cluster, from [`Cluster::prepare`] or from a snapshot.
 pub(crate) struct ClusterBase {
     pub(crate) native: Option<Arc<native::Host>>,
-    pub(crate) image: OsImage,
+    /// Each machine's image.
+    pub(crate) images: Vec<OsImage>,
     pub(crate) credentials: Credentials,
+    /// The accelerator of the machines with the host's architecture, and the reason for it.
     pub(crate) accelerator: (Accelerator, String),
     pub(crate) registry: Option<Registry>,
     /// Each machine's config.
@@ -218,13 +230,14 @@ impl Cluster {
             options.machines
         );
         options.wiring.check(options.machines)?;
-        let image = OsImage::open(&options.image)?;
-        let native = provider::prepare(options, &image)?;
+        options.board.check()?;
+        let images = machines::images(options)?;
+        let native = provider::prepare(options, &images[0])?;
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
         let accelerator = match (&native, options.accelerator) {
             (Some(host), _) => (Accelerator::Native, format!("native, on Linux {}", host.kernel)),
             (None, Some(accelerator)) => (accelerator, "selected explicitly".to_owned()),
-            (None, None) => Accelerator::detect(&image.kernel()),
+            (None, None) => machines::detect_accelerator(&images),
         };
         let mut registry = options
             .registry
@@ -240,27 +253,32 @@ impl Cluster {
         let configs = write_machine_configs(
             options,
             &credentials,
-            accelerator.0,
+            machines::slowest(accelerator.0, &images)?,
             registry.as_ref(),
             overlay,
         )?;
         Self::assemble(
             options,
-            ClusterBase { native, image, credentials, accelerator, registry, configs },
+            ClusterBase { native, images, credentials, accelerator, registry, configs },
         )
     }
 
     /// Creates any missing disks and starts the network.
     pub(crate) fn assemble(options: &ClusterOptions, base: ClusterBase) -> anyhow::Result<Self> {
-        let ClusterBase { native, image, credentials, accelerator, registry, configs } = base;
-        let (accelerator, accelerator_reason) = accelerator;
+        let ClusterBase { native, images, credentials, accelerator, registry, configs } = base;
+        let (accelerator, mut accelerator_reason) = accelerator;
         // Native machines keep their sockets in their own directories.
         let sockets = native
             .is_none()
             .then(|| tempfile::Builder::new().prefix("podium-").tempdir_in("/tmp"))
             .transpose()?;
         let socket_directory = sockets.as_ref().map_or(Path::new(""), tempfile::TempDir::path);
-        let mut vms = make_machines(options, &image, accelerator, configs, socket_directory)?;
+        let mut vms = machines::create(options, &images, accelerator, configs, socket_directory)?;
+        let (host_accelerator, accelerator) =
+            (accelerator, machines::slowest(accelerator, &images)?);
+        if accelerator != host_accelerator {
+            accelerator_reason += "; software emulation for the other architecture";
+        }
         if let Some(host) = &native {
             vms.iter_mut().try_for_each(|vm| vm.run_natively(host))?;
         }
@@ -298,7 +316,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the accelerator and the reason for its selection.
+    /// Returns the slowest machine's accelerator and the reason for its selection.
     #[must_use]
     pub fn accelerator(&self) -> (Accelerator, &str) {
         (self.accelerator, &self.accelerator_reason)
@@ -533,34 +551,6 @@ fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = std::fs::File::create(path)?;
     file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
     file.write_all(text.as_bytes())
-}
-
-fn make_machines(
-    options: &ClusterOptions,
-    image: &OsImage,
-    accelerator: Accelerator,
-    configs: Vec<PathBuf>,
-    sockets: &Path,
-) -> anyhow::Result<Vec<Vm>> {
-    let vm = |(index, config)| {
-        let vm_options = VmOptions {
-            index,
-            memory_mebibytes: options.memory_mebibytes,
-            processors: options.processors,
-            disk_mebibytes: options.disk_mebibytes,
-            accelerator,
-            firmware: options.firmware,
-            config,
-            extra_command_line: String::new(),
-            extra_disks: options.extra_disks.clone(),
-            clock: None,
-            volatile_cache: options.volatile_cache,
-            panic_store: options.panic_store,
-        };
-        let folder = options.layout.machine(index);
-        Vm::new(vm_options, image.clone(), folder, sockets.to_owned())
-    };
-    (0..).zip(configs).map(vm).collect()
 }
 
 fn random_seed() -> anyhow::Result<u64> {

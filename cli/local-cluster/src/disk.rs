@@ -8,19 +8,40 @@ use std::path::Path;
 
 use rustix::fs::{SeekFrom, seek};
 
-const SECTOR_BYTES: u64 = 512;
+/// The start of a disk that [`fill_holes`] fills. It covers the ESP and the initial file system of STATE.
+const FILLED_BYTES: u64 = 800 << 20;
 
 /// Returns the byte range of GPT partition `number`, counted from 1. Assumes that the entries start at LBA 2, as in all Podium images (UEFI
 /// specification, 5.3.3).
 pub fn partition(disk: &Path, number: u64) -> anyhow::Result<Range<u64>> {
     const ENTRY_BYTES: u64 = 128;
     let mut sectors = [0; 16];
-    let at = 2 * SECTOR_BYTES + (number - 1) * ENTRY_BYTES + 32;
-    File::open(disk)?.read_exact_at(&mut sectors, at)?;
+    let file = File::open(disk)?;
+    let sector_size = podium_image::disk::sector_size_of(&file).unwrap_or_default();
+    let at = sector_size.offset(2) + (number - 1) * ENTRY_BYTES + 32;
+    file.read_exact_at(&mut sectors, at)?;
     let [first, last] = [0, 8].map(|at| {
         sectors.iter().skip(at).take(8).rev().fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
     });
-    Ok(first * SECTOR_BYTES..(last + 1) * SECTOR_BYTES)
+    Ok(sector_size.offset(first)..sector_size.offset(last + 1))
+}
+
+/// Writes random bytes into the holes at both ends of a sparse disk. Filling all of it would take its full size on the host.
+pub fn fill_holes(disk: &File) -> anyhow::Result<()> {
+    let (length, mut random) = (disk.metadata()?.len(), vec![0; 1 << 20]);
+    getrandom::fill(&mut random)?;
+    let chunk = random.len() as u64;
+    for Range { start: mut at, end } in
+        [0..length.min(FILLED_BYTES), length.saturating_sub(chunk)..length]
+    {
+        while let Some(hole) = seek(disk, SeekFrom::Hole(at)).ok().filter(|hole| *hole < end) {
+            at = seek(disk, SeekFrom::Data(hole)).unwrap_or(end).min(end);
+            for start in (hole..at).step_by(random.len()) {
+                disk.write_all_at(&random[..usize::try_from(chunk.min(at - start))?], start)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Flips the lowest bit of the first byte of every `marker` in a sparse file.
@@ -123,5 +144,17 @@ mod tests {
         let mut bytes = [0; 15];
         file.as_file().read_exact_at(&mut bytes, 5).expect("read");
         assert_eq!(&bytes, b"one larker here");
+    }
+
+    #[test]
+    fn filling_holes_keeps_written_zeros() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        file.as_file().write_all_at(&[0; 4096], 1 << 20).expect("write");
+        file.as_file().set_len(4 << 20).expect("a hole");
+        fill_holes(file.as_file()).expect("filled");
+        let bytes = std::fs::read(file.path()).expect("read");
+        let zero = bytes.chunks(4096).enumerate().filter(|(_, block)| *block == [0; 4096]);
+        assert_eq!(zero.map(|(number, _)| number).collect::<Vec<_>>(), [256]);
+        assert_eq!(bytes.len(), 4 << 20);
     }
 }

@@ -30,7 +30,7 @@ use crate::layout::Layout;
 use crate::links::{LinkFault, machine_name};
 use crate::registry::Registry;
 use crate::topology::Topology;
-use crate::vm::{UEFI_VARIABLES, Vm};
+use crate::vm::{Board, UEFI_VARIABLES, Vm};
 use crate::{Cluster, ClusterOptions};
 
 mod compatibility;
@@ -246,7 +246,7 @@ impl Snapshot {
         };
         let base = ClusterBase {
             native: None,
-            image: OsImage::open(&options.image)?,
+            images: vec![OsImage::open(&options.image)?; self.machines()],
             credentials: Credentials::open(&layout.cluster())?,
             accelerator: (needs.accelerator, "same as the snapshot".to_owned()),
             registry,
@@ -308,6 +308,11 @@ impl Record {
         let (on, layout) = (cluster.on(), cluster.layout().clone());
         let offset = SignedDuration::from_millis(cluster.time_offset_milliseconds().unwrap_or(0));
         let (accelerator, has_registry) = (cluster.accelerator().0, cluster.registry().is_some());
+        let uki = cluster.machine(0).image().uki();
+        ensure!(
+            cluster.machines().iter().all(|vm| vm.image().uki() == uki),
+            "cannot snapshot machines with different images"
+        );
         let vm = cluster.machine(0);
         let hardware = Hardware::of(vm)?;
         let needs = HostRequirements::of(vm.image(), accelerator, has_registry.then_some(&layout))?;
@@ -338,6 +343,10 @@ impl Hardware {
         if options.volatile_cache || !options.extra_disks.is_empty() {
             bail!("cannot snapshot a machine with a volatile disk cache or extra disks");
         }
+        ensure!(
+            vm.board == Board::default(),
+            "cannot snapshot a machine with virtual hardware options"
+        );
         Ok(Self {
             memory_mebibytes: options.memory_mebibytes,
             processors: options.processors,

@@ -1,10 +1,13 @@
 //! One machine of a local cluster: a QEMU process, or a [native](crate::native) machine behind the same interface.
 
+mod command_line;
 mod hardware;
 mod hardware_faults;
 mod memory_wipe;
+mod migration;
+pub(crate) mod platform;
+mod slots;
 
-use std::ffi::OsString;
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -12,14 +15,16 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
+use podium_init::Architecture;
+use podium_init::slots::SectorSize;
 use podium_switch::{MacAddress, PortConfig};
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
-use crate::disk::{copy_sparse, flip_bits};
+use crate::disk::{copy_sparse, fill_holes, flip_bits};
 use crate::links::machine_name;
 use crate::native;
 use crate::process::Child;
@@ -27,22 +32,14 @@ use crate::qmp::Qmp;
 use crate::write_cache::{self, LostWrites, Rng};
 use crate::write_log::WriteLog;
 
-mod migration;
-mod slots;
+pub use hardware::{Board, Bus, NICS_MAX, Netboot, Serial};
 
-pub use hardware::{Board, Bus, Netboot, Serial};
-
-const QEMU: &str = "qemu-system-x86_64";
-/// Drive options for one byte a second, after a burst that covers the sectors read before the kernel starts.
-const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
-/// The template for fresh UEFI variables.
-const OVMF_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 /// File name of the UEFI variable store in a machine's directory.
 pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
 
 /// Returns QEMU's version line.
-pub fn qemu_version() -> anyhow::Result<String> {
-    let mut command = Command::new(QEMU);
+pub fn qemu_version(architecture: Architecture) -> anyhow::Result<String> {
+    let mut command = Command::new(platform::program(architecture));
     command.arg("--version");
     let said = String::from_utf8(crate::debian::run(command)?)?;
     Ok(said.lines().next().unwrap_or_default().to_owned())
@@ -82,6 +79,7 @@ pub struct Vm {
     pub board: Board,
     options: VmOptions,
     image: OsImage,
+    architecture: Architecture,
     folder: PathBuf,
     sockets: PathBuf,
     running: Option<QemuProcess>,
@@ -105,14 +103,16 @@ impl Vm {
     /// created: blank for direct boot, or from the image for UEFI.
     pub fn new(
         options: VmOptions,
+        board: Board,
         image: OsImage,
         folder: PathBuf,
         sockets: PathBuf,
     ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut vm = Self {
-            board: Board::default(),
+            board,
             options,
+            architecture: image.architecture()?,
             image,
             folder,
             sockets,
@@ -124,6 +124,14 @@ impl Vm {
         };
         if !vm.disk().exists() {
             vm.blank_disk().with_context(|| format!("create {}", vm.disk().display()))?;
+        }
+        let found = podium_image::disk::sector_size_of(&std::fs::File::open(vm.disk())?);
+        if let Some(found) = found {
+            ensure!(
+                found == vm.board.sector_size,
+                "the disk of {} has {found}-byte sectors: use --sector-size {found}, or `podium down --delete` first",
+                vm.name()
+            );
         }
         Ok(vm)
     }
@@ -138,6 +146,12 @@ impl Vm {
     #[must_use]
     pub fn options(&self) -> &VmOptions {
         &self.options
+    }
+
+    /// The architecture of the machine's image.
+    #[must_use]
+    pub fn architecture(&self) -> Architecture {
+        self.architecture
     }
 
     pub(crate) fn image(&self) -> &OsImage {
@@ -185,6 +199,11 @@ impl Vm {
         UnixStream::connect(self.socket("console")).context("connect to the serial port")
     }
 
+    /// Connects to the port of the QEMU guest agent. The machine must be on, with [`Board::guest_agent`].
+    pub fn connect_guest_agent(&self) -> anyhow::Result<UnixStream> {
+        UnixStream::connect(self.socket("agent")).context("connect to the guest agent's port")
+    }
+
     /// Lets a [`Board::stalled_disk`] respond.
     ///
     /// # Errors
@@ -199,23 +218,31 @@ impl Vm {
 
     /// Replaces the disk with a blank one. The machine must be off.
     pub fn blank_disk(&mut self) -> anyhow::Result<()> {
+        self.replace_disk(self.options.firmware == Firmware::Uefi)
+    }
+
+    fn replace_disk(&mut self, with_image: bool) -> anyhow::Result<()> {
         if self.is_on() {
             bail!("{} is on", self.name());
         }
-        match self.options.firmware {
-            Firmware::Direct => {
-                std::fs::File::create(self.disk())?;
-            }
-            Firmware::Uefi => {
-                copy_sparse(&self.image.disk(), &self.disk())?;
-                std::fs::copy(OVMF_VARIABLES, self.folder.join(UEFI_VARIABLES))?;
-            }
+        if self.has_uefi() {
+            let firmware = platform::uefi_firmware(self.architecture, self.board.secure_boot)?;
+            std::fs::copy(firmware.variables, self.folder.join(UEFI_VARIABLES))?;
         }
-        std::fs::File::options()
-            .write(true)
-            .open(self.disk())?
-            .set_len(self.options.disk_mebibytes << 20)?;
-        Ok(())
+        let (image, disk) = (self.image.disk(), self.disk());
+        match (with_image, self.board.sector_size) {
+            (false, _) => std::fs::File::create(&disk).map(drop)?,
+            (true, SectorSize::Bytes512) => copy_sparse(&image, &disk)?,
+            (true, size) => podium_image::disk::convert(&image, &disk, size)?,
+        }
+        let file = std::fs::File::options().write(true).open(&disk)?;
+        file.set_len(self.options.disk_mebibytes << 20)?;
+        if self.board.random_disk { fill_holes(&file) } else { Ok(()) }
+    }
+
+    /// On arm64, UEFI also starts a directly booted kernel: only then does it get ACPI, which delivers the power button.
+    fn has_uefi(&self) -> bool {
+        self.options.firmware == Firmware::Uefi || self.architecture == Architecture::Arm64
     }
 
     /// Appends kernel parameters for the next direct boot.
@@ -223,10 +250,9 @@ impl Vm {
         self.options.extra_command_line += &format!(" {words}");
     }
 
-    /// Replaces the disk with an all-zero one, regardless of the boot method. The machine must be off.
+    /// Replaces the disk with one that has no image, regardless of the boot method. The machine must be off.
     pub fn empty_disk(&mut self) -> anyhow::Result<()> {
-        self.blank_disk()?;
-        Ok(std::fs::File::create(self.disk())?.set_len(self.options.disk_mebibytes << 20)?)
+        self.replace_disk(false)
     }
 
     /// Saves a PNG screenshot. The machine must be running and have a display.
@@ -263,7 +289,8 @@ impl Vm {
         }
         let mut command = self.qemu()?;
         command.stdin(Stdio::null());
-        self.start(command)
+        self.start(command)?;
+        self.unplug_spare_nics()
     }
 
     fn start(&mut self, mut command: Command) -> anyhow::Result<()> {
@@ -461,125 +488,5 @@ impl Vm {
 
     fn socket(&self, name: &str) -> PathBuf {
         self.sockets.join(format!("{}.{name}", self.options.index))
-    }
-
-    fn qemu(&self) -> anyhow::Result<Command> {
-        let mut command = Command::new(QEMU);
-        command.args(self.arguments());
-        // Wiping commits all guest memory on the host, so only UEFI machines, which reboot for upgrades, do it.
-        if (self.options.firmware, self.options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
-            let file = self.folder.join("eraser");
-            std::fs::write(&file, memory_wipe::program(self.options.memory_mebibytes))
-                .context("write the memory wipe image")?;
-            command.arg("-device").arg(format!("loader,file={}", file.display()));
-        }
-        Ok(command)
-    }
-
-    /// The log is appended to, because a machine restored from a snapshot continues it.
-    fn console_device(&self) -> Option<String> {
-        let [log, socket] =
-            [self.console(), self.socket("console")].map(|it| it.display().to_string());
-        match self.board.serial {
-            Serial::File => Some(format!("file,id=console,append=on,path={log}")),
-            Serial::Socket => Some(format!(
-                "socket,id=console,server=on,wait=off,path={socket},logappend=on,logfile={log}"
-            )),
-            Serial::None => None,
-        }
-    }
-
-    fn arguments(&self) -> Vec<OsString> {
-        let (options, board) = (&self.options, &self.board);
-        let mut all: Vec<OsString> = Vec::new();
-        let mut add = |name: &str, value: String| all.extend([name.into(), value.into()]);
-        // Probing an unused AHCI controller takes an emulated machine almost a second.
-        add("-machine", "q35,sata=off".to_owned());
-        add("-m", options.memory_mebibytes.to_string());
-        add("-smp", options.processors.to_string());
-        add("-display", "none".to_owned());
-        match self.console_device() {
-            Some(device) => {
-                add("-chardev", device);
-                add("-serial", "chardev:console".to_owned());
-            }
-            None => add("-serial", "none".to_owned()),
-        }
-        add("-qmp", format!("unix:{},server=on,wait=off", self.socket("qmp").display()));
-        add("-device", "virtio-rng-pci".to_owned());
-        // A hardware watchdog.
-        add("-device", "i6300esb".to_owned());
-        if options.panic_store {
-            let file = self.folder.join("panics").display().to_string();
-            add(
-                "-object",
-                format!("memory-backend-file,id=panics,mem-path={file},size=256K,share=on"),
-            );
-            add("-device", "acpi-erst,memdev=panics".to_owned());
-        }
-        add(
-            "-netdev",
-            format!(
-                "dgram,id=net0,local.type=unix,local.path={},remote.type=unix,remote.path={}",
-                self.socket("guest").display(),
-                self.socket("switch").display()
-            ),
-        );
-        let mac = MacAddress::of_vm(options.index);
-        // Disable the NIC's iPXE ROM, to boot as server firmware does.
-        let own_driver = if board.netboot.is_some() { ",romfile=" } else { "" };
-        add("-device", format!("{},netdev=net0,mac={mac}{own_driver}", board.card));
-        let own = self.disk();
-        for (index, disk) in std::iter::once(&own).chain(&options.extra_disks).enumerate() {
-            let logged = options.volatile_cache && index == 0;
-            let drive = if logged {
-                write_cache::drive(disk, &self.write_log())
-            } else {
-                // Without unmap, the inode tables that ext4 zeroes would take space on the host.
-                format!("file={},format=raw,discard=unmap", disk.display())
-            };
-            let stall = if board.stalled_disk && index == 0 { STALL } else { "" };
-            add("-drive", format!("if=none,id=disk{index},{drive}{stall}"));
-            // QEMU 7.2 corrupts the write log on write-zeroes requests.
-            let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
-            let bus = if index == 0 { board.bus } else { Bus::Virtio };
-            for device in bus.devices(&format!("disk{index}"), false) {
-                add("-device", format!("{device}{features}"));
-            }
-        }
-        for (name, value) in board.arguments(&self.socket("tpm")) {
-            add(name, value);
-        }
-        if board.offers_config {
-            add("-fw_cfg", format!("name=opt/podium/config,file={}", options.config.display()));
-        }
-        if let Some(name) = self.product_name {
-            add("-smbios", format!("type=1,product={name}"));
-        }
-        if let Some(clock) = self.hardware_clock() {
-            add("-rtc", format!("base={clock}"));
-        }
-        match options.firmware {
-            Firmware::Direct => {
-                add("-kernel", self.image.kernel().display().to_string());
-                add("-initrd", self.image.initramfs().display().to_string());
-                let line = self.image.command_line();
-                add(
-                    "-append",
-                    format!("{line} {}", options.extra_command_line).trim_end().to_owned(),
-                );
-            }
-            Firmware::Uefi => {
-                let variables = self.folder.join(UEFI_VARIABLES);
-                add(
-                    "-drive",
-                    format!("if=pflash,format=raw,unit=0,readonly=on,file={}", board.firmware()),
-                );
-                add("-drive", format!("if=pflash,format=raw,unit=1,file={}", variables.display()));
-            }
-        }
-        all.extend(["-nodefaults", "-no-user-config"].map(OsString::from));
-        all.extend(options.accelerator.arguments().iter().map(OsString::from));
-        all
     }
 }

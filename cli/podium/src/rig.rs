@@ -12,6 +12,7 @@ mod capture;
 pub(crate) mod control;
 mod disk;
 mod fault;
+mod hardware;
 mod list;
 mod network;
 mod snapshot;

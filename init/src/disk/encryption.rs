@@ -14,8 +14,7 @@ use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::{os_image, sealing};
 use serde::{Deserialize, Serialize};
 
-use super::gpt::SECTOR;
-use super::scan;
+use super::scan::{self, KERNEL_SECTOR_BYTES};
 use crate::devices::tpm::{SealedSecret, Tpm, TpmError};
 use crate::modules::{ModuleList, ModuleLoader};
 
@@ -129,8 +128,9 @@ pub(crate) fn open(
     secret: &Secret,
     modules: &mut ModuleLoader,
 ) -> Result<PathBuf, VaultError> {
-    let sectors =
-        ((scan::bytes_of(device) / SECTOR).saturating_sub(OFFSET_SECTORS) / 8).saturating_mul(8);
+    let sectors = ((scan::bytes_of(device) / KERNEL_SECTOR_BYTES).saturating_sub(OFFSET_SECTORS)
+        / 8)
+    .saturating_mul(8);
     let target = Target { kind: "crypt".to_owned(), sectors, text: crypt_table(device, secret) };
     let mapped = control(modules)?.create("state", &target).map_err(VaultError::Map)?;
     Ok(format!("/dev/dm-{}", rustix::fs::minor(mapped)).into())

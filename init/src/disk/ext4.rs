@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 pub(crate) use podium_init::ext4::{BLOCK_BYTES, TemplateError, make, unpack};
-use podium_init::ext4::{resize, set_uuid};
+use podium_init::ext4::{UNFORMATTED, resize, set_uuid};
 use rustix::mount::MountFlags;
 
 use super::scan;
@@ -21,7 +21,7 @@ const SUPERBLOCK_AT: usize = 1024;
 /// Result of probing a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PartitionContents {
-    /// The first block is zeroed.
+    /// The first block is zeroed or starts with [`UNFORMATTED`].
     Empty,
     /// An ext4 file system.
     Ext4,
@@ -37,6 +37,9 @@ pub(crate) fn probe(device: &Path) -> io::Result<PartitionContents> {
 }
 
 fn classify(start: &[u8]) -> PartitionContents {
+    if start.starts_with(UNFORMATTED) {
+        return PartitionContents::Empty;
+    }
     if start.get(SUPERBLOCK_AT + 56..SUPERBLOCK_AT + 58) == Some(&[0x53, 0xEF]) {
         return PartitionContents::Ext4;
     }
@@ -95,5 +98,13 @@ mod tests {
         assert_eq!(classify(&start), PartitionContents::Ext4);
         assert_eq!(classify(&[]), PartitionContents::Empty);
         assert_eq!(classify(&[7; 4096]), PartitionContents::Foreign);
+    }
+
+    #[test]
+    fn marked_partition_is_empty_whatever_follows_the_mark() {
+        let mut start = [0x53, 0xEF].repeat(32 * 1024);
+        assert_eq!(classify(&start), PartitionContents::Ext4);
+        start[..19].copy_from_slice(b"PODIUM-UNFORMATTED\0");
+        assert_eq!(classify(&start), PartitionContents::Empty);
     }
 }

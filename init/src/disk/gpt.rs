@@ -4,15 +4,14 @@
 //! intact. [`Table::regions`] returns the writes in a power-loss-safe order: the header that validates a copy comes last, and the backup is
 //! complete before the primary is touched.
 
-/// The only supported sector size. Disks with 4096-byte sectors are rejected.
-pub(crate) const SECTOR: u64 = 512;
-/// The conventional number of partition entries, which fill 32 sectors.
+use podium_init::slots::SectorSize;
+
+/// The conventional number of partition entries.
 const ENTRIES: usize = 128;
 const ENTRY_BYTES: usize = 128;
-const ENTRY_SECTORS: u64 = 32;
 const HEADER_BYTES: usize = 92;
-/// Partitions are aligned to 1 MiB.
-const ALIGN: u64 = 2048;
+/// Partition alignment.
+const ALIGN_BYTES: u64 = 1 << 20;
 
 /// The EFI system partition's type.
 pub(crate) const ESP_TYPE: Guid =
@@ -61,6 +60,8 @@ pub(crate) struct Partition {
 /// A GPT partition table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
+    /// The unit of all sector numbers.
+    pub(crate) sector_size: SectorSize,
     /// Disk GUID.
     pub(crate) disk: Guid,
     /// Sorted by partition number.
@@ -79,17 +80,18 @@ pub(crate) enum TableCopy {
 /// The first and last sectors of a disk, which contain the two tables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskEnds<'a> {
-    /// At least the first 34 sectors.
+    /// At least the first 24 KiB.
     pub(crate) head: &'a [u8],
-    /// At least the last 33 sectors.
+    /// At least the last 20 KiB.
     pub(crate) tail: &'a [u8],
 }
 
 impl Table {
     /// Parses the primary table, falling back to the backup. Also returns which was used, because the kernel reads only the primary.
-    pub(crate) fn read(ends: DiskEnds<'_>) -> Option<(Self, TableCopy)> {
+    pub(crate) fn read(ends: DiskEnds<'_>, sector_size: SectorSize) -> Option<(Self, TableCopy)> {
+        let offset = |sectors| offset(sector_size, sectors);
         let head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
-        let primary = parse(head(1, offset(1))?, head, 1);
+        let primary = parse(head(1, offset(1))?, head, 1, sector_size);
         if let Some(table) = primary {
             return Some((table, TableCopy::Primary));
         }
@@ -100,29 +102,42 @@ impl Table {
             let back = own.checked_sub(lba)?;
             slice(ends.tail, header_at.checked_sub(offset(back))?, length)
         };
-        parse(header, entries, own).map(|table| (table, TableCopy::Backup))
+        parse(header, entries, own, sector_size).map(|table| (table, TableCopy::Backup))
     }
 
     /// Returns the free space after the last partition, for a new partition or for growing STATE: its first and last sector, both aligned.
-    pub(crate) fn free_end(&self, disk_sectors: u64) -> (u64, u64) {
+    pub(crate) fn free_end(&self, disk_bytes: u64) -> (u64, u64) {
+        let size = self.sector_size;
+        let align = size.sectors(ALIGN_BYTES);
         let used = self.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
         let first =
-            used.saturating_add(1).max(ALIGN).checked_next_multiple_of(ALIGN).unwrap_or(u64::MAX);
-        let last = (disk_sectors.saturating_sub(ENTRY_SECTORS + 1) / ALIGN).saturating_mul(ALIGN);
-        (first, last.saturating_sub(1))
+            used.saturating_add(1).max(align).checked_next_multiple_of(align).unwrap_or(u64::MAX);
+        let usable = disk_bytes.saturating_sub(size.offset(self.entry_sectors().saturating_add(1)));
+        let end = (usable / ALIGN_BYTES).saturating_mul(align);
+        (first, end.saturating_sub(1))
+    }
+
+    /// Returns the byte offset of each partition.
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = u64> {
+        self.partitions.iter().map(|partition| self.sector_size.offset(partition.first))
+    }
+
+    fn entry_sectors(&self) -> u64 {
+        self.sector_size.sectors((ENTRIES * ENTRY_BYTES) as u64)
     }
 
     /// Returns the ordered writes that store the table. The caller must sync the disk at each [`Region::Sync`].
-    pub(crate) fn regions(&self, disk_sectors: u64) -> Vec<Region> {
+    pub(crate) fn regions(&self, disk_bytes: u64) -> Vec<Region> {
+        let disk_sectors = self.sector_size.sectors(disk_bytes);
         let entries = self.entries();
         let last = disk_sectors.saturating_sub(1);
-        let backup_entries = last.saturating_sub(ENTRY_SECTORS);
+        let backup_entries = last.saturating_sub(self.entry_sectors());
         let mut backup = entries.clone();
         backup.extend_from_slice(&self.header(&entries, last, 1, backup_entries, disk_sectors));
         vec![
             Region::Write { sector: backup_entries, bytes: backup },
             Region::Sync,
-            Region::Write { sector: 0, bytes: protective_mbr(disk_sectors) },
+            Region::Write { sector: 0, bytes: protective_mbr(self.sector_size, disk_sectors) },
             Region::Write { sector: 2, bytes: entries.clone() },
             Region::Sync,
             Region::Write { sector: 1, bytes: self.header(&entries, 1, last, 2, disk_sectors) },
@@ -155,14 +170,15 @@ impl Table {
         entries_at: u64,
         disk_sectors: u64,
     ) -> Vec<u8> {
-        let mut header = vec![0u8; offset(1)];
+        let mut header = vec![0u8; offset(self.sector_size, 1)];
+        let first_usable = self.entry_sectors().saturating_add(2);
         put(&mut header, 0, b"EFI PART");
         put(&mut header, 8, &[0, 0, 1, 0]);
         put(&mut header, 12, &u32::try_from(HEADER_BYTES).unwrap_or_default().to_le_bytes());
         put(&mut header, 24, &own.to_le_bytes());
         put(&mut header, 32, &other.to_le_bytes());
-        put(&mut header, 40, &(ENTRY_SECTORS + 2).to_le_bytes());
-        put(&mut header, 48, &disk_sectors.saturating_sub(ENTRY_SECTORS + 2).to_le_bytes());
+        put(&mut header, 40, &first_usable.to_le_bytes());
+        put(&mut header, 48, &disk_sectors.saturating_sub(first_usable).to_le_bytes());
         put(&mut header, 56, &self.disk.0);
         put(&mut header, 72, &entries_at.to_le_bytes());
         put(&mut header, 80, &u32::try_from(ENTRIES).unwrap_or_default().to_le_bytes());
@@ -193,12 +209,13 @@ fn parse<'a>(
     header: &[u8],
     entries: impl Fn(u64, usize) -> Option<&'a [u8]>,
     own: u64,
+    sector_size: SectorSize,
 ) -> Option<Table> {
     if !header.starts_with(b"EFI PART") || u64_at(header, 24)? != own {
         return None;
     }
     let size = usize::try_from(u32_at(header, 12)?).ok()?;
-    let mut summed = slice(header, 0, size.clamp(HEADER_BYTES, offset(1)))?.to_vec();
+    let mut summed = slice(header, 0, size.clamp(HEADER_BYTES, offset(sector_size, 1)))?.to_vec();
     put(&mut summed, 16, &[0; 4]);
     if crc32(&summed) != u32_at(header, 16)? {
         return None;
@@ -233,12 +250,12 @@ fn parse<'a>(
             });
         }
     }
-    Some(Table { disk, partitions })
+    Some(Table { sector_size, disk, partitions })
 }
 
 /// Builds the protective MBR, whose single partition covers the disk so that legacy tools leave it alone.
-fn protective_mbr(disk_sectors: u64) -> Vec<u8> {
-    let mut sector = vec![0u8; offset(1)];
+fn protective_mbr(sector_size: SectorSize, disk_sectors: u64) -> Vec<u8> {
+    let mut sector = vec![0u8; offset(sector_size, 1)];
     let length = u32::try_from(disk_sectors.saturating_sub(1)).unwrap_or(u32::MAX);
     put(&mut sector, 446, &[0, 0, 2, 0, 0xEE, 0xFF, 0xFF, 0xFF, 1, 0, 0, 0]);
     put(&mut sector, 458, &length.to_le_bytes());
@@ -246,8 +263,8 @@ fn protective_mbr(disk_sectors: u64) -> Vec<u8> {
     sector
 }
 
-fn offset(sectors: u64) -> usize {
-    usize::try_from(sectors.saturating_mul(SECTOR)).unwrap_or(usize::MAX)
+fn offset(sector_size: SectorSize, sectors: u64) -> usize {
+    usize::try_from(sector_size.offset(sectors)).unwrap_or(usize::MAX)
 }
 
 fn slice(bytes: &[u8], at: usize, length: usize) -> Option<&[u8]> {
@@ -279,15 +296,16 @@ fn crc32(bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    const SECTORS: u64 = 1 << 21;
+    const DISK_BYTES: u64 = 1 << 30;
+    const MIB: u64 = 1 << 20;
 
-    fn table() -> Table {
-        let partition = |number, kind, first, last| Partition {
+    fn table(sector_size: SectorSize) -> Table {
+        let partition = |number, kind, start: u64, end: u64| Partition {
             number,
             kind,
             id: Guid([u8::try_from(number).expect("small"); 16]),
-            first,
-            last,
+            first: sector_size.sectors(start * MIB),
+            last: sector_size.sectors(end * MIB) - 1,
             attributes: 0,
             name: {
                 let mut name: Vec<u16> = "PODIUM".encode_utf16().collect();
@@ -296,11 +314,9 @@ mod tests {
             },
         };
         Table {
+            sector_size,
             disk: Guid([9; 16]),
-            partitions: vec![
-                partition(1, ESP_TYPE, 2048, 264_191),
-                partition(2, STATE_TYPE, 264_192, 1_312_767),
-            ],
+            partitions: vec![partition(1, ESP_TYPE, 1, 129), partition(2, STATE_TYPE, 129, 641)],
         }
     }
 
@@ -308,84 +324,94 @@ mod tests {
     fn written(table: &Table, steps: usize) -> (Vec<u8>, Vec<u8>) {
         let mut head = vec![0u8; 1 << 20];
         let mut tail = vec![0u8; 1 << 20];
-        let tail_at = SECTORS - 2048;
-        for region in table.regions(SECTORS).into_iter().take(steps) {
+        for region in table.regions(DISK_BYTES).into_iter().take(steps) {
             if let Region::Write { sector, bytes } = region {
-                if sector < 2048 {
-                    put(&mut head, offset(sector), &bytes);
-                } else {
-                    put(&mut tail, offset(sector - tail_at), &bytes);
-                }
+                let at = offset(table.sector_size, sector);
+                put(if at < 1 << 20 { &mut head } else { &mut tail }, at % (1 << 20), &bytes);
             }
         }
         (head, tail)
     }
 
     #[test]
-    fn partition_table_round_trips() {
-        let (head, tail) = written(&table(), usize::MAX);
-        assert_eq!(
-            Table::read(DiskEnds { head: &head, tail: &tail }),
-            Some((table(), TableCopy::Primary))
-        );
+    fn partition_table_round_trips_only_with_its_sector_size() {
+        for size in SectorSize::ALL {
+            let (head, tail) = written(&table(size), usize::MAX);
+            for read_as in SectorSize::ALL {
+                assert_eq!(
+                    Table::read(DiskEnds { head: &head, tail: &tail }, read_as),
+                    (read_as == size).then(|| (table(size), TableCopy::Primary))
+                );
+            }
+        }
     }
 
     #[test]
     fn read_falls_back_to_backup_if_primary_is_corrupt() {
-        let (mut head, tail) = written(&table(), usize::MAX);
-        put(&mut head, 512 + 20, &[1]);
-        put(&mut head, 1024, &[1]);
-        assert_eq!(
-            Table::read(DiskEnds { head: &head, tail: &tail }),
-            Some((table(), TableCopy::Backup))
-        );
+        for size in SectorSize::ALL {
+            let (mut head, tail) = written(&table(size), usize::MAX);
+            put(&mut head, offset(size, 1) + 20, &[1]);
+            put(&mut head, offset(size, 2), &[1]);
+            assert_eq!(
+                Table::read(DiskEnds { head: &head, tail: &tail }, size),
+                Some((table(size), TableCopy::Backup))
+            );
+        }
     }
 
     #[test]
     fn table_survives_power_loss_between_any_two_writes() {
-        let whole = table().regions(SECTORS).len();
-        for steps in 1..=whole {
-            let (head, tail) = written(&table(), steps);
-            let found = Table::read(DiskEnds { head: &head, tail: &tail }).map(|(table, _)| table);
-            assert_eq!(found, Some(table()), "after {steps} steps");
+        for size in SectorSize::ALL {
+            for steps in 1..=table(size).regions(DISK_BYTES).len() {
+                let (head, tail) = written(&table(size), steps);
+                let found = Table::read(DiskEnds { head: &head, tail: &tail }, size);
+                assert_eq!(found.map(|(table, _)| table), Some(table(size)), "after {steps} steps");
+            }
         }
     }
 
     #[test]
     fn blank_disk_has_no_table() {
         let zero = vec![0u8; 1 << 20];
-        assert_eq!(Table::read(DiskEnds { head: &zero, tail: &zero }), None);
+        for size in SectorSize::ALL {
+            assert_eq!(Table::read(DiskEnds { head: &zero, tail: &zero }, size), None);
+        }
     }
 
     #[test]
-    fn table_is_readable_by_sfdisk() {
+    fn table_is_readable_by_fdisk() {
         use std::os::unix::fs::FileExt as _;
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("disk.raw");
-        let file = std::fs::File::create(&path).expect("made");
-        file.set_len(SECTORS * SECTOR).expect("sized");
-        for region in table().regions(SECTORS) {
-            if let Region::Write { sector, bytes } = region {
-                file.write_all_at(&bytes, sector * SECTOR).expect("written");
+        for size in SectorSize::ALL {
+            let file = tempfile::NamedTempFile::new().expect("a file");
+            file.as_file().set_len(DISK_BYTES).expect("sized");
+            for region in table(size).regions(DISK_BYTES) {
+                if let Region::Write { sector, bytes } = region {
+                    file.as_file().write_all_at(&bytes, size.offset(sector)).expect("written");
+                }
             }
+            let output = std::process::Command::new("sh")
+                .args(["-c", r#"printf 'v\np\nq\n' | fdisk -b "$0" "$1""#, &size.to_string()])
+                .arg(file.path())
+                .output()
+                .expect("fdisk runs");
+            assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(report.contains("No errors detected"), "{report}");
+            assert!(report.contains("128M EFI System"), "{report}");
         }
-        let output = std::process::Command::new("sfdisk")
-            .arg("--verify")
-            .arg(&path)
-            .output()
-            .expect("sfdisk runs");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned()
-            + &String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains("No errors detected"), "{said}");
     }
 
     #[test]
     fn free_space_is_aligned_and_excludes_backup_table() {
-        let (first, last) = table().free_end(SECTORS);
-        assert_eq!((first, (last + 1) % ALIGN), (1_312_768, 0));
-        assert!(last < SECTORS - 33);
-        let empty = Table { disk: Guid::default(), partitions: Vec::new() };
-        assert_eq!(empty.free_end(SECTORS).0, 2048);
+        for size in SectorSize::ALL {
+            let in_bytes = |(first, last)| (size.offset(first), size.offset(last + 1));
+            assert_eq!(in_bytes(table(size).free_end(DISK_BYTES)), (641 * MIB, 1023 * MIB));
+            let empty = Table { partitions: Vec::new(), ..table(size) };
+            let backup_bytes = 16 * 1024 + size.bytes();
+            assert_eq!(in_bytes(empty.free_end(DISK_BYTES + backup_bytes)), (MIB, DISK_BYTES));
+            let shorter = DISK_BYTES + backup_bytes - size.bytes();
+            assert_eq!(in_bytes(empty.free_end(shorter)), (MIB, 1023 * MIB));
+        }
     }
 
     #[test]
@@ -395,10 +421,9 @@ mod tests {
 
     #[test]
     fn partition_ending_at_the_largest_sector_leaves_no_free_space() {
-        let mut table =
-            crate::disk::partition_table::new(1 << 21, &[(STATE_TYPE, STATE_NAME, None)]);
-        table.partitions[0].last = u64::MAX;
-        let (first, last) = table.free_end(1 << 21);
+        let mut table = table(SectorSize::Bytes512);
+        table.partitions[1].last = u64::MAX;
+        let (first, last) = table.free_end(DISK_BYTES);
         assert!(first > last);
     }
 }

@@ -5,17 +5,20 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use super::gpt::{Guid, Partition, Region, SECTOR, Table};
+use podium_init::slots::SectorSize;
+
+use super::gpt::{Guid, Partition, Region, Table};
 use super::{ioctl, scan};
 
-/// A partition to create: type, name, and size in sectors (`None` for all remaining space).
+/// A partition to create: type, name, and size in bytes (`None` for all remaining space).
 pub(crate) type PartitionSpec<'a> = (Guid, &'a str, Option<u64>);
 
 /// Builds a table with consecutive partitions and random GUIDs.
-pub(crate) fn new(disk_sectors: u64, wanted: &[PartitionSpec<'_>]) -> Table {
-    let mut table = Table { disk: random_guid(), partitions: Vec::new() };
-    for (number, (kind, name, sectors)) in (1..).zip(wanted) {
-        let (first, end) = table.free_end(disk_sectors);
+pub(crate) fn new(sector_size: SectorSize, disk_bytes: u64, wanted: &[PartitionSpec<'_>]) -> Table {
+    let mut table = Table { sector_size, disk: random_guid(), partitions: Vec::new() };
+    for (number, (kind, name, bytes)) in (1..).zip(wanted) {
+        let sectors = bytes.map(|bytes| sector_size.sectors(bytes));
+        let (first, end) = table.free_end(disk_bytes);
         table.partitions.push(Partition {
             number,
             kind: *kind,
@@ -30,12 +33,12 @@ pub(crate) fn new(disk_sectors: u64, wanted: &[PartitionSpec<'_>]) -> Table {
 }
 
 /// Writes the primary and backup tables and makes the kernel reread them.
-pub(crate) fn write(path: &str, table: &Table, disk_sectors: u64) -> io::Result<()> {
+pub(crate) fn write(path: &str, table: &Table, disk_bytes: u64) -> io::Result<()> {
     let disk = File::options().read(true).write(true).open(path)?;
-    for region in table.regions(disk_sectors) {
+    for region in table.regions(disk_bytes) {
         match region {
             Region::Write { sector, bytes } => {
-                disk.write_all_at(&bytes, sector.saturating_mul(SECTOR))?;
+                disk.write_all_at(&bytes, table.sector_size.offset(sector))?;
             }
             Region::Sync => disk.sync_all()?,
         }

@@ -6,8 +6,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use podium_init::hardware::{self, Drive};
+use podium_init::slots::SectorSize;
 
-use super::gpt::{DiskEnds, ESP_TYPE, SECTOR, Table};
+use super::gpt::{DiskEnds, ESP_TYPE, Table};
 use super::media;
 use super::selection::{Contents, Disk};
 use crate::hardware_wait;
@@ -15,6 +16,8 @@ use crate::hardware_wait;
 /// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and common file
 /// systems.
 pub(super) const END_BYTES: u64 = 1 << 20;
+/// The unit of sizes in sysfs and in device mapper tables, on every disk.
+pub(super) const KERNEL_SECTOR_BYTES: u64 = 512;
 const BLOCK: &str = "/sys/class/block";
 
 /// Returns all writable, non-removable whole disks, sorted by name. Other drives are unsuitable for STATE.
@@ -30,21 +33,27 @@ pub(crate) fn drives() -> Vec<(Drive, Disk)> {
 
 fn disk(drive: &Drive) -> Option<Disk> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-    let (path, sectors) = (drive.path.clone(), drive.bytes / SECTOR);
-    let contents = if drive.sector_bytes() == Some(SECTOR) {
-        contents(&path, sectors).unwrap_or_else(|error| {
+    let (path, bytes) = (drive.path.clone(), drive.bytes);
+    let sector_size = sector_size(drive);
+    let contents = match &sector_size {
+        Ok(size) => contents(&path, bytes, *size).unwrap_or_else(|error| {
             Some(Contents::Foreign(format!("it cannot be read: {error}")))
-        })?
-    } else {
-        Contents::Foreign("its sector size is not 512 bytes".to_owned())
+        })?,
+        Err(reason) => Contents::Foreign(reason.clone()),
     };
-    Some(Disk { path, sectors, contents })
+    Some(Disk { path, bytes, sector_size: sector_size.unwrap_or_default(), contents })
+}
+
+/// Returns a drive's logical sector size, or why it is unsupported.
+pub(crate) fn sector_size(drive: &Drive) -> Result<SectorSize, String> {
+    let bytes = drive.sector_bytes().unwrap_or_default();
+    SectorSize::from_bytes(bytes)
+        .ok_or_else(|| format!("its sectors have {bytes} bytes, and Podium needs 512 or 4096"))
 }
 
 /// Classifies a disk. Returns `None` for an installer or NoCloud medium.
-fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
+fn contents(path: &str, bytes: u64, sector_size: SectorSize) -> io::Result<Option<Contents>> {
     let file = fs::File::open(path)?;
-    let bytes = sectors.saturating_mul(SECTOR);
     let length = END_BYTES.min(bytes);
     let read = |at: u64| -> io::Result<Vec<u8>> {
         let mut buffer = vec![0; usize::try_from(length).unwrap_or_default()];
@@ -52,13 +61,19 @@ fn contents(path: &str, sectors: u64) -> io::Result<Option<Contents>> {
         Ok(buffer)
     };
     let (head, tail) = (read(0)?, read(bytes.saturating_sub(length))?);
-    Ok((!media::is_medium(&head)).then(|| classify(&head, &tail)))
+    Ok((!media::is_medium(&head)).then(|| classify(&head, &tail, sector_size)))
 }
 
 /// Classifies a disk by its first and last bytes.
-fn classify(head: &[u8], tail: &[u8]) -> Contents {
-    if let Some((table, copy)) = Table::read(DiskEnds { head, tail }) {
+fn classify(head: &[u8], tail: &[u8], sector_size: SectorSize) -> Contents {
+    let read = |size| Table::read(DiskEnds { head, tail }, size);
+    if let Some((table, copy)) = read(sector_size) {
         return Contents::Partitioned(table, copy);
+    }
+    if let Some(other) = SectorSize::ALL.into_iter().find(|size| read(*size).is_some()) {
+        return Contents::Foreign(format!(
+            "a partition table for {other}-byte sectors, but its sectors have {sector_size} bytes"
+        ));
     }
     let zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     if zero(head) && zero(tail) {
@@ -86,7 +101,7 @@ pub(crate) fn bytes_of(device: &Path) -> u64 {
         .trim()
         .parse::<u64>()
         .unwrap_or_default()
-        .saturating_mul(SECTOR)
+        .saturating_mul(KERNEL_SECTOR_BYTES)
 }
 
 /// Returns a partition's PARTUUID from sysfs.
@@ -126,6 +141,7 @@ mod tests {
 
     #[test]
     fn nonzero_byte_at_either_end_marks_disk_foreign() {
+        let classify = |head: &[u8], tail: &[u8]| classify(head, tail, SectorSize::Bytes512);
         let zero = vec![0u8; 1 << 20];
         assert_eq!(classify(&zero, &zero), Contents::Blank);
         let mut marked = zero.clone();
@@ -138,5 +154,19 @@ mod tests {
             classify(&zero, &marked),
             Contents::Foreign("its last megabyte is not empty".to_owned())
         );
+    }
+
+    #[test]
+    fn partition_table_for_another_sector_size_is_reported() {
+        use crate::disk::gpt::Region;
+        let mut disk = vec![0u8; 1 << 20];
+        let table = crate::disk::partition_table::new(SectorSize::Bytes512, 1 << 20, &[]);
+        for region in table.regions(1 << 20) {
+            if let Region::Write { sector, bytes } = region {
+                disk[sector as usize * 512..][..bytes.len()].copy_from_slice(&bytes);
+            }
+        }
+        let reason = "a partition table for 512-byte sectors, but its sectors have 4096 bytes";
+        assert_eq!(classify(&disk, &disk, SectorSize::Bytes4096), Contents::Foreign(reason.into()));
     }
 }

@@ -4,19 +4,22 @@
 //! the only disk. Blank means that both ends are zeroed; partition tables, boot sectors and nearly all file systems have a signature there.
 //! Even a named disk is rejected if it is not blank, because device names can change and data loss is permanent.
 
+use podium_init::slots::SectorSize;
+
 use super::gpt::{STATE_TYPE, Table, TableCopy};
 
 /// STATE must hold at least the template's file system.
-pub(crate) const STATE_SECTORS_MIN: u64 = 1 << 20;
+pub(crate) const STATE_BYTES_MIN: u64 = 512 << 20;
 /// Growing by less than this is not worth a write.
-const GROW_SECTORS_MIN: u64 = 1 << 15;
+const GROW_BYTES_MIN: u64 = 16 << 20;
 
 /// The properties of a disk that selection depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Disk {
     /// Device path, such as `/dev/vda`.
     pub(crate) path: String,
-    pub(crate) sectors: u64,
+    pub(crate) bytes: u64,
+    pub(crate) sector_size: SectorSize,
     pub(crate) contents: Contents,
 }
 
@@ -29,6 +32,16 @@ pub(crate) enum Contents {
     Partitioned(Table, TableCopy),
     /// Unrecognized data, with a short description.
     Foreign(String),
+}
+
+impl Contents {
+    /// Describes a disk that is not blank, for an error message.
+    pub(crate) fn describe(&self) -> &str {
+        match self {
+            Self::Foreign(what) => what,
+            Self::Partitioned(..) | Self::Blank => "it has partitions",
+        }
+    }
 }
 
 /// Result of STATE disk selection.
@@ -112,8 +125,9 @@ fn use_partition((disk, table, number): (&Disk, &Table, u32)) -> Decision {
         .iter()
         .find(|partition| partition.number == number)
         .map_or(0, |partition| partition.last);
-    let (_, limit) = table.free_end(disk.sectors);
-    let grow = end == last_of_all && limit >= end.saturating_add(GROW_SECTORS_MIN);
+    let (_, limit) = table.free_end(disk.bytes);
+    let grow =
+        end == last_of_all && table.sector_size.offset(limit.saturating_sub(end)) >= GROW_BYTES_MIN;
     let repair = matches!(disk.contents, Contents::Partitioned(_, TableCopy::Backup));
     Decision::Use {
         disk: disk.path.clone(),
@@ -154,11 +168,11 @@ fn make_on_named_disk(disks: &[Disk], named: &str) -> Decision {
 fn make_if_blank(disk: &Disk, although: &str) -> Decision {
     let path = &disk.path;
     match &disk.contents {
-        Contents::Blank if disk.sectors >= STATE_SECTORS_MIN + 4096 => {
+        Contents::Blank if disk.bytes >= STATE_BYTES_MIN + (2 << 20) => {
             Decision::Make { disk: path.clone() }
         }
         Contents::Blank => {
-            let mib = disk.sectors / 2048;
+            let mib = disk.bytes >> 20;
             Decision::Refuse {
                 reason: format!(
                     "{path} is too small for STATE: {mib} MiB, at least 514 are needed"
@@ -188,7 +202,7 @@ mod tests {
     const GIB: u64 = 1 << 21;
 
     fn disk(path: &str, contents: Contents) -> Disk {
-        Disk { path: path.to_owned(), sectors: 4 * GIB, contents }
+        Disk { path: path.to_owned(), bytes: 4 << 30, sector_size: SectorSize::Bytes512, contents }
     }
 
     fn partitioned(kinds: &[(Guid, u64, u64)]) -> Contents {
@@ -202,7 +216,11 @@ mod tests {
             name: Vec::new(),
         });
         Contents::Partitioned(
-            Table { disk: Guid::default(), partitions: partitions.collect() },
+            Table {
+                sector_size: SectorSize::Bytes512,
+                disk: Guid::default(),
+                partitions: partitions.collect(),
+            },
             TableCopy::Primary,
         )
     }
@@ -343,8 +361,7 @@ mod tests {
 
     #[test]
     fn undersized_disk_is_rejected() {
-        let small =
-            Disk { path: "/dev/vda".to_owned(), sectors: 2048 * 100, contents: Contents::Blank };
+        let small = Disk { bytes: 100 << 20, ..disk("/dev/vda", Contents::Blank) };
         assert_eq!(
             refused(boot(&[small], None)),
             "/dev/vda is too small for STATE: 100 MiB, at least 514 are needed"

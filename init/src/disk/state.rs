@@ -284,9 +284,9 @@ fn create_directories() {
 }
 
 fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
-    let sectors = disks.iter().find(|disk| disk.path == path).map_or(0, |disk| disk.sectors);
-    let new = partition_table::new(sectors, &[(STATE_TYPE, STATE_NAME, None)]);
-    partition_table::write(path, &new, sectors)
+    let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return Ok(()) };
+    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STATE_TYPE, STATE_NAME, None)]);
+    partition_table::write(path, &new, disk.bytes)
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }
 
@@ -305,6 +305,6 @@ fn rewrite_table(
             partition.last = last.unwrap_or(partition.last);
         }
     }
-    partition_table::write(path, &new, disk.sectors)
+    partition_table::write(path, &new, disk.bytes)
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }

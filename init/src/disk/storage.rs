@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use podium_init::config::Storage;
 
 use super::ext4::{self, PartitionContents};
-use super::gpt::{SECTOR, STORAGE_TYPE};
-use super::selection::{Contents, Disk, STATE_SECTORS_MIN};
+use super::gpt::STORAGE_TYPE;
+use super::selection::{Contents, Disk, STATE_BYTES_MIN};
 use super::{partition_table, scan};
 use crate::console::chain;
 use crate::hardware_wait;
@@ -67,16 +67,14 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
     }
     let (_, disk) = drives
         .iter()
-        .filter(|(_, disk)| {
-            disk.contents == Contents::Blank && disk.sectors > STATE_SECTORS_MIN * 2
-        })
+        .filter(|(_, disk)| disk.contents == Contents::Blank && disk.bytes > STATE_BYTES_MIN * 2)
         .find(|(drive, _)| storage.disk.selects(drive))
         .ok_or("no disk has this name, and the selector matches no blank disk larger than 1 GiB")?;
-    let new = partition_table::new(disk.sectors, &[(STORAGE_TYPE, &storage.name, None)]);
-    let start =
-        new.partitions.first().map_or(0, |partition| partition.first.saturating_mul(SECTOR));
+    let new =
+        partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, &storage.name, None)]);
+    let start = new.offsets().next().unwrap_or_default();
     partition_table::zero(Path::new(&disk.path), start, scan::END_BYTES)
-        .and_then(|()| partition_table::write(&disk.path, &new, disk.sectors))
+        .and_then(|()| partition_table::write(&disk.path, &new, disk.bytes))
         .map_err(|error| format!("writing to {}: {error}", disk.path))?;
     Ok(scan::partition_device(&disk.path, 1))
 }

@@ -10,18 +10,17 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+use podium_init::hardware::Drive;
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
 use podium_init::slots::{BootCounter, Partition, Rename};
 
 use crate::console::chain;
 use crate::disk::ext4::{self, BLOCK_BYTES};
-use crate::disk::gpt::{ESP_TYPE, SECTOR, STATE_NAME, STATE_TYPE};
+use crate::disk::gpt::{ESP_TYPE, STATE_NAME, STATE_TYPE};
 use crate::disk::{partition_table, scan};
 use crate::esp;
 use crate::release::Release;
 
-/// An EFI system partition with the boot manager and no image, in the same format as the STATE template.
-const TEMPLATE: &str = "/lib/podium/esp.template";
 /// Path of the OS image on the installer medium.
 const IMAGE: &str = "podium.efi";
 /// Bytes zeroed at the start of each partition, covering FAT tables and directories and any file system signature.
@@ -49,16 +48,18 @@ pub(crate) fn run() -> ExitCode {
 fn install(path: &str, image: &Path) -> io::Result<()> {
     let (disk, image) = (Path::new(path), File::open(image)?);
     let version = version_of(&image)?;
-    let template = fs::read(TEMPLATE)?;
+    let drive = Drive { path: path.to_owned(), bytes: scan::bytes_of(disk), ..Drive::default() };
+    let sector_size = scan::sector_size(&drive).map_err(io::Error::other)?;
+    let template = fs::read(sector_size.esp_template())?;
     let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
-    let sectors = scan::bytes_of(disk) / SECTOR;
-    let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES / SECTOR));
-    let new = partition_table::new(sectors, &[esp, (STATE_TYPE, STATE_NAME, None)]);
-    let start = new.partitions.first().map_or(0, |esp| esp.first.saturating_mul(SECTOR));
+    let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES));
+    let new =
+        partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)]);
+    let start = new.offsets().next().unwrap_or_default();
 
     partition_table::blank(disk)?;
-    for partition in &new.partitions {
-        partition_table::zero(disk, partition.first.saturating_mul(SECTOR), CLEARED_BYTES)?;
+    for offset in new.offsets() {
+        partition_table::zero(disk, offset, CLEARED_BYTES)?;
     }
     let file = File::options().write(true).open(disk)?;
     for (number, block) in blocks {
@@ -73,7 +74,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
         slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
-    partition_table::write(path, &new, sectors)
+    partition_table::write(path, &new, drive.bytes)
 }
 
 /// Returns the image's version, which must be the running one: the boot manager and TPM policy come from the running image.

@@ -11,7 +11,8 @@ use rustix::fs::Advice;
 use super::directory::Name;
 use super::fat32::{FatError, ReadAt, SECTOR_BYTES, Volume};
 use super::plan::{self, NoSpace, Step};
-use super::{LOADER, Rename, Slot, chosen};
+use super::{Rename, Slot, chosen, loader_path};
+use crate::Architecture;
 use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
 /// Chunk size for copying and verification.
@@ -36,7 +37,7 @@ pub enum SlotsError {
     #[error("{0} runs")]
     AlreadyRunning(OsImageId),
     /// There is no boot manager where the firmware looks for it.
-    #[error("the partition has no {LOADER}")]
+    #[error("the partition has no {}", loader_path(Architecture::HOST))]
     NoLoader,
     #[error("writing to the partition")]
     Write(#[source] io::Error),
@@ -111,7 +112,8 @@ impl Partition {
 
     /// Replaces the boot manager, unless it is unchanged. After an error, either the old or the new one is intact.
     pub fn replace_loader(&mut self, loader: &[u8]) -> Result<bool, SlotsError> {
-        let (folder, name) = self.volume.file(LOADER).ok_or(SlotsError::NoLoader)?;
+        let path = loader_path(Architecture::HOST);
+        let (folder, name) = self.volume.file(&path).ok_or(SlotsError::NoLoader)?;
         let mut known = Vec::new();
         let known_bytes = self
             .reader(&name)?

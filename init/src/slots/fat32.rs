@@ -2,6 +2,8 @@
 //!
 //! A cluster counts as allocated only if it is reachable from a directory entry. Clusters orphaned by a power loss are therefore free, and
 //! space cannot leak.
+//!
+//! Sector numbers count 512 bytes on every disk. A write of 512 bytes is atomic within a 4096-byte sector too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -9,7 +11,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 
 use super::directory::{self, Entry, Kind, Name};
-use super::{FOLDER, Slot, read_name};
+use super::{FOLDER, SectorSize, Slot, read_name};
 use crate::os_image::{BuildId, HEAD_BYTES, Manifest, OsImageId};
 
 pub(super) const SECTOR_BYTES: u64 = 512;
@@ -134,9 +136,12 @@ impl Volume {
             let boot = boot.as_slice();
             move |at| number(boot, at, length)
         });
-        let (per_cluster, reserved, copies) = (byte(13), short(14), byte(16));
-        let (sectors, table_sectors) = (long(32), long(36));
-        let is_fat32 = short(510) == 0xAA55 && short(11) == SECTOR_BYTES && short(22) == 0;
+        let sector_size = SectorSize::from_bytes(short(11)).ok_or(FatError::Foreign)?;
+        let [per_cluster, reserved, sectors, table_sectors, fs_info_at] =
+            [byte(13), short(14), long(32), long(36), short(48)]
+                .map(|count| sector_size.offset(count) / SECTOR_BYTES);
+        let copies = byte(16);
+        let is_fat32 = short(510) == 0xAA55 && short(22) == 0;
         let clusters_at = reserved.saturating_add(copies.saturating_mul(table_sectors));
         let clusters = sectors.saturating_sub(clusters_at).checked_div(per_cluster).unwrap_or(0);
         let table_is_whole =
@@ -152,9 +157,9 @@ impl Volume {
         }
         let table = read_sectors(disk, reserved, table_sectors)?;
         let links = table.as_chunks::<4>().0.iter().map(|link| u32::from_le_bytes(*link));
-        let fs_info = read_sectors(disk, short(48), 1)?;
+        let fs_info = read_sectors(disk, fs_info_at, 1)?;
         let is_information =
-            short(48) > 0 && short(48) < reserved && fs_info.starts_with(FSINFO_SIGNATURE);
+            fs_info_at > 0 && fs_info_at < reserved && fs_info.starts_with(FSINFO_SIGNATURE);
         let root = u32::try_from(long(44)).unwrap_or_default();
         let volume = Self {
             sectors_per_cluster: per_cluster,
@@ -162,7 +167,7 @@ impl Volume {
                 .map(|copy| reserved.saturating_add(copy.saturating_mul(table_sectors)))
                 .collect(),
             clusters_at,
-            fs_info: is_information.then_some((short(48), fs_info)),
+            fs_info: is_information.then_some((fs_info_at, fs_info)),
             links: links.collect(),
             used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::fat32::Volume;
 use super::plan::Step;
 use super::*;
+use crate::Architecture;
 use crate::os_image::{BuildId, Manifest};
 use disk::Disk;
 
@@ -21,6 +22,8 @@ const PARTITION_BYTES: usize = 70 << 20;
 const BOOT_MANAGER: &[u8] = b"a boot manager";
 const CONFIG: &[u8] = b"kind: MachineConfig\n";
 
+static LOADER: LazyLock<String> = LazyLock::new(|| loader_path(Architecture::HOST));
+
 /// The partition of a freshly installed machine.
 static INSTALLED: LazyLock<Disk> = LazyLock::new(|| {
     let mut bytes = Cursor::new(vec![0; PARTITION_BYTES]);
@@ -29,7 +32,7 @@ static INSTALLED: LazyLock<Disk> = LazyLock::new(|| {
     fatfs::format_volume(&mut bytes, options).expect("formatted");
     let volume = fatfs::FileSystem::new(&mut bytes, fatfs::FsOptions::new()).expect("a volume");
     for (folder, name, contents) in [
-        ("EFI/BOOT", "BOOTX64.EFI", BOOT_MANAGER.to_vec()),
+        ("EFI/BOOT", LOADER.trim_start_matches("EFI/BOOT/"), BOOT_MANAGER.to_vec()),
         ("EFI/Linux", "podium-0.1.0+3-0.efi", image(version(1))),
         ("podium", "config.yaml", CONFIG.to_vec()),
     ] {
@@ -134,10 +137,7 @@ impl Machine {
         self.order(version(99), |_| {});
         self.boot();
         assert_eq!(self.running, version(99));
-        self.disk.assert_files(&[
-            ("EFI/BOOT/BOOTX64.EFI", BOOT_MANAGER),
-            ("podium/config.yaml", CONFIG),
-        ]);
+        self.disk.assert_files(&[(LOADER.as_str(), BOOT_MANAGER), ("podium/config.yaml", CONFIG)]);
     }
 }
 
@@ -292,13 +292,13 @@ fn repeated_upgrades_leak_no_space() {
 fn boot_manager_replacement_survives_power_loss() {
     let machine = Machine::new();
     let volume = Volume::read(&machine.disk).expect("a volume");
-    let (folder, name) = volume.file(LOADER).expect("the boot manager");
+    let (folder, name) = volume.file(&LOADER).expect("the boot manager");
     let newer = b"a newer boot manager".repeat(200);
     let steps = plan::replace(&volume, folder, &name, newer.len() as u64).expect("room");
     let mut found = [0, 0];
     for disk in machine.disk.crash_states(&steps, &newer) {
-        let is_new = disk.read(LOADER) == newer;
-        assert!(is_new || disk.read(LOADER) == BOOT_MANAGER);
+        let is_new = disk.read(&LOADER) == newer;
+        assert!(is_new || disk.read(&LOADER) == BOOT_MANAGER);
         *found.get_mut(usize::from(is_new)).expect("two") += 1;
     }
     assert!(found.iter().all(|count| *count > 0), "{found:?}");

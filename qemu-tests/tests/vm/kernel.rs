@@ -81,10 +81,10 @@ fn run(variable: &str, modules: &str, arguments: &str) -> anyhow::Result<()> {
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes.extend(std::fs::read(os.initramfs())?);
     std::fs::write(&initramfs, bytes)?;
-    let (accelerator, why) = Accelerator::detect(&os.kernel());
+    let (accelerator, why) = Accelerator::detect(&os);
     println!("{why}");
     let mut qemu = Command::new("qemu-system-x86_64");
-    qemu.args(accelerator.arguments())
+    qemu.args(accelerator.arguments(os.architecture()?))
         .args([
             "-m",
             "768",

@@ -1,6 +1,7 @@
 //! Host checks, and the resources that the machines of one native cluster share.
 
 use anyhow::{Context as _, ensure};
+use podium_init::Architecture;
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::cgroup::Hierarchy;
@@ -9,6 +10,7 @@ use super::reject;
 use super::rootfs::Rootfs;
 use crate::ClusterOptions;
 use crate::boot::{Firmware, OsImage};
+use crate::vm::Board;
 
 /// The shim mounts image layers with the overlayfs option `lowerdir+`.
 const KERNEL_MIN: (u32, u32) = (6, 8);
@@ -29,6 +31,12 @@ impl Host {
         reject(!options.extra_disks.is_empty(), "extra disks")?;
         reject(options.volatile_cache, "volatile disk caches")?;
         reject(options.panic_store, "kernel panic records")?;
+        reject(
+            options.board != Board::default() || options.clock.is_some(),
+            "virtual hardware options",
+        )?;
+        reject(!options.machine_images.is_empty(), "machines with different images")?;
+        reject(image.architecture()? != Architecture::HOST, "images for another architecture")?;
         let held = capabilities(None)?.effective;
         let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::NET_ADMIN | CapabilitySet::MKNOD;
         ensure!(

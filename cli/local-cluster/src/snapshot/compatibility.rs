@@ -34,9 +34,9 @@ impl HostRequirements {
         let authority = |layout: &Layout| registry::authority(&layout.registry(), GATEWAY);
         Ok(Self {
             os_image: image.digest()?,
-            qemu: qemu_version()?,
+            qemu: qemu_version(image.architecture()?)?,
             accelerator,
-            processor: accelerator.processor(),
+            processor: accelerator.processor(image.architecture()?),
             registry_authority: registry.map(authority).transpose()?,
         })
     }
@@ -46,7 +46,7 @@ impl HostRequirements {
         let registry = self.registry_authority.is_some().then_some(&options.layout);
         self.compare(&Self::of(&image, self.accelerator, registry)?)?;
         if self.accelerator == Accelerator::Kvm {
-            let (accelerator, reason) = Accelerator::detect(&image.kernel());
+            let (accelerator, reason) = Accelerator::detect(&image);
             ensure!(
                 accelerator == Accelerator::Kvm,
                 "the snapshot requires KVM, but this host uses {reason}"

@@ -3,21 +3,37 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use anyhow::ensure;
+use podium_init::Architecture;
+use podium_init::slots::SectorSize;
+
 use super::hardware_faults::{CARD, DATA, DATA_FILE, SLOT, UNSUPPORTED_NIC};
 use crate::process::Child;
 
-/// Debian's OVMF, the 4 MiB build.
-const OVMF_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
-/// The Secure Boot build of OVMF. A TPM measures it as different firmware.
-const OVMF_SECURE_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.secboot.fd";
+/// The most NICs that [`Board::nics`] may specify.
+pub const NICS_MAX: u8 = 8;
 
 /// A machine's virtual hardware. It can be changed while the machine is off.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Board {
     /// The QEMU device name of the NIC.
     pub card: &'static str,
+    /// The number of NICs, without the management NIC. Only one has a cable.
+    pub nics: u8,
+    /// The position of the NIC with the cable, counted from 1.
+    pub connected_nic: u8,
+    /// Whether a first NIC leads to a management controller, whose DHCP server gives each machine the same address and no router.
+    pub management_nic: bool,
     /// The bus of the system disk.
     pub bus: Bus,
+    /// The logical sector size of all disks. A disk that has a partition table must keep it.
+    pub sector_size: SectorSize,
+    /// Whether the unwritten parts of a new system disk hold random bytes, as on an encrypted cloud volume.
+    pub random_disk: bool,
+    /// A limit on the system disk's requests per second.
+    pub disk_iops: Option<u32>,
+    /// Whether the machine has the virtio-serial port of the QEMU guest agent.
+    pub guest_agent: bool,
     /// Whether the hypervisor offers the machine config.
     pub offers_config: bool,
     /// An installation medium, which follows the disk in the boot order.
@@ -57,6 +73,8 @@ pub enum Serial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bus {
     Virtio,
+    /// virtio-scsi. Installation media appear as a CD.
+    Scsi,
     /// AHCI. Installation media appear as a CD.
     Sata,
     Nvme,
@@ -77,7 +95,14 @@ impl Default for Board {
     fn default() -> Self {
         Self {
             card: "virtio-net-pci",
+            nics: 1,
+            connected_nic: 1,
+            management_nic: false,
             bus: Bus::Virtio,
+            sector_size: SectorSize::Bytes512,
+            random_disk: false,
+            disk_iops: None,
+            guest_agent: false,
             offers_config: true,
             medium: None,
             netboot: None,
@@ -94,13 +119,16 @@ impl Default for Board {
 }
 
 impl Bus {
-    /// QEMU's devices for a drive of this name, its controller first.
-    pub(super) fn devices(self, drive: &str, is_medium: bool) -> Vec<String> {
+    /// QEMU's devices for a drive of this name, its controller first. `properties` are appended to the drive's.
+    pub(super) fn devices(self, drive: &str, is_medium: bool, properties: &str) -> Vec<String> {
         let (ahci, xhci) = (format!("ahci,id={drive}-bus"), format!("qemu-xhci,id={drive}-bus"));
-        let on = format!("drive={drive},bus={drive}-bus.0");
+        let on = format!("drive={drive},bus={drive}-bus.0{properties}");
+        let scsi = format!("virtio-scsi-pci,id={drive}-bus");
         match self {
-            Self::Virtio => vec![format!("virtio-blk-pci,drive={drive}")],
-            Self::Nvme => vec![format!("nvme,drive={drive},serial={drive}")],
+            Self::Virtio => vec![format!("virtio-blk-pci,drive={drive}{properties}")],
+            Self::Scsi if is_medium => vec![scsi, format!("scsi-cd,{on}")],
+            Self::Scsi => vec![scsi, format!("scsi-hd,{on},serial={drive}")],
+            Self::Nvme => vec![format!("nvme,drive={drive},serial={drive}{properties}")],
             Self::Sata if is_medium => vec![ahci, format!("ide-cd,{on}")],
             Self::Sata => vec![ahci, format!("ide-hd,{on},serial={drive}")],
             Self::Usb => vec![xhci, format!("usb-storage,{on},removable={is_medium}")],
@@ -109,26 +137,53 @@ impl Bus {
 }
 
 impl Board {
-    /// Returns the path of the OVMF code image.
-    pub(super) fn firmware(&self) -> &'static str {
-        if self.secure_boot { OVMF_SECURE_CODE } else { OVMF_CODE }
+    /// Rejects hardware that QEMU cannot emulate.
+    pub fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            (1..=NICS_MAX).contains(&self.nics),
+            "--nics: a machine has 1 to {NICS_MAX} NICs, not {}",
+            self.nics
+        );
+        ensure!(
+            (1..=self.nics).contains(&self.connected_nic),
+            "--connected-nic: there is no NIC {}, because --nics is {}",
+            self.connected_nic,
+            self.nics
+        );
+        ensure!(
+            self.bus != Bus::Sata || self.sector_size == SectorSize::Bytes512,
+            "--sector-size: QEMU's SATA disks have only 512-byte sectors; use another --disk-bus"
+        );
+        Ok(())
+    }
+
+    /// Returns the device properties for the sector size.
+    pub(super) fn sector_properties(&self) -> String {
+        format!(",logical_block_size={0},physical_block_size={0}", self.sector_size)
     }
 
     /// Returns the QEMU arguments for everything except the NIC, disks and firmware. `tpm` is the socket of [`Board::start_tpm`].
-    pub(super) fn arguments(&self, tpm: &Path) -> Vec<(&'static str, String)> {
-        let mut all = Vec::new();
+    pub(super) fn arguments(
+        &self,
+        architecture: Architecture,
+        tpm: &Path,
+    ) -> Vec<(&'static str, String)> {
+        let (mut all, is_amd64) = (Vec::new(), architecture == Architecture::Amd64);
         if let Some((file, bus)) = &self.medium {
             all.push((
                 "-drive",
                 format!("if=none,id=medium,format=raw,readonly=on,file={}", file.display()),
             ));
-            all.extend(bus.devices("medium", true).into_iter().map(|device| ("-device", device)));
+            all.extend(
+                bus.devices("medium", true, "").into_iter().map(|device| ("-device", device)),
+            );
         }
         if let Some(file) = &self.data_disk {
             let file = file.display();
             all.push(("-blockdev", format!("driver=file,node-name={DATA_FILE},filename={file}")));
             all.push(("-blockdev", format!("driver=raw,node-name={DATA},file={DATA_FILE}")));
-            all.extend(Bus::Virtio.devices(DATA, false).into_iter().map(|it| ("-device", it)));
+            let devices = Bus::Virtio.devices(DATA, false, &self.sector_properties());
+            all.extend(devices.into_iter().map(|it| ("-device", it)));
         }
         if self.netboot == Some(Netboot::Http) {
             for version in [4, 6] {
@@ -139,17 +194,19 @@ impl Board {
             }
         }
         if self.screen {
-            let devices = ["VGA", "usb-ehci,id=keys", "usb-kbd,bus=keys.0"];
+            let devices =
+                [if is_amd64 { "VGA" } else { "ramfb" }, "usb-ehci,id=keys", "usb-kbd,bus=keys.0"];
             all.extend(devices.map(|device| ("-device", device.to_owned())));
         }
-        if self.secure_boot {
+        if self.secure_boot && is_amd64 {
             all.push(("-machine", "smm=on".to_owned()));
             all.push(("-global", "driver=cfi.pflash01,property=secure,value=on".to_owned()));
         }
         if self.tpm.is_some() {
             all.push(("-chardev", format!("socket,id=tpm,path={}", tpm.display())));
             all.push(("-tpmdev", "emulator,id=tpm,chardev=tpm".to_owned()));
-            all.push(("-device", "tpm-tis,tpmdev=tpm".to_owned()));
+            let model = if is_amd64 { "tpm-tis" } else { "tpm-tis-device" };
+            all.push(("-device", format!("{model},tpmdev=tpm")));
         }
         if self.slot {
             all.push(("-device", format!("pcie-root-port,id={SLOT},chassis=1")));
@@ -176,5 +233,26 @@ impl Board {
             anyhow::ensure!(ended.is_none(), "swtpm exited during startup");
         }
         Ok(Some(process))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impossible_hardware_is_rejected_with_its_flag() {
+        let plain = Board::default;
+        assert!(Board { nics: 3, connected_nic: 3, ..plain() }.check().is_ok());
+        for (board, flag) in [
+            (Board { nics: 0, ..plain() }, "--nics:"),
+            (Board { nics: 2, connected_nic: 3, ..plain() }, "--connected-nic:"),
+            (
+                Board { bus: Bus::Sata, sector_size: SectorSize::Bytes4096, ..plain() },
+                "--sector-size:",
+            ),
+        ] {
+            assert!(board.check().expect_err(flag).to_string().starts_with(flag));
+        }
     }
 }

@@ -58,7 +58,7 @@ impl Vm {
         Ok(())
     }
 
-    fn order(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
+    pub(super) fn order(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
         let name = self.name();
         let running = self.running.as_mut().with_context(|| format!("{name} is off"))?;
         running.qmp.command(command, arguments).map(drop)

@@ -23,6 +23,7 @@ use crate::cluster::load_image::Archives;
 use crate::connect::SecretsDir;
 use crate::kubeconfig_merge;
 use crate::rig::control::{self, Connection, Event, Request};
+use crate::rig::hardware::Hardware;
 use crate::rig::network::{Access, Network};
 use crate::rig::{self, NameArgs, disk};
 use crate::{output, progress};
@@ -106,6 +107,8 @@ pub(crate) struct Options {
     /// Show each machine's boot progress and a table of boot phase timings.
     #[arg(long, short)]
     pub(crate) verbose: bool,
+    #[command(flatten)]
+    hardware: Hardware,
 }
 
 /// Options of `podium down`.
@@ -159,7 +162,7 @@ impl Options {
             },
             ..ClusterOptions::new(layout, image)
         };
-        options.with_single_cluster()
+        self.hardware.apply(options).with_single_cluster()
     }
 
     /// Expands `--bundle` into its image, archives and, for a new cluster, manifests.
@@ -198,6 +201,7 @@ impl Options {
         words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
         words.extend(self.network.arguments());
+        words.extend(self.hardware.arguments());
         words.extend(self.disk.map(|mebibytes| format!("--disk={mebibytes}M").into()));
         if let Some(file) = &self.ca_certificates {
             words.extend(["--ca-certificates".into(), file.into()]);

@@ -7,6 +7,7 @@ mod disk_theft;
 mod hardware;
 mod invalid_configs;
 mod netboot;
+mod sector_size;
 mod secure_boot;
 
 use std::path::PathBuf;
@@ -19,12 +20,13 @@ use podium_qemu_tests::scenario::{Rig, blank, podium, project};
 
 type MetalScenario = (&'static str, fn(&Metal) -> anyhow::Result<()>);
 
-const STORIES: [MetalScenario; 7] = [
+const STORIES: [MetalScenario; 8] = [
     ("sizes", hardware::both_images_are_weighed),
     ("installs", hardware::media_install_it),
     ("fetches", hardware::configs_come_from_disks_and_servers),
     ("boots", netboot::a_cluster_boots_its_next_machines),
     ("configs", invalid_configs::bad_ones_are_undone),
+    ("sectors", sector_size::encrypted_state_works_on_4096_byte_sectors),
     ("secure", secure_boot::only_our_image_opens_state),
     ("stolen", disk_theft::the_disk_of_a_voter_with_a_tpm_opens_no_secret),
 ];

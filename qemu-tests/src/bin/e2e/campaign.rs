@@ -31,7 +31,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 34] = [
+const CAMPAIGNS: [Suite; 35] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -255,6 +255,13 @@ const CAMPAIGNS: [Suite; 34] = [
         round: 1,
         share: 1,
         program: Program::Suite("bare-metal"),
+    },
+    Suite {
+        name: "shapes",
+        case: "an installation on random hardware: NICs, disk, sector size, CPUs, serial port and clock",
+        round: 5,
+        share: 1,
+        program: Program::Numbered("shapes"),
     },
     Suite {
         name: "soak",

@@ -20,6 +20,7 @@ mod releases;
 mod replicated_volumes;
 mod rolling_upgrade;
 mod service_probe;
+mod shapes;
 mod traffic;
 mod tutorials;
 mod upgrade_power_loss;
@@ -71,6 +72,8 @@ enum Command {
     ReplicatedVolumes(Filter),
     /// A rolling upgrade under API and Service load.
     RollingUpgrade,
+    /// Installation on randomly varied hardware.
+    Shapes(shapes::Arguments),
     /// Subnets, dual stack, Services, load balancers, policies and the gateway.
     Traffic(Filter),
     /// Unmodified manifests of other projects.
@@ -111,6 +114,7 @@ fn main() -> anyhow::Result<()> {
         Command::ReleaseUpgrade(options) => releases::run(&options),
         Command::ReplicatedVolumes(filter) => replicated_volumes::run(&filter.tests),
         Command::RollingUpgrade => rolling_upgrade::run(),
+        Command::Shapes(arguments) => shapes::run(arguments),
         Command::Traffic(filter) => traffic::run(&filter.tests),
         Command::Tutorials(arguments) => tutorials::run(arguments),
         Command::UpgradePowerLoss(arguments) => upgrade_power_loss::run(arguments),

@@ -161,7 +161,7 @@ impl BaselineVm {
         command
             .args(["-machine", "q35,sata=off", "-m", "512", "-smp", "2", "-display", "none"])
             .args(["-nodefaults", "-no-user-config", "-no-reboot"])
-            .args(Accelerator::arguments(bench.accelerator))
+            .args(Accelerator::arguments(bench.accelerator, bench.image.architecture()?))
             .arg("-serial")
             .arg(format!("file:{}", console.display()))
             .arg("-kernel")

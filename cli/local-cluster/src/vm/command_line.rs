@@ -1,0 +1,206 @@
+//! The QEMU command line of a machine.
+
+use std::process::Command;
+
+use anyhow::Context as _;
+use podium_init::Architecture;
+use podium_switch::MacAddress;
+use serde_json::json;
+
+use super::{Bus, Serial, UEFI_VARIABLES, Vm, memory_wipe, platform};
+use crate::accelerator::Accelerator;
+use crate::boot::Firmware;
+use crate::write_cache;
+
+/// Drive options for one byte a second, after a burst that covers the sectors read before the kernel starts.
+const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
+/// The network of a management controller, with the addresses of HPE's iLO. `restrict` isolates it from the host.
+const MANAGEMENT_NETWORK: &str =
+    "user,restrict=on,ipv6=off,net=16.1.15.0/28,host=16.1.15.1,dhcpstart=16.1.15.2,dns=16.1.15.14";
+
+/// QEMU options and their values.
+type Arguments = Vec<(&'static str, String)>;
+
+impl Vm {
+    /// Returns the command that starts the machine. The order of devices determines their PCI addresses, on which snapshots depend.
+    pub(super) fn qemu(&self) -> anyhow::Result<Command> {
+        self.board.check()?;
+        let mut command = Command::new(platform::program(self.architecture));
+        command.args(["-nodefaults", "-no-user-config"]);
+        command.args(self.options.accelerator.arguments(self.architecture));
+        let board = self.board.arguments(self.architecture, &self.socket("tpm"));
+        let groups =
+            [self.base(), self.nics(), self.drives(), board, self.hypervisor(), self.boot()?];
+        for (name, value) in groups.into_iter().flatten() {
+            command.arg(name).arg(value);
+        }
+        Ok(command)
+    }
+
+    /// Takes the carrier from the NICs that have no cable. QEMU has no option for that.
+    pub(super) fn unplug_spare_nics(&mut self) -> anyhow::Result<()> {
+        let connected = self.board.connected_nic;
+        let mut spare = (1..=self.board.nics).filter(|position| *position != connected);
+        spare.try_for_each(|position| {
+            self.order("set_link", json!({"name": format!("spare{position}"), "up": false}))
+        })
+    }
+
+    fn base(&self) -> Arguments {
+        let mut all = vec![
+            ("-machine", platform::machine(self.architecture).to_owned()),
+            ("-m", self.options.memory_mebibytes.to_string()),
+            ("-smp", self.options.processors.to_string()),
+            ("-display", "none".to_owned()),
+            ("-qmp", format!("unix:{},server=on,wait=off", self.socket("qmp").display())),
+            ("-device", "virtio-rng-pci".to_owned()),
+            // A hardware watchdog.
+            ("-device", "i6300esb".to_owned()),
+        ];
+        match self.console_device() {
+            Some(device) => {
+                all.extend([("-chardev", device), ("-serial", "chardev:console".to_owned())])
+            }
+            None => all.push(("-serial", "none".to_owned())),
+        }
+        // QEMU generates the ERST table only for x86.
+        if self.options.panic_store && self.architecture == Architecture::Amd64 {
+            let file = self.folder.join("panics").display().to_string();
+            let memory =
+                format!("memory-backend-file,id=panics,mem-path={file},size=256K,share=on");
+            all.extend([("-object", memory), ("-device", "acpi-erst,memdev=panics".to_owned())]);
+        }
+        all
+    }
+
+    /// The log is appended to, because a machine restored from a snapshot continues it.
+    fn console_device(&self) -> Option<String> {
+        let [log, socket] =
+            [self.console(), self.socket("console")].map(|it| it.display().to_string());
+        match self.board.serial {
+            Serial::File => Some(format!("file,id=console,append=on,path={log}")),
+            Serial::Socket => Some(format!(
+                "socket,id=console,server=on,wait=off,path={socket},logappend=on,logfile={log}"
+            )),
+            Serial::None => None,
+        }
+    }
+
+    /// The NICs in PCI order. The management NIC has position 0.
+    fn nics(&self) -> Arguments {
+        let board = &self.board;
+        let mut all = Vec::new();
+        for position in u8::from(!board.management_nic)..=board.nics {
+            let is_connected = position == board.connected_nic;
+            let mut mac = MacAddress::of_vm(self.options.index);
+            let (id, backend) = if is_connected {
+                let [guest, switch] =
+                    ["guest", "switch"].map(|it| self.socket(it).display().to_string());
+                let backend = format!(
+                    "dgram,local.type=unix,local.path={guest},remote.type=unix,remote.path={switch}"
+                );
+                ("net0".to_owned(), backend)
+            } else if position == 0 {
+                ("management".to_owned(), MANAGEMENT_NETWORK.to_owned())
+            } else {
+                (format!("hub{position}"), format!("hubport,hubid={position}"))
+            };
+            let mut properties = String::new();
+            if !is_connected {
+                mac.0[3] = 0x80 | position;
+                properties += &format!(",id=spare{position}");
+            }
+            // Without its iPXE ROM, a NIC boots from the network as it does with server firmware.
+            if board.netboot.is_some() || !is_connected || self.architecture != Architecture::Amd64
+            {
+                properties += ",romfile=";
+            }
+            all.push(("-netdev", format!("{backend},id={id}")));
+            all.push(("-device", format!("{},netdev={id},mac={mac}{properties}", board.card)));
+        }
+        all
+    }
+
+    fn drives(&self) -> Arguments {
+        let (options, board, own) = (&self.options, &self.board, self.disk());
+        let mut all = Vec::new();
+        for (index, disk) in std::iter::once(&own).chain(&options.extra_disks).enumerate() {
+            let logged = options.volatile_cache && index == 0;
+            let drive = if logged {
+                write_cache::drive(disk, &self.write_log())
+            } else {
+                // Without unmap, the inode tables that ext4 zeroes would take space on the host.
+                format!("file={},format=raw,discard=unmap", disk.display())
+            };
+            let throttling = match (index, board.stalled_disk, board.disk_iops) {
+                (0, true, _) => STALL.to_owned(),
+                (0, false, Some(iops)) => format!(",throttling.iops-total={iops}"),
+                _ => String::new(),
+            };
+            all.push(("-drive", format!("if=none,id=disk{index},{drive}{throttling}")));
+            // QEMU 7.2 corrupts the write log on write-zeroes requests.
+            let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
+            let bus = if index == 0 { board.bus } else { Bus::Virtio };
+            let properties = board.sector_properties() + features;
+            let devices = bus.devices(&format!("disk{index}"), false, &properties);
+            all.extend(devices.into_iter().map(|device| ("-device", device)));
+        }
+        all
+    }
+
+    /// The information that the hypervisor passes to the guest.
+    fn hypervisor(&self) -> Arguments {
+        let mut all = Vec::new();
+        if self.board.offers_config {
+            let file = self.options.config.display();
+            all.push(("-fw_cfg", format!("name=opt/podium/config,file={file}")));
+        }
+        if self.board.guest_agent {
+            let path = self.socket("agent").display().to_string();
+            all.extend([
+                ("-chardev", format!("socket,id=agent,server=on,wait=off,path={path}")),
+                ("-device", "virtio-serial-pci".to_owned()),
+                ("-device", "virtserialport,chardev=agent,name=org.qemu.guest_agent.0".to_owned()),
+            ]);
+        }
+        all.extend(self.product_name.map(|name| ("-smbios", format!("type=1,product={name}"))));
+        all.extend(self.hardware_clock().map(|clock| ("-rtc", format!("base={clock}"))));
+        all
+    }
+
+    fn boot(&self) -> anyhow::Result<Arguments> {
+        let (options, mut all) = (&self.options, Vec::new());
+        if options.firmware == Firmware::Direct {
+            let line = format!("{} {}", self.image.command_line(), options.extra_command_line);
+            all.extend([
+                ("-kernel", self.image.kernel().display().to_string()),
+                ("-initrd", self.image.initramfs().display().to_string()),
+                ("-append", line.trim_end().to_owned()),
+            ]);
+        }
+        if self.has_uefi() {
+            let code = platform::uefi_firmware(self.architecture, self.board.secure_boot)?.code;
+            let variables = self.folder.join(UEFI_VARIABLES);
+            all.extend([
+                (
+                    "-drive",
+                    format!("if=pflash,format=raw,unit=0,readonly=on,file={}", code.display()),
+                ),
+                ("-drive", format!("if=pflash,format=raw,unit=1,file={}", variables.display())),
+            ]);
+        }
+        if self.architecture == Architecture::Arm64 {
+            // By default, the firmware waits for a key press.
+            all.push(("-boot", "menu=on,splash-time=0".to_owned()));
+        }
+        // Wiping commits all guest memory on the host, so only UEFI machines, which reboot for upgrades, do it.
+        if (options.firmware, options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
+            let file = self.folder.join("eraser");
+            let start = platform::memory_start_mebibytes(self.architecture);
+            std::fs::write(&file, memory_wipe::program(start, options.memory_mebibytes))
+                .context("write the memory wipe image")?;
+            all.push(("-device", format!("loader,file={}", file.display())));
+        }
+        Ok(all)
+    }
+}
