@@ -3,24 +3,41 @@
 //! The same images, binaries, commit and key produce the same bytes. This module neither compiles nor uploads anything.
 
 mod artifact;
+mod debian_package;
 mod formats;
 mod git_history;
 mod sbom;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use podium_init::Architecture;
 use podium_init::os_image::Manifest;
 use serde_json::json;
 
 use crate::built_image::{BuiltImage, PACKAGES, create_dir_atomically};
-use crate::bytes::sha256_hex;
+use crate::bytes::{sha256_hex, u16_le};
 use crate::lock::Lock;
 use crate::sign::SigningKey;
-use crate::{Hardware, checksums, derive};
+use crate::{Hardware, checksums, derive, host_tools};
+use debian_package::Package;
 use git_history::Commit;
 use sbom::Components;
+
+/// File name of the archived image directory in the Debian package.
+pub const IMAGE_ARCHIVE: &str = "image.tar.zst";
+
+/// Returns the part of an image's file names that gives its architecture.
+pub fn architecture_suffix(architecture: Architecture) -> &'static str {
+    match architecture {
+        Architecture::Amd64 => "",
+        Architecture::Arm64 => "-arm64",
+    }
+}
 
 /// Inputs of a release.
 #[derive(Debug)]
@@ -29,10 +46,12 @@ pub struct Options {
     pub project: PathBuf,
     /// Release version, such as `0.1.0`. Every image must have this version.
     pub version: String,
-    /// At most one for each [`Hardware`].
+    /// At most one for each [`Hardware`] and architecture.
     pub images: Vec<BuiltImage>,
-    /// A directory laid out like `/usr/local`, with `podium` and its supporting files.
-    pub programs: PathBuf,
+    /// The `podium` executables, at most one for each architecture.
+    pub clis: Vec<PathBuf>,
+    /// A directory laid out like `/usr/local`, with the CLI's licence, man pages and shell completions.
+    pub support_files: PathBuf,
     pub key: SigningKey,
     /// True if the signing key is ephemeral, which the key's file name then indicates.
     pub is_ephemeral_key: bool,
@@ -44,7 +63,8 @@ pub struct Options {
 struct OsImage<'a> {
     built: &'a BuiltImage,
     hardware: Hardware,
-    /// `0.1.0` or `0.1.0-metal`.
+    architecture: Architecture,
+    /// Such as `0.1.0`, `0.1.0-metal` or `0.1.0-metal-arm64`.
     tag: String,
     uki: Vec<u8>,
     /// `sha256:…`
@@ -61,26 +81,37 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     let Options { project, version, key, .. } = options;
     let images = options.images.iter().map(|built| OsImage::read(built, options));
     let images = images.collect::<anyhow::Result<Vec<_>>>()?;
-    let mut tags: Vec<&str> = images.iter().map(|image| image.tag.as_str()).collect();
-    tags.sort_unstable();
-    ensure!(tags.windows(2).all(|two| two[0] != two[1]), "two images are for the same hardware");
-    let (commit, programs) = (Commit::of(project)?, Components::of(project)?);
+    let tags: BTreeSet<&str> = images.iter().map(|image| image.tag.as_str()).collect();
+    ensure!(tags.len() == images.len(), "two images are for the same hardware and architecture");
+    let (clis, commit) = (by_architecture(&options.clis)?, Commit::of(project)?);
+    let architectures = images.iter().map(|it| it.architecture).chain(clis.keys().copied());
+    let architectures = architectures.collect::<BTreeSet<_>>().into_iter();
+    let components = architectures.map(|it| Ok((it, Components::of(project, it)?)));
+    let components = components.collect::<anyhow::Result<BTreeMap<_, _>>>()?;
     create_dir_atomically(out, |out| {
-        for image in &images {
-            formats::write(image, out)?;
-            fs::write(image.file(out, ".cdx.json"), programs.of_image(image, &commit)?)?;
-            if let Some(url) = &options.url {
-                let name =
-                    format!("channel{}.json", image.tag.trim_start_matches(version.as_str()));
-                fs::write(out.join(name), image.channel(version, url))?;
-            }
-        }
-        let name = format!("podium-{version}-linux-amd64");
-        formats::pack(&options.programs, &out.join(format!("{name}.tar.gz")))?;
-        fs::write(out.join(format!("{name}.cdx.json")), programs.of_command_line(&commit)?)?;
-        artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
         fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
             .context("copy CHANGELOG.md")?;
+        for image in &images {
+            formats::write(image, out)?;
+            let sbom = components[&image.architecture].of_image(image, &commit)?;
+            fs::write(image.file(out, ".cdx.json"), sbom)?;
+        }
+        if let Some(url) = &options.url {
+            write_channels(&images, version, url, out)?;
+        }
+        for (architecture, cli) in &clis {
+            let name = format!("podium-{version}-linux-{architecture}");
+            let (programs, sbom) = (install(cli, options)?, out.join(format!("{name}.cdx.json")));
+            formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
+            fs::write(&sbom, components[architecture].of_command_line(&commit)?)?;
+            let mut own = images.iter().filter(|it| it.architecture == *architecture);
+            if let Some(image) = own.find(|it| it.hardware == Hardware::Cloud) {
+                let documents = [&*sbom, &image.file(out, ".cdx.json")];
+                Package { version, commit: &commit, programs: programs.path(), image, documents }
+                    .write(out)?;
+            }
+        }
+        artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
         let public = if options.is_ephemeral_key { "THROW-AWAY-KEY.pub" } else { "release.pub" };
         fs::write(out.join(public), key.public_pem())?;
         let text = checksums::write(out)?;
@@ -89,11 +120,71 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     })
 }
 
+fn by_architecture(clis: &[PathBuf]) -> anyhow::Result<BTreeMap<Architecture, &Path>> {
+    let mut all = BTreeMap::new();
+    for cli in clis {
+        let name = cli.display();
+        let bytes = fs::read(cli).with_context(|| name.to_string())?;
+        let machine = u16_le(&bytes, 18).ok().filter(|_| bytes.starts_with(b"\x7fELF"));
+        let architecture = machine.and_then(Architecture::from_elf_machine);
+        let architecture = architecture
+            .with_context(|| format!("{name} is not a Linux executable for amd64 or arm64"))?;
+        ensure!(
+            all.insert(architecture, cli.as_path()).is_none(),
+            "two CLIs are for {architecture}"
+        );
+    }
+    Ok(all)
+}
+
+/// Returns a directory laid out like `/usr/local`, with `cli` and its supporting files.
+fn install(cli: &Path, options: &Options) -> anyhow::Result<tempfile::TempDir> {
+    let root = tempfile::tempdir()?;
+    let mut copy = Command::new("cp");
+    host_tools::run("coreutils", copy.arg("-rT").arg(&options.support_files).arg(root.path()))?;
+    let program = root.path().join("bin/podium");
+    fs::create_dir_all(root.path().join("bin"))?;
+    fs::copy(cli, &program)?;
+    fs::set_permissions(program, fs::Permissions::from_mode(0o755))?;
+    Ok(root)
+}
+
+/// Writes the files that a ClusterUpgrade's `spec.channel` points to. Release 0.1.0 reads only `image`.
+fn write_channels(
+    images: &[OsImage<'_>],
+    version: &str,
+    url: &str,
+    out: &Path,
+) -> anyhow::Result<()> {
+    let mut channels = BTreeMap::new();
+    for image in images {
+        let url = format!("{}/{}", url.trim_end_matches('/'), image.name(".efi"));
+        let entry = json!({"digest": image.digest, "signature": image.signature, "url": url});
+        let name = format!("channel{}.json", hardware_suffix(image.hardware));
+        let channel = channels.entry(name).or_insert_with(|| json!({"version": version}));
+        if image.architecture == Architecture::Amd64 {
+            channel["image"] = entry.clone();
+        }
+        channel["architectures"][image.architecture.name()]["image"] = entry;
+    }
+    channels.iter().try_for_each(|(name, it)| Ok(fs::write(out.join(name), format!("{it:#}\n"))?))
+}
+
+fn hardware_suffix(hardware: Hardware) -> &'static str {
+    match hardware {
+        Hardware::Cloud => "",
+        Hardware::Metal => "-metal",
+    }
+}
+
 impl<'a> OsImage<'a> {
     fn read(built: &'a BuiltImage, options: &Options) -> anyhow::Result<Self> {
         let (version, name) = (&options.version, built.uki.display());
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
-        let own = Manifest::read(&uki).with_context(|| name.to_string())?.version;
+        let Manifest { version: own, architecture, .. } =
+            Manifest::read(&uki).with_context(|| name.to_string())?;
+        let architecture =
+            architecture.parse::<Architecture>().with_context(|| name.to_string())?;
         ensure!(
             own.to_string() == *version,
             "{name} is version {own}, but the release is version {version}"
@@ -103,10 +194,12 @@ impl<'a> OsImage<'a> {
             .with_context(|| format!("{}: build the image again", list.display()))?;
         let is_cloud =
             String::from_utf8_lossy(derive::section(&uki, ".uname")?).contains("-cloud-");
+        let hardware = if is_cloud { Hardware::Cloud } else { Hardware::Metal };
         Ok(Self {
             built,
-            hardware: if is_cloud { Hardware::Cloud } else { Hardware::Metal },
-            tag: if is_cloud { version.clone() } else { format!("{version}-metal") },
+            hardware,
+            architecture,
+            tag: [version, hardware_suffix(hardware), architecture_suffix(architecture)].concat(),
             digest: format!("sha256:{}", sha256_hex(&uki)),
             signature: options.key.sign(&uki),
             packages: Lock::parse(&packages).with_context(|| list.display().to_string())?,
@@ -122,10 +215,11 @@ impl<'a> OsImage<'a> {
         folder.join(self.name(ending))
     }
 
-    /// Renders the channel file that a ClusterUpgrade's `spec.channel` points to.
-    fn channel(&self, version: &str, url: &str) -> String {
-        let url = format!("{}/{}", url.trim_end_matches('/'), self.name(".efi"));
-        let image = json!({"digest": self.digest, "signature": self.signature, "url": url});
-        format!("{:#}\n", json!({"version": version, "image": image}))
+    /// Writes the image directory, with the release's signature.
+    fn copy_to(&self, folder: &Path) -> anyhow::Result<()> {
+        self.built.copy_to(folder)?;
+        let signature = self.built.uki.with_extension("efi.sig");
+        let signature = folder.join(signature.file_name().unwrap_or_default());
+        Ok(fs::write(signature, format!("{}\n", self.signature))?)
     }
 }

@@ -11,6 +11,7 @@ use podium_image::bundle::{self, Bundle};
 use podium_image::publish::{self, release};
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::uki;
+use podium_init::Architecture;
 use podium_init::os_image::Manifest;
 use serde_json::Value;
 
@@ -20,10 +21,20 @@ fn project() -> PathBuf {
 
 fn built(folder: &Path, uname: &str) -> BuiltImage {
     let (folder, version) = (folder.join(uname), "1.2.3".parse().expect("a version"));
-    let stub = fs::read("/usr/lib/systemd/boot/efi/linuxx64.efi.stub").expect("systemd-boot-efi");
+    let architecture: Architecture =
+        uname.rsplit('-').next().unwrap_or(uname).parse().expect(uname);
+    let host = Architecture::HOST.efi_suffix().to_lowercase();
+    let stub = fs::read(format!("/usr/lib/systemd/boot/efi/linux{host}.efi.stub"));
+    let mut stub = stub.expect("systemd-boot-efi");
+    let machine_at = usize::from(u16::from_le_bytes([stub[0x3c], stub[0x3d]])) + 4;
+    stub[machine_at..][..2].copy_from_slice(&architecture.pe_machine().to_le_bytes());
     let uki = uki::assemble(&uki::UkiSections {
         stub: &stub,
-        manifest: &Manifest { version, architecture: "amd64".into(), ..Manifest::default() },
+        manifest: &Manifest {
+            version,
+            architecture: architecture.to_string(),
+            ..Manifest::default()
+        },
         command_line: "quiet",
         os_release: "ID=podium\n",
         uname,
@@ -56,15 +67,24 @@ fn json(folder: &Path, line: &str) -> Value {
 }
 
 /// Builds a release whose inputs are in their own directory.
-fn released(folder: &Path, key: &str) -> PathBuf {
-    let programs = folder.join("programs");
-    fs::create_dir_all(programs.join("bin")).expect("a folder");
-    fs::write(programs.join("bin/podium"), "a program").expect("written");
+fn released(folder: &Path, key: &str, umask: &str) -> PathBuf {
+    let support = "mkdir -p support; cd support; mkdir -p share/doc/podium share/man/man1 share/zsh/site-functions
+        cd share; touch doc/podium/LICENSE man/man1/podium.1 zsh/site-functions/_podium; echo a notice >doc/podium/NOTICE";
+    fs::create_dir_all(folder).expect("a folder");
+    assert!(shell(folder, &format!("umask {umask}; {support}")).is_some());
+    let clis = Architecture::ALL.map(|architecture| {
+        let header = [b"\x7fELF".as_slice(), &[0; 14], &architecture.elf_machine().to_le_bytes()];
+        let path = folder.join(architecture.name());
+        fs::write(&path, header.concat()).expect("written");
+        path
+    });
+    let images = ["6.12-cloud-amd64", "6.12-amd64", "6.12-arm64"].map(|uname| built(folder, uname));
     let options = publish::Options {
         project: project(),
         version: "1.2.3".to_owned(),
-        images: vec![built(folder, "6.12-cloud-amd64"), built(folder, "6.12-amd64")],
-        programs,
+        images: images.into(),
+        clis: clis.into(),
+        support_files: folder.join("support"),
         key: SigningKey::read(key).expect("a key"),
         is_ephemeral_key: false,
         url: Some("https://example.com/1.2.3/".to_owned()),
@@ -80,7 +100,7 @@ fn released(folder: &Path, key: &str) -> PathBuf {
 #[test]
 fn release_is_reproducible_and_verified_by_external_tools() {
     let (work, key) = (tempfile::tempdir().expect("a folder"), new_key().expect("a key"));
-    let [out, again] = ["one", "two"].map(|name| released(&work.path().join(name), &key));
+    let [out, again] = ["022", "077"].map(|umask| released(&work.path().join(umask), &key, umask));
     let sums = |folder| shell(folder, "sha256sum --check --quiet SHA256SUMS; sha256sum *");
     assert_eq!(sums(&out).expect("whole"), sums(&again).expect("whole"));
     let unlisted = "ls | while read -r it; do grep -q \"  $it$\" SHA256SUMS || echo $it; done";
@@ -89,6 +109,18 @@ fn release_is_reproducible_and_verified_by_external_tools() {
     disks_are_the_image(&out);
     artifact_and_channel_name_the_image(&out);
     bills_have_what_is_linked(&out);
+    package_has_the_cli_and_the_image(&out);
+}
+
+fn package_has_the_cli_and_the_image(out: &Path) {
+    let extract = "dpkg-deb --raw-extract podium_1.2.3_amd64.deb ../deb; cd ../deb; md5sum --check --quiet DEBIAN/md5sums
+        test -x usr/bin/podium; cmp usr/bin/podium ../amd64; grep -q 'a notice' usr/share/doc/podium/copyright
+        tar -xf usr/share/podium/image.tar.zst; cmp podium-1.2.3.raw ../6.12-cloud-amd64/podium-1.2.3.raw
+        cd ../release; cmp ../deb/podium-1.2.3.efi.sig podium-1.2.3.efi.sig
+        tar -xzOf podium-1.2.3-linux-arm64.tar.gz bin/podium | cmp - ../arm64
+        dpkg-deb --show --showformat '${Architecture}: ${Depends}' podium_1.2.3_amd64.deb";
+    let fields = shell(out, extract);
+    assert_eq!(fields.as_deref(), Some("amd64: ca-certificates, gpgv, qemu-system-x86, skopeo"));
 }
 
 fn signatures_are_good(out: &Path) {
@@ -116,7 +148,12 @@ fn disks_are_the_image(out: &Path) {
 }
 
 fn artifact_and_channel_name_the_image(out: &Path) {
-    for (tag, channel) in [("1.2.3", "channel.json"), ("1.2.3-metal", "channel-metal.json")] {
+    for (tag, channel, entry) in [
+        ("1.2.3", "channel.json", "/image"),
+        ("1.2.3-metal", "channel-metal.json", "/image"),
+        ("1.2.3-metal", "channel-metal.json", "/architectures/amd64/image"),
+        ("1.2.3-metal-arm64", "channel-metal.json", "/architectures/arm64/image"),
+    ] {
         let digits = podium_image::checksum(&out.join(format!("podium-{tag}.efi"))).expect("read");
         let copy = format!(
             "skopeo --insecure-policy copy --quiet oci-archive:podium-1.2.3.oci.tar:{tag} dir:../{tag}
@@ -125,9 +162,10 @@ fn artifact_and_channel_name_the_image(out: &Path) {
         let (labels, channel) =
             (json(out, &copy)["annotations"].take(), json(out, &format!("cat {channel}")));
         assert_eq!(labels["org.opencontainers.image.version"], channel["version"]);
-        assert_eq!(labels["dev.podium.signature"], channel["image"]["signature"]);
-        assert_eq!(channel["image"]["digest"], format!("sha256:{digits}"));
-        assert_eq!(channel["image"]["url"], format!("https://example.com/1.2.3/podium-{tag}.efi"));
+        let image = channel.pointer(entry).expect(entry);
+        assert_eq!(labels["dev.podium.signature"], image["signature"]);
+        assert_eq!(image["digest"], format!("sha256:{digits}"));
+        assert_eq!(image["url"], format!("https://example.com/1.2.3/podium-{tag}.efi"));
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn write(
     for image in images {
         let mut layer = put(LAYER, &image.uki)?;
         layer["annotations"] = json!({"org.opencontainers.image.title": image.name(".efi")});
-        let config = json!({"architecture": "amd64", "version": version}).to_string();
+        let config = json!({"architecture": image.architecture, "version": version}).to_string();
         let manifest = json!({
             "schemaVersion": 2, "mediaType": MANIFEST, "artifactType": ARTIFACT,
             "config": put(ARTIFACT, config.as_bytes())?, "layers": [layer],

@@ -21,9 +21,8 @@ const SECTOR_BYTES: usize = 512;
 
 pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     let (raw, file) = (&image.built.disk, |ending: &str| image.file(out, ending));
-    let signature = format!("{}\n", image.signature);
     fs::write(file(".efi"), &image.uki)?;
-    fs::write(file(".efi.sig"), &signature)?;
+    fs::write(file(".efi.sig"), format!("{}\n", image.signature))?;
     export::iso(&image.uki, None, &[], &file(".iso"))?;
     compress(raw, &file(".raw.zst"))?;
     if image.hardware == Hardware::Metal {
@@ -39,8 +38,7 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     normalize_vhd(&vhd, &id[..16])?;
     compress(&vhd, &file(".vhd.zst"))?;
     let rig = work.path().join("rig");
-    image.built.copy_to(&rig.join("image"))?;
-    fs::write(image.file(&rig.join("image"), ".efi.sig"), signature)?;
+    image.copy_to(&rig.join("image"))?;
     pack(&rig, &file("-image.tar.gz"))
 }
 

@@ -6,11 +6,14 @@ use std::process::Command;
 use crate::host_tools;
 
 /// The commit that a release is built from.
+#[derive(Default)]
 pub(super) struct Commit {
     /// Commit hash, with `-dirty` appended if the work tree has changes.
     pub(super) revision: String,
     /// Commit time in RFC 3339 format, also used as the release time.
     pub(super) time: String,
+    /// The same time in seconds since 1970.
+    pub(super) seconds: String,
 }
 
 impl Commit {
@@ -18,7 +21,9 @@ impl Commit {
         let is_clean = git(project, &["status", "--porcelain"])?.is_empty();
         let revision = git(project, &["rev-parse", "HEAD"])? + if is_clean { "" } else { "-dirty" };
         let date = "--date=format-local:%Y-%m-%dT%H:%M:%SZ";
-        Ok(Self { revision, time: git(project, &["log", "-1", date, "--format=%cd"])? })
+        let [time, seconds] =
+            ["--format=%cd", "--format=%ct"].map(|it| git(project, &["log", "-1", date, it]));
+        Ok(Self { revision, time: time?, seconds: seconds? })
     }
 }
 

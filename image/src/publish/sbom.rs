@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context as _;
+use podium_init::Architecture;
 use serde_json::{Value, json};
 
 use super::OsImage;
@@ -42,11 +43,12 @@ fn of_toolchain(name: &str) -> PathBuf {
 }
 
 impl Components {
-    pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
+    pub(super) fn of(project: &Path, architecture: Architecture) -> anyhow::Result<Self> {
         let mut cargo = Command::new(of_toolchain("cargo"));
         // cargo queries rustc for target information.
         cargo.env("RUSTC", of_toolchain("rustc"));
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
+        cargo.args(["--target", architecture.rust_target()]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
         cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
         let mut all = Self::read(&host_tools::capture("cargo", cargo.current_dir(project))?)?;
@@ -60,11 +62,9 @@ impl Components {
         let rust = rust.split(' ').nth(1).context("cannot parse the output of rustc --version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, by) in LIBRARIES {
-            let mut query = Command::new("dpkg-query");
-            let version =
-                host_tools::capture("dpkg", query.args(["-W", "-f=${Version}", package]))?;
+            let library = host_library(package, licence)?;
             let users = by.map_or_else(|| programs.clone(), |name| all.find_by_name(name));
-            all.add(&users, part("deb/debian", package, &version, licence));
+            all.add(&users, library);
         }
         for program in &programs {
             all.parts.entry(program.clone()).or_default()["type"] = json!("application");
@@ -159,6 +159,14 @@ impl Components {
     }
 }
 
+/// Describes a package of the build host. dpkg lists it once for each architecture, always with the same version.
+fn host_library(package: &str, licence: &str) -> anyhow::Result<Value> {
+    let mut query = Command::new("dpkg-query");
+    let versions = host_tools::capture("dpkg", query.args(["-W", "-f=${Version} ", package]))
+        .context("an SBOM can be written only on Debian or a derivative")?;
+    Ok(part("deb/debian", package, versions.split(' ').next().unwrap_or_default(), licence))
+}
+
 fn part(kind: &str, name: &str, version: &str, licence: &str) -> Value {
     let id = format!("pkg:{kind}/{name}@{version}").replace('+', "%2B");
     let licences: Vec<Value> =
@@ -178,7 +186,7 @@ mod tests {
     fn sbom_includes_dependencies_deduplicated_by_cargo_tree() {
         let tree = "0podium-init v0.1.0 (/a v/init)|Apache-2.0\n1shared v1.0.0|MIT\n2deep v2.0.0+c|MIT/Zlib\n\
                     1other v3.0.0|MIT\n\n0podium v0.1.0 (/a/cli)|Apache-2.0\n1shared v1.0.0|MIT (*)\n";
-        let commit = Commit { revision: String::new(), time: String::new() };
+        let commit = Commit::default();
         let text = Components::read(tree).and_then(|it| it.of_command_line(&commit)).expect("read");
         let document: Value = serde_json::from_str(&text).expect("JSON");
         let told = |it: &Value| format!("{} {}", it["purl"], it["licenses"][0]["expression"]);
