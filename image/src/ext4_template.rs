@@ -91,6 +91,7 @@ fn format(folder: &Path, size_mib: u32, arguments: &[&str]) -> Result<Vec<u8>, T
 /// Returns the non-zero blocks with their numbers. Skips holes, which span gigabytes.
 fn written_blocks(path: &Path) -> io::Result<Vec<(usize, [u8; BLOCK_BYTES])>> {
     let file = fs::File::open(path)?;
+    #[cfg(target_os = "linux")]
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random)?;
     let (mut blocks, mut next) = (Vec::new(), 0);
     loop {

@@ -18,6 +18,7 @@ pub const BLOCK_BYTES: u64 = 4096;
 pub const TEMPLATES: &str = "/lib/podium";
 /// Magic of the journal superblock, and offset of its first transaction's sequence number (linux/jbd2.h).
 const JOURNAL: [u8; 8] = [0xc0, 0x3b, 0x39, 0x98, 0, 0, 0, 4];
+#[cfg(target_os = "linux")]
 const SEQUENCE_AT: u64 = 0x18;
 const MAGIC: &[u8; 8] = b"PODEXT4\x01";
 /// Offset of the superblock, and offsets within it of the UUID and both halves of the block count (fs/ext4/ext4.h).
@@ -60,6 +61,7 @@ pub enum TemplateError {
 }
 
 /// Writes a template to a partition or file. The first block, which makes the file system recognizable, is written last.
+#[cfg(target_os = "linux")]
 pub fn make(template: &Path, device: &Path) -> Result<(), TemplateError> {
     let partition = fs::File::options().write(true).open(device).map_err(TemplateError::Write)?;
     write(template, &partition, 0, randomize_journal_sequence)
@@ -94,6 +96,7 @@ fn write(
 
 /// Randomizes the journal's sequence number. The disk may hold the journal of an earlier file system from the same template, whose
 /// transactions would otherwise be replayed after a power loss.
+#[cfg(target_os = "linux")]
 fn randomize_journal_sequence(partition: &fs::File, journal_at: u64) -> io::Result<()> {
     let mut sequence = [0u8; 4];
     rustix::rand::getrandom(&mut sequence, rustix::rand::GetRandomFlags::empty())?;

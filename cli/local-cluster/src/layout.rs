@@ -9,13 +9,17 @@
 //!   machines/<name>/          disk.raw, console.log, qemu.log; n1 is the first machine
 //! ```
 //!
+//! The user's state directory has the same layout, but its image and cache are elsewhere: see [`crate::locations`].
+//!
 //! Unix sockets are in a separate directory with a short path, because socket paths are limited to 107 bytes (unix(7)).
 
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
 use crate::links::machine_name;
+use crate::locations::Locations;
 
 /// The directories of one local cluster.
 #[derive(Clone, Debug)]
@@ -27,7 +31,9 @@ pub struct Layout {
 impl Layout {
     /// Returns the layout of cluster `name`, and creates `root` (usually `.podium`) if needed.
     pub fn new(root: &Path, name: &str) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(root).with_context(|| root.display().to_string())?;
+        let mode = if Locations::from_environment().is_state(root) { 0o700 } else { 0o777 };
+        let created = std::fs::DirBuilder::new().recursive(true).mode(mode).create(root);
+        created.with_context(|| root.display().to_string())?;
         Ok(Self { root: root.canonicalize()?, name: name.to_owned() })
     }
 
@@ -36,16 +42,15 @@ impl Layout {
         &self.name
     }
 
-    /// The default OS image directory.
-    #[must_use]
-    pub fn default_image(&self) -> PathBuf {
-        self.root.join("image")
+    /// Returns the OS image directory: `chosen`, or the default image.
+    pub fn image(&self, chosen: Option<&Path>) -> anyhow::Result<PathBuf> {
+        Locations::from_environment().image(&self.root, chosen)
     }
 
     /// The download cache, shared between clusters.
     #[must_use]
     pub fn cache(&self) -> PathBuf {
-        self.root.join("cache")
+        Locations::from_environment().cache(&self.root)
     }
 
     /// The snapshot directory, shared between clusters.

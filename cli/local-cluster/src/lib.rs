@@ -15,13 +15,18 @@ pub mod disk;
 pub mod fault;
 pub mod layout;
 pub mod links;
+pub mod locations;
+#[cfg(target_os = "linux")]
 pub mod native;
+#[cfg(target_os = "linux")]
 pub mod process;
 mod provider;
 pub mod qmp;
 pub mod registry;
 pub mod snapshot;
 pub mod topology;
+#[cfg(not(target_os = "linux"))]
+mod unsupported;
 pub mod vm;
 pub mod write_cache;
 pub mod write_log;
@@ -30,3 +35,5 @@ pub use cluster::{Cluster, ClusterOptions};
 pub use podium_switch::Capture;
 pub use provider::Provider;
 pub use snapshot::Snapshot;
+#[cfg(not(target_os = "linux"))]
+pub use unsupported::{native, process};

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
+use clap::parser::ValueSource;
 use clap::{Command, CommandFactory as _, FromArgMatches as _, ValueEnum as _};
 
 use crate::Arguments;
@@ -56,7 +57,9 @@ pub(crate) fn parse(
     let matches = command().try_get_matches_from(&words).or_else(|error| {
         command().try_get_matches_from(with_capture_file(words)).map_err(|_| error)
     });
-    Arguments::from_arg_matches(&matches.map_err(with_safe_suggestions)?)
+    let matches = matches.map_err(with_safe_suggestions)?;
+    let is_default_dir = matches.value_source("dir") == Some(ValueSource::DefaultValue);
+    Ok(Arguments { is_default_dir, ..Arguments::from_arg_matches(&matches)? })
 }
 
 /// Rewrites `capture -o FILE` to `capture --out FILE`. That spelling is older than the global `-o FORMAT`, and clap cannot declare both.

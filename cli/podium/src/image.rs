@@ -9,6 +9,7 @@ use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
 use podium_local_cluster::boot::{Manifest, OsImage};
+use podium_local_cluster::locations::Locations;
 use serde_json::json;
 
 use crate::cluster::machine::read_config;
@@ -94,7 +95,7 @@ pub(crate) struct SecureBootKey {
 struct ExportArgs {
     /// Output file.
     out: PathBuf,
-    /// OS image directory. Defaults to `image` under `--dir`.
+    /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long)]
     image: Option<PathBuf>,
     /// Machine config to embed. Anyone with the output file then has the cluster's token.
@@ -216,7 +217,8 @@ impl ExportArgs {
         dir: &Path,
         write: impl FnOnce(&OsImage, Option<&str>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let image = OsImage::open(&self.image.clone().unwrap_or_else(|| dir.join("image")))?;
+        let image =
+            OsImage::open(&Locations::from_environment().image(dir, self.image.as_deref())?)?;
         let config = self.config.as_deref().map(read_config).transpose()?;
         progress::during("writing", || write(&image, config.as_deref()))?;
         tell_file(&self.out)
@@ -225,7 +227,7 @@ impl ExportArgs {
 
 /// Returns the package cache.
 fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
-    let cache = dir.join("cache").join("packages");
+    let cache = Locations::from_environment().cache(dir).join("packages");
     std::fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     Ok(cache)
 }

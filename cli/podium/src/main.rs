@@ -16,6 +16,7 @@ use cluster::{bootstrap, machine, new};
 mod cluster;
 mod config;
 mod connect;
+mod directory;
 #[cfg(test)]
 mod doc_tests;
 mod help;
@@ -34,9 +35,11 @@ mod surface;
 #[derive(Debug, Parser)]
 #[command(version, after_long_help = exit::HELP)]
 struct Arguments {
-    /// Directory for local clusters, images and downloads.
+    /// Directory for local clusters, images and downloads. If there is no `.podium`, the default is `$XDG_STATE_HOME/podium`.
     #[arg(long, global = true, default_value = ".podium", env = "PODIUM_DIR")]
     dir: PathBuf,
+    #[arg(skip)]
+    is_default_dir: bool,
     /// Output format.
     #[arg(long, short, global = true, value_enum, default_value = "text", value_name = "FORMAT")]
     output: output::Format,
@@ -99,7 +102,8 @@ enum Cluster {
 fn main() -> ExitCode {
     let arguments = help::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     output::choose(arguments.output);
-    let Err(error) = run(&arguments.dir, arguments.command) else { return ExitCode::SUCCESS };
+    let dir = directory::choose(&arguments);
+    let Err(error) = run(&dir, arguments.command) else { return ExitCode::SUCCESS };
     let words = format!("{error:#}");
     if !words.is_empty() {
         progress::note(format!("podium: {words}"));
@@ -109,6 +113,17 @@ fn main() -> ExitCode {
 
 fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
+        Command::Rig(_)
+        | Command::Cluster(Cluster::Rig(_))
+        | Command::Image(image::Command::Build(_))
+        | Command::Bundle(_)
+        | Command::Release(_)
+            if !cfg!(target_os = "linux") =>
+        {
+            Err(ExitReason::Usage.because(
+                "this command needs Linux; on other systems, podium manages only clusters that run elsewhere",
+            ))
+        }
         Command::Any(it) | Command::Cluster(Cluster::Any(it)) => cluster::run(dir, it),
         Command::Rig(it) | Command::Cluster(Cluster::Rig(it)) => rig::run(dir, it),
         Command::Machine(command) => machine::run(dir, command),

@@ -12,6 +12,7 @@ use podium_image::built_image::BuiltImage;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{bundle, publish};
 use podium_local_cluster::boot::{MANIFEST, OsImage};
+use podium_local_cluster::locations::Locations;
 use podium_local_cluster::registry::archive::{self, Name};
 use serde_json::json;
 
@@ -31,9 +32,12 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 pub(crate) struct ReleaseArgs {
     /// Directory to create.
     out: PathBuf,
-    /// OS image directory, one per hardware type. Defaults to `image` under `--dir`.
+    /// OS image directory, one per hardware type and architecture. Defaults to `image` under `--dir`.
     #[arg(long, value_name = "FOLDER")]
     image: Vec<PathBuf>,
+    /// Static `podium` executable, one per architecture. Defaults to this one.
+    #[arg(long, value_name = "FILE")]
+    cli: Vec<PathBuf>,
     /// Source checkout that the images were built from.
     #[arg(long, default_value = ".", value_name = "FOLDER")]
     project: PathBuf,
@@ -59,25 +63,29 @@ pub(crate) struct BundleArgs {
     /// `docker save` archive to take images from instead of their registry. Repeatable.
     #[arg(long, value_name = "ARCHIVE")]
     from: Vec<PathBuf>,
-    /// OS image directory. Defaults to `image` under `--dir`.
+    /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long, value_name = "FOLDER")]
     image: Option<PathBuf>,
 }
 
 pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
-    let ReleaseArgs { out, mut image, project, url, throw_away_key } = options;
+    let ReleaseArgs { out, mut image, mut cli, project, url, throw_away_key } = options;
     let key =
         SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
     if image.is_empty() {
         image.push(dir.join("image"));
     }
-    let (public, programs) = (key.public(), tempfile::tempdir()?);
-    install(programs.path(), &project)?;
+    if cli.is_empty() {
+        cli.push(current_exe()?);
+    }
+    let (public, support_files) = (key.public(), tempfile::tempdir()?);
+    install(support_files.path(), &project)?;
     let options = publish::Options {
         project,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         images: image.iter().map(|folder| built(folder)).collect::<anyhow::Result<_>>()?,
-        programs: programs.path().to_owned(),
+        clis: cli,
+        support_files: support_files.path().to_owned(),
         key,
         is_ephemeral_key: throw_away_key,
         url,
@@ -104,7 +112,7 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
         let name = Name::read(name).ok()?;
         archived.iter().find(|it| it.name == name).map(|it| it.source.clone())
     };
-    let image = built(&image.unwrap_or_else(|| dir.join("image")))?;
+    let image = built(&Locations::from_environment().image(dir, image.as_deref())?)?;
     let options = bundle::Options { image, program: current_exe()?, manifests: apply, also };
     let named = progress::during("gathering", || bundle::Bundle::make(&options, local, &out))?;
     for name in &named.always_pulled {
@@ -130,14 +138,13 @@ fn kept_key() -> anyhow::Result<String> {
     }
 }
 
-/// Installs this executable and its man pages in a `/usr/local` layout.
+/// Installs the licence, shell completions and man pages in a `/usr/local` layout.
 fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
     let place = |name: &str| -> anyhow::Result<PathBuf> {
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap_or(root))?;
         Ok(path)
     };
-    fs::copy(current_exe()?, place("bin/podium")?)?;
     for name in ["LICENSE", "NOTICE"] {
         let source = project.join(name);
         fs::copy(&source, place(&format!("share/doc/podium/{name}"))?).with_context(|| {

@@ -6,8 +6,6 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use rustix::fs::Advice;
-
 use super::directory::Name;
 use super::fat32::{FatError, ReadAt, SECTOR_BYTES, Volume};
 use super::plan::{self, NoSpace, Step};
@@ -216,7 +214,9 @@ impl PartitionView {
     /// Syncs and drops the page cache, so that later reads come from the disk.
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        Ok(rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?)
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed)?;
+        Ok(())
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct Options {
     expect: u32,
     /// Directory to create. Defaults to `clusters/<name>` under `--dir`.
     #[arg(long)]
-    out: Option<PathBuf>,
+    pub(crate) out: Option<PathBuf>,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {

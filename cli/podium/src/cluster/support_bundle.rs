@@ -29,7 +29,9 @@ const OBJECTS: [(&str, &str); 6] = [
     ("pods", "/api/v1/pods"),
 ];
 /// The number of boots whose logs a machine keeps.
-const BOOTS: i32 = podium_init::flight_recorder::BOOTS as i32;
+const BOOTS: i32 = 10;
+#[cfg(target_os = "linux")]
+const _: () = assert!(BOOTS == podium_init::flight_recorder::BOOTS as i32);
 /// The annotation in which kubectl stores a copy of the manifest.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 

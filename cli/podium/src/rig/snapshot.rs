@@ -53,7 +53,7 @@ pub(crate) struct LoadArgs {
     /// The snapshot's name.
     #[arg(value_parser = cluster_name)]
     snapshot: String,
-    /// Directory of the OS image that the snapshot booted. Defaults to `image` under `--dir`.
+    /// Directory of the OS image that the snapshot booted. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long)]
     image: Option<PathBuf>,
     /// Port on 127.0.0.1 for the API, forwarded to any available machine. 0 picks a free port.
@@ -70,7 +70,7 @@ impl LoadArgs {
     /// Restores the cluster and resumes its machines.
     pub(crate) fn start(&self, layout: Layout) -> anyhow::Result<Cluster> {
         let snapshot = Snapshot::open(&layout.snapshots().join(&self.snapshot))?;
-        let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        let image = layout.image(self.image.as_deref())?;
         let Access { outbound, outside, .. } =
             if snapshot.was_online() { self.network.access() } else { Access::default() };
         snapshot.load(&LoadOptions {

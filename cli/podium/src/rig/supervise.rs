@@ -239,7 +239,11 @@ impl Supervisor {
 }
 
 fn hung_up(starter: &Connection) -> bool {
-    let mut fds = [PollFd::new(starter.stream(), PollFlags::RDHUP)];
+    #[cfg(target_os = "linux")]
+    let hang_up = PollFlags::RDHUP;
+    #[cfg(not(target_os = "linux"))]
+    let hang_up = PollFlags::HUP;
+    let mut fds = [PollFd::new(starter.stream(), hang_up)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut fds, Some(&now)).is_ok_and(|ready| ready > 0)
 }

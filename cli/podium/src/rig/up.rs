@@ -61,7 +61,7 @@ pub(crate) struct Options {
     /// Boot through UEFI firmware instead of loading the kernel directly. Required for upgrades.
     #[arg(long)]
     pub(crate) uefi: bool,
-    /// OS image directory. Defaults to `image` under `--dir`.
+    /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long)]
     pub(crate) image: Option<PathBuf>,
     /// Port on 127.0.0.1 for the API, forwarded to any available machine. 0 picks a free port.
@@ -124,7 +124,7 @@ pub(crate) struct DownArgs {
 impl Options {
     /// Builds the cluster options, and grows existing disks if `--disk` requires it.
     pub(crate) fn cluster(&self, layout: Layout) -> anyhow::Result<ClusterOptions> {
-        let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        let image = layout.image(self.image.as_deref())?;
         let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
         let subnets = self.subnets.iter().cloned().chain(hidden).collect();
         let Access { outbound, outside, proxy } = self.network.access();
@@ -160,6 +160,10 @@ impl Options {
             ..ClusterOptions::new(layout, image)
         };
         options.with_single_cluster()
+    }
+
+    pub(crate) fn has_own_image(&self) -> bool {
+        self.image.is_some() || self.bundle.is_some()
     }
 
     /// Expands `--bundle` into its image, archives and, for a new cluster, manifests.
@@ -222,7 +226,9 @@ impl Options {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
     let is_new = !layout.machine(0).join("disk.raw").exists();
-    let options = options.unbundled(is_new)?;
+    let mut options = options.unbundled(is_new)?;
+    // Without an image, fail before the cluster's directory exists.
+    options.image = Some(layout.image(options.image.as_deref())?);
     if !options.apply.is_empty() && !is_new {
         bail!(
             "cluster {name} has disks already, and a cluster applies manifests only when it forms: use `kubectl apply`, or \

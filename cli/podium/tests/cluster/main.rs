@@ -2,6 +2,7 @@
 
 mod commands;
 mod connection;
+mod directory;
 mod fake_machines;
 mod fixture;
 #[path = "../../../../orchestrator/api/server/tests/support/pki.rs"]

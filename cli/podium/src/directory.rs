@@ -1,0 +1,42 @@
+//! The default of `--dir`: `.podium` in the working directory if it exists, otherwise the user's XDG state directory.
+
+use std::path::{Path, PathBuf};
+
+use podium_local_cluster::locations::Locations;
+
+use crate::{Arguments, Cluster, Command, image, progress, rig};
+
+pub(crate) fn choose(arguments: &Arguments) -> PathBuf {
+    let local = &arguments.dir;
+    let state = Locations::from_environment().state;
+    match state.filter(|_| arguments.is_default_dir && !local.is_dir()) {
+        Some(state) if creates_local(&arguments.command) && std::fs::create_dir(local).is_ok() => {
+            note_hidden_clusters(local, &state);
+            local.clone()
+        }
+        // A concurrent command may have just created it.
+        Some(state) if !local.is_dir() => state,
+        _ => local.clone(),
+    }
+}
+
+/// Scripts expect these commands to write to `.podium`, even in an empty working directory.
+fn creates_local(command: &Command) -> bool {
+    match command {
+        Command::Image(image::Command::Build(_) | image::Command::Pin(_)) => true,
+        Command::Cluster(Cluster::New(options)) => options.out.is_none(),
+        Command::Rig(rig::Command::Up(options))
+        | Command::Cluster(Cluster::Rig(rig::Command::Up(options))) => options.has_own_image(),
+        _ => false,
+    }
+}
+
+fn note_hidden_clusters(local: &Path, state: &Path) {
+    if std::fs::read_dir(state.join("clusters")).is_ok_and(|mut it| it.next().is_some()) {
+        progress::note(format!(
+            "podium: note: commands in this directory now use {}; pass --dir {} for your other clusters",
+            local.display(),
+            state.display()
+        ));
+    }
+}
