@@ -27,7 +27,7 @@ fn image_boots_and_upgrades_on_random_disks_with_4096_byte_sectors() -> anyhow::
         disk.as_file().set_len(gibibytes << 30)?;
         fill_holes(disk.as_file())?;
     }
-    let [kept, wiped] = disks.each_ref().map(|disk| disk.path());
+    let [kept, wiped] = disks.each_ref().map(tempfile::NamedTempFile::path);
     let before = head(kept)?;
     let machine = json!({"disks": [
         {"name": "kept", "disk": {"maxSize": "2GiB"}},
