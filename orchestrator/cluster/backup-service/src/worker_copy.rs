@@ -1,9 +1,11 @@
-//! Encrypted state backup held by a worker, which cannot decrypt it. It consists of one file per archive entry and an index.
+//! A worker node's copy of the cluster state backup. The copy is encrypted, and the worker has no key. It consists of one file per archive
+//! entry and an index.
 //!
 //! Only changed entries are written. The index is replaced once all its entries are on disk, and unreferenced files are deleted afterwards,
 //! so a power loss leaves either the old or the new copy.
 //!
-//! The copy is served on a dedicated port to clients that present its access token, so it can be fetched when all voters are lost.
+//! The copy is served on a dedicated port to clients that present its access token, so it can be fetched when all control-plane machines
+//! are lost.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -41,7 +43,7 @@ pub struct WorkerCopyStore {
 }
 
 impl WorkerCopyStore {
-    /// Opens the directory and serves the copy in it, if there is one.
+    /// Opens the directory that holds this worker's copy of the state backup, and serves the copy for download if there is one.
     pub fn open(directory: PathBuf, port: u16) -> Arc<Self> {
         let (is_offered, changing) = (AtomicBool::new(false), tokio::sync::Mutex::default());
         let spare = Arc::new(Self { directory, port, is_offered, changing });

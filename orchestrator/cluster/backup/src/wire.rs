@@ -1,4 +1,5 @@
-//! Backup wire protocols: CLI to a voter's API, voter to machine, and downloads of a worker's copy.
+//! Messages of the backup protocols: between the CLI and the API server, between a voter (control-plane machine) and other machines, and
+//! for downloading the backup copy that a worker holds.
 //!
 //! Messages use postcard, so the order of variants and fields is part of the format. Between machines they are sent in frames.
 
@@ -58,7 +59,7 @@ impl Digest {
     }
 }
 
-/// A request from a voter to a machine.
+/// A backup or restore request from a voter (control-plane machine) to another machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachineRequest {
     /// Read a snapshot. The machine sends [`MachineResponse::Size`] and then the [`VolumeChunk`]s.

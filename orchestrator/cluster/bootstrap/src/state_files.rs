@@ -1,5 +1,6 @@
-//! Persistent membership state: the accepted initial member set and the machine's cluster. See [`crate::decision`] for the safety rules of
-//! the accepted set. A machine that has joined or was demoted is a worker until it becomes a Raft member; see [`crate::MembershipState`].
+//! The files in which a machine records its cluster, and the set of initial members that it accepted during bootstrap. See
+//! [`crate::decision`] for the safety rules of the accepted set. A machine that has joined or was demoted is a worker until it becomes a
+//! Raft member; see [`crate::MembershipState`].
 //!
 //! Each item is a small file that is replaced atomically: write a temporary file, fsync it, rename it and fsync the directory.
 
@@ -137,7 +138,7 @@ impl StateFiles {
                 .map(Some)
                 .map_err(|error| unreadable(ACCEPTED, error.to_string())),
             Some((version, _)) => {
-                Err(unreadable(ACCEPTED, format!("version {version} is not known")))
+                Err(unreadable(ACCEPTED, format!("format version {version} is not supported")))
             }
             None => Err(unreadable(ACCEPTED, "the file is empty".to_owned())),
         }

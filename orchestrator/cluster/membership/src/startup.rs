@@ -1,4 +1,4 @@
-//! Membership startup: loads the identity and the store, discovers peers, and bootstraps or joins the cluster.
+//! The first steps of the node daemon: loads the machine's identity and store, discovers peers, and bootstraps or joins the cluster.
 //!
 //! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store and, for a single-machine cluster, completes
 //! bootstrap. [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.
@@ -125,7 +125,7 @@ pub struct Cluster {
     pub shutdown_hook: Arc<ShutdownHook>,
 }
 
-/// A late-bound transport, because the store is opened before the peer transport starts.
+/// A Raft transport that is connected later, because the store is opened before the peer transport starts.
 #[derive(Debug, Default)]
 pub struct DeferredTransport(OnceLock<Arc<dyn Transport>>);
 
@@ -239,10 +239,9 @@ impl OpenedMachine {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
                 tokio::spawn(greet(Arc::clone(&former), others));
-                let joined = join_handler
-                    .read_joined()
-                    .await?
-                    .context("this worker's join state is missing")?;
+                let joined = join_handler.read_joined().await?.context(
+                    "cannot start as a worker: the saved result of joining the cluster is missing",
+                )?;
                 voters.replace(joined.voters.clone());
                 // A former voter that missed a quorum recovery may contact this machine first.
                 let told = join_handler.read_seat().await?.list.at.term;

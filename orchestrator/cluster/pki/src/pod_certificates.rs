@@ -1,6 +1,7 @@
 //! PodCertificateRequest client for this node's pods: generates a key, creates the request and reads the signer's response.
 //!
-//! The node agent decides when to request certificates and how to use them. Only API calls that every voter supports are used.
+//! The node agent decides when to request certificates and how to use them. This module uses only API calls that every control-plane
+//! machine supports.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -131,8 +132,9 @@ fn parse_response(request: &Value) -> Result<SignerResponse, CertificateError> {
     let chain = pem::read(status["certificateChain"].as_str().unwrap_or_default());
     let times = time_of(&status["beginRefreshAt"]).zip(object::creation_timestamp(request));
     let after = times.and_then(|(due, made)| due.duration_since(made).try_into().ok());
-    let refresh_after =
-        after.ok_or_else(|| failed("status.beginRefreshAt: not after the request"))?;
+    let refresh_after = after.ok_or_else(|| {
+        failed("status.beginRefreshAt must be later than the request's creation time")
+    })?;
     Ok(SignerResponse::Issued { chain: pem::write(chain.map_err(failed)?), refresh_after })
 }
 

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! All integers are little-endian. Postcard is not self-describing, so a released type never changes. A new layout is a new version,
-//! written only once the cluster's feature level allows it. `tests/golden` holds bytes of every version, which must always decode.
+//! written only once the cluster's feature level (the newest format that all members have announced) allows it. `tests/golden` holds bytes
+//! of every version, which must always decode.
 //!
 //! Invariant: only the types in [`v1`], [`v2`] and [`v3`] are serialised, never openraft's types or the crate's working types.
 
@@ -100,7 +101,7 @@ pub(crate) enum FormatError {
     #[error("unsupported record kind {kind}, version {version}")]
     Unknown { kind: u8, version: u8 },
     /// The checksum is valid, but the payload does not match its kind and version.
-    #[error("a record of kind {kind}, version {version} does not decode")]
+    #[error("cannot decode a store record of kind {kind}, version {version}")]
     Malformed { kind: u8, version: u8 },
 }
 

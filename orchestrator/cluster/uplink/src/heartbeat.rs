@@ -1,4 +1,5 @@
-//! Node heartbeats (the counterpart of the kubelet's node Lease). Each node reports its liveness and its recent peers to every voter.
+//! Node heartbeats (the counterpart of the kubelet's node Lease). Each node tells every voter (control-plane machine) that it is alive, and
+//! which machines it has recently been in contact with.
 //!
 //! ```text
 //!  heartbeat every interval ──► one session per voter (podium-beat/1) ──► recorded ──► acknowledgement
@@ -7,7 +8,8 @@
 //!                                      on the leader: health controller ◄────┘
 //! ```
 //!
-//! The same sessions carry service table progress in both directions: see [`crate::endpoint_draining`].
+//! The same sessions report, in both directions, up to which revision the nodes' Service rules are programmed: see
+//! [`crate::endpoint_draining`].
 //!
 //! Heartbeats are never written to the log or to disk. Only the leader evaluates them, in [`podium_controllers::node_health`]. A session
 //! with no response for the heartbeat timeout is closed, because TCP backoff would otherwise keep the node unreachable long after a
@@ -50,14 +52,14 @@ const BEATING_MAX: usize = 3000;
 /// At least every third heartbeat is sent, so that a 2 s stall neither times out nor makes a node release its addresses.
 const BEATS_APART_MAX: u32 = 3;
 
-/// Returns n such that a worker sends every nth heartbeat at this cluster size. Above 1, service table progress is sent only with
-/// heartbeats.
+/// Returns n such that, at this cluster size, a worker sends only every nth heartbeat. If n is above 1, the revision of its Service rules
+/// is reported only with heartbeats.
 #[must_use]
 pub fn beats_apart(machines: usize) -> u32 {
     u32::try_from(machines.div_ceil(BEATING_MAX)).unwrap_or(u32::MAX).clamp(1, BEATS_APART_MAX)
 }
 
-/// A message from a node, which the session identifies. The order of variants and fields is part of the format.
+/// A heartbeat session message from a node. The session identifies the sender. The order of variants and fields is part of the format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatMessage {
     /// A heartbeat.

@@ -1,4 +1,5 @@
-//! Transports to a voter: one connection per session, or one multiplexed [`MuxConnection`] for all.
+//! The two ways in which a node connects to a voter (control-plane machine): one connection per session, or one multiplexed
+//! [`MuxConnection`] for all sessions.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -71,8 +72,9 @@ struct VoterConnection {
 }
 
 impl MuxTransport {
-    /// A connection that is unresponsive for `silence` is replaced if a new dial succeeds, which avoids TCP backoff after a partition. It
-    /// is kept if it responds first, so that a briefly stalled voter does not have to resend every worker's list.
+    /// Creates the transport. A connection that is unresponsive for `silence` is replaced if a new dial succeeds, which avoids TCP backoff
+    /// after a partition. The old connection is kept if it responds first, so that a briefly stalled voter does not have to resend every
+    /// worker's list.
     #[must_use]
     pub fn new(connect: Arc<dyn Connect>, silence: Duration) -> Self {
         Self { connect, silence, voters: Mutex::default() }

@@ -1,4 +1,5 @@
-//! CustomResourceDefinition (CRD) controller: reassigns freed names and finalizes deleted CRDs.
+//! CustomResourceDefinition (CRD) controller. Accepts a CRD's names once a conflicting CRD no longer uses them, and deletes a deleted CRD's
+//! custom resources before removing its finalizer.
 //!
 //! ```text
 //!   Established ── delete ──► Terminating: no new objects ── its objects are deleted, and have gone ──► finalizer removed ──► gone
@@ -63,7 +64,11 @@ impl Controller for CrdController {
             let living = objects().filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
             plan.steps.extend(living.map(|object| object.delete(Propagation::Background)));
             let message = match plan.steps.is_empty() {
-                true => format!("{} waits for {}", first.key, first.metadata.finalizers.join(", ")),
+                true => format!(
+                    "deletion of {} is waiting for the finalizers {}",
+                    first.key,
+                    first.metadata.finalizers.join(", ")
+                ),
                 false => "CustomResource deletion is in progress".to_owned(),
             };
             standing.set_terminating(&message, &time);

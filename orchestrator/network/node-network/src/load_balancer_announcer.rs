@@ -1,7 +1,7 @@
 //! LoadBalancer address announcer (the counterpart of the MetalLB speaker). Reports this node's networks and BGP sessions to the leader,
 //! and announces the addresses assigned to the node.
 //!
-//! While the cluster has no Announcement or BGPPeer, only three watches run: no timers, sockets or reports.
+//! While the cluster has no Announcement (an address assignment) or BGPPeer object, only three watches run: no timers, sockets or reports.
 //!
 //! Node selection is in `podium_controllers::load_balancer`, the protocols are in `podium_announce`, and packet forwarding is in
 //! [`crate::service_proxy`].
@@ -172,7 +172,7 @@ impl Announcer {
         let is_known = node.metadata.uid.is_some();
         Box::pin(async move {
             if is_known && let Err(refusal) = client.call(step).await {
-                tracing::debug!(%refusal, "cannot record this node's announce capabilities yet");
+                tracing::debug!(%refusal, "cannot report which load balancer addresses this node can announce; will retry");
             }
             tokio::time::sleep(pause).await;
         })
@@ -243,7 +243,7 @@ impl Kernel {
     }
 }
 
-/// Watches the pool addresses that are assigned to the API server.
+/// Watches the load balancer addresses that are assigned to the API server from an AddressPool.
 pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     let mut follower = Informer::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));

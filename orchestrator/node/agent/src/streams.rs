@@ -69,7 +69,7 @@ pub enum StreamError {
     #[error("failed to connect to localhost:{port} inside the pod's network namespace: {reason}", reason = source.kind())]
     Port { port: u16, source: io::Error },
     /// The pod has no address yet.
-    #[error("pod {0} has no address")]
+    #[error("pod {0} has no IP address")]
     NoAddress(String),
     /// Connecting to the pod IP failed. The message uses Kubernetes' wording.
     #[error("{0}")]
@@ -103,8 +103,8 @@ pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 /// An output of a process in a container.
 pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 
-/// A process in a container and the client's ends of its streams. Dropping [`ExecSession::exit`] kills what was run by
-/// exec, and ends an attachment.
+/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills the process of an exec session, and
+/// only detaches from that of an attach session.
 pub struct ExecSession {
     /// Standard input, if requested.
     pub stdin: Option<Input>,

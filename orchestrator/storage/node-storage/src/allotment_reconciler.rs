@@ -1,8 +1,8 @@
-//! Allotment reconciler (the node side of volume provisioning): creates, expands and erases this node's volumes concurrently, and reports
-//! their status.
+//! The node side of volume provisioning: creates, expands and erases this node's volumes concurrently, and reports their status. Each
+//! volume is requested by an Allotment, the Podium object that assigns storage to a volume of a built-in driver.
 //!
-//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from a voter, and a missing Allotment never
-//! causes an action.
+//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from the control plane, and a missing
+//! Allotment never causes an action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ const STARTUP_RETRY: Duration = Duration::from_secs(1);
 /// do not delay empty volumes.
 const CONCURRENCY: usize = 4;
 
-/// Reconciles the Allotments assigned to this node.
+/// Creates, expands and erases volumes as requested by the Allotments (storage requests) that are assigned to this node.
 pub struct AllotmentReconciler {
     pub node: String,
     pub state: Arc<dyn StoreHandle>,
@@ -202,7 +202,7 @@ impl AllotmentReconciler {
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
         let stored = self.state.local().get(&key.storage_key()).cloned();
         let machine: Machine = serde_json::from_slice(
-            &stored.context("this node's Machine does not exist yet")?.value,
+            &stored.context("this node's Machine object does not exist yet")?.value,
         )?;
         let reported = machine.status.unwrap_or_default().room;
         let room = capacity::to_report(&reported, measured);

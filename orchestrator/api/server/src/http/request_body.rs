@@ -1,4 +1,5 @@
-//! Request body reader. Authorizes first, applies a timeout, and charges the client's memory budget.
+//! Reads HTTP request bodies. A body is read only after the request is authorized, must arrive within a timeout, and counts against the
+//! client's memory budget.
 
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ impl Server {
             Ok(()) => timeout(self.clients.limits.body, read(&mut incoming, context.memory)).await,
             Err(status) => Ok(Err(status)),
         };
-        let late = || Err(Status::timeout("the body of the request did not arrive in time"));
+        let late = || Err(Status::timeout("timed out reading the request body"));
         let received = received.unwrap_or_else(|_| late()).and_then(|body| {
             let reserved = context.memory.grow(self.stored_object_cost(target, &body));
             if reserved { Ok(body) } else { Err(Status::busy()) }

@@ -1,10 +1,11 @@
-//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Uses the configured network or the larger PodNetwork.
+//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Allocates from the cluster CIDR in the machine config, or from the larger range in
+//! the PodNetwork object if there is one.
 //!
 //! A small cluster allocates the lowest free subnet, from the configured network first. A large one starts at a random subnet, which needs
 //! few probes at any size and avoids conflicts between concurrent joins.
 //!
-//! An allocation outside the configured network is guarded on the PodNetwork, and writes a key that guards every PodNetwork change. It
-//! therefore cannot race with shrinking the network.
+//! An allocation outside the configured range commits only if the PodNetwork is unchanged. It also writes a key that every change to the
+//! PodNetwork checks, so it cannot race with an update that shrinks the network.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ const LAST_BEYOND: &str = "/claims/pod-network";
 /// Below this many nodes, allocation picks the lowest free subnet. It is the capacity of the default network.
 const FEW: usize = 256;
 
-/// Pod addresses, and how they are divided among nodes.
+/// The cluster CIDR, and how it is divided into per-node pod CIDRs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodRange {
     /// The cluster CIDR, unless a PodNetwork extends it.
@@ -120,7 +121,7 @@ pub(super) fn fill(
             return Err(invalid("spec.podCIDRs", range, &why));
         }
         if view.get(&claim(text)).is_some() {
-            return Err(invalid("spec.podCIDRs", range, "belongs to another node"));
+            return Err(invalid("spec.podCIDRs", range, "is already allocated to another node"));
         }
     }
     Ok(())

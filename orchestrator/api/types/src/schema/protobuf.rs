@@ -1,7 +1,7 @@
 //! Decoder for Kubernetes protobuf request bodies, which kubectl and Helm use for most objects that they create.
 //!
-//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The field tree converts it
-//! to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
+//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The kind's schema is used to
+//! convert the message to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
 //!
 //! - Structs that are inline in JSON are nested messages ([`Wire::way`]).
 //! - Go encodes zero values for unset fields, which JSON omits ([`Wire::zero_is_none`]).
@@ -30,7 +30,7 @@ const UNKNOWN_FIELDS_MAX: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
     /// The body lacks the Kubernetes protobuf prefix.
-    #[error("the body does not begin with \"k8s\\0\", as Kubernetes' protobuf does")]
+    #[error("the body is not Kubernetes protobuf: it does not begin with \"k8s\\0\"")]
     Magic,
     /// The envelope specifies a content encoding, such as compression.
     #[error("the message has the content encoding {0:?}, which is not supported")]
@@ -155,7 +155,7 @@ impl<'t> Reader<'t> {
         message: &[u8],
     ) -> Result<Map<String, Value>, ProtobufError> {
         if self.depth == DEPTH_MAX {
-            return Err(ProtobufError::new("the message is too deep"));
+            return Err(ProtobufError::new("the message is nested too deeply"));
         }
         self.charge(decoded_size::MAP_BYTES)?;
         self.depth += 1;

@@ -1,4 +1,5 @@
-//! Rewriting of restored objects that refer to the old machines. Nothing that counts against a ResourceQuota is added or removed.
+//! Rewrites the objects of a backup that refer to machines of the original cluster, so that they are valid in the restored cluster. It adds
+//! and removes nothing that counts against a ResourceQuota.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ pub struct ObjectRewriter<'a> {
 }
 
 impl<'a> ObjectRewriter<'a> {
-    /// `places` is the result of [`place`](super::place).
+    /// Creates a rewriter. `places` maps old machines to target machines, as returned by [`place`](super::place).
     #[must_use]
     pub fn new(root: &'a BackupManifest, places: &'a BTreeMap<String, String>) -> Self {
         let placed =

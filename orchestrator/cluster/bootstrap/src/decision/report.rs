@@ -1,4 +1,4 @@
-//! Console status lines for cluster bootstrap and lost quorum.
+//! Builds the status lines that a machine's console shows while it waits for cluster bootstrap or for a lost quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub(super) fn of(situation: &DecisionInputs<'_>, choice: Option<&BTreeSet<Finger
     }
 }
 
-/// Reports two clusters sharing one token, which cannot be resolved automatically.
+/// Describes the conflict if two clusters share one token. Such a conflict cannot be resolved automatically.
 #[must_use]
 pub fn conflict(situation: &DecisionInputs<'_>) -> Option<String> {
     let mine = situation.standing.cluster()?;

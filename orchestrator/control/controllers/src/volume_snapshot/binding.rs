@@ -1,6 +1,6 @@
 //! VolumeSnapshot lifecycle: class selection, binding to a VolumeSnapshotContent, and deletion.
 //!
-//! Each plan is one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
+//! Each reconcile makes one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
 
 use jiff::Timestamp;
 use podium_types::object::{self, at};
@@ -97,9 +97,10 @@ fn bind(world: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
             let own = json!({"spec": {"volumeSnapshotRef": {"uid": object.uid()}}});
             Ok(Some(content.object.patch(None, own)))
         }
-        (_, _) => {
-            Err(format!("there is no VolumeSnapshotContent {} that is for this snapshot", key.name))
-        }
+        (_, _) => Err(format!(
+            "VolumeSnapshotContent {} does not exist or does not reference this snapshot",
+            key.name
+        )),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Client of `custom.metrics.k8s.io` and `external.metrics.k8s.io` for the HorizontalPodAutoscaler (HPA).
 //!
-//! Tenants write the queries, which run with controller privileges. Queries are therefore confined to the autoscaler's namespace, and each
-//! name stays within one path segment.
+//! Users write the metric queries in their HPAs, but the queries run with the controller's privileges. Each query is therefore confined to
+//! the HPA's namespace, and a user-supplied name cannot span more than one URL path segment.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ impl Aggregator {
             let _turn = self.metric_queries.acquire(namespace).await;
             self.get(&server, &scaling::user(), &path, QUERY_TIMEOUT).await
         };
-        let late = |_| format!("no answer within {QUERY_TIMEOUT:?}");
+        let late = |_| format!("the metrics API did not respond within {QUERY_TIMEOUT:?}");
         let values: Values = tokio::time::timeout(QUERY_TIMEOUT, ask).await.map_err(late)??;
         values.items.unwrap_or_default().into_iter().map(reading).collect()
     }
@@ -92,7 +92,7 @@ impl Aggregator {
 
 fn segment(name: &str) -> Result<String, String> {
     match names::path_segment(name).first() {
-        Some(reason) => Err(format!("a name {reason}")),
+        Some(reason) => Err(format!("invalid metric query: a name {reason}")),
         None => Ok(escaped(name)),
     }
 }

@@ -1,7 +1,7 @@
 //! Connection, memory and time limits for API clients (denial-of-service protection).
 //!
-//! A voter must run in 512 MiB, of which the store and the system use about 200. All clients together can hold less than 224 MiB, and
-//! unauthenticated clients less than 21 MiB of that:
+//! A control-plane machine must run in 512 MiB, of which the store and the system use about 200 MiB. All clients together can hold less
+//! than 224 MiB, and unauthenticated clients less than 21 MiB of that:
 //!
 //! | class | connections | memory |
 //! |---|---|---|
@@ -77,7 +77,7 @@ pub struct Limits {
     pub stall: Duration,
 }
 
-/// The seats that priority levels share.
+/// The concurrency limits, in seats, that the API Priority and Fairness levels share.
 #[derive(Clone, Copy, Debug)]
 pub struct SeatLimits {
     /// Total seats. Most requests mainly wait for the store, which commits dozens per batch.

@@ -1,6 +1,6 @@
 //! BackupPlan (`podium.dev/v1`, cluster-scoped): the schedule, destination and results of cluster backups.
 //!
-//! It is a singleton named `cluster`. The backup key is not stored in it or in any other object.
+//! It is a singleton named `cluster`. The key that encrypts the backups is not stored in it or in any other object.
 //!
 //! Scheduling is in `podium_backup::schedule`, and the backups themselves are in `podium_backup`.
 
@@ -23,7 +23,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplan
 
 /// The singleton's name.
 pub const CLUSTER: &str = "cluster";
-/// Condition types for the last backup to the bucket, its restore test, and the workers' copies.
+/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, and on the copies of the cluster
+/// state that workers keep.
 pub const CONDITIONS: [&str; 3] = ["BackedUp", "Rehearsed", "WorkersKeep"];
 /// The store key that marks a running or finished restore. It is not an API object.
 pub const RESTORE_KEY: &str = "/podium/restore";

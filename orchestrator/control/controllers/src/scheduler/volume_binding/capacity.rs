@@ -1,4 +1,5 @@
-//! Volume options for a WaitForFirstConsumer PVC: available PVs and the provisioner's CSIStorageCapacity.
+//! Finds the ways in which a node could provide a volume for an unbound WaitForFirstConsumer PVC: an available PersistentVolume, or
+//! provisioning a new one within the capacity that CSIStorageCapacity objects report.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +65,9 @@ impl<'a> AvailableStorage<'a> {
             return Err("node(s) didn't find available persistent volumes to bind");
         }
         if volume_drivers::refusal(claim, self.class).is_some() {
-            return Err("node(s) cannot have a claim that the driver of its class refuses");
+            return Err(
+                "node(s) could not provision a claim that its StorageClass's driver rejects",
+            );
         }
         if !self.class.allows(node) {
             return Err("node(s) were outside the allowedTopologies of a StorageClass");
