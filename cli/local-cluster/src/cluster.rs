@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_client::credentials::Credentials;
 use podium_init::config::document;
-use podium_switch::{Lease, MacAddress, Switch, SwitchConfig};
+use podium_switch::{Lease, MacAddress, PortId, Switch, SwitchConfig};
 
 use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
@@ -61,6 +61,8 @@ pub struct ClusterOptions {
     pub board: Board,
     /// The time of every hardware clock at power-on, as for [`Vm::set_clock`].
     pub clock: Option<String>,
+    /// The time for which each switch port drops all frames after its machine's first one, as with spanning tree.
+    pub forward_delay: Duration,
     pub provider: Provider,
     /// The machine config's `timings.factor`; by default the accelerator's.
     pub timings_factor: Option<u32>,
@@ -137,6 +139,7 @@ impl ClusterOptions {
             machine_images: Vec::new(),
             board: Board::default(),
             clock: None,
+            forward_delay: Duration::ZERO,
             provider: Provider::Qemu,
             timings_factor: None,
             machines: 1,
@@ -579,5 +582,8 @@ fn start_switch(
         outbound: options.outbound.clone(),
         seed,
     };
-    Ok(Switch::start(&config)?)
+    let switch = Switch::start(&config)?;
+    (0..vms.len())
+        .try_for_each(|port| switch.set_forward_delay(PortId(port), options.forward_delay))?;
+    Ok(switch)
 }

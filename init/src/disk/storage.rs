@@ -1,14 +1,16 @@
 //! Data disks (`machine.disks`). Each has one partition with the configured name and is mounted under `/var/mnt`. Only blank disks are
-//! formatted.
+//! formatted, unless the config asks for a wipe.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use podium_init::config::Storage;
+use podium_init::hardware::Drive;
 
 use super::ext4::{self, PartitionContents};
-use super::gpt::STORAGE_TYPE;
+use super::gpt::{STATE_TYPE, STORAGE_TYPE};
 use super::selection::{Contents, Disk, STATE_BYTES_MIN};
 use super::{partition_table, scan};
 use crate::console::chain;
@@ -65,18 +67,55 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
         }
         (None, _) => {}
     }
-    let (_, disk) = drives
-        .iter()
-        .filter(|(_, disk)| disk.contents == Contents::Blank && disk.bytes > STATE_BYTES_MIN * 2)
-        .find(|(drive, _)| storage.disk.selects(drive))
-        .ok_or("no disk has this name, and the selector matches no blank disk larger than 1 GiB")?;
-    let new =
-        partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, &storage.name, None)]);
-    let start = new.offsets().next().unwrap_or_default();
-    partition_table::zero(Path::new(&disk.path), start, scan::END_BYTES)
-        .and_then(|()| partition_table::write(&disk.path, &new, disk.bytes))
+    let (drive, disk) = choose(&drives, storage)?;
+    scan::sector_size(drive).map_err(|reason| format!("{drive} is not supported: {reason}"))?;
+    make_partition(disk, &storage.name)
         .map_err(|error| format!("writing to {}: {error}", disk.path))?;
     Ok(scan::partition_device(&disk.path, 1))
+}
+
+/// Selects the first matching blank disk. Another disk is selected only if wiping is enabled and it is the only match.
+fn choose<'a>(drives: &'a [(Drive, Disk)], storage: &Storage) -> Result<&'a (Drive, Disk), String> {
+    let is_match = |(drive, disk): &&(Drive, Disk)| {
+        disk.bytes > STATE_BYTES_MIN * 2 && storage.disk.selects(drive) && !is_podiums(disk)
+    };
+    let matching: Vec<_> = drives.iter().filter(is_match).collect();
+    if let Some(blank) = matching.iter().find(|(_, disk)| disk.contents == Contents::Blank) {
+        return Ok(blank);
+    }
+    let reason = match matching.as_slice() {
+        [only] if storage.wipe => return Ok(only),
+        [] => String::new(),
+        [(drive, disk)] => {
+            format!(
+                ": {drive} is not blank ({}); `wipe: true` destroys its contents",
+                disk.contents.describe()
+            )
+        }
+        several => {
+            let all: Vec<String> = several.iter().map(|(drive, _)| drive.to_string()).collect();
+            format!(": `wipe` needs a selector that matches only one of {}", all.join(", "))
+        }
+    };
+    Err(format!(
+        "no disk has this name, and the selector matches no blank disk larger than 1 GiB{reason}"
+    ))
+}
+
+fn is_podiums(disk: &Disk) -> bool {
+    let Contents::Partitioned(table, _) = &disk.contents else { return false };
+    table.partitions.iter().any(|partition| [STATE_TYPE, STORAGE_TYPE].contains(&partition.kind))
+}
+
+fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
+    let path = Path::new(&disk.path);
+    // An exclusive open fails with EBUSY if the disk or one of its partitions is mounted, or belongs to RAID or the device mapper.
+    let exclusive = rustix::fs::OFlags::EXCL.bits().cast_signed();
+    drop(fs::File::options().read(true).custom_flags(exclusive).open(path)?);
+    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, name, None)]);
+    partition_table::blank(path)?;
+    new.offsets().try_for_each(|start| partition_table::zero(path, start, scan::END_BYTES))?;
+    partition_table::write(&disk.path, &new, disk.bytes)
 }
 
 fn partition(disk: &Disk, name: &str) -> Option<PathBuf> {
@@ -86,4 +125,50 @@ fn partition(disk: &Disk, name: &str) -> Option<PathBuf> {
         partition.kind == STORAGE_TYPE && called.trim_end_matches('\0') == name
     })?;
     Some(scan::partition_device(&disk.path, ours.number))
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_init::config::DriveMatch;
+    use podium_init::slots::SectorSize;
+
+    use super::*;
+    use crate::disk::gpt::{ESP_TYPE, TableCopy};
+
+    #[test]
+    fn data_disk_is_overwritten_only_with_wipe_and_unique_match() {
+        let (bytes, sector_size) = (8 << 30, SectorSize::Bytes512);
+        let table = |kind| {
+            let table = partition_table::new(sector_size, bytes, &[(kind, "other", None)]);
+            Contents::Partitioned(table, TableCopy::Primary)
+        };
+        let drives = [
+            ("used-state", table(STATE_TYPE)),
+            ("used-data", table(STORAGE_TYPE)),
+            ("used-random", Contents::Foreign("noise".into())),
+            ("used-windows", table(ESP_TYPE)),
+            ("blank", Contents::Blank),
+        ];
+        let drives = drives.map(|(path, contents)| {
+            let drive = Drive { path: path.into(), bytes, ..Drive::default() };
+            (drive, Disk { path: path.into(), bytes, sector_size, contents })
+        });
+        let chosen = |path: &str, wipe| {
+            let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
+            let storage = Storage { name: "data".into(), disk, volumes: false, wipe };
+            choose(&drives, &storage).map(|(_, disk)| disk.path.as_str())
+        };
+        assert_eq!(chosen("*", true), Ok("blank"));
+        assert_eq!(chosen("*random", true), Ok("used-random"));
+        assert_eq!(chosen("*windows", true), Ok("used-windows"));
+        for (path, wipe, ending) in [
+            ("*random", false, "is not blank (noise); `wipe: true` destroys its contents"),
+            ("used-*", true, "only one of used-random (8.6 GB, hdd), used-windows (8.6 GB, hdd)"),
+            ("*state", true, "no blank disk larger than 1 GiB"),
+            ("*data", true, "no blank disk larger than 1 GiB"),
+        ] {
+            let refusal = chosen(path, wipe).expect_err(path);
+            assert!(refusal.ends_with(ending), "{refusal}");
+        }
+    }
 }

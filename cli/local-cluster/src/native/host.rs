@@ -35,6 +35,7 @@ impl Host {
             options.board != Board::default() || options.clock.is_some(),
             "virtual hardware options",
         )?;
+        reject(!options.forward_delay.is_zero(), "--forward-delay")?;
         reject(!options.machine_images.is_empty(), "machines with different images")?;
         reject(image.architecture()? != Architecture::HOST, "images for another architecture")?;
         let held = capabilities(None)?.effective;

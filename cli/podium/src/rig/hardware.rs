@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
@@ -29,6 +30,9 @@ pub(super) struct Hardware {
     /// Add a first NIC that leads to a management controller, whose DHCP server gives every machine the same address.
     #[arg(long)]
     management_nic: bool,
+    /// Drop each machine's frames for this many seconds after its first one, as a switch with spanning tree does.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=120))]
+    forward_delay: u64,
     /// Bus of the disk; virtio by default. USB needs an image built with `--hardware metal`.
     #[arg(long, value_name = "BUS", requires = "uefi")]
     disk_bus: Option<DiskBus>,
@@ -79,7 +83,8 @@ impl Hardware {
             ..Board::default()
         };
         let (machine_images, clock) = (self.machine_images.clone(), self.clock.clone());
-        ClusterOptions { machine_images, board, clock, ..options }
+        let forward_delay = Duration::from_secs(self.forward_delay);
+        ClusterOptions { machine_images, board, clock, forward_delay, ..options }
     }
 
     /// Returns the arguments that pass these options to the supervisor.
@@ -87,6 +92,7 @@ impl Hardware {
         let mut all = vec![
             format!("--nics={}", self.nics),
             format!("--connected-nic={}", self.connected_nic),
+            format!("--forward-delay={}", self.forward_delay),
             format!("--sector-size={}", self.sector_size),
         ];
         let flags = [
@@ -140,7 +146,7 @@ mod tests {
     #[test]
     fn every_option_reaches_the_supervisor() {
         let line = "up --uefi --machine-image n3=a=b --no-serial --nics 3 --connected-nic 2 --management-nic --disk-bus nvme \
-                    --sector-size 4K --random-disk --disk-iops 50 --clock 1970-01-01 --guest-agent";
+                    --sector-size 4K --random-disk --disk-iops 50 --clock 1970-01-01 --guest-agent --forward-delay 30";
         let given = Up::parse_from(line.split_whitespace()).hardware;
         assert_eq!(given.machine_images, [(2, "a=b".into())]);
         assert_eq!(given.clock.as_deref(), Some("1970-01-01T00:00:00"));

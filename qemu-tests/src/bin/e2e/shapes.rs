@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::time::Instant;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::vm::{Board, Bus, Serial};
 use podium_local_cluster::write_cache::Rng;
-use podium_qemu_tests::scenario::{Rig, blank, image, podium};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image, podium};
 use serde_json::json;
 
 /// QEMU's NIC models, with their drivers.
@@ -57,6 +58,7 @@ struct Shape {
     medium: Bus,
     processors: u32,
     clock: Option<&'static str>,
+    forward_delay_seconds: u64,
 }
 
 impl Shape {
@@ -85,13 +87,14 @@ impl Shape {
             medium: supported(rng, &MEDIUM_BUSES, drivers),
             processors: pick(rng, &[1, 1, 2, 4]),
             clock: pick(rng, &CLOCKS),
+            forward_delay_seconds: pick(rng, &[0, 0, 0, 0, 30]),
         }
     }
 }
 
 impl fmt::Display for Shape {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { board, medium, processors, clock } = self;
+        let Self { board, medium, processors, clock, forward_delay_seconds } = self;
         let Board { card, nics, connected_nic, bus, sector_size, .. } = board;
         write!(out, "{processors} CPU, {card} {connected_nic} of {nics}, ")?;
         write!(out, "{medium:?} medium, {bus:?} disk with {sector_size}-byte sectors")?;
@@ -100,6 +103,7 @@ impl fmt::Display for Shape {
             (board.disk_iops.is_some(), "slow disk"),
             (board.management_nic, "management NIC"),
             (board.serial == Serial::None, "no serial port"),
+            (*forward_delay_seconds > 0, "forward delay"),
             (board.screen, "display"),
             (board.guest_agent, "guest agent"),
         ];
@@ -148,6 +152,7 @@ fn install(shape: &Shape, version: &str) -> anyhow::Result<()> {
         firmware: Firmware::Uefi,
         processors: shape.processors,
         clock: shape.clock.map(str::to_owned),
+        forward_delay: Duration::from_secs(shape.forward_delay_seconds),
         registry: false,
         ..blank("shapes")?
     })?;
@@ -161,9 +166,19 @@ fn install(shape: &Shape, version: &str) -> anyhow::Result<()> {
     machine.empty_disk()?;
     machine.power_on()?;
     rig.wait_ready()?;
-    rig.wait_blessed(version)
-        .and_then(|()| check_node(&mut rig))
-        .with_context(|| rig.cluster.consoles())
+    let checked = rig.wait_blessed(version).and_then(|()| check_node(&mut rig));
+    checked.and_then(|()| check_guest_agent(&mut rig)).with_context(|| rig.cluster.consoles())
+}
+
+/// Powers the machine off through its guest agent, if it has the port.
+fn check_guest_agent(rig: &mut Rig) -> anyhow::Result<()> {
+    let machine = rig.cluster.machine(0);
+    if machine.board.guest_agent {
+        let mut port = machine.connect_guest_agent()?;
+        port.write_all(b"{\"execute\": \"guest-shutdown\"}\n")?;
+        ensure!(machine.wait_off(WAIT_TIMEOUT)?, "the machine ignored guest-shutdown");
+    }
+    Ok(())
 }
 
 /// Checks that neither a management NIC nor a wrong clock has affected the Node.
