@@ -23,6 +23,7 @@ use crate::cluster::load_image::Archives;
 use crate::connect::SecretsDir;
 use crate::kubeconfig_merge;
 use crate::rig::control::{self, Connection, Event, Request};
+use crate::rig::hardware::Hardware;
 use crate::rig::network::{Access, Network};
 use crate::rig::{self, NameArgs, disk};
 use crate::{output, progress};
@@ -61,7 +62,7 @@ pub(crate) struct Options {
     /// Boot through UEFI firmware instead of loading the kernel directly. Required for upgrades.
     #[arg(long)]
     pub(crate) uefi: bool,
-    /// OS image directory. Defaults to `image` under `--dir`.
+    /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long)]
     pub(crate) image: Option<PathBuf>,
     /// Port on 127.0.0.1 for the API, forwarded to any available machine. 0 picks a free port.
@@ -106,6 +107,8 @@ pub(crate) struct Options {
     /// Show each machine's boot progress and a table of boot phase timings.
     #[arg(long, short)]
     pub(crate) verbose: bool,
+    #[command(flatten)]
+    hardware: Hardware,
 }
 
 /// Options of `podium down`.
@@ -124,7 +127,7 @@ pub(crate) struct DownArgs {
 impl Options {
     /// Builds the cluster options, and grows existing disks if `--disk` requires it.
     pub(crate) fn cluster(&self, layout: Layout) -> anyhow::Result<ClusterOptions> {
-        let image = self.image.clone().unwrap_or_else(|| layout.default_image());
+        let image = layout.image(self.image.as_deref())?;
         let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
         let subnets = self.subnets.iter().cloned().chain(hidden).collect();
         let Access { outbound, outside, proxy } = self.network.access();
@@ -159,7 +162,11 @@ impl Options {
             },
             ..ClusterOptions::new(layout, image)
         };
-        options.with_single_cluster()
+        self.hardware.apply(options).with_single_cluster()
+    }
+
+    pub(crate) fn has_own_image(&self) -> bool {
+        self.image.is_some() || self.bundle.is_some()
     }
 
     /// Expands `--bundle` into its image, archives and, for a new cluster, manifests.
@@ -198,6 +205,7 @@ impl Options {
         words.extend(self.ipv6.then(|| "--ipv6".into()));
         words.extend(self.no_registry.then(|| "--no-registry".into()));
         words.extend(self.network.arguments());
+        words.extend(self.hardware.arguments());
         words.extend(self.disk.map(|mebibytes| format!("--disk={mebibytes}M").into()));
         if let Some(file) = &self.ca_certificates {
             words.extend(["--ca-certificates".into(), file.into()]);
@@ -222,7 +230,9 @@ impl Options {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
     let is_new = !layout.machine(0).join("disk.raw").exists();
-    let options = options.unbundled(is_new)?;
+    let mut options = options.unbundled(is_new)?;
+    // Without an image, fail before the cluster's directory exists.
+    options.image = Some(layout.image(options.image.as_deref())?);
     if !options.apply.is_empty() && !is_new {
         bail!(
             "cluster {name} has disks already, and a cluster applies manifests only when it forms: use `kubectl apply`, or \
