@@ -1,7 +1,8 @@
-//! The bounded pool of unauthenticated connections.
+//! A size limit for a server's connections that have not authenticated yet.
 //!
-//! A new connection is always admitted, evicting the oldest one of the address that has the most. A flooding client thus evicts itself, and
-//! any client that authenticates before a few dozen more connections arrive gets through.
+//! A new connection is always admitted. If the pool is full, the oldest connection of the source address with the most connections is
+//! closed. A flooding client thus displaces only its own connections, and any client that authenticates before a few dozen more connections
+//! arrive gets through.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::{QuotaLimits, source};
 
-/// A pool that evicts a connection by dropping its `Closer`. Clones share state.
+/// A bounded pool of unauthenticated connections. It closes a connection by dropping that connection's `Closer`. Clones share state.
 #[derive(Debug)]
 pub struct UnauthenticatedPool<Closer>(Arc<Mutex<Table<Closer>>>);
 
@@ -56,7 +57,7 @@ impl<Closer> UnauthenticatedPool<Closer> {
         ConnectionSlot { pool: self.clone(), source, number }
     }
 
-    /// Evicts the next candidate. Returns `false` if the pool is empty.
+    /// Closes the connection that would be evicted next. Returns `false` if the pool is empty.
     pub fn close_one(&self) -> bool {
         let closed = self.lock().remove_oldest_of_fullest();
         closed.is_some()

@@ -1,4 +1,5 @@
-//! Killing and removing pod cgroups. The shim uses this for its containers, and the agent for a pod whose shim has died.
+//! Killing and removing pod cgroups. The shim (a pod's supervisor process) uses this module for its containers, and the node agent uses it
+//! for a pod whose shim has died.
 
 use std::fs;
 use std::io;
@@ -14,7 +15,7 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// The group at `cgroup`, absolute below the cgroup2 mount, as in [`crate::PodConfig::cgroup`].
+    /// Returns a handle to `cgroup`, an absolute path within the cgroup2 mount, as in [`crate::PodConfig::cgroup`].
     #[must_use]
     pub fn at(cgroup: &str) -> Self {
         Self { path: Path::new(ROOT).join(cgroup.trim_start_matches('/')) }

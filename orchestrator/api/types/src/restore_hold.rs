@@ -1,7 +1,9 @@
-//! The restore hold: keeps a restored cluster away from the external storage and addresses of the original cluster, which may still run.
+//! The restore hold: a safety lock on a cluster that was restored from a backup. It keeps the cluster from using external storage and load
+//! balancer addresses, because the original cluster may still be running and using them.
 //!
-//! [`LABEL`] on the namespace `kube-system` puts the cluster on hold. The restore applies [`hold`] to the objects of the backup, and
-//! admission applies it to new ones. Controllers and nodes read the label of each object. `docs/concepts/backups.md` lists the effects.
+//! The cluster is on hold while the namespace `kube-system` has the label [`LABEL`]. The restore marks the affected objects from the backup
+//! with [`hold`], and admission marks new ones. Controllers and nodes check the label on each object. `podium backup take-over` releases
+//! the hold. `docs/concepts/backups.md` lists the effects.
 
 use serde_json::{Value, json};
 
@@ -11,10 +13,11 @@ use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, at, list_at, str_at};
 use crate::{GroupResource, storage};
 
-/// The label of a held object, and the scheduling gate of a held pod. Its value is the deletion policy before the hold, if any.
+/// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The label's value is the
+/// object's deletion policy before the hold, if it has one.
 pub const LABEL: &str = "podium.dev/restore-hold";
 
-/// The cause and remedy, for messages about a held object.
+/// The text that explains the restore hold and how to release it, for use in messages about a held object.
 pub const EXPLANATION: &str =
     "is on hold after a restore; stop the original cluster, then run `podium backup take-over`";
 
@@ -30,7 +33,7 @@ pub static RESOURCES: [GroupResource; 5] = [
     resources::ADDRESS_POOLS,
 ];
 
-/// Whether the object has the hold's label.
+/// Whether the object is on hold after a restore, that is, has the restore hold label.
 #[must_use]
 pub fn is_held(object: &Value) -> bool {
     object::label(object, LABEL).is_some()
@@ -79,7 +82,8 @@ pub fn hold(resource: &GroupResource, object: &mut Value) {
     }
 }
 
-/// Undoes [`hold`]. A volume whose claim was deleted during the hold stays `Retain`, so that the release erases nothing.
+/// Undoes [`hold`]. If a volume's PVC was deleted during the hold, its reclaim policy stays `Retain`, so that releasing the hold erases no
+/// data.
 pub fn release(resource: &GroupResource, object: &mut Value) {
     let Some(policy) = object::label(object, LABEL).map(str::to_owned) else { return };
     object::set_label(object, LABEL, None);

@@ -1,4 +1,5 @@
-//! Backup encryption key. It is held by the administrator and by the voters, which already have access to everything in a backup.
+//! The backup encryption key. Only the administrator and the voters (control-plane machines) hold it; voters already have access to
+//! everything in a backup.
 //!
 //! ```text
 //!   encrypted object:  format │ 32-byte HMAC of name, format and contents │ ChaCha20-Poly1305 ciphertext, keyed from that HMAC
@@ -55,7 +56,7 @@ impl Key {
         hex(&self.derive("fingerprint", &[])[..8])
     }
 
-    /// Returns the access token for downloading a worker's copy. The token cannot decrypt anything.
+    /// Returns the access token for downloading the backup copy that a worker holds. The token cannot decrypt anything.
     #[must_use]
     pub fn ticket(&self) -> [u8; 32] {
         self.derive("ticket", &[])

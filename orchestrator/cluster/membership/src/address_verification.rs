@@ -1,8 +1,9 @@
-//! Worker address verification. A voter connects to each reported address and records those at which the worker's key responds.
+//! Verifies that a worker node owns the IP addresses that it reports. A voter (control-plane machine) connects to each address, and records
+//! those that respond with the worker's identity key.
 //!
-//! Pod traffic to a node address is not masqueraded, and tunnel traffic from it is accepted, so only verified addresses are treated that
-//! way (`Machine::has_proven`). The join source address is recorded at join time. Every voter probes, because reachability may differ
-//! between voters. Nothing is probed or written while all addresses are verified.
+//! Node addresses are privileged: pod traffic to them is not masqueraded, and tunnel traffic from them is accepted. Only verified addresses
+//! get these privileges (`Machine::has_proven`). The address from which a worker joins is recorded when it joins. Every voter probes,
+//! because reachability may differ between voters. Nothing is probed or written while all addresses are verified.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -47,7 +48,7 @@ struct PendingCheck {
     wait: Duration,
 }
 
-/// Runs address verification for the lifetime of the node.
+/// Verifies the addresses that workers report, for as long as the node runs.
 pub fn prove(
     state: Arc<dyn StoreHandle>,
     client: SharedClient,
@@ -97,7 +98,7 @@ async fn round(
             });
         let reached = join_all(calls).await.into_iter().flatten().collect();
         if let Err(refusal) = record(client, name, &it.claim.key, &reached).await {
-            tracing::debug!(machine = %name, %refusal, "cannot record verified addresses yet");
+            tracing::debug!(machine = %name, %refusal, "cannot record a worker's verified addresses; will retry");
         }
         (it.due, it.wait) =
             (Instant::now().saturating_add(it.wait), BACKOFF_MAX.min(it.wait.saturating_mul(2)));

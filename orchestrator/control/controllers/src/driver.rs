@@ -1,4 +1,6 @@
-//! Controller driver: the reconcile loop for all controllers as a sans-I/O state machine (the core of kube-controller-manager).
+//! The controller driver: the loop that runs all controllers (the core of kube-controller-manager). It is a state machine without I/O: the
+//! caller feeds it watch events, timer expiries and API results, and executes the actions that it returns. Each reconcile of an object's
+//! key produces a *plan* of API calls, which the caller executes as one *run*.
 //!
 //! ```text
 //!            Observed{events, through}                Run{calls}
@@ -29,9 +31,9 @@
 //!
 //! # Guarantees
 //!
-//! - **Write barrier.** The keys of a family (serialization group) are reconciled one at a time, and only once the cache has reached the
-//!   family's last write. A stale cache therefore never repeats a plan, and two controllers never both spend a shared limit such as a
-//!   Deployment's surge.
+//! - **Write barrier.** A *family* is a group of related keys, such as a Deployment and its ReplicaSets. Its keys are reconciled one at a
+//!   time, and only once the cache has reached the family's last write. A stale cache therefore never repeats a plan, and two controllers
+//!   never both spend a shared limit such as a Deployment's surge.
 //! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful create resets the
 //!   backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
 //! - Events are recorded after their step has succeeded, and block nothing.
@@ -96,11 +98,11 @@ const MAX_EVENTS_PER_OBJECT: usize = 25;
 /// Multiplier for deferral times under overload, when making progress matters more than reporting it.
 const OVERLOAD_DEFER_FACTOR: u32 = 10;
 
-/// Identifies one [`Action::Run`] of a driver.
+/// Identifies one [`Action::Run`]: the API calls of one reconcile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
-/// An input to the driver.
+/// An event that the caller passes to the reconcile loop.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// Events of the store's watch, in order.
@@ -178,7 +180,7 @@ pub struct Call {
     pub after: Option<usize>,
 }
 
-/// An effect that the driver's caller must perform.
+/// An I/O operation that the reconcile loop asks its caller to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Make these calls and answer with [`Input::Finished`].

@@ -1,14 +1,16 @@
 //! Endpoint draining: determines when a terminating pod no longer receives new connections and can be sent SIGTERM.
 //!
 //! ```text
-//!  pod terminates ──► EndpointSlices withdraw it ──► service tables of all live nodes ──► SIGTERM
+//!  pod terminates ──► EndpointSlices withdraw it ──► Service rules on all live nodes ───► SIGTERM
 //!                     at revision r                  reach revision r or later
 //! ```
 //!
-//! The pod's node tracks [`PodEndpoints`]. Every node reports its service table's revision to every voter, and each voter keeps
-//! [`ProxyRevisions`] and notifies waiting nodes. No node polls all others, and it does not matter which voter leads. Without a leader the
-//! slices are not updated; a timeout then ends the wait, as it does if a node never reports. The timeout and the transport are implemented
-//! elsewhere.
+//! The pod's node watches for the pod's removal from its EndpointSlices ([`PodEndpoints`]). Every node tells every control-plane machine up
+//! to which store revision it has programmed its Service rules. Each control-plane machine records this in [`ProxyRevisions`] and notifies
+//! the waiting nodes. Nodes therefore never poll each other, and the result does not depend on which machine is the Raft leader.
+//!
+//! A timeout ends the wait if a node never reports, or if there is no leader to update the slices. The timeout and the transport are
+//! implemented elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -66,8 +68,8 @@ impl PodEndpoints {
         }
     }
 
-    /// The combined state. Services are checked only if no slice lists the pod: it may have just become ready, with its slice still to be
-    /// written.
+    /// Returns whether any Service still routes new connections to the pod. If no EndpointSlice lists the pod, the Services are checked as
+    /// well: the pod may have just become ready, so that its slice is still to be written.
     #[must_use]
     pub fn verdict<'a>(&self, services: impl IntoIterator<Item = &'a [u8]>) -> EndpointState {
         if self.slices.values().any(|offers| *offers) {
@@ -114,7 +116,7 @@ impl PodEndpoints {
     }
 }
 
-/// A voter's record of each node's service table revision.
+/// A control-plane machine's record of the store revision up to which each node has programmed its Service rules.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
@@ -140,12 +142,12 @@ impl ProxyRevisions {
         }
     }
 
-    /// Records a node's table revision. It may decrease after the node restarts.
+    /// Records the revision up to which a node has programmed its Service rules. It may decrease after the node restarts.
     pub fn record_revision(&mut self, name: &str, revision: u64) {
         self.change(name, |table| table.revision = revision);
     }
 
-    /// The minimum table revision of all live nodes.
+    /// The store revision up to which all live nodes have programmed their Service rules.
     #[must_use]
     pub fn min_revision(&self) -> u64 {
         let found = match active(Bug::FirstTableSpeaksForAll) {

@@ -1,4 +1,5 @@
-//! Event loop of one leadership term: feeds the controller driver and executes its actions.
+//! The controller manager's event loop, which runs for as long as this machine stays the Raft leader (one term). Passes watch events and
+//! timer expiries to the controllers' reconcile loop (the driver), and executes the API calls that it requests.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -275,7 +276,7 @@ impl<'a> Term<'a> {
     }
 }
 
-/// Makes a run's calls in dependency order, with independent calls together.
+/// Makes the API calls of one reconcile in dependency order. Independent calls are made together.
 pub fn execute_calls<'a>(
     pipeline: &'a Pipeline,
     user: &'a User,
@@ -371,7 +372,10 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
         match pipeline.barrier().await {
             Ok(revision) => return Input::Fenced { run, revision },
             Err(status) => {
-                tracing::debug!(message = status.message, "barrier write failed; retrying");
+                tracing::debug!(
+                    message = status.message,
+                    "the barrier (no-op) write for the controllers failed; retrying"
+                );
             }
         }
         surroundings.sleep(RETRY_DELAY).await;

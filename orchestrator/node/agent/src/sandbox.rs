@@ -1,4 +1,5 @@
-//! Pod sandbox management: starts and stops the shim process and cleans up after it.
+//! Pod sandbox management: starts and stops the shim (the process that owns a pod's namespaces and supervises its containers), and cleans
+//! up after it.
 
 use std::fs;
 use std::io;
@@ -32,7 +33,7 @@ pub struct ProcessLauncher {
 }
 
 impl ProcessLauncher {
-    /// A launcher for this executable.
+    /// Creates a launcher that runs this shim executable.
     #[must_use]
     pub fn new(program: PathBuf) -> Self {
         Self { program }

@@ -1,4 +1,5 @@
-//! Seeding: the first copy of a volume's used blocks to a replica, before md adds it. md's own full recovery would send every block.
+//! Initial sync (seeding) of a new replica: copies a volume's used blocks to the replica before it is added to the md RAID array. md's own
+//! full recovery would send every block.
 //!
 //! The replica's slot in the array is empty meanwhile, so md keeps a dirty bit for every write that completes after seeding has begun,
 //! and copies those chunks when the replica is added. Seeding therefore only has to be right for blocks that are not written to.
@@ -23,8 +24,8 @@ use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
 const ZEROING_BYTES: u64 = 32 << 20;
 
 impl MirroredVolume<'_> {
-    /// Seeds a member for about `budget`, and adds it to the array when seeding is complete. Does nothing for a member that is not being
-    /// seeded. On an I/O error the member is dropped.
+    /// Copies the volume's initial data to a new member (seeding) for about `budget`, and adds the member to the array when the copy is
+    /// complete. Does nothing for a member that is not being seeded. On an I/O error the member is dropped.
     pub fn seed(&self, leg: u32, budget: Duration) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
         let array = self.running()?;

@@ -1,4 +1,4 @@
-//! The endpoints of one pull, with fallback and retries.
+//! Tries the registry and mirrors (endpoints) of one image pull in order, with retries.
 //!
 //! Every manifest and blob is requested from each endpoint in order until one delivers it. Endpoints with a transient failure are
 //! retried only after the others have been tried, so a mirror that is down does not delay the pull by its retries.
@@ -132,9 +132,9 @@ fn log_faulty(errors: BTreeMap<usize, PullError>) -> Vec<usize> {
     let mut faulty = Vec::new();
     for (index, error) in errors {
         if matches!(error.last_registry_error(), Some(RegistryError::NotFound { .. })) {
-            tracing::info!(%error, "content not found at a registry endpoint; used another");
+            tracing::info!(%error, "content not found at one registry endpoint; pulled it from another");
         } else {
-            tracing::warn!(%error, "a registry endpoint failed; used another");
+            tracing::warn!(%error, "a registry endpoint failed; pulled from another endpoint");
             faulty.push(index);
         }
     }

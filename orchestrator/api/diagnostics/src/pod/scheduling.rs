@@ -1,5 +1,5 @@
-//! Diagnosis of unschedulable pods. The scheduler reports the first failed filter of each node. The reported cause is the filter that
-//! rejected the nodes that came closest to fitting.
+//! Diagnosis of unschedulable pods. The scheduler's message lists, for each node, the first filter that rejected it. The diagnosis picks
+//! the nodes that came closest to fitting, and reports their filter as the cause.
 
 use std::collections::BTreeMap;
 
@@ -273,7 +273,7 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
         ),
         STARTING => Finding::waiting(
             Reason::Starting,
-            format!("{those} are starting their daemon pods first"),
+            format!("{those} are waiting for their DaemonSet pods to become ready"),
         ),
         _ => {
             let (key, equals) = (shell_safe(key), if value.is_empty() { "" } else { "=" });

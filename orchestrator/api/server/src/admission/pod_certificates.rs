@@ -1,8 +1,8 @@
 //! Admission plugin for PodCertificateRequests. Verifies the request's spec and that the issued certificate matches it.
 //!
-//! Signers trust a request without further lookups. So only a node may create one, with a key that it holds, for a pod that is bound to it
-//! and references that signer. The node projects the result into the pod unchanged, so the certificate must match the key and the status
-//! timestamps. The pipeline authorizes the signer.
+//! Signers trust a request without further lookups. Therefore only a node may create one, it must hold the private key, and the pod must be
+//! bound to that node and reference that signer. The node mounts the issued certificate into the pod unchanged, so the certificate must
+//! match the key and the timestamps in the status. The signer's permissions are checked in `pipeline::signers`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -67,7 +67,9 @@ fn check_requester(review: AdmissionRequest<'_>, spec: &Value) -> Result<(), Str
     let spec_field = |field: &str| spec[field].as_str().unwrap_or_default();
     let node = review.user.name.strip_prefix(NODE_PREFIX).filter(|_| review.user.is_cluster());
     let Some(node) = node.filter(|node| *node == spec_field("nodeName")) else {
-        return Err("spec.nodeName: only that node may ask for certificates of its pods".into());
+        return Err(
+            "spec.nodeName: only the named node may request certificates for its pods".into()
+        );
     };
     let find = |resource: GroupResource, namespace: &str, what: &str| {
         let (name, uid) = (spec_field(&format!("{what}Name")), spec_field(&format!("{what}UID")));

@@ -1,11 +1,13 @@
-//! The kubelet API on port 10250 of every node.
+//! Serves the kubelet API for connections to port 10250 of any node. The node forwards each connection to an API server, which handles it
+//! like a request to `nodes/NAME/proxy`.
 //!
 //! ```text
 //!  client ── TLS ──► node:10250 ── preamble, then the TLS bytes ──► API server ──► nodes/NAME/proxy
 //! ```
 //!
-//! A worker has no serving certificate and must not see its clients' tokens, so it only forwards the connection. The preamble names the
-//! node. It needs no authentication, because every request is authorized for that node as if the client had put the name in the path.
+//! A worker has no serving certificate and must not see clients' tokens, so it forwards the TLS bytes without decrypting them. It first
+//! sends a preamble with the node's name. The preamble needs no authentication, because each request is authorized as if the client had put
+//! that name in the path.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +26,7 @@ pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const PREFIX: &str = "podium-kubelet/1 ";
 const PREAMBLE_BYTES_MAX: usize = PREFIX.len() + 253;
 
-/// Returns the line that a node sends to the API port before the bytes of its client.
+/// Returns the line that a node sends to the API server, before the client's own bytes, when it forwards a kubelet API connection.
 #[must_use]
 pub fn preamble(node: &str) -> String {
     format!("{PREFIX}{node}\n")

@@ -1,10 +1,12 @@
-//! Machine admission with join tokens (similar to Kubernetes' bootstrap tokens), and barring of removed machines.
+//! Joining of machines to the cluster with join tokens (similar to Kubernetes' bootstrap tokens), and the ban that keeps removed machines
+//! from rejoining.
 //!
-//! One transaction, guarded on the token, assigns the machine's name and counts the use. A token therefore never exceeds its uses or works
-//! after revocation. Removing or expelling a machine is also one transaction: it bars the key and revokes the tokens on that machine's disk
-//! (the config's token and the one it joined with). Machines that have joined are unaffected by later changes to their token.
+//! A single transaction assigns the machine's name and counts the use of the token, and commits only if the token is unchanged. A token is
+//! therefore never used too often or after its revocation. Removing a machine, or expelling a compromised one, is also a single
+//! transaction. It bans the machine's key, and revokes the tokens on its disk: the one in its config and the one that it joined with.
+//! Changing a token does not affect machines that have already joined with it.
 //!
-//! `podium_peer` verifies possession of the key and the token, and `client::Enrolment` creates the Node.
+//! `podium_peer` verifies possession of the key and the token, and `client::JoinRequest` creates the Node.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,8 +28,8 @@ use super::{ATTEMPTS_MAX, Pipeline, WriteOptions};
 use crate::authentication::User;
 use crate::status::Status;
 
-/// Lifetime of the config's token, from when a voter first supports tokens. Long enough to build a cluster, but a forgotten USB drive will
-/// have expired.
+/// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It is long enough to
+/// build a cluster, and short enough that the token on a forgotten USB drive expires.
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Marker that the founding token was created, so that it is not recreated after deletion.
 const FOUNDED: &str = "/joining/founded";
@@ -66,7 +68,7 @@ pub enum JoinError {
     #[error("this cluster has no such token; create one with `podium token create`")]
     Unknown,
     /// The token is no longer valid.
-    #[error("the token {name} {why}; `podium token create` makes another")]
+    #[error("the token {name} {why}; create a new one with `podium token create`")]
     Closed {
         /// The token's name.
         name: String,
@@ -81,7 +83,7 @@ pub enum JoinError {
         fingerprint: String,
     },
     /// Too many machines are pending approval.
-    #[error("{WAITING_MAX} machines wait for approval already")]
+    #[error("cannot join: the maximum of {WAITING_MAX} machines are already waiting for approval")]
     TooManyPending,
     /// An API error.
     #[error(transparent)]
@@ -99,7 +101,7 @@ enum Step {
 }
 
 impl Pipeline {
-    /// Creates the JoinToken for the config's token, once per cluster. Afterwards this is a local check.
+    /// Creates the JoinToken object that represents the token in the machine config, once per cluster. Later calls only read local state.
     ///
     /// # Errors
     /// Returns store errors. The caller should retry.
@@ -126,7 +128,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Admits a machine by writing its Machine with its key. Idempotent: a retry does not use the token again.
+    /// Admits a machine to the cluster by writing a Machine object with the machine's key. Idempotent: a retry does not count as another
+    /// use of the token.
     ///
     /// # Errors
     /// Fails if the machine is rejected or pending approval.

@@ -1,4 +1,4 @@
-//! Peer reachability tracking from bootstrap hellos.
+//! Tracks which peers are reachable during cluster bootstrap, from the hellos (periodic status messages) that machines exchange.
 //!
 //! Every machine sends its hello to every peer and receives the peer's hello in response. Only a response makes a peer reachable, because
 //! connectivity may be one-way. A request only updates the state of a known peer. Hellos arrive over two connections and may be reordered,
@@ -12,7 +12,7 @@ use super::{Fingerprint, Hello, ReceivedHello};
 /// Maximum number of tracked peers. The least recently seen is evicted.
 const PEERS_MAX: usize = 256;
 
-/// The sequence number of a hello.
+/// The sequence number of a hello (a machine's periodic status message), used to detect reordering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloSequence {
     /// Random per process start.

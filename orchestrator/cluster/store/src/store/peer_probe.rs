@@ -1,4 +1,4 @@
-//! Probes of peers' terms and log positions. They use Raft pre-vote requests, which have no side effects.
+//! Asks the other Raft members for their terms and log positions. The probes are Raft pre-vote requests, which have no side effects.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -66,7 +66,9 @@ async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: Membe
         };
         match question.await {
             Ok(_) => return,
-            Err(error) => tracing::debug!(%other, %error, "cannot probe a member"),
+            Err(error) => {
+                tracing::debug!(%other, %error, "cannot query a Raft member's term and log position")
+            }
         }
         R::sleep(pause).await;
     }

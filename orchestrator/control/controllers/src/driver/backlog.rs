@@ -1,7 +1,8 @@
 //! Controller backlog measurement and overload reporting.
 //!
-//! The backlog consists of queued keys and pods that the scheduler has not tried yet. When it is large and old, the leader annotates its
-//! Lease, which `podium why` can read on any voter, and emits one Warning Event. Both writes bypass the queue.
+//! The backlog consists of the objects that are waiting to be reconciled and the pods that the scheduler has not tried yet. When it is both
+//! large and old, the Raft leader emits one Warning Event and annotates its Lease, where `podium why` reads it. These two writes bypass the
+//! work queue.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ const DROP_EVENTS_LAG: Duration = Duration::from_secs(2);
 /// The lag at which overload is reported, and the reporting interval. Shorter bursts are ignored.
 const REPORT_LAG: Duration = Duration::from_secs(5);
 
-/// The leader's pending work.
+/// The work that the controllers and the scheduler have not processed yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// The number of queued keys.
@@ -84,7 +85,7 @@ impl BacklogPublisher {
         let note = is_behind.then(|| {
             let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
             format!(
-                "by {seconds} s; {keys} objects wait to be reconciled, and {pods} pods for a node"
+                "by {seconds} s; {keys} objects are waiting to be reconciled, and {pods} pods to be scheduled"
             )
         });
         let patch = json!({"metadata": {"annotations": {BEHIND: note}}});

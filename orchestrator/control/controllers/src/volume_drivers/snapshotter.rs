@@ -1,8 +1,8 @@
-//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). Each
-//! VolumeSnapshotContent is backed by an Allotment copied from its volume.
+//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). For each
+//! VolumeSnapshotContent, it creates an Allotment object, which asks a node to allocate storage and copy the volume into it.
 //!
-//! The content gets its handle once the copy is complete. A lost snapshot is never retaken, because it would capture a different point in
-//! time.
+//! The VolumeSnapshotContent gets its snapshot handle once the copy is complete. A lost snapshot is never retaken, because it would capture
+//! a different point in time.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::{Now, ObjectKey, Propagation, Step};
@@ -64,8 +64,9 @@ fn take(world: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
     let name = allotment_of(content);
     let Some((_, copy)) = allotment(world, &name).filter(|(_, it)| it.spec.snapshot) else {
         let volume = content.volume_handle().filter(|_| content.handle().is_none());
-        let volume =
-            volume.ok_or_else(|| format!("there is no Allotment {name} that is a snapshot"))?;
+        let volume = volume.ok_or_else(|| {
+            format!("the snapshot's storage (Allotment {name}) does not exist or is not a snapshot")
+        })?;
         let spec = copy_of(world, volume, content.object.uid())?;
         return Ok(Some(order::<Allotment>(&name, &spec)));
     };
@@ -108,7 +109,9 @@ fn copy_of(world: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, Stri
             replicated::order_of_snapshot(world, volume, uid)
                 .map_err(|why| format!("the volume {handle} {why}"))
         }
-        Some(_) | None => Err(format!("there is no Allotment {handle}")),
+        Some(_) | None => {
+            Err(format!("the source volume's storage (Allotment {handle}) does not exist"))
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Adapter that executes the volume reconciler's operations with `podium_disks`. All calls block, and none makes decisions.
+//! Executes the disk and kernel operations that the replicated volume reconciler has planned, by calling `podium_disks`. All calls block,
+//! and none makes decisions.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -110,8 +111,11 @@ impl Replicator {
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(why) => {
                 let agent = self.agent.get();
-                let agent =
-                    agent.ok_or_else(|| DriverError("the agent has not started".to_owned()))?;
+                let agent = agent.ok_or_else(|| {
+                    DriverError(
+                        "cannot stop the volume's pods: the node agent has not started".to_owned(),
+                    )
+                })?;
                 agent.fence(REPLICATED_DRIVER, handle, why)
             }
         }

@@ -1,7 +1,8 @@
-//! port-forward: connections to a pod's ports, over one connection of the client.
+//! Pod port forwarding (`kubectl port-forward`): carries TCP connections to a pod's ports over a single client connection.
 //!
-//! kubectl speaks SPDY, since 1.31 inside a WebSocket, and opens a pair of streams for each connection ([`spdy_streams`]). Libraries
-//! speak channels of a WebSocket: a pair for each port that the request names, which is one connection ([`channels`]).
+//! kubectl uses SPDY, tunnelled through a WebSocket since 1.31, and opens a pair of streams for each forwarded connection
+//! ([`spdy_streams`]). Client libraries use WebSocket channels: each requested port gets one pair of channels, which carries one connection
+//! ([`channels`]).
 
 mod channels;
 mod spdy_streams;
@@ -63,7 +64,7 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
-        let lost = |error| tracing::debug!(%error, "a connection was not upgraded");
+        let lost = |error| tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
         if spdy::is_requested(request.headers()) {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             crate::panics::spawn(async move {

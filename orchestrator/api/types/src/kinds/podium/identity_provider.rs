@@ -1,7 +1,7 @@
 //! IdentityProvider (`podium.dev/v1`, cluster-scoped): an OpenID Connect (OIDC) provider whose ID tokens the API server accepts.
 //!
 //! The spec corresponds to one `jwt` entry in Kubernetes' AuthenticationConfiguration. Kubernetes reads that from a file on each server,
-//! whereas this object applies to all voters at once.
+//! whereas this object applies to all API servers at once.
 //!
 //! Token verification is in `podium_api::authentication::oidc`.
 
@@ -155,7 +155,7 @@ pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
 /// Validates a PEM CA bundle.
 pub(super) fn check_ca_bundle(report: &mut Report, path: &Path<'_>, text: &str) {
     match pem::read(text) {
-        Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "holds no certificate"),
+        Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "must contain at least one PEM certificate"),
         Ok(_) => {}
         Err(error) => report.invalid(path, pem::OMITTED, &error.to_string()),
     }
