@@ -9,14 +9,16 @@ fn main() -> anyhow::Result<()> {
     let cache = |path: Option<String>| {
         PathBuf::from(path.unwrap_or_else(|| "target/image-cache".to_owned()))
     };
+    let mirrors = podium_image::fetch::Mirrors::of_host(None)?;
     if programs == "pin" {
-        print!("{}", podium_image::pin(&lock, &cache(arguments.next()))?);
+        print!("{}", podium_image::pin(&lock, mirrors, &cache(arguments.next()))?);
         return Ok(());
     }
     let out = PathBuf::from(arguments.next().unwrap_or_else(|| "target/image".to_owned()));
     let artifacts = podium_image::build(&podium_image::BuildOptions {
         programs: programs.into(),
-        lock,
+        lock: Some(lock),
+        mirrors,
         cache: cache(arguments.next()),
         out,
         version: env!("CARGO_PKG_VERSION").to_owned(),

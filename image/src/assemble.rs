@@ -1,35 +1,34 @@
 //! OS image build pipeline: from locked packages and static binaries to the UKI and the disk image.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
-use podium_init::{config, sealing};
+use podium_init::{Architecture, config, sealing};
 
 use crate::built_image::PACKAGES;
 use crate::bytes::sha256_hex;
 use crate::cpio::{self, Node};
 use crate::deb::{self, Tree};
 use crate::extension::Extensions;
-use crate::fetch::{self, FetchError};
+use crate::fetch::{Archive, Gone, Mirrors};
 use crate::initramfs::{self, CompressionLevel, Contents};
-use crate::lock::{Lock, Role};
+use crate::lock::{self, Lock, Role};
+use crate::microcode::Microcode;
 use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::{Variant, disk, ext4_template, modules, uki};
-
-/// Debian architecture name.
-const ARCHITECTURE: &str = "amd64";
+use crate::{Variant, disk, elf, file_systems, firmware, modules, uki};
 
 /// Inputs and output location of a build.
 #[derive(Clone, Debug)]
 pub struct BuildOptions {
     /// Directory with the static binaries `init`, `node` and `shim`.
     pub programs: PathBuf,
-    /// Path of the package lock file.
-    pub lock: PathBuf,
+    /// Path of the package lock file. The default is [`lock::BUILT_IN`].
+    pub lock: Option<PathBuf>,
+    /// Where packages are downloaded from.
+    pub mirrors: Mirrors,
     /// Directory that caches verified packages between builds.
     pub cache: PathBuf,
     /// Output directory, created if missing.
@@ -56,78 +55,76 @@ pub struct Artifacts {
     pub disk: PathBuf,
     /// The kernel command line embedded in the UKI. Pass it when booting the kernel and initramfs directly.
     pub cmdline: String,
-    /// Warnings for the user about inputs that differ from the lock file.
+    /// Warnings for the user about inputs that differ from the lock file, and about missing firmware.
     pub notes: Vec<String>,
 }
 
 /// Builds the image. The same inputs produce byte-identical output.
 ///
 /// # Errors
-/// Fails if a binary is missing or not static, a file cannot be written, or a package cannot be fetched. Callers can downcast the last case
-/// to [`FetchError`].
+/// Fails if a binary is missing, not static or for another architecture, a file cannot be written, or a package cannot be fetched.
 pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let version: OsVersion = options.version.parse()?;
-    let text = fs::read_to_string(&options.lock)
-        .with_context(|| format!("reading {}", options.lock.display()))?;
-    let mut lock =
-        Lock::parse(&text).with_context(|| format!("reading {}", options.lock.display()))?;
-    fs::create_dir_all(&options.out)
-        .with_context(|| format!("creating {}", options.out.display()))?;
-    let mut notes = Vec::new();
     let variant = &options.variant;
     let (signer, command_line) = (variant.signer.as_ref(), variant.command_line()?);
-    let kernel_package = input(options, &mut lock, variant.hardware.kernel(), &mut notes)?;
-    let boot_package = input(options, &mut lock, Role::Boot, &mut notes)?;
-    let certificate_package = input(options, &mut lock, Role::Certificates, &mut notes)?;
-    check_mke2fs(options, &lock, &mut notes)?;
-    fs::write(options.out.join(PACKAGES), lock.to_string()).context(PACKAGES)?;
-
-    let kernel_contents = deb::files(&kernel_package, |path| {
-        path.starts_with("boot/vmlinuz-")
-            || path.ends_with(".ko.xz")
-            || path.ends_with("/modules.builtin")
-    })?;
-    let kernel_tree = &kernel_contents.files;
+    let [init, node, shim] = ["init", "node", "shim"].map(|name| read_static_binary(options, name));
+    let (init, node, shim) = (&init?, &node?, &shim?);
+    let mut notes = Vec::new();
+    let inputs = Inputs::fetch(options, &mut notes)?;
+    let (stub, kernel_tree) = (&inputs.stub, &inputs.kernel.files);
     let (kernel_path, kernel) =
         single_match(kernel_tree, |path| path.starts_with("boot/vmlinuz-"))?;
     let uname = kernel_path.trim_start_matches("boot/vmlinuz-");
-    let boot_tree = deb::files(&boot_package, |path| path.contains("/boot/efi/"))?.files;
-    let (_, stub) = single_match(&boot_tree, |path| path.ends_with("/linuxx64.efi.stub"))?;
-    let (_, boot_manager) =
-        single_match(&boot_tree, |path| path.ends_with("/systemd-bootx64.efi"))?;
-    let boot_manager = &signer.map_or(Ok(boot_manager.clone()), |it| it.sign(boot_manager))?;
+    let boot_manager = &signer.map(|it| it.sign(&inputs.boot_manager)).transpose()?;
+    let boot_manager = boot_manager.as_ref().unwrap_or(&inputs.boot_manager);
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
-    let enrolment = disk::enrolment_files(&keys, variant.enrols);
+    let mut esp_additions = disk::enrolment_files(&keys, variant.enrols);
+    esp_additions.extend(device_trees(kernel_tree));
 
-    let built = kernel_contents.modified_seconds;
+    let built = inputs.kernel.modified_seconds;
     let os_release = os_release(version, built);
     let built_in =
         modules::built_in(single_match(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
-    let extensions = Extensions::read(&variant.extensions, uname)?;
+    let extensions = Extensions::read(&variant.extensions, uname, variant.architecture)?;
     let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in)?;
+    let mut files = extensions.files;
+    files.extend(inputs.microcode.files.clone());
+    files.extend(variant_files(variant, &modules, &mut notes)?);
+    let mut templates = file_systems::templates()?;
+    let template = &templates.remove(file_systems::STATE).context("no STATE template")?;
+    files.extend(templates.into_iter().map(|(name, bytes)| (format!("lib/podium/{name}"), bytes)));
+    let esp_bytes = variant.esp_bytes();
+    files.extend(disk::esp_templates(
+        variant.architecture,
+        boot_manager,
+        &esp_additions,
+        esp_bytes,
+    )?);
     let mut tree = initramfs::tree(&Contents {
-        init: &read_static_binary(options, "init")?,
-        node: &read_static_binary(options, "node")?,
-        shim: &read_static_binary(options, "shim")?,
+        init,
+        node,
+        shim,
         modules: &modules,
-        template: &ext4_template::make(&options.out)?,
-        certificates: &certificates(&certificate_package)?,
+        template,
+        certificates: &inputs.certificates,
         boot_manager,
         os_release: &os_release,
-        extra_files: &extra_files(options, boot_manager, &enrolment, extensions.files)?,
+        extra_files: &files,
     });
-    let build = build_id(&[stub, kernel, command_line.as_bytes(), &cpio::write(&tree)]);
+    let mut initramfs = inputs.microcode.archive();
+    let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs, &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
-    let initramfs =
-        initramfs::pack(&tree, CompressionLevel::Best).context("compressing the initramfs")?;
+    initramfs.extend(
+        initramfs::pack(&tree, CompressionLevel::Best).context("compressing the initramfs")?,
+    );
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::UkiSections {
         stub,
         manifest: &Manifest {
             version,
             build: Some(build),
-            architecture: ARCHITECTURE.to_owned(),
+            architecture: variant.architecture.name().to_owned(),
             config: config::LEVEL,
             store: STORE_LEVEL,
             drivers: drivers.collect(),
@@ -149,14 +146,19 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         cmdline: command_line,
         notes,
     };
-    for (path, bytes) in
-        [(&artifacts.uki, &uki), (&artifacts.kernel, kernel), (&artifacts.initramfs, &initramfs)]
-    {
+    fs::create_dir_all(&options.out)
+        .with_context(|| format!("creating {}", options.out.display()))?;
+    for (path, bytes) in [
+        (&artifacts.uki, &uki),
+        (&artifacts.kernel, kernel),
+        (&artifacts.initramfs, &initramfs),
+        (&options.out.join(PACKAGES), &inputs.used.to_string().into_bytes()),
+    ] {
         fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
     }
-    let mut files = disk::esp_files(podium_init::Architecture::Amd64, version, &uki, boot_manager);
-    files.extend(enrolment);
-    disk::write(&artifacts.disk, &files, variant.esp_bytes())?;
+    let mut files = disk::esp_files(variant.architecture, version, &uki, boot_manager);
+    files.extend(esp_additions);
+    disk::write(&artifacts.disk, &files, esp_bytes)?;
     Ok(artifacts)
 }
 
@@ -167,29 +169,24 @@ fn select_modules(
     built_in: &[String],
 ) -> Result<modules::Modules> {
     package.extend(extensions.module_files.clone());
-    let mut wanted = modules::list(variant.hardware, &variant.modules, built_in);
+    let mut wanted = modules::list(variant, built_in);
     wanted.extend(modules::on_demand(package.keys()));
     let added = extensions.modules.iter().filter(|it| !built_in.contains(&modules::canonical(it)));
     let when = modules::LoadStage::OnDemand;
     wanted.extend(added.map(|name| modules::ModuleSpec { name, when, reason: "an extension" }));
-    Ok(modules::select(&package, &wanted, variant.hardware)?)
+    Ok(modules::select(&package, &wanted, variant)?)
 }
 
-/// Returns the remaining root file system files by path: file system templates and variant-specific files.
-fn extra_files(
-    options: &BuildOptions,
-    boot_manager: &[u8],
-    enrolment: &disk::EspFiles<'_>,
-    mut files: Tree,
-) -> Result<BTreeMap<String, Vec<u8>>> {
-    let variant = &options.variant;
-    let firmware = variant.firmware_files()?.into_iter();
-    files.extend(firmware.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)));
-    let architecture = podium_init::Architecture::Amd64;
-    files.extend(disk::esp_templates(architecture, boot_manager, enrolment, variant.esp_bytes())?);
-    for volume in podium_init::ext4::VOLUMES {
-        let template = ext4_template::make_volume(&options.out, volume)?;
-        files.insert(format!("lib/podium/{}", volume.name), template);
+/// Returns the variant's device firmware and public key by their path in the root file system.
+fn variant_files(
+    variant: &Variant,
+    modules: &modules::Modules,
+    notes: &mut Vec<String>,
+) -> Result<Tree> {
+    let mut files = Tree::new();
+    if let Some(directory) = &variant.firmware {
+        let selected = firmware::select(directory, &modules.firmware, notes)?.into_iter();
+        files.extend(selected.map(|(name, bytes)| (format!("lib/firmware/{name}"), bytes)));
     }
     if let Some(signer) = &variant.signer {
         files.insert(sealing::SIGNER.trim_start_matches('/').to_owned(), signer.modulus()?);
@@ -197,59 +194,109 @@ fn extra_files(
     Ok(files)
 }
 
-/// Updates the lock file to the newest packages in the configured apt archive.
+/// Returns the device trees by their path on the EFI system partition, where U-Boot looks for them.
+fn device_trees(kernel: &Tree) -> impl Iterator<Item = (String, &[u8])> {
+    kernel.iter().filter_map(|(path, bytes)| {
+        let (_, name) = path.strip_prefix("usr/lib/linux-image-")?.split_once('/')?;
+        Some((format!("dtb/{name}"), bytes.as_slice()))
+    })
+}
+
+/// What an image takes from Debian's packages.
+struct Inputs {
+    kernel: deb::Contents,
+    stub: Vec<u8>,
+    boot_manager: Vec<u8>,
+    certificates: Vec<u8>,
+    microcode: Microcode,
+    used: Lock,
+}
+
+impl Inputs {
+    fn fetch(options: &BuildOptions, notes: &mut Vec<String>) -> Result<Self> {
+        let (variant, architecture) = (&options.variant, options.variant.architecture);
+        ensure!(
+            variant.microcode.is_empty() || architecture == Architecture::Amd64,
+            "--microcode is only for amd64: the firmware of an {architecture} machine updates its CPU"
+        );
+        let lock = match &options.lock {
+            Some(path) => read_lock(path).with_context(|| format!("reading {}", path.display()))?,
+            None => Lock::parse(lock::BUILT_IN)?,
+        };
+        let mut archive = Archive::new(options.mirrors.clone(), &options.cache);
+        let mut used = Lock::default();
+        let mut package = |role: Role| {
+            let role = role.on(architecture);
+            let locked = lock.input(role)?;
+            let (input, bytes) = match archive.locked(role, locked) {
+                Err(error) if options.allow_newer && error.is::<Gone>() => {
+                    let (newest, bytes) = archive.latest(role)?;
+                    notes.push(format!(
+                        "{} {} is no longer in the Debian archive; built with {} {} instead",
+                        locked.package, locked.version, newest.package, newest.version
+                    ));
+                    (newest, bytes)
+                }
+                result => (locked.clone(), result?),
+            };
+            used.inputs.insert(role, input);
+            anyhow::Ok(bytes)
+        };
+        let boot = deb::files(&package(Role::Boot)?, |path| path.contains("/boot/efi/"))?.files;
+        let efi = architecture.efi_suffix().to_ascii_lowercase();
+        let boot_file =
+            |name: String| single_match(&boot, |it| it.ends_with(&name)).map(|it| it.1.clone());
+        let mut microcode = Microcode::default();
+        for vendor in &variant.microcode {
+            microcode.add(*vendor, &package(vendor.role())?)?;
+        }
+        Ok(Self {
+            stub: boot_file(format!("/linux{efi}.efi.stub"))?,
+            boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
+            certificates: certificates(&package(Role::Certificates)?)?,
+            kernel: deb::files(&package(variant.hardware.kernel())?, |path| {
+                let endings = [".ko.xz", "/modules.builtin", "/modules.builtin.modinfo"];
+                path.starts_with("boot/vmlinuz-")
+                    || endings.iter().any(|ending| path.ends_with(ending))
+                    || variant.has_device_tree(path)
+            })?,
+            microcode,
+            used,
+        })
+    }
+}
+
+fn read_lock(path: &Path) -> Result<Lock> {
+    Ok(Lock::parse(&fs::read_to_string(path)?)?)
+}
+
+/// Updates the lock file to the newest packages in the Debian archive.
 ///
 /// # Errors
-/// Fails with [`FetchError`], or if the lock file cannot be written.
-pub fn pin(lock: &Path, cache: &Path) -> Result<Lock> {
-    let mut renewed = Lock::default();
+/// Fails if a package index or a package cannot be fetched and verified, or the lock file cannot be written.
+pub fn pin(lock: &Path, mirrors: Mirrors, cache: &Path) -> Result<Lock> {
+    let (mut archive, mut renewed) = (Archive::new(mirrors, cache), Lock::default());
     for role in Role::ALL {
-        renewed.inputs.insert(role, fetch::latest(role, cache)?);
+        renewed.inputs.insert(role, archive.latest(role)?.0);
     }
     fs::write(lock, renewed.to_string()).with_context(|| format!("writing {}", lock.display()))?;
     Ok(renewed)
 }
 
-/// Fetches a locked package. If it is no longer available and newer inputs are allowed, fetches the newest version and updates `lock`.
-fn input(
-    options: &BuildOptions,
-    lock: &mut Lock,
-    role: Role,
-    notes: &mut Vec<String>,
-) -> Result<Vec<u8>> {
-    let locked = lock.input(role)?;
-    let gone = match fetch::locked(role, locked, &options.cache) {
-        Ok(bytes) => return Ok(bytes),
-        Err(gone @ FetchError::Gone { .. }) if options.allow_newer => gone,
-        Err(error) => return Err(error.into()),
-    };
-    let newest = fetch::latest(role, &options.cache).with_context(|| gone.to_string())?;
-    notes.push(format!(
-        "{} {} is no longer in the Debian archive; built with {} {} instead",
-        locked.package, locked.version, newest.package, newest.version
-    ));
-    let bytes = fetch::locked(role, &newest, &options.cache)?;
-    lock.inputs.insert(role, newest);
-    Ok(bytes)
-}
-
-fn check_mke2fs(options: &BuildOptions, lock: &Lock, notes: &mut Vec<String>) -> Result<()> {
-    match fetch::check_tool(lock.input(Role::Mke2fs)?) {
-        Ok(()) => Ok(()),
-        Err(FetchError::Tool { package, found, locked }) if options.allow_newer => {
-            notes.push(format!("built with {package} {found} instead of {locked}"));
-            Ok(())
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Reads a binary and checks that it is statically linked, because the image has no dynamic linker.
+/// Reads a binary and checks that the image can run it: the image has no dynamic linker.
 fn read_static_binary(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
     let path = options.programs.join(name);
     let bytes =
         fs::read(&path).with_context(|| format!("reading the binary {}", path.display()))?;
-    if crate::elf::section(&bytes, ".interp").is_ok() {
+    let architecture = options.variant.architecture;
+    if let Err(error) = elf::check_architecture(&bytes, architecture) {
+        let target = architecture.rust_target();
+        bail!(
+            "{}: {error}; pass --programs with binaries for {target}, or another --arch",
+            path.display()
+        );
+    }
+    if elf::section(&bytes, ".interp").is_ok() {
         bail!("{} needs a dynamic linker; the image has none", path.display());
     }
     Ok(bytes)

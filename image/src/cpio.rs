@@ -103,6 +103,17 @@ fn entry(out: &mut Vec<u8>, numbers: [u32; 5], path: &str, data: &[u8]) {
 
 /// Parses a cpio archive. Owners and timestamps are dropped, since [`write`] always zeroes them.
 pub fn read(archive: &[u8]) -> Result<Tree, NewcError> {
+    Ok(read_first(archive)?.0)
+}
+
+/// Returns the data that follows an uncompressed archive and its padding, or all of it if it does not start with one.
+pub(crate) fn skip(data: &[u8]) -> Result<&[u8], NewcError> {
+    let end = if data.starts_with(MAGIC) { align(read_first(data)?.1, 512) } else { 0 };
+    Ok(data.get(end..).unwrap_or_default())
+}
+
+/// Also returns the offset of the archive's end.
+fn read_first(archive: &[u8]) -> Result<(Tree, usize), NewcError> {
     let mut tree = Tree::new();
     let mut at = 0;
     loop {
@@ -122,7 +133,7 @@ pub fn read(archive: &[u8]) -> Result<Tree, NewcError> {
         let from = align(at + HEADER_BYTES + name_length, 4);
         let data = bytes::slice(archive, from, length)?;
         if path == TRAILER {
-            return Ok(tree);
+            return Ok((tree, from));
         }
         let node = match mode & 0o170_000 {
             0o040_000 => Node::Folder(mode & 0o7777),

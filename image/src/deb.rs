@@ -69,6 +69,12 @@ pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, 
     Ok(contents)
 }
 
+/// Unpacks all of a package's files and links into a directory, like `dpkg-deb --extract`.
+pub fn extract(package: &[u8], directory: &std::path::Path) -> Result<(), DebError> {
+    let data = liblzma::read::XzDecoder::new(member(package, "data.tar.xz")?);
+    tar::Archive::new(data).unpack(directory).map_err(DebError::Unpack)
+}
+
 /// Decompresses an `.xz` file.
 pub fn unxz(compressed: &[u8]) -> Result<Vec<u8>, DebError> {
     let mut bytes = Vec::new();
@@ -100,12 +106,12 @@ fn member<'a>(package: &'a [u8], name: &str) -> Result<&'a [u8], DebError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::io::Write;
 
     use super::*;
 
-    fn package(tree: &[(&str, &[u8])]) -> Vec<u8> {
+    pub(crate) fn package(tree: &[(&str, &[u8])]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (path, bytes) in tree {
             let mut header = tar::Header::new_gnu();

@@ -80,14 +80,20 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     })
 }
 
+/// Extracts systemd's EFI stub, for [`derive`].
+///
+/// # Errors
+/// Fails if `uki` is not a PE file.
+pub fn stub(uki: &[u8]) -> anyhow::Result<Vec<u8>> {
+    Ok(crate::pe::truncate(uki, podium_init::os_image::SECTION)?)
+}
+
 /// Extracts the root file system of a built image. Does not support derived images.
 ///
 /// # Errors
 /// Fails if `uki` is not a Podium image.
 pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
-    let archive =
-        zstd::decode_all(section(uki, ".initrd")?).context("decompressing the initramfs")?;
-    Ok(cpio::read(&archive)?)
+    initramfs::unpack(section(uki, ".initrd")?)
 }
 
 pub(crate) fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use podium_init::Architecture;
+
 use crate::bytes::{self, Truncated};
 
 /// Error looking up an ELF section.
@@ -14,6 +16,18 @@ pub enum ElfError {
     Truncated(#[from] Truncated),
     #[error("the file has no section {0}")]
     NoSection(String),
+    /// The file is for another CPU.
+    #[error("the file is for {}, but the image is for {image}", found.map_or("an unsupported CPU", Architecture::name))]
+    Architecture { found: Option<Architecture>, image: Architecture },
+}
+
+/// Checks that a binary or kernel module can run in an image for this architecture.
+pub fn check_architecture(file: &[u8], image: Architecture) -> Result<(), ElfError> {
+    if !file.starts_with(b"\x7fELF\x02\x01") {
+        return Err(ElfError::Magic);
+    }
+    let found = Architecture::from_elf_machine(bytes::u16_le(file, 0x12)?);
+    if found == Some(image) { Ok(()) } else { Err(ElfError::Architecture { found, image }) }
 }
 
 /// Returns the contents of the section `name`.
@@ -81,6 +95,15 @@ mod tests {
         let begins = offset_of_address(&program, entry).expect("in the file");
         assert!(section_range(&program, ".text").expect("code").contains(&begins));
         assert_eq!(offset_of_address(&program, u64::MAX), None);
+    }
+
+    #[test]
+    fn binary_of_another_architecture_is_rejected() {
+        let header = [&b"\x7fELF\x02\x01"[..], &[0; 12], &[183, 0]].concat();
+        assert_eq!(check_architecture(&header, Architecture::Arm64), Ok(()));
+        let error = check_architecture(&header, Architecture::Amd64).expect_err("arm64");
+        assert_eq!(error.to_string(), "the file is for arm64, but the image is for amd64");
+        assert_eq!(check_architecture(b"#!/bin/sh", Architecture::Amd64), Err(ElfError::Magic));
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use podium_init::os_image::Manifest;
+use podium_init::slots::loader_path;
 
 use crate::disk::{self, EspFiles};
 use crate::host_tools;
@@ -92,9 +94,8 @@ pub fn iso(
 
     // Firmware reads only FAT. A single image needs no boot manager.
     let keys = enrolment.iter().map(|(name, bytes)| (format!("keys/{name}"), bytes.as_slice()));
-    let files: EspFiles<'_> = keys
-        .chain([(podium_init::slots::loader_path(podium_init::Architecture::Amd64), uki)])
-        .collect();
+    let loader = loader_path(Manifest::read(uki)?.architecture.parse()?);
+    let files: EspFiles<'_> = keys.chain([(loader, uki)]).collect();
     let mut fat = Cursor::new(vec![0; (uki.len() + (2 << 20)).next_multiple_of(1 << 20)]);
     disk::fill(&mut fat, fatfs::FormatVolumeOptions::new(), &files)?;
     fs::write(&boot, fat.into_inner())?;

@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use liblzma::read::XzEncoder;
 use liblzma::stream::{Check, Stream};
+use podium_init::Architecture;
 use podium_shim_protocol::runtimes;
 use serde::Deserialize;
 
 use crate::deb::{self, Tree};
 use crate::elf::{self, ElfError};
-use crate::{modules, variant};
+use crate::modules;
 
 /// An extension file. Its paths are relative to its directory.
 #[derive(Debug, Default, Deserialize)]
@@ -53,16 +54,21 @@ pub(crate) fn is_executable(path: &str) -> bool {
 }
 
 impl Extensions {
-    /// Reads extension files for an image with this kernel release.
-    pub(crate) fn read(paths: &[PathBuf], kernel: &str) -> Result<Self> {
+    /// Reads extension files for an image with this kernel release and architecture.
+    pub(crate) fn read(
+        paths: &[PathBuf],
+        kernel: &str,
+        architecture: Architecture,
+    ) -> Result<Self> {
         let mut all = Self::default();
         for path in paths {
-            all.add(path, kernel).with_context(|| format!("extension {}", path.display()))?;
+            all.add(path, kernel, architecture)
+                .with_context(|| format!("extension {}", path.display()))?;
         }
         Ok(all)
     }
 
-    fn add(&mut self, path: &Path, kernel: &str) -> Result<()> {
+    fn add(&mut self, path: &Path, kernel: &str, architecture: Architecture) -> Result<()> {
         let document: Document = serde_saphyr::from_str(&fs::read_to_string(path)?)?;
         self.modules.extend(document.modules);
         for file in document.module_files {
@@ -70,11 +76,11 @@ impl Extensions {
                 .with_context(|| format!("moduleFiles: {}", file.display()))?;
         }
         if let Some(directory) = document.firmware {
-            variant::gather(&path.with_file_name(directory), "lib/firmware/", &mut self.files)
+            gather(&path.with_file_name(directory), "lib/firmware/", &mut self.files)
                 .context("firmware")?;
         }
         for (handler, Runtime { binary, arguments }) in document.runtimes {
-            self.add_runtime(&handler, &path.with_file_name(binary), &arguments)
+            self.add_runtime(&handler, &path.with_file_name(binary), &arguments, architecture)
                 .with_context(|| format!("runtimes.{handler}"))?;
         }
         Ok(())
@@ -101,7 +107,13 @@ impl Extensions {
         Ok(())
     }
 
-    fn add_runtime(&mut self, handler: &str, binary: &Path, arguments: &[String]) -> Result<()> {
+    fn add_runtime(
+        &mut self,
+        handler: &str,
+        binary: &Path,
+        arguments: &[String],
+        architecture: Architecture,
+    ) -> Result<()> {
         let is_label = (1..64).contains(&handler.len())
             && handler.trim_matches('-') == handler
             && handler.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'));
@@ -115,6 +127,8 @@ impl Extensions {
         let bytes = fs::read(binary).with_context(|| format!("binary: {}", binary.display()))?;
         let is_static = matches!(elf::section(&bytes, ".interp"), Err(ElfError::NoSection(_)));
         ensure!(is_static, "binary: {} is not a statically linked executable", binary.display());
+        elf::check_architecture(&bytes, architecture)
+            .with_context(|| format!("binary: {}", binary.display()))?;
         let directory = runtimes::DIRECTORY.trim_start_matches('/');
         for (name, bytes) in
             [(runtimes::BINARY, bytes), (runtimes::ARGUMENTS, arguments.join("\n").into())]
@@ -124,6 +138,20 @@ impl Extensions {
         }
         Ok(())
     }
+}
+
+/// Reads a directory recursively. Follows symlinks, because many firmware files have several names.
+fn gather(folder: &Path, at: &str, files: &mut Tree) -> Result<()> {
+    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+        let entry = entry?;
+        let (path, name) = (entry.path(), format!("{at}{}", entry.file_name().display()));
+        if path.is_dir() {
+            gather(&path, &format!("{name}/"), files)?;
+        } else {
+            files.insert(name, fs::read(&path).with_context(|| path.display().to_string())?);
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -136,7 +164,7 @@ mod tests {
         fs::write(&path, text)?;
         fs::create_dir(path.with_file_name("blobs"))?;
         fs::write(path.with_file_name("blobs/a.bin"), "a")?;
-        Extensions::read(&[path], "6.12")
+        Extensions::read(&[path], "6.12", Architecture::HOST)
     }
 
     #[test]

@@ -1,205 +1,187 @@
-//! Fetcher for locked Debian packages, from the local cache or the configured apt archive.
+//! Debian archive client: downloads packages by URL and hash, without apt or dpkg.
 //!
-//! apt locates, downloads and authenticates packages. The locked SHA-256 is verified on every use, so the cache need not be trusted.
+//! A locked package comes from the cache, a mirror or Debian's snapshot archive. Its SHA-256 is verified on every use, so none of them
+//! needs to be trusted. The newest version of a package is looked up in the package indexes, which Debian's signature authenticates.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use crate::bytes::sha256_hex;
+use anyhow::{Context as _, Result, bail, ensure};
+use podium_init::Architecture;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+use crate::bytes::{hex, sha256_hex};
+use crate::deb;
 use crate::lock::{Input, Role};
 
-/// Error fetching a build input.
+mod apt_config;
+mod http;
+mod index;
+mod mirrors;
+mod release;
+#[cfg(test)]
+mod tests;
+
+use index::Index;
+pub use mirrors::Mirrors;
+use release::Release;
+
+/// The suites of Debian 12.
+const SUITES: [&str; 3] = ["bookworm-security", "bookworm-updates", "bookworm"];
+const MAX_RELEASE_BYTES: u64 = 4 << 20;
+
+/// A locked package could not be downloaded, and the package index no longer lists it.
 #[derive(Debug, thiserror::Error)]
-pub enum FetchError {
-    /// The locked version is no longer in the archive.
-    #[error(
-        "{package} {version} is no longer in the Debian archive; the newest of its series is {newest}. Update the \
-         lock file with `podium image pin`, or allow newer inputs"
-    )]
-    Gone {
-        package: String,
-        /// The locked version.
-        version: String,
-        /// The newest available `package version`, or a note that it is unknown.
-        newest: String,
-    },
-    /// The downloaded file does not match the locked checksum.
-    #[error("{package} {version} has sha256 {found}, but the lock file expects {locked}")]
-    Checksum { package: String, version: String, found: String, locked: String },
-    /// A tool on the build host differs from the locked version.
-    #[error(
-        "the build host has {package} {found}, but the lock file expects {locked}: the image would differ. Install \
-         that version, update the lock file with `podium image pin`, or allow newer inputs"
-    )]
-    Tool {
-        package: String,
-        /// The installed version.
-        found: String,
-        /// The locked version.
-        locked: String,
-    },
-    /// apt or dpkg could not be run, or failed.
-    #[error("running {command}: {reason}")]
-    Apt {
-        command: String,
-        /// The command's error message.
-        reason: String,
-    },
-    /// The cache could not be used.
-    #[error("using the cache file {path}")]
-    Cache {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+#[error(
+    "{locked} is no longer in the Debian archive; the newest of its series is {newest}. Update the lock file with \
+     `podium image pin`, or pass --allow-newer. Downloads tried:{attempts}"
+)]
+pub struct Gone {
+    locked: String,
+    newest: String,
+    attempts: String,
 }
 
-/// Fetches a locked package and verifies its checksum.
-///
-/// # Errors
-/// Returns [`FetchError::Gone`] if neither the cache nor the archive has the package. Never returns [`FetchError::Tool`].
-pub fn locked(role: Role, input: &Input, cache: &Path) -> Result<Vec<u8>, FetchError> {
-    let path = cache.join(format!("{}.deb", input.sha256));
-    if let Ok(bytes) = fs::read(&path)
-        && sha256_hex(&bytes) == input.sha256
-    {
-        return Ok(bytes);
+/// The Debian archive, behind a download cache.
+#[derive(Debug)]
+pub struct Archive {
+    mirrors: Mirrors,
+    cache: PathBuf,
+    releases: BTreeMap<&'static str, Release>,
+    indexes: BTreeMap<(&'static str, Architecture), Index>,
+}
+
+impl Archive {
+    /// `cache` is a directory, created if missing.
+    pub fn new(mirrors: Mirrors, cache: &Path) -> Self {
+        let (releases, indexes) = Default::default();
+        Self { mirrors, cache: cache.to_owned(), releases, indexes }
     }
-    let Input { package, version, .. } = input;
-    let Ok(bytes) = download(package, version, cache) else {
-        let newest = newest(role).map_or_else(
-            |_| "not known".to_owned(),
-            |(package, version)| format!("{package} {version}"),
-        );
-        return Err(FetchError::Gone {
-            package: package.clone(),
-            version: version.clone(),
-            newest,
-        });
-    };
-    let found = sha256_hex(&bytes);
-    if found != input.sha256 {
-        let (package, version) = (package.clone(), version.clone());
-        return Err(FetchError::Checksum { package, version, found, locked: input.sha256.clone() });
+
+    /// Returns a locked package.
+    ///
+    /// # Errors
+    /// Names each URL that was tried and why it failed. The error is a [`Gone`] if Debian has removed the package.
+    pub fn locked(&mut self, role: Role, input: &Input) -> Result<Vec<u8>> {
+        let attempts = match self.package(input) {
+            Ok(bytes) => return Ok(bytes),
+            Err(error) if error.is::<Attempts>() => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        let locked = format!("{} {}", input.package, input.version);
+        let index = match self.index(role.component(), role.architecture()) {
+            Ok(index) => index,
+            Err(error) => bail!("downloading {locked}:{attempts}\n{error:#}"),
+        };
+        // A point release moves packages from the security archive to the main one.
+        let Some(listed) = index.find(&input.package, &input.sha256).cloned() else {
+            let newest = index.newest_of_series(role.series())?;
+            let newest = format!("{} {}", newest.package, newest.version);
+            bail!(Gone { locked, newest, attempts });
+        };
+        ensure!(listed.path != input.path, "downloading {locked}:{attempts}");
+        self.package(&listed).with_context(|| format!("downloading {locked}"))
     }
-    write_cache(&path, &bytes)?;
-    Ok(bytes)
-}
 
-/// Returns a lock entry for the newest available input for `role`.
-pub fn latest(role: Role, cache: &Path) -> Result<Input, FetchError> {
-    if !role.is_downloaded() {
-        let package = role.series().to_owned();
-        return Ok(Input {
-            version: installed(&package)?,
-            package,
-            sha256: String::new(),
-            size_bytes: 0,
-        });
+    /// Returns the newest package of a role's series, with its lock entry.
+    pub fn latest(&mut self, role: Role) -> Result<(Input, Vec<u8>)> {
+        let index = self.index(role.component(), role.architecture())?;
+        let input = index.newest_of_series(role.series())?.clone();
+        let bytes =
+            self.package(&input).with_context(|| format!("downloading {}", input.package))?;
+        let sha1 = hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &bytes).as_ref());
+        Ok((Input { sha1, ..input }, bytes))
     }
-    let (package, version) = newest(role)?;
-    let bytes = download(&package, &version, cache)?;
-    let sha256 = sha256_hex(&bytes);
-    write_cache(&cache.join(format!("{sha256}.deb")), &bytes)?;
-    Ok(Input {
-        package,
-        version,
-        sha256,
-        size_bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
-    })
-}
 
-/// Checks that the installed version of a host tool matches the lock file.
-pub fn check_tool(input: &Input) -> Result<(), FetchError> {
-    let found = installed(&input.package)?;
-    if found == input.version {
-        return Ok(());
+    /// Returns the newest version of a package in the component `main`.
+    pub fn newest(&mut self, package: &str, architecture: Architecture) -> Result<Vec<u8>> {
+        let input = self.index("main", architecture)?.newest(package)?.clone();
+        self.package(&input).with_context(|| format!("downloading {package}"))
     }
-    Err(FetchError::Tool { package: input.package.clone(), found, locked: input.version.clone() })
-}
 
-fn write_cache(path: &Path, bytes: &[u8]) -> Result<(), FetchError> {
-    let failed = |source| FetchError::Cache { path: path.to_owned(), source };
-    if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(failed)?;
+    fn package(&self, input: &Input) -> Result<Vec<u8>> {
+        let urls = self.mirrors.package_urls(input);
+        self.file(&urls, &input.sha256, input.size_bytes, "deb")
     }
-    let partial = path.with_extension(format!("{}.partial", std::process::id()));
-    fs::write(&partial, bytes).map_err(failed)?;
-    fs::rename(&partial, path).map_err(failed)
-}
 
-/// Downloads a package into an empty directory, because apt chooses the file name.
-fn download(package: &str, version: &str, cache: &Path) -> Result<Vec<u8>, FetchError> {
-    let folder = cache.join(format!("download-{package}-{}", std::process::id()));
-    let failed = |source| FetchError::Cache { path: folder.clone(), source };
-    fs::create_dir_all(&folder).map_err(failed)?;
-    let outcome = run(Command::new("apt-get")
-        .arg("download")
-        .arg(format!("{package}={version}"))
-        .current_dir(&folder));
-    let file = fs::read_dir(&folder)
-        .map_err(failed)?
-        .flatten()
-        .map(|entry| entry.path())
-        .find(|path| path.is_file());
-    let bytes = match (outcome, file) {
-        (Ok(_), Some(path)) => fs::read(path).map_err(failed),
-        (Ok(_), None) => Err(FetchError::Apt {
-            command: "apt-get download".to_owned(),
-            reason: "no file was downloaded".to_owned(),
-        }),
-        (Err(error), _) => Err(error),
-    };
-    fs::remove_dir_all(&folder).map_err(failed)?;
-    bytes
-}
-
-/// The newest package of a role's series, and its version. The kernel's series is a meta-package, whose only
-/// dependency is the package of the newest kernel; the other series are the packages themselves.
-fn newest(role: Role) -> Result<(String, String), FetchError> {
-    let series = role.series();
-    let text = run(Command::new("apt-cache").args(["--no-all-versions", "show", series]))?;
-    let field = |name: &str| {
-        text.lines().find_map(|line| line.strip_prefix(name)).map(|value| value.trim().to_owned())
-    };
-    let missing = || FetchError::Apt {
-        command: "apt-cache show".to_owned(),
-        reason: format!("{series} is not in the archive"),
-    };
-    let version = field("Version:").ok_or_else(missing)?;
-    if !matches!(role, Role::Kernel | Role::MetalKernel) {
-        return Ok((series.to_owned(), version));
+    /// Returns the file with this digest from the cache, or from the first URL that has it.
+    fn file(&self, urls: &[String], sha256: &str, size: u64, extension: &str) -> Result<Vec<u8>> {
+        let path = self.cache.join(format!("{sha256}.{extension}"));
+        if let Ok(bytes) = fs::read(&path)
+            && sha256_hex(&bytes) == sha256
+        {
+            return Ok(bytes);
+        }
+        let bytes = self.download(urls, size, |bytes| {
+            let found = sha256_hex(&bytes);
+            ensure!(found == sha256, "the file has SHA-256 {found}, expected {sha256}");
+            Ok(bytes)
+        })?;
+        let write = || {
+            fs::create_dir_all(&self.cache)?;
+            let mut partial = tempfile::NamedTempFile::new_in(&self.cache)?;
+            partial.write_all(&bytes)?;
+            // Tests that run as root share the cache with the user.
+            partial
+                .as_file()
+                .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+            anyhow::Ok(partial.persist(&path)?)
+        };
+        write().with_context(|| format!("writing {}", path.display()))?;
+        Ok(bytes)
     }
-    let depends = field("Depends:").ok_or_else(missing)?;
-    let package = depends.split([' ', ',']).next().unwrap_or_default().to_owned();
-    let locked = depends
-        .split_once("(= ")
-        .and_then(|(_, rest)| rest.split_once(')'))
-        .map(|(version, _)| version.to_owned());
-    Ok((package, locked.unwrap_or(version)))
-}
 
-fn installed(package: &str) -> Result<String, FetchError> {
-    run(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]))
-}
-
-fn run(command: &mut Command) -> Result<String, FetchError> {
-    let shown = format!("{command:?}").replace('"', "");
-    let output = command
-        .env("LC_ALL", "C")
-        .output()
-        .map_err(|error| FetchError::Apt { command: shown.clone(), reason: error.to_string() })?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    /// Tries each URL until `verify` accepts a response of at most `limit` bytes.
+    fn download<T>(
+        &self,
+        urls: &[String],
+        limit: u64,
+        verify: impl Fn(Vec<u8>) -> Result<T>,
+    ) -> Result<T, Attempts> {
+        let mut attempts = String::new();
+        for url in urls {
+            match http::get(url, &self.mirrors.proxy(url), limit).and_then(&verify) {
+                Ok(verified) => return Ok(verified),
+                Err(error) => attempts.push_str(&format!("\n  {}: {error:#}", http::redact(url))),
+            }
+        }
+        Err(Attempts(attempts))
     }
-    let stderr_text = String::from_utf8_lossy(&output.stderr);
-    let reason = stderr_text
-        .lines()
-        .rev()
-        .find(|line| !line.trim().is_empty())
-        .unwrap_or("the command failed without an error message")
-        .to_owned();
-    Err(FetchError::Apt { command: shown, reason })
+
+    fn index(&mut self, component: &'static str, architecture: Architecture) -> Result<&Index> {
+        let key = (component, architecture);
+        if !self.indexes.contains_key(&key) {
+            let mut index = Index::default();
+            for suite in SUITES {
+                let directory = format!("{component}/binary-{architecture}");
+                let text = self.packages_file(suite, &directory);
+                index.add(&text.with_context(|| format!("reading the package index of {suite}"))?);
+            }
+            self.indexes.insert(key, index);
+        }
+        Ok(&self.indexes[&key])
+    }
+
+    /// Returns the authenticated text of `dists/SUITE/DIRECTORY/Packages`.
+    fn packages_file(&mut self, suite: &'static str, directory: &str) -> Result<String> {
+        if !self.releases.contains_key(suite) {
+            let now = self.mirrors.checks_expiry().then(jiff::Timestamp::now);
+            let urls = self.mirrors.index_urls(suite, &["InRelease".to_owned()]);
+            let verify = |signed: Vec<u8>| Release::verify(&signed, suite, now);
+            self.releases.insert(suite, self.download(&urls, MAX_RELEASE_BYTES, verify)?);
+        }
+        let name = format!("{directory}/Packages.xz");
+        let (sha256, size) = self.releases[suite].file(&name)?;
+        // The first name stays valid while a mirror is being updated.
+        let names = [format!("{directory}/by-hash/SHA256/{sha256}"), name];
+        let compressed = self.file(&self.mirrors.index_urls(suite, &names), sha256, size, "xz")?;
+        Ok(String::from_utf8(deb::unxz(&compressed)?)?)
+    }
 }
+
+/// A line for each failed download.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Attempts(String);

@@ -4,6 +4,7 @@
 //! - `/lib/modules/NAME.ko`, `/lib/modules/{pack,index,aliases}`: kernel modules (see [`crate::modules`])
 //! - `/lib/podium/state.template`: the empty STATE file system (see [`crate::ext4_template`])
 //! - `/lib/firmware/`: device firmware
+//! - `/usr/share/doc/`: the licences of CPU microcode, if the image has any
 //! - `/usr/sbin/modprobe`: a symlink to `/init`
 //! - `/etc/machine-id`, `/opt` and the like: see [`podium_init::host_files`]
 //! - `/lib/podium/{small,medium,large}.template`: empty file systems for volumes
@@ -18,6 +19,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use anyhow::Context as _;
 use podium_init::host_files;
 
 use crate::cpio::{self, Node, Tree};
@@ -159,6 +161,16 @@ pub fn pack(tree: &Tree, effort: CompressionLevel) -> io::Result<Vec<u8>> {
     encoder.set_pledged_src_size(u64::try_from(archive.len()).ok())?;
     encoder.write_all(&archive)?;
     encoder.finish()
+}
+
+/// The inverse of [`pack`]. Skips early microcode.
+///
+/// # Errors
+/// Fails if the data is not an initramfs of a built image.
+pub fn unpack(initramfs: &[u8]) -> anyhow::Result<Tree> {
+    let archive =
+        zstd::decode_all(cpio::skip(initramfs)?).context("decompressing the initramfs")?;
+    Ok(cpio::read(&archive)?)
 }
 
 #[cfg(test)]

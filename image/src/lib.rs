@@ -6,8 +6,8 @@
 //! ```
 //!
 //! [`build`] is reproducible: the same binaries, locked packages and version produce the same bytes, regardless of directory, time or user.
-//! The exception is the signing time in an image signed for Secure Boot. The build needs neither root nor a loop device, and this crate
-//! never boots an image. [`publish`] turns built images into a release, and [`bundle`] creates a directory for air-gapped sites.
+//! The exception is the signing time in an image signed for Secure Boot. The build needs no root, loop device or host tool, and this
+//! crate never boots an image. [`publish`] turns built images into a release, and [`bundle`] creates a directory for air-gapped sites.
 //!
 //! On-disk formats that other components rely on (initramfs paths, partition names and types, the module index and the ext4 template) are
 //! documented in the modules that write them. The image manifest and boot slot names are shared with `podium-init`.
@@ -36,9 +36,12 @@ pub mod uki;
 
 mod assemble;
 mod checksums;
+mod file_systems;
+mod firmware;
 mod host_tools;
+mod microcode;
 mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum, pin};
-pub use fetch::FetchError;
+pub use microcode::CpuVendor;
 pub use variant::{Hardware, Variant};

@@ -1,10 +1,15 @@
-//! Image lock file: pins every Debian package in the image, and the one host tool that affects its contents.
+//! Image lock file: pins every Debian package in the image.
 //!
-//! Each line describes one input as `role package version sha256 size_bytes`; a tool has only the first three fields. `#` starts a comment.
-//! Each [`Role`] appears exactly once.
+//! Each line describes one input as `role package version sha256 size_bytes path sha1`. `#` starts a comment. A [`Role`] appears at most
+//! once. Lock files of version 0.1.0 have neither path nor SHA-1, and have a line for `mke2fs`, which is ignored.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::fmt;
+
+use podium_init::Architecture;
+
+/// The lock file of the source tree that this program was built from.
+pub const BUILT_IN: &str = include_str!("../podium-image.lock");
 
 /// Purpose of a build input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,14 +22,26 @@ pub enum Role {
     Boot,
     /// The public certificate authorities.
     Certificates,
-    /// The build host's e2fsprogs. A different version may lay out the ext4 template differently.
-    Mke2fs,
+    Arm64Kernel,
+    Arm64MetalKernel,
+    Arm64Boot,
+    IntelMicrocode,
+    AmdMicrocode,
 }
 
 impl Role {
     /// All roles, in lock file order.
-    pub const ALL: [Self; 5] =
-        [Self::Kernel, Self::MetalKernel, Self::Boot, Self::Certificates, Self::Mke2fs];
+    pub const ALL: [Self; 9] = [
+        Self::Kernel,
+        Self::MetalKernel,
+        Self::Boot,
+        Self::Certificates,
+        Self::Arm64Kernel,
+        Self::Arm64MetalKernel,
+        Self::Arm64Boot,
+        Self::IntelMicrocode,
+        Self::AmdMicrocode,
+    ];
 
     /// The role's keyword in the lock file.
     pub fn word(self) -> &'static str {
@@ -33,7 +50,11 @@ impl Role {
             Self::MetalKernel => "metal-kernel",
             Self::Boot => "boot",
             Self::Certificates => "certificates",
-            Self::Mke2fs => "mke2fs",
+            Self::Arm64Kernel => "arm64-kernel",
+            Self::Arm64MetalKernel => "arm64-metal-kernel",
+            Self::Arm64Boot => "arm64-boot",
+            Self::IntelMicrocode => "intel-microcode",
+            Self::AmdMicrocode => "amd-microcode",
         }
     }
 
@@ -42,32 +63,57 @@ impl Role {
         match self {
             Self::Kernel => "linux-image-6.12-cloud-amd64",
             Self::MetalKernel => "linux-image-6.12-amd64",
-            Self::Boot => "systemd-boot-efi",
+            Self::Arm64Kernel => "linux-image-6.12-cloud-arm64",
+            Self::Arm64MetalKernel => "linux-image-6.12-arm64",
+            Self::Boot | Self::Arm64Boot => "systemd-boot-efi",
             Self::Certificates => "ca-certificates",
-            Self::Mke2fs => "e2fsprogs",
+            Self::IntelMicrocode => "intel-microcode",
+            Self::AmdMicrocode => "amd64-microcode",
         }
     }
 
-    /// Returns true for a package from the archive, and false for a build host tool.
-    pub fn is_downloaded(self) -> bool {
+    /// The counterpart of this amd64 role in an image for `architecture`.
+    pub fn on(self, architecture: Architecture) -> Self {
+        match (architecture, self) {
+            (Architecture::Arm64, Self::Kernel) => Self::Arm64Kernel,
+            (Architecture::Arm64, Self::MetalKernel) => Self::Arm64MetalKernel,
+            (Architecture::Arm64, Self::Boot) => Self::Arm64Boot,
+            _ => self,
+        }
+    }
+
+    /// The architecture whose package index lists this input.
+    pub(crate) fn architecture(self) -> Architecture {
         match self {
-            Self::Kernel | Self::MetalKernel | Self::Boot | Self::Certificates => true,
-            Self::Mke2fs => false,
+            Self::Arm64Kernel | Self::Arm64MetalKernel | Self::Arm64Boot => Architecture::Arm64,
+            _ => Architecture::Amd64,
+        }
+    }
+
+    /// The component of the Debian archive that has this input.
+    pub(crate) fn component(self) -> &'static str {
+        match self {
+            Self::IntelMicrocode | Self::AmdMicrocode => "non-free-firmware",
+            _ => "main",
         }
     }
 }
 
 /// One locked input.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Input {
     /// Debian's package name.
     pub package: String,
     /// Debian's version.
     pub version: String,
-    /// Checksum of the package file; empty for a tool.
+    /// Checksum of the package file.
     pub sha256: String,
-    /// Size of the package file; 0 for a tool.
+    /// Size of the package file.
     pub size_bytes: u64,
+    /// The file's path in the archive, such as `pool/main/s/systemd/…`. Empty if unknown.
+    pub path: String,
+    /// The file's name in Debian's snapshot archive; it verifies nothing. Empty if unknown.
+    pub sha1: String,
 }
 
 /// All locked inputs.
@@ -95,9 +141,9 @@ impl Lock {
     /// Parses a lock file.
     pub fn parse(text: &str) -> Result<Self, LockError> {
         let mut inputs = BTreeMap::new();
-        for (number, line) in text.lines().enumerate() {
-            let line = line.split('#').next().unwrap_or_default().trim();
-            if line.is_empty() {
+        for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+            let line = line.split('#').next().unwrap_or_default();
+            if matches!(line.split_whitespace().next(), None | Some("mke2fs")) {
                 continue;
             }
             let (role, input) =
@@ -109,9 +155,6 @@ impl Lock {
                 });
             }
         }
-        if let Some(missing) = Role::ALL.into_iter().find(|role| !inputs.contains_key(role)) {
-            return Err(LockError::Missing(missing.word()));
-        }
         Ok(Self { inputs })
     }
 
@@ -121,21 +164,18 @@ impl Lock {
     }
 }
 
-impl std::fmt::Display for Lock {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut text = String::from(
-            "# Every Debian input of the OS image: role, package, version, sha256 and size of the package file.\n\
-             # `podium image pin` renews it from the archive that apt knows.\n",
-        );
-        for (role, input) in &self.inputs {
-            let Input { package, version, sha256, size_bytes } = input;
-            if role.is_downloaded() {
-                writeln!(text, "{} {package} {version} {sha256} {size_bytes}", role.word())?;
-            } else {
-                writeln!(text, "{} {package} {version}", role.word())?;
-            }
+impl fmt::Display for Lock {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(
+            "# Debian inputs of the OS image: role, package, version, SHA-256, size, path in the archive, and SHA-1 for snapshot.debian.org.\n\
+             # `podium image pin` renews this file.\n",
+        )?;
+        for (role, Input { package, version, sha256, size_bytes, path, sha1 }) in &self.inputs {
+            let line =
+                format!("{} {package} {version} {sha256} {size_bytes} {path} {sha1}", role.word());
+            writeln!(out, "{}", line.trim_end())?;
         }
-        out.write_str(&text)
+        Ok(())
     }
 }
 
@@ -148,51 +188,63 @@ fn parse_line(line: &str) -> Result<(Role, Input), String> {
         .ok_or(format!("unknown role {word:?}"))?;
     let mut next =
         |what: &str| fields.next().map(str::to_owned).ok_or(format!("{what} is missing"));
-    let package = next("the package")?;
-    let version = next("the version")?;
-    let (mut sha256, mut size_bytes) = (String::new(), 0);
-    if role.is_downloaded() {
-        sha256 = next("the sha256")?;
-        if sha256.len() != 64 || !sha256.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(format!("{sha256:?} is not a valid sha256"));
-        }
-        size_bytes =
-            next("the size")?.parse().map_err(|_| "the size is not a number".to_owned())?;
+    let input = Input {
+        package: next("the package")?,
+        version: next("the version")?,
+        sha256: digest(&next("the sha256")?, "sha256", 64)?,
+        size_bytes: next("the size")?.parse().map_err(|_| "the size is not a number")?,
+        path: fields.next().unwrap_or_default().to_owned(),
+        sha1: fields.next().map(|text| digest(text, "sha1", 40)).transpose()?.unwrap_or_default(),
+    };
+    if !input.path.is_empty() && (!input.path.starts_with("pool/") || input.path.contains("/../")) {
+        return Err(format!("the path {:?} is not below pool/", input.path));
     }
     match fields.next() {
         Some(extra) => Err(format!("unexpected extra field {extra:?}")),
-        None => Ok((role, Input { package, version, sha256, size_bytes })),
+        None => Ok((role, input)),
     }
+}
+
+fn digest(text: &str, name: &str, digits: usize) -> Result<String, String> {
+    let is_valid = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid.then(|| text.to_ascii_lowercase()).ok_or(format!("{text:?} is not a valid {name}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn example() -> String {
-        let sha = "a".repeat(64);
-        format!(
-            "# head\nkernel linux 6.12-1 {sha} 5\nboot sd 252 {sha} 6\ncertificates ca 1 {sha} 7\nmke2fs e2fsprogs 1.47\n\
-             metal-kernel linux 6.12-1 {sha} 8\n"
-        )
+    #[test]
+    fn built_in_lock_file_locates_every_role_and_round_trips() {
+        let lock = Lock::parse(BUILT_IN).expect("a good lock");
+        for role in Role::ALL {
+            let input = lock.input(role).expect("a line");
+            let architectures = [role.architecture().name(), "all"];
+            assert!(architectures.iter().any(|it| input.path.ends_with(&format!("_{it}.deb"))));
+            assert_eq!(input.sha1.len(), 40);
+        }
+        assert_eq!(lock.to_string(), BUILT_IN);
     }
 
     #[test]
-    fn lock_file_round_trips() {
-        let lock = Lock::parse(&example()).expect("a good lock");
+    fn lock_file_of_version_0_1_0_is_read() {
+        let sha = "A".repeat(64);
+        let text = format!("# head\r\nkernel linux 6.12-1 {sha} 5\r\nmke2fs e2fsprogs 1.47\r\n");
+        let lock = Lock::parse(&text).expect("a good lock");
+        assert_eq!(lock.input(Role::Kernel).expect("a line").sha256, "a".repeat(64));
+        assert_eq!(lock.input(Role::Arm64Boot), Err(LockError::Missing("arm64-boot")));
         assert_eq!(Lock::parse(&lock.to_string()), Ok(lock));
     }
 
     #[test]
-    fn lock_file_with_missing_role_is_rejected() {
-        let text = example().replace("boot sd", "# boot sd");
-        assert_eq!(Lock::parse(&text), Err(LockError::Missing("boot")));
-    }
-
-    #[test]
-    fn parse_error_reports_line_number() {
-        let text = example().replace(" 6\n", " six\n");
-        let reason = "the size is not a number".to_owned();
-        assert_eq!(Lock::parse(&text), Err(LockError::Line { line: 3, reason }));
+    fn parse_error_reports_line_number_and_field() {
+        for (rest, reason) in [
+            ("six", "the size is not a number"),
+            ("6 pool/../../x", r#"the path "pool/../../x" is not below pool/"#),
+            ("6 pool/x 12", r#""12" is not a valid sha1"#),
+        ] {
+            let text = format!("\nboot sd 252 {} {rest}", "a".repeat(64));
+            assert_eq!(Lock::parse(&text), Err(LockError::Line { line: 2, reason: reason.into() }));
+        }
     }
 }

@@ -18,10 +18,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use crate::Hardware;
+use podium_init::Architecture;
+
 use crate::bytes::sha256_hex;
 use crate::deb::{self, DebError};
 use crate::elf::{self, ElfError};
+use crate::{Hardware, Variant};
 
 mod list;
 mod metal;
@@ -69,6 +71,8 @@ pub struct ModuleInfo {
     pub depends: Vec<String>,
     /// Globs on modaliases.
     pub aliases: Vec<String>,
+    /// The firmware files that the module may request, as globs.
+    pub firmware: Vec<String>,
 }
 
 /// The selected modules.
@@ -82,6 +86,8 @@ pub struct Modules {
     pub index: String,
     /// The names and aliases that `modprobe` resolves.
     pub aliases: String,
+    /// [`ModuleInfo::firmware`] by module.
+    pub firmware: BTreeMap<String, Vec<String>>,
 }
 
 /// The kernel treats `-` and `_` alike; files use either.
@@ -108,25 +114,26 @@ pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
                     .extend(value.split(',').filter(|name| !name.is_empty()).map(canonical));
             }
             "alias" => info.aliases.push(value.to_owned()),
+            "firmware" => info.firmware.push(value.to_owned()),
             _ => {}
         }
     }
     info
 }
 
-/// Returns the modules for this hardware plus those named in `more`, excluding those that are `built_in`.
-pub fn list<'a>(
-    hardware: Hardware,
-    more: &'a [String],
-    built_in: &[String],
-) -> Vec<ModuleSpec<'a>> {
-    let metal = metal::all().filter(|_| hardware == Hardware::Metal);
-    let more = more
-        .iter()
-        .map(|name| list::wanted(name, LoadStage::Hardware, "requested in the build options"));
-    let mut all: Vec<ModuleSpec<'a>> = WANTED.to_vec();
-    all.extend(metal.collect::<Vec<_>>());
-    all.extend(more);
+/// Returns the modules of an image variant, excluding those that are `built_in`.
+pub fn list<'a>(variant: &'a Variant, built_in: &[String]) -> Vec<ModuleSpec<'a>> {
+    let of_architecture = match variant.architecture {
+        Architecture::Amd64 => list::AMD64,
+        Architecture::Arm64 => list::ARM64,
+    };
+    let mut all: Vec<ModuleSpec<'a>> = [of_architecture, WANTED].concat();
+    if variant.hardware == Hardware::Metal {
+        all.extend(metal::all(variant.architecture).collect::<Vec<_>>());
+    }
+    let requested =
+        |name| list::wanted(name, LoadStage::Hardware, "requested in the build options");
+    all.extend(variant.modules.iter().map(String::as_str).map(requested));
     all.retain(|wanted| !built_in.contains(&canonical(wanted.name)));
     all
 }
@@ -135,7 +142,7 @@ pub fn list<'a>(
 pub fn select(
     package: &deb::Tree,
     wanted: &[ModuleSpec],
-    hardware: Hardware,
+    variant: &Variant,
 ) -> Result<Modules, ModuleError> {
     let by_name: BTreeMap<String, &Vec<u8>> = package
         .iter()
@@ -144,7 +151,7 @@ pub fn select(
             Some((canonical(file.strip_suffix(".ko.xz")?), bytes))
         })
         .collect();
-    let is_metal = hardware == Hardware::Metal;
+    let is_metal = variant.hardware == Hardware::Metal;
     let mut files = BTreeMap::new();
     let mut infos: BTreeMap<String, ModuleInfo> = BTreeMap::new();
     let mut open: Vec<(String, String)> =
@@ -168,7 +175,7 @@ pub fn select(
         files.insert(name, file);
     }
     if is_metal {
-        metal::check_cards(&infos)?;
+        metal::check_cards(&infos, variant.architecture)?;
     }
     let is_rare = |when| when == LoadStage::OnDemand || (is_metal && when == LoadStage::Hardware);
     let mut always = Vec::new();
@@ -185,7 +192,23 @@ pub fn select(
         let _ = writeln!(index, "packed {name} {offset}:{}:{}", bytes.len(), sha256_hex(bytes));
         offset += bytes.len();
     }
-    Ok(Modules { files, packed, index, aliases: aliases(package, &infos) })
+    let aliases = aliases(package, &infos);
+    Ok(Modules { files, packed, index, aliases, firmware: firmware(package, infos) })
+}
+
+/// Lists the firmware of the selected modules and of built-in drivers, whose entries have the form `NAME.firmware=FILE`.
+fn firmware(
+    package: &deb::Tree,
+    infos: BTreeMap<String, ModuleInfo>,
+) -> BTreeMap<String, Vec<String>> {
+    let mut all: BTreeMap<_, _> = infos.into_iter().map(|(name, it)| (name, it.firmware)).collect();
+    for (_, text) in package.iter().filter(|(path, _)| path.ends_with("/modules.builtin.modinfo")) {
+        let text = String::from_utf8_lossy(text);
+        for (name, file) in text.split('\0').filter_map(|entry| entry.split_once(".firmware=")) {
+            all.entry(name.to_owned()).or_default().push(file.to_owned());
+        }
+    }
+    all
 }
 
 /// Generates the table for `modprobe`. It omits device aliases, which have a colon: `init` loads drivers itself.
@@ -264,7 +287,7 @@ mod tests {
 
     fn info(depends: &[&str], aliases: &[&str]) -> ModuleInfo {
         let own = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
-        ModuleInfo { depends: own(depends), aliases: own(aliases) }
+        ModuleInfo { depends: own(depends), aliases: own(aliases), firmware: Vec::new() }
     }
 
     #[test]
@@ -274,6 +297,15 @@ mod tests {
             parse_modinfo(section),
             info(&["net_failover", "failover"], &["virtio:d00000001v*", "fs-x"])
         );
+    }
+
+    #[test]
+    fn firmware_of_modules_and_built_in_drivers_is_listed() {
+        let infos = [("ice".to_owned(), parse_modinfo(b"firmware=a.pkg\0firmware=b/*\0"))].into();
+        let built_in = b"usb.license=GPL\0usb.firmware=c.bin\0".to_vec();
+        let found = firmware(&[("lib/modules.builtin.modinfo".to_owned(), built_in)].into(), infos);
+        assert_eq!(found["ice"], ["a.pkg", "b/*"]);
+        assert_eq!(found["usb"], ["c.bin"]);
     }
 
     #[test]
@@ -309,7 +341,8 @@ mod tests {
     #[test]
     fn missing_module_error_names_the_module() {
         let wanted = [ModuleSpec { name: "no-such", when: LoadStage::Early, reason: "a test" }];
-        let error = select(&deb::Tree::new(), &wanted, Hardware::Cloud).expect_err("nothing there");
+        let error =
+            select(&deb::Tree::new(), &wanted, &Variant::default()).expect_err("nothing there");
         assert_eq!(
             error.to_string(),
             "the kernel package has no module no_such, needed by the list"

@@ -99,6 +99,27 @@ pub fn append(file: &[u8], sections: &[(&str, &[u8])]) -> Result<Vec<u8>, PeErro
     Ok(out)
 }
 
+/// The inverse of [`append`]: returns the file without the section `name`, all later sections and any signature.
+pub fn truncate(file: &[u8], name: &str) -> Result<Vec<u8>, PeError> {
+    let mut layout = layout(file)?;
+    let header = |index: usize| layout.table + index * SECTION_HEADER_BYTES;
+    let padded = format!("{name:\0<8}");
+    let is_named = |index: &usize| bytes::slice(file, header(*index), 8) == Ok(padded.as_bytes());
+    let Some(kept) = (0..layout.sections).find(is_named) else { return Ok(file.to_vec()) };
+    let end = number(bytes::u32_le(file, header(kept) + 20)?);
+    let mut out = bytes::slice(file, 0, end)?.to_vec();
+    bytes::put(&mut out, header(kept), &vec![0; header(layout.sections) - header(kept)])?;
+    bytes::put(&mut out, layout.pe + 6, &field(kept)?[..2])?;
+    // The certificate table is the fifth data directory.
+    if layout.pe + 24 + 152 <= layout.table {
+        bytes::put(&mut out, layout.pe + 24 + 144, &[0; 8])?;
+    }
+    layout.sections = kept;
+    let size = align(end_of_image(file, &layout)?, layout.section_alignment);
+    bytes::put(&mut out, layout.pe + 24 + 56, &field(size)?)?;
+    Ok(out)
+}
+
 fn end_of_image(file: &[u8], layout: &Layout) -> Result<usize, PeError> {
     let mut end = layout.headers_bytes;
     for index in 0..layout.sections {
@@ -181,6 +202,8 @@ mod tests {
         let stub = std::fs::read(STUB).expect("systemd-boot-efi is installed");
         let names = [".podium", ".cmdline", ".uname", ".initrd", ".linux", ".osrel"];
         let uki = append(&stub, &names.map(|name| (name, name.as_bytes()))).expect("room");
+        let again = append(&truncate(&uki, ".podium").expect("a stub"), &[(".a", b"a")]);
+        assert!(again == append(&stub, &[(".a", b"a")]));
         let found = sections(&uki).expect("headers");
         assert_eq!(found.len(), sections(&stub).expect("headers").len() + names.len());
         let first = found.iter().find(|section| section.name == ".podium").expect("it is there");

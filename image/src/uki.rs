@@ -9,25 +9,14 @@ use sha2::{Digest as _, Sha256};
 use crate::pe;
 use crate::secure_boot::Signer;
 
-/// Kernel command line for every boot of the image.
-///
-/// - `console=`: a screen, and a serial port for servers and VMs. The last entry becomes `/dev/console`.
-/// - `quiet`: PID 1 prints its own progress; kernel warnings still appear.
-/// - `cryptomgr.notests=1`: skips self-tests that take half a second under emulation, for algorithms that Debian has tested.
-/// - `no_timer_check`: the kernel's check for miswired timers (hardware from before 2005) fails under emulation on a busy host, which
-///   aborts the boot.
-/// - `printk.devkmsg=on`: Podium's processes write to the kernel log, and must not be rate-limited.
-/// - `panic=10`: reboots after a kernel panic, leaving time to read the message.
-pub const CMDLINE: &str = "console=tty0 console=ttyS0,115200 quiet cryptomgr.notests=1 no_timer_check printk.devkmsg=on panic=10 rdinit=/init";
-
 /// The parts of a UKI.
 #[derive(Clone, Copy, Debug)]
 pub struct UkiSections<'a> {
-    /// systemd's `linuxx64.efi.stub`.
+    /// systemd's `linuxx64.efi.stub` or `linuxaa64.efi.stub`.
     pub stub: &'a [u8],
     /// The image manifest. Content digests are added during assembly.
     pub manifest: &'a Manifest,
-    /// Usually [`CMDLINE`].
+    /// The kernel command line.
     pub command_line: &'a str,
     /// Text of os-release(5), which names the menu entry.
     pub os_release: &'a str,

@@ -1,14 +1,19 @@
 //! Image variants: build options that distinguish images of the same version.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
+use podium_init::Architecture;
+use podium_init::hardware::matches;
 
 use crate::lock::Role;
+use crate::microcode::CpuVendor;
 use crate::secure_boot::Signer;
-use crate::uki::CMDLINE;
+
+/// The Raspberry Pi 4 family, and the servers that have a device tree. Newer servers describe themselves with ACPI only.
+const DEVICE_TREES: [&str; 5] =
+    ["broadcom/bcm2711-*", "amd/amd-*", "apm/*", "cavium/*", "hisilicon/hip*"];
 
 /// Target hardware of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -16,7 +21,7 @@ pub enum Hardware {
     /// A small image for virtual machines.
     #[default]
     Cloud,
-    /// Servers and mini PCs, and virtual machines too.
+    /// Servers, mini PCs and the Raspberry Pi 4, and virtual machines too.
     Metal,
 }
 
@@ -27,22 +32,17 @@ impl Hardware {
             Self::Metal => Role::MetalKernel,
         }
     }
-
-    /// Size of the EFI system partition: two images plus a third being written, allowing for device firmware on bare metal.
-    pub fn esp_bytes(self) -> u64 {
-        match self {
-            Self::Cloud => 128 << 20,
-            Self::Metal => 256 << 20,
-        }
-    }
 }
 
 /// The default is the image that `make image` builds.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Variant {
+    pub architecture: Architecture,
     pub hardware: Hardware,
-    /// A directory laid out like `/lib/firmware`, with the firmware that the machines' devices need.
+    /// A directory laid out like `/lib/firmware`. The image gets the files that its drivers name.
     pub firmware: Option<PathBuf>,
+    /// Vendors whose CPU microcode the kernel loads at boot.
+    pub microcode: BTreeSet<CpuVendor>,
     /// Additional modules from the kernel package.
     pub modules: Vec<String>,
     /// The files that describe the [extensions](crate::extension).
@@ -55,45 +55,69 @@ pub struct Variant {
     pub enrols: bool,
 }
 
+impl Default for Variant {
+    fn default() -> Self {
+        Self {
+            architecture: Architecture::HOST,
+            hardware: Hardware::default(),
+            firmware: None,
+            microcode: BTreeSet::new(),
+            modules: Vec::new(),
+            extensions: Vec::new(),
+            config_url: None,
+            signer: None,
+            enrols: false,
+        }
+    }
+}
+
 impl Variant {
-    /// Returns the size of the EFI system partition. Extensions get as much space as bare-metal firmware.
+    /// Returns the size of the EFI system partition: two images plus a third being written. Bare metal and additions to the image get
+    /// twice the space, and so does arm64, whose kernel is not compressed.
     pub(crate) fn esp_bytes(&self) -> u64 {
-        if self.extensions.is_empty() { self.hardware } else { Hardware::Metal }.esp_bytes()
+        let is_small = self.hardware == Hardware::Cloud
+            && self.extensions.is_empty()
+            && self.microcode.is_empty();
+        let mebibytes = if is_small { 128 } else { 256 };
+        (if self.architecture == Architecture::Arm64 { 2 * mebibytes } else { mebibytes }) << 20
     }
 
     pub(crate) fn command_line(&self) -> anyhow::Result<String> {
-        let Some(url) = &self.config_url else { return Ok(CMDLINE.to_owned()) };
+        let common = command_line(self.architecture, self.hardware);
+        let Some(url) = &self.config_url else { return Ok(common) };
         let is_url = url.starts_with("https://") || url.starts_with("http://");
         let is_word = url.chars().all(|c| c.is_ascii_graphic() && c != '"');
         ensure!(
             is_url && is_word,
             "{url:?} is not an HTTP(S) URL that can be put on the kernel command line"
         );
-        Ok(format!("{CMDLINE} {}={url}", podium_init::maintenance::CONFIG_URL))
+        Ok(format!("{common} {}={url}", podium_init::maintenance::CONFIG_URL))
     }
 
-    /// Reads the files in [`Variant::firmware`], keyed by relative path.
-    pub(crate) fn firmware_files(&self) -> anyhow::Result<BTreeMap<String, Vec<u8>>> {
-        let mut files = BTreeMap::new();
-        self.firmware.iter().try_for_each(|folder| gather(folder, "", &mut files))?;
-        Ok(files)
+    /// Returns true if a file of the kernel package is a device tree for the image's EFI system partition.
+    pub(crate) fn has_device_tree(&self, path: &str) -> bool {
+        let is_listed = |glob| matches(&format!("usr/lib/linux-image-*/{glob}.dtb"), path);
+        self.hardware == Hardware::Metal && DEVICE_TREES.into_iter().any(is_listed)
     }
 }
 
-/// Reads a directory recursively. Follows symlinks, because many firmware files have several names.
-pub(crate) fn gather(
-    folder: &Path,
-    at: &str,
-    files: &mut BTreeMap<String, Vec<u8>>,
-) -> anyhow::Result<()> {
-    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
-        let entry = entry?;
-        let (path, name) = (entry.path(), format!("{at}{}", entry.file_name().display()));
-        if path.is_dir() {
-            gather(&path, &format!("{name}/"), files)?;
-        } else {
-            files.insert(name, fs::read(&path).with_context(|| path.display().to_string())?);
+/// Returns the kernel command line for every boot of the image.
+///
+/// - `console=`: a screen, and a serial port for servers and VMs. The last entry becomes `/dev/console`. The serial port of an arm64 VM is
+///   `ttyAMA0` or `ttyS0`, depending on the cloud. Without the parameter, the kernel uses the one that the firmware names.
+/// - `quiet`: PID 1 prints its own progress; kernel warnings still appear.
+/// - `cryptomgr.notests=1`: skips self-tests that take half a second under emulation, for algorithms that Debian has tested.
+/// - `no_timer_check`: the kernel's check for miswired timers (hardware from before 2005) fails under emulation on a busy host, which
+///   aborts the boot.
+/// - `printk.devkmsg=on`: Podium's processes write to the kernel log, and must not be rate-limited.
+/// - `panic=10`: reboots after a kernel panic, leaving time to read the message.
+fn command_line(architecture: Architecture, hardware: Hardware) -> String {
+    let (consoles, timer) = match (architecture, hardware) {
+        (Architecture::Amd64, _) => ("console=tty0 console=ttyS0,115200 ", "no_timer_check "),
+        (Architecture::Arm64, Hardware::Cloud) => ("", ""),
+        (Architecture::Arm64, Hardware::Metal) => {
+            ("console=tty0 console=ttyS0,115200 console=ttyAMA0,115200 ", "")
         }
-    }
-    Ok(())
+    };
+    format!("{consoles}quiet cryptomgr.notests=1 {timer}printk.devkmsg=on panic=10 rdinit=/init")
 }

@@ -1,20 +1,18 @@
 //! Reproducibility test: runs the full image build twice, in different directories, with the locked packages.
 //!
-//! The static test executable stands in for the real binaries, whose behaviour is irrelevant here. Packages come from apt on the first run
-//! and from the cache afterwards.
+//! The static test executable stands in for the real binaries, whose behaviour is irrelevant here. Packages are downloaded on the first run
+//! and come from the cache afterwards.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use podium_image::fetch::Mirrors;
 use podium_image::{Artifacts, BuildOptions, Variant, build};
+use podium_init::Architecture;
 
 fn cache() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages")
-}
-
-fn lock() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("podium-image.lock")
 }
 
 fn programs(folder: &Path) -> PathBuf {
@@ -29,18 +27,22 @@ fn programs(folder: &Path) -> PathBuf {
     programs
 }
 
-fn build_in(folder: &Path) -> Artifacts {
-    build(&BuildOptions {
+fn options(folder: &Path) -> BuildOptions {
+    BuildOptions {
         programs: programs(folder),
-        lock: lock(),
+        lock: None,
+        mirrors: Mirrors::of_host(None).expect("valid settings"),
         cache: cache(),
         out: folder.join("out"),
         version: "1.2.3".to_owned(),
         // Newer packages change the image, but the two builds still match each other.
         allow_newer: true,
         variant: Variant::default(),
-    })
-    .unwrap_or_else(|error| panic!("{error:#}"))
+    }
+}
+
+fn build_in(folder: &Path) -> Artifacts {
+    build(&options(folder)).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
 /// Lists `mode path` for every initramfs entry, using zstd and cpio.
@@ -92,31 +94,14 @@ fn build_is_reproducible_and_has_three_executables() {
 }
 
 #[test]
-fn build_reports_package_missing_from_archive() {
+fn binaries_of_another_architecture_are_rejected_before_any_output() {
     let folder = tempfile::tempdir().expect("a folder");
-    let text = std::fs::read_to_string(lock()).expect("readable");
-    let gone: String = text
-        .lines()
-        .map(|line| match line.split(' ').collect::<Vec<_>>().as_slice() {
-            ["boot", package, ..] => format!("boot {package} 1.2.3-gone {} 1\n", "0".repeat(64)),
-            _ => format!("{line}\n"),
-        })
-        .collect();
-    let path = folder.path().join("lock");
-    std::fs::write(&path, gone).expect("written");
-    let options = BuildOptions {
-        programs: programs(folder.path()),
-        lock: path,
-        cache: cache(),
-        out: folder.path().join("out"),
-        version: "1.2.3".to_owned(),
-        allow_newer: false,
-        variant: Variant::default(),
-    };
-    let error = build(&options).expect_err("the input is gone");
-    let said = format!("{error:#}");
-    assert!(
-        said.contains("is no longer in the Debian archive") && said.contains("podium image pin"),
-        "{said}"
-    );
+    let mut options = options(folder.path());
+    let other = Architecture::ALL.into_iter().find(|it| *it != Architecture::HOST).expect("two");
+    options.variant.architecture = other;
+    let message = build(&options).expect_err("the wrong binaries").to_string();
+    let expected =
+        format!("init: the file is for {}, but the image is for {other}", Architecture::HOST);
+    assert!(message.contains(&expected), "{message}");
+    assert!(!options.out.exists());
 }

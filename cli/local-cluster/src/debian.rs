@@ -8,31 +8,38 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, bail, ensure};
+use podium_image::deb;
+use podium_image::fetch::{Archive, Mirrors};
+use podium_init::Architecture;
 use rustix::fs::FlockOperation;
 
-/// Unpacks `packages` without their dependencies and returns the directory. A complete earlier result is reused.
+/// Unpacks the newest Debian 12 `packages` for the host's architecture, without their dependencies, and returns the directory. A complete
+/// earlier result is reused.
 pub fn unpack(cache: &Path, name: &str, packages: &[&str]) -> anyhow::Result<PathBuf> {
+    unpack_for(cache, name, packages, Architecture::HOST)
+}
+
+/// Like [`unpack`], for any architecture.
+pub fn unpack_for(
+    cache: &Path,
+    name: &str,
+    packages: &[&str],
+    architecture: Architecture,
+) -> anyhow::Result<PathBuf> {
     let _alone = lock_directory(cache)?;
-    let folder = cache.join(name);
+    let is_native = architecture == Architecture::HOST;
+    let name = if is_native { name.to_owned() } else { format!("{name}-{architecture}") };
+    let folder = cache.join(&name);
     let complete = cache.join(format!("{name}.complete"));
     let wanted = packages.join("\n");
     if std::fs::read_to_string(&complete).is_ok_and(|had| had == wanted) {
         return Ok(folder);
     }
     remove_all(&folder)?;
-    let downloads = tempfile::tempdir_in(make(cache)?)?;
-    // apt downloads as an unprivileged user, and warns if that user cannot access the directory.
-    let mut download = Command::new("apt-get");
-    download
-        .args(["-qq", "-o", "APT::Sandbox::User=root", "download"])
-        .args(packages)
-        .current_dir(&downloads);
-    run(download).context("download Debian packages (does `apt-get update` work?)")?;
-    make(&folder)?;
-    for entry in std::fs::read_dir(&downloads)? {
-        let mut extract = Command::new("dpkg-deb");
-        extract.arg("--extract").arg(entry?.path()).arg(&folder);
-        run(extract)?;
+    let mut archive = Archive::new(Mirrors::of_host(None)?, &cache.join("packages"));
+    for package in packages {
+        deb::extract(&archive.newest(package, architecture)?, make(&folder)?)
+            .with_context(|| format!("unpack {package} into {}", folder.display()))?;
     }
     std::fs::write(&complete, wanted)?;
     Ok(folder)

@@ -5,15 +5,20 @@ use std::time::Instant;
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use podium_image::disk::{self, SectorSize};
+use podium_image::fetch::Mirrors;
 use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
+use podium_init::Architecture;
 use podium_local_cluster::boot::{Manifest, OsImage};
 use podium_local_cluster::locations::Locations;
 use serde_json::json;
 
 use crate::cluster::machine::read_config;
 use crate::{output, progress, secret};
+
+const LOCK_FILE: &str = "image/podium-image.lock";
 
 /// Subcommands of `podium image`.
 #[derive(Debug, Subcommand)]
@@ -40,9 +45,14 @@ pub(crate) struct BuildArgs {
     /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
     #[arg(long)]
     programs: Option<PathBuf>,
-    /// The lock file.
-    #[arg(long, default_value = "image/podium-image.lock")]
+    /// CPU architecture of the image and its binaries: amd64 or arm64. Defaults to this executable's.
+    #[arg(long)]
+    arch: Option<Architecture>,
+    /// The lock file. Outside a source tree, the default is the one built into this executable.
+    #[arg(long, default_value = LOCK_FILE)]
     lock: PathBuf,
+    #[command(flatten)]
+    archive: ArchiveArgs,
     /// Output directory. Defaults to `image` under `--dir`.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -52,9 +62,12 @@ pub(crate) struct BuildArgs {
     /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
-    /// Directory of device firmware to include, laid out like /lib/firmware.
+    /// Directory laid out like /lib/firmware. The image gets the files that its drivers name.
     #[arg(long)]
     firmware: Option<PathBuf>,
+    /// Load this vendor's CPU microcode at boot, from Debian's non-free-firmware. Repeatable.
+    #[arg(long, value_enum, value_name = "VENDOR", value_delimiter = ',')]
+    microcode: Vec<CpuVendor>,
     /// Additional module from the kernel package. Repeatable.
     #[arg(long)]
     module: Vec<String>,
@@ -76,8 +89,16 @@ pub(crate) struct BuildArgs {
 enum Hardware {
     /// Virtual machines.
     Cloud,
-    /// Servers and mini PCs.
+    /// Servers, mini PCs and the Raspberry Pi 4.
     Metal,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum CpuVendor {
+    /// The package intel-microcode.
+    Intel,
+    /// The package amd64-microcode.
+    Amd,
 }
 
 /// Options of `podium image secure-boot-key`.
@@ -124,6 +145,9 @@ pub(crate) struct DiskArgs {
     /// Disk size in GiB.
     #[arg(long, default_value_t = 8)]
     size: u64,
+    /// Logical sector size of the target disk: 512, or 4096 for the formats raw and qcow2.
+    #[arg(long, default_value_t, value_name = "BYTES")]
+    sector_size: SectorSize,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -144,8 +168,18 @@ enum Format {
 #[derive(Debug, Args)]
 pub(crate) struct PinArgs {
     /// The lock file.
-    #[arg(long, default_value = "image/podium-image.lock")]
+    #[arg(long, default_value = LOCK_FILE)]
     lock: PathBuf,
+    #[command(flatten)]
+    archive: ArchiveArgs,
+}
+
+/// Options of the commands that download Debian packages.
+#[derive(Debug, Args)]
+struct ArchiveArgs {
+    /// Debian mirror, such as http://deb.debian.org/debian. Defaults to PODIUM_DEBIAN_MIRROR, then to the mirrors in /etc/apt.
+    #[arg(long, value_name = "URL")]
+    mirror: Option<String>,
 }
 
 /// Options of `podium image key`.
@@ -170,7 +204,11 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Build(options) => build_image(dir, packages(dir)?, options),
         Command::Pin(options) => {
             let lock = progress::during("querying the Debian archive", || {
-                pin(&options.lock, &packages(dir)?)
+                pin(
+                    &options.lock,
+                    Mirrors::of_host(options.archive.mirror.as_deref())?,
+                    &packages(dir)?,
+                )
             })?;
             output::print_result(&json!({"lock": lock.to_string()}), lock.to_string())
         }
@@ -193,9 +231,35 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 &export.out,
             )
         }),
-        Command::Disk(DiskArgs { export, format, size }) => export.make(dir, |image, config| {
-            export::disk(&image.disk(), (format.into(), size), config, &export.out)
-        }),
+        Command::Disk(options) => {
+            options.export.make(dir, |image, config| options.write(&image.disk(), config))
+        }
+    }
+}
+
+impl DiskArgs {
+    fn write(&self, raw: &Path, config: Option<&str>) -> anyhow::Result<()> {
+        let write = |raw: &Path| {
+            export::disk(raw, (self.format.into(), self.size), config, &self.export.out)
+        };
+        if self.sector_size == SectorSize::default() {
+            return write(raw);
+        }
+        if !matches!(self.format, Format::Raw | Format::Qcow2) {
+            bail!("--sector-size {} needs --format raw or qcow2", self.sector_size);
+        }
+        let converted = tempfile::NamedTempFile::new()?.into_temp_path();
+        disk::convert(raw, &converted, self.sector_size)?;
+        write(&converted)
+    }
+}
+
+impl From<CpuVendor> for podium_image::CpuVendor {
+    fn from(vendor: CpuVendor) -> Self {
+        match vendor {
+            CpuVendor::Intel => Self::Intel,
+            CpuVendor::Amd => Self::Amd,
+        }
     }
 }
 
@@ -267,17 +331,20 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
     let out = options.out.unwrap_or_else(|| dir.join("image"));
     let wanted = BuildOptions {
         programs,
-        lock: options.lock,
+        lock: Some(options.lock).filter(|path| path != Path::new(LOCK_FILE) || path.exists()),
+        mirrors: Mirrors::of_host(options.archive.mirror.as_deref())?,
         cache,
         out: out.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: options.allow_newer,
         variant: Variant {
+            architecture: options.arch.unwrap_or(Architecture::HOST),
             hardware: match options.hardware {
                 Hardware::Cloud => podium_image::Hardware::Cloud,
                 Hardware::Metal => podium_image::Hardware::Metal,
             },
             firmware: options.firmware,
+            microcode: options.microcode.into_iter().map(Into::into).collect(),
             modules: options.module,
             extensions: options.extension,
             config_url: options.config_url,

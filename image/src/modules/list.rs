@@ -26,7 +26,7 @@ pub enum LoadStage {
     Medium,
     /// When STATE is encrypted.
     Encryption,
-    /// On request from the kernel, the node or `machine.modules`.
+    /// On request from the kernel, the node or `machine.modules`, or when a device's modalias matches.
     OnDemand,
 }
 
@@ -69,7 +69,6 @@ pub(super) const fn wanted<'a>(
 /// Modules included in every image.
 pub const WANTED: &[ModuleSpec] = &[
     // Watchdogs load before the pstore backend, because firmware calls can hang too.
-    wanted("i6300esb", LoadStage::Watchdog, "watchdog of QEMU"),
     wanted("wdat_wdt", LoadStage::Watchdog, "ACPI watchdog of servers"),
     wanted("efi-pstore", LoadStage::Early, "saves the kernel log in EFI variables on a panic"),
     wanted(
@@ -88,16 +87,25 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("virtio_net", LoadStage::Hardware, "QEMU and KVM NICs"),
     wanted("virtio-rng", LoadStage::Hardware, "entropy of the host"),
     wanted("virtio_balloon", LoadStage::Hardware, "memory ballooning"),
-    wanted("ptp_kvm", LoadStage::Hardware, "the host's clock"),
+    wanted("virtio_console", LoadStage::Hardware, "the port of the QEMU guest agent"),
+    wanted("ptp_kvm", LoadStage::OnDemand, "the KVM host's clock; no modalias, so init loads it"),
     // Other hypervisors and clouds.
     wanted("ena", LoadStage::Hardware, "AWS NICs"),
     wanted("gve", LoadStage::Hardware, "Google Cloud NICs"),
     wanted("ixgbevf", LoadStage::Hardware, "NICs of older AWS instances"),
     wanted("vmxnet3", LoadStage::Hardware, "VMware NICs"),
-    wanted("vmw_pvscsi", LoadStage::Hardware, "disks of VMware"),
     wanted("hv_vmbus", LoadStage::Hardware, "the bus of Hyper-V and Azure"),
     wanted("hv_netvsc", LoadStage::Hardware, "Hyper-V NICs"),
     wanted("hv_storvsc", LoadStage::Hardware, "disks of Hyper-V"),
+    wanted(
+        "pci-hyperv",
+        LoadStage::Hardware,
+        "PCI over VMBus: Azure's NVMe disks and accelerated NICs",
+    ),
+    // These large drivers are loaded by modalias too. Their stage keeps them compressed.
+    wanted("mana", LoadStage::OnDemand, "Azure's accelerated NICs"),
+    wanted("mlx4_en", LoadStage::OnDemand, "Mellanox NICs, also in Azure"),
+    wanted("mlx5_core", LoadStage::OnDemand, "Mellanox NICs, also in Azure and Oracle Cloud"),
     wanted("xen-blkfront", LoadStage::Hardware, "disks of Xen"),
     wanted("xen-netfront", LoadStage::Hardware, "Xen NICs"),
     // Disks in general; NVMe is built in.
@@ -168,6 +176,19 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("nls_utf8", LoadStage::Esp, "requested by vfat: the kernel's default character set"),
 ];
 
+/// Modules included in every amd64 image.
+pub(super) const AMD64: &[ModuleSpec] = &[
+    wanted("i6300esb", LoadStage::Watchdog, "watchdog of QEMU"),
+    wanted("vmw_pvscsi", LoadStage::Hardware, "disks of VMware"),
+];
+
+/// Modules included in every arm64 image. The drivers of real-time clocks and serial ports are built in.
+pub(super) const ARM64: &[ModuleSpec] = &[
+    wanted("sbsa_gwdt", LoadStage::Watchdog, "the generic watchdog of ARM servers"),
+    wanted("virtio_mmio", LoadStage::Hardware, "virtio devices of VMs without PCI"),
+];
+
 /// Buses whose devices `init` matches by modalias. Modules with other alias types (file systems, nftables expressions) are listed by name
 /// in [`WANTED`].
-pub const BUSES: &[&str] = &["pci:", "virtio:", "acpi", "vmbus:", "xen:", "scsi:"];
+pub const BUSES: &[&str] =
+    &["pci:", "virtio:", "acpi", "vmbus:", "xen:", "scsi:", "auxiliary:", "of:"];

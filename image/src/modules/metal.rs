@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use podium_init::Architecture;
 use podium_init::hardware::matches;
 
 use super::list::{LoadStage, ModuleSpec, wanted};
 use super::{ModuleError, ModuleInfo};
 
 /// Buses in addition to [`super::BUSES`]. On most of them a driver creates the devices, which triggers a uevent.
-pub(super) const BUSES: &[&str] =
-    &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "auxiliary:"];
+pub(super) const BUSES: &[&str] = &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:"];
 
 /// Soft dependencies: modules that another module requests during initialization, and that must be loaded first.
 pub(super) const SOFT_DEPENDENCIES: &[(&str, &str)] = &[
@@ -17,33 +17,28 @@ pub(super) const SOFT_DEPENDENCIES: &[(&str, &str)] = &[
     ("libcrc32c", "crc32c_generic"),
     ("r8169", "realtek"),
     ("tg3", "broadcom"),
+    ("genet", "mdio_bcm_unimac"),
+    ("genet", "broadcom"),
 ];
 
-/// Module groups: space-separated names, load stage and reason.
-const GROUPS: &[(&str, LoadStage, &str)] = &[
+/// Space-separated names, load stage and reason.
+type Group = (&'static str, LoadStage, &'static str);
+
+/// Modules for both architectures.
+const COMMON: &[Group] = &[
     ("ext4", LoadStage::Early, "STATE; the cloud's kernel has it built in"),
-    (
-        "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
-        LoadStage::Watchdog,
-        "Intel, AMD and HPE watchdogs, and their parent devices",
-    ),
-    ("dm-crypt xts aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
+    ("dm-crypt xts", LoadStage::Encryption, "requested by the device mapper"),
     ("e1000 e1000e igb igbvf igc ixgbe i40e iavf ice", LoadStage::Hardware, "Intel NICs"),
     ("tg3 bnx2 bnx2x bnxt_en", LoadStage::Hardware, "Broadcom NICs"),
-    ("mlx4_en mlx5_core", LoadStage::Hardware, "Mellanox NICs"),
-    ("qede be2net cxgb4 sfc enic amd-xgbe mana", LoadStage::Hardware, "other server NICs"),
+    ("qede be2net cxgb4 sfc enic amd-xgbe", LoadStage::Hardware, "other server NICs"),
     ("r8169 atlantic alx", LoadStage::Hardware, "mini PC NICs"),
     ("r8152 ax88179_178a cdc_ether cdc_ncm", LoadStage::Hardware, "USB NICs"),
-    ("nvme vmd ata_piix isci", LoadStage::Hardware, "disks on the main board"),
-    (
-        "megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid arcmsr",
-        LoadStage::Hardware,
-        "RAID and SAS",
-    ),
+    ("nvme ata_piix", LoadStage::Hardware, "disks on the main board"),
+    ("megaraid_sas mpt3sas mpi3mr hpsa smartpqi aacraid", LoadStage::Hardware, "RAID and SAS"),
     ("qla2xxx lpfc", LoadStage::Hardware, "Fibre Channel"),
     ("sdhci-pci sdhci-acpi mmc_block", LoadStage::Hardware, "flash that is soldered to mini PCs"),
     (
-        "xhci-pci xhci-pci-renesas ehci-pci ohci-pci uhci-hcd usb-storage uas",
+        "xhci-pci xhci-pci-renesas ehci-pci ohci-pci usb-storage uas",
         LoadStage::Hardware,
         "USB, including BMC virtual media",
     ),
@@ -52,8 +47,7 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
         LoadStage::Hardware,
         "keyboards; the screen is as the firmware has left it",
     ),
-    ("coretemp k10temp acpi_power_meter ipmi_si fan", LoadStage::Hardware, "sensors"),
-    ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "CPU features"),
+    ("ipmi_si fan", LoadStage::Hardware, "sensors"),
     ("bonding 8021q", LoadStage::Hardware, "no device: loaded for machine.network.links"),
     (
         "br_netfilter drivetemp ipmi_devintf iscsi_tcp loop tcp_bbr tun vfio-pci vfio_iommu_type1 vhost_net",
@@ -62,18 +56,74 @@ const GROUPS: &[(&str, LoadStage, &str)] = &[
     ),
 ];
 
-/// Returns every module in [`GROUPS`].
-pub(super) fn all() -> impl Iterator<Item = ModuleSpec<'static>> {
-    let group = |(names, when, reason): &(&'static str, LoadStage, &'static str)| {
-        let (when, reason) = (*when, *reason);
+const AMD64: &[Group] = &[
+    (
+        "lpc_ich i2c-i801 iTCO_wdt sp5100_tco hpwdt",
+        LoadStage::Watchdog,
+        "Intel, AMD and HPE watchdogs, and their parent devices",
+    ),
+    ("aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
+    ("vmd isci arcmsr uhci-hcd", LoadStage::Hardware, "disk and USB controllers"),
+    ("coretemp k10temp acpi_power_meter", LoadStage::Hardware, "sensors"),
+    ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "CPU features"),
+];
+
+const ARM64: &[Group] = &[
+    ("bcm2835_wdt i6300esb", LoadStage::Watchdog, "watchdogs of the Raspberry Pi and of QEMU"),
+    ("aes-ce-blk aes-neon-bs", LoadStage::Encryption, "requested by the device mapper"),
+    (
+        "genet sdhci-iproc reset-raspberrypi dwc2 phy-generic fixed gpio-regulator",
+        LoadStage::Hardware,
+        "Raspberry Pi 4: Ethernet, SD card, USB, and their power supplies",
+    ),
+    (
+        "bcm2711_thermal raspberrypi-cpufreq iproc-rng200",
+        LoadStage::Hardware,
+        "Raspberry Pi 4: temperature, CPU frequency and entropy",
+    ),
+    (
+        "xhci-plat-hcd ehci-platform ohci-platform ahci_platform ahci_xgene",
+        LoadStage::Hardware,
+        "USB and SATA controllers that are not on PCI, such as the Raspberry Pi's USB under ACPI",
+    ),
+    (
+        "xgene-enet nicpf nicvf thunder_bgx hns3 hclge hns_enet_drv hns_dsaf hns_mdio hinic",
+        LoadStage::Hardware,
+        "NICs of Ampere, Cavium and HiSilicon servers",
+    ),
+    ("hisi_sas_v2_hw hisi_sas_v3_hw", LoadStage::Hardware, "SAS of HiSilicon servers"),
+    ("cppc_cpufreq xgene-hwmon", LoadStage::Hardware, "CPU frequency and sensors of servers"),
+    ("gpio_keys", LoadStage::Hardware, "power buttons in a device tree"),
+    ("ghash-ce sha2-ce", LoadStage::Hardware, "CPU features"),
+];
+
+fn modules(groups: &'static [Group]) -> impl Iterator<Item = ModuleSpec<'static>> {
+    let group = |&(names, when, reason): &Group| {
         names.split(' ').map(move |name| wanted(name, when, reason))
     };
-    GROUPS.iter().flat_map(group)
+    groups.iter().flat_map(group)
+}
+
+/// Returns the bare-metal modules of an architecture.
+pub(super) fn all(architecture: Architecture) -> impl Iterator<Item = ModuleSpec<'static>> {
+    modules(COMMON).chain(modules(match architecture {
+        Architecture::Amd64 => AMD64,
+        Architecture::Arm64 => ARM64,
+    }))
 }
 
 /// Checks that the modalias of each listed PCI device matches its driver.
-pub(super) fn check_cards(infos: &BTreeMap<String, ModuleInfo>) -> Result<(), ModuleError> {
-    let mut cards = include_str!("cards.txt").lines().filter(|line| !line.starts_with('#'));
+pub(super) fn check_cards(
+    infos: &BTreeMap<String, ModuleInfo>,
+    architecture: Architecture,
+) -> Result<(), ModuleError> {
+    let is_foreign = |line: &str| {
+        let driver = line.split_whitespace().nth(3);
+        architecture != Architecture::Amd64 && modules(AMD64).any(|it| Some(it.name) == driver)
+    };
+    let mut cards = include_str!("cards.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#') && !is_foreign(line));
     let is_driven = |line: &str| {
         let [device, subsystem, class, driver, ..] =
             line.split_whitespace().collect::<Vec<_>>()[..]
@@ -101,7 +151,7 @@ mod tests {
     fn driver_check_reports_first_unsupported_device() {
         let aliases = vec!["pci:v00008086d0000100Esv*sd*bc*sc*i*".to_owned()];
         let infos = [("e1000".to_owned(), ModuleInfo { aliases, ..ModuleInfo::default() })].into();
-        let error = check_cards(&infos).expect_err("it drives one");
+        let error = check_cards(&infos, Architecture::Amd64).expect_err("it drives one");
         assert!(error.to_string().contains("8086:10d3"), "{error}");
     }
 }
