@@ -150,6 +150,16 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn packages_are_unpacked_over_each_other() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for files in [[("bin/a", &b"old"[..]), ("bin/b", b"b")], [("bin/a", b"a"), ("c", b"c")]] {
+            extract(&package(&files), directory.path()).expect("unpacked");
+        }
+        let read = |path| std::fs::read_to_string(directory.path().join(path)).expect("a file");
+        assert_eq!(["bin/a", "bin/b", "c"].map(read), ["a", "b", "c"]);
+    }
+
+    #[test]
     fn truncated_package_is_rejected() {
         let deb = package(&[("boot/vmlinuz", b"kernel")]);
         let cut = deb.get(..deb.len() / 2).expect("half");

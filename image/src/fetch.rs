@@ -172,6 +172,10 @@ impl Archive {
             let verify = |signed: Vec<u8>| Release::verify(&signed, suite, now);
             self.releases.insert(suite, self.download(&urls, MAX_RELEASE_BYTES, verify)?);
         }
+        // Like apt, do not request an empty index. A caching mirror may not have it.
+        if matches!(self.releases[suite].file(&format!("{directory}/Packages")), Ok((_, 0))) {
+            return Ok(String::new());
+        }
         let name = format!("{directory}/Packages.xz");
         let (sha256, size) = self.releases[suite].file(&name)?;
         // The first name stays valid while a mirror is being updated.
