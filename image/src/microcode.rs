@@ -37,7 +37,7 @@ pub(crate) struct Microcode {
 impl Microcode {
     /// Adds the updates in a vendor's Debian package.
     pub(crate) fn add(&mut self, vendor: CpuVendor, package: &[u8]) -> Result<()> {
-        let is_licence = |path: &str| path.ends_with("/copyright");
+        let is_licence = |path: &str| path.ends_with("/copyright") || path.ends_with("/license");
         let is_update = |path: &str| {
             path.contains("/intel-ucode/") || path.contains("/amd-ucode/") && path.ends_with(".bin")
         };
