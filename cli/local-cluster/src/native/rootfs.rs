@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use podium_image::cpio::{self, Node, Tree};
+use podium_image::cpio::{Node, Tree};
 use podium_init::native;
 
 use super::try_lock;
@@ -51,7 +51,7 @@ impl Rootfs {
                 }
             }
             let partial = cache.join("partial");
-            write_tree(cpio::read(&zstd::decode_all(archive)?)?, &partial)?;
+            write_tree(podium_image::initramfs::unpack(archive)?, &partial)?;
             fs::rename(partial, &path)?;
         }
         let in_use = File::open(&path)?;
@@ -93,7 +93,7 @@ mod tests {
             ("link".to_owned(), Node::Link("..".to_owned())),
             (file.to_owned(), Node::File(0o644, Vec::new())),
         ]);
-        zstd::encode_all(&cpio::write(&tree)[..], 1).unwrap()
+        zstd::encode_all(&podium_image::cpio::write(&tree)[..], 1).unwrap()
     }
 
     #[test]
