@@ -69,6 +69,12 @@ pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, 
     Ok(contents)
 }
 
+/// Unpacks all of a package's files and links into a directory, like `dpkg-deb --extract`.
+pub fn extract(package: &[u8], directory: &std::path::Path) -> Result<(), DebError> {
+    let data = liblzma::read::XzDecoder::new(member(package, "data.tar.xz")?);
+    tar::Archive::new(data).unpack(directory).map_err(DebError::Unpack)
+}
+
 /// Decompresses an `.xz` file.
 pub fn unxz(compressed: &[u8]) -> Result<Vec<u8>, DebError> {
     let mut bytes = Vec::new();
@@ -100,12 +106,12 @@ fn member<'a>(package: &'a [u8], name: &str) -> Result<&'a [u8], DebError> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::io::Write;
 
     use super::*;
 
-    fn package(tree: &[(&str, &[u8])]) -> Vec<u8> {
+    pub(crate) fn package(tree: &[(&str, &[u8])]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (path, bytes) in tree {
             let mut header = tar::Header::new_gnu();
@@ -141,6 +147,16 @@ mod tests {
             tree.into_iter().collect::<Vec<_>>(),
             [("boot/vmlinuz".to_owned(), b"kernel".to_vec())]
         );
+    }
+
+    #[test]
+    fn packages_are_unpacked_over_each_other() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for files in [[("bin/a", &b"old"[..]), ("bin/b", b"b")], [("bin/a", b"a"), ("c", b"c")]] {
+            extract(&package(&files), directory.path()).expect("unpacked");
+        }
+        let read = |path| std::fs::read_to_string(directory.path().join(path)).expect("a file");
+        assert_eq!(["bin/a", "bin/b", "c"].map(read), ["a", "b", "c"]);
     }
 
     #[test]
