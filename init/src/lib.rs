@@ -26,10 +26,13 @@
 mod architecture;
 pub mod ca_discovery;
 pub mod config;
+#[cfg(target_os = "linux")]
 pub mod device_mapper;
 pub mod ext4;
+#[cfg(target_os = "linux")]
 pub mod flight_recorder;
 pub mod hardware;
+#[cfg(target_os = "linux")]
 pub mod heap;
 pub mod host_files;
 pub mod log_filter;

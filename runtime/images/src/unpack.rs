@@ -8,6 +8,8 @@
 //! Formats: the OCI image specification's layer format, over POSIX pax and GNU tar.
 
 mod attributes;
+#[cfg_attr(not(target_os = "linux"), path = "unpack/unsupported.rs")]
+mod linux;
 mod merged_view;
 mod stream;
 mod tar;

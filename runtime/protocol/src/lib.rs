@@ -30,8 +30,10 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 pub mod cgroup;
+#[cfg(target_os = "linux")]
 pub mod client;
 mod config;
+#[cfg(target_os = "linux")]
 pub mod frame;
 pub mod paths;
 pub mod record;

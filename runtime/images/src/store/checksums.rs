@@ -22,7 +22,12 @@ use crate::reference::Digest;
 /// The kernel's limit for an extended attribute's value and for the list of names (xattr(7)).
 pub(crate) const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 /// The errors that indicate corruption. Others may be transient and do not discard a layer.
-const DAMAGE: [Errno; 3] = [Errno::IO, Errno::UCLEAN, Errno::BADMSG];
+const DAMAGE: &[Errno] = &[
+    Errno::IO,
+    #[cfg(target_os = "linux")]
+    Errno::UCLEAN,
+    Errno::BADMSG,
+];
 
 /// Whether this process has verified each layer. A layer's lock is held during verification, so that it runs only once.
 #[derive(Debug, Default)]

@@ -47,7 +47,7 @@ impl Attributes {
                 Err(error) => return Err(error.into()),
             }
         }
-        fchmod(file, Mode::from_raw_mode(self.mode))?;
+        fchmod(file, Mode::from_raw_mode(self.mode as _))?;
         Ok(futimens(file, &self.times())?)
     }
 

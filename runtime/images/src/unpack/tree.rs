@@ -11,12 +11,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timestamps, XattrFlags, fchmod, fsetxattr,
-    futimens, linkat, mkdirat, mknodat, openat, openat2, symlinkat, syncfs, unlinkat,
+    AtFlags, CWD, FileType, Mode, OFlags, Timestamps, XattrFlags, fchmod, fsetxattr, futimens,
+    linkat, mkdirat, openat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 
 use super::attributes::{Attributes, clear_xattrs};
+use super::linux::{mknodat, open_beneath, syncfs};
 use super::merged_view::{MergedView, Node, OPAQUE};
 
 /// The mode of a directory that no layer lists.
@@ -215,7 +216,7 @@ impl Tree {
                     self.times.insert(path.clone(), attributes.times());
                 } else {
                     let inherited = new.metadata()?.mode() & SET_GROUP_ID;
-                    fchmod(&new, Mode::from_raw_mode(DIRECTORY_MODE | inherited))?;
+                    fchmod(&new, Mode::from_raw_mode((DIRECTORY_MODE | inherited) as _))?;
                 }
             }
             resolved = path;
@@ -224,14 +225,12 @@ impl Tree {
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<File> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        Ok(openat2(&self.root, Path::new(".").join(path), flags, Mode::empty(), resolve)?.into())
+        open_beneath(&self.root, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC)
     }
 
     fn create_directory(&mut self, at: &Location<'_>) -> io::Result<File> {
         let has_replaced = self.remove(at)?;
-        mkdirat(&at.parent, at.name, Mode::from_raw_mode(DIRECTORY_MODE))?;
+        mkdirat(&at.parent, at.name, Mode::from_raw_mode(DIRECTORY_MODE as _))?;
         let directory = self.open_directory(&at.path)?;
         if has_replaced {
             // The replaced file or whiteout hid the lower layers.
