@@ -1,4 +1,5 @@
 # Build, run and test Podium. `make up` and `make test` work on a fresh Debian 12 with git, make and stable Rust.
+# On other hosts, scripts/check-host.sh says what is missing.
 
 NODES ?= 3
 MEMORY ?= 512
@@ -14,22 +15,43 @@ MINUTES ?= 60
 # The previous release, 0.1.0.
 FROM ?= fd8940a
 
+ALL_ARCHES = amd64 arm64
+HOST_ARCH := $(patsubst x86_64,amd64,$(patsubst aarch64,arm64,$(shell uname -m)))
+# The architecture of `make image`. Only the command line sets it, because other tools leave ARCH in the environment.
+ARCH = $(HOST_ARCH)
+# The architectures of `make release`: by default, those whose Rust standard library is installed.
+ARCHES = $(strip $(foreach arch,$(ALL_ARCHES),$(if $(wildcard $(shell rustc --print target-libdir --target $(call target,$(arch)))),$(arch))))
+CPU_amd64 = x86_64
+CPU_arm64 = aarch64
+# cpu and target: an architecture. Return its names in GNU and Rust.
+cpu = $(CPU_$(1))
+target = $(call cpu,$(1))-unknown-linux-gnu
+TARGET = $(call target,$(HOST_ARCH))
+$(if $(filter-out $(ALL_ARCHES) $(HOST_ARCH),$(ARCH)),$(error ARCH=$(ARCH): expected amd64 or arm64))
+
+# scripts/check-host.sh puts a library here if the host lacks it.
+export LIBRARY_PATH := $(addsuffix :,$(LIBRARY_PATH))$(abspath .podium/cache/lib)
+
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
-AS_ROOT := $(if $(SUDO),CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="sudo -E")
-TARGET := x86_64-unknown-linux-gnu
+AS_ROOT = $(if $(SUDO),CARGO_TARGET_$(shell echo $(TARGET) | tr a-z- A-Z_)_RUNNER="sudo -E")
 # The Cargo profile of the shipped binaries: `release` builds faster, `dist` runs faster.
 BUILD_PROFILE = release
 release bench scale soak: BUILD_PROFILE = dist
-# Cargo's output directory for that profile.
-RELEASE = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(TARGET)/$(BUILD_PROFILE)
+# binaries: an architecture. Returns Cargo's output directory for it and that profile.
+binaries = $(shell cargo metadata --format-version 1 --no-deps --offline 2>/dev/null | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/$(call target,$(1))/$(BUILD_PROFILE)
+RELEASE = $(call binaries,$(HOST_ARCH))
 PODIUM = $(RELEASE)/podium
 # Clusters boot a copy of the image, so that a rebuild does not affect a running cluster.
 IMAGE = .podium/image
+# image_of: an architecture. Returns the directory of its image.
+image_of = $(IMAGE)$(addprefix -,$(filter-out $(HOST_ARCH),$(1)))
 RELEASED = .podium/release
 
 # Debian packages. The test harness unpacks its other tools (a registry, Redis) itself.
 BUILD_PACKAGES = ca-certificates gcc libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev e2fsprogs
-RUN_PACKAGES = ovmf qemu-system-x86 skopeo
+QEMU_PACKAGES_amd64 = ovmf qemu-system-x86
+QEMU_PACKAGES_arm64 = ipxe-qemu qemu-efi-aarch64 qemu-system-arm
+RUN_PACKAGES = $(QEMU_PACKAGES_$(HOST_ARCH)) gpgv skopeo
 # Installation media, disk image formats, Secure Boot signing and a software TPM.
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 # Dashboard tests. Node.js installed from another source includes its own npm.
@@ -67,23 +89,21 @@ LONG = test(extended::)
 # Uses Clippy as the compiler, so that linting and testing share one build.
 CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__
 
-# install: missing packages only, so that a machine that has all of them needs neither root nor a network.
-define install
-@missing=""; for package in $(1); do \
-	dpkg-query -W -f='$${Status}' $$package 2>/dev/null | grep -q 'ok installed' || missing="$$missing $$package"; done; \
-if [ -n "$$missing" ]; then $(SUDO) apt-get update -qq && $(SUDO) env DEBIAN_FRONTEND=noninteractive \
-	apt-get install -y -qq --no-install-recommends $$missing; fi
-endef
+# install: Debian packages. A host that has all of them needs neither root nor a network.
+install = @scripts/check-host.sh packages $(1)
 
-.PHONY: help up down image release test lint lint-scripts native unit kube-apiserver differential update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs
+.PHONY: help up down image release test lint lint-scripts native unit kube-apiserver differential update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs check-macos test-arm64
+.PHONY: $(foreach arch,$(ALL_ARCHES),programs-$(arch) release-images-$(arch) toolchain-$(arch))
 help:
 	@echo "make up            boot a cluster in QEMU (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 DISK=100G OFFLINE=1)"
 	@echo "make down          shut the cluster down"
-	@echo "make image         build the OS image in $(IMAGE)"
-	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE or THROW_AWAY=1)"
+	@echo "make image         build the OS image in $(IMAGE) (ARCH=amd64 or ARCH=arm64)"
+	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE or THROW_AWAY=1; ARCHES='amd64 arm64')"
 	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
 	@echo "make long          run the tests and seeds that are too slow for CI"
 	@echo "make upgrade-test  test an upgrade from an earlier commit (FROM=$(FROM) PARTS=rolling,backup,disks,module)"
+	@echo "make test-arm64    test a cluster of both architectures"
+	@echo "make check-macos   check that the CLI compiles for macOS"
 	@echo "make differential  compare the API server with kube-apiserver (ONLY=REGEX SEED=$(SEED))"
 	@echo "make campaign      run the extended test suites (MINUTES=$(MINUTES))"
 	@echo "make bench         run the benchmarks of docs/reference/benchmarks.md"
@@ -91,7 +111,8 @@ help:
 	@echo "make soak          run three control-plane members under load and faults for two hours"
 	@echo "make sim           replay one simulator seed (SEED=$(SEED) STEPS=$(STEPS))"
 
-up: image run-deps
+up down: export PODIUM_DIR ?= .podium
+up: run-deps image
 	$(PODIUM) up --name $(NAME) --nodes $(NODES) --memory $(MEMORY) $(addprefix --forward ,$(FORWARD)) \
 	$(addprefix --disk ,$(DISK)) $(if $(filter-out 0,$(OFFLINE)),--offline)
 
@@ -99,25 +120,42 @@ down:
 	$(PODIUM) down --name $(NAME)
 
 # If a locked package is no longer available, this reports it and uses the newest version of the same series.
-image: programs
-	$(PODIUM) image build --allow-newer --out $(IMAGE)
+image: $(addprefix programs-,$(filter $(ALL_ARCHES),$(ARCH))) programs
+	$(call build_image,$(ARCH)) --allow-newer --out $(call image_of,$(ARCH))
+
+# build_image: an architecture.
+build_image = $(PODIUM) image build --arch $(1) --programs $(call binaries,$(1))
 
 # Builds the VM and bare-metal images from the locked packages. URL is the download location. See docs/internals/releases.md.
 release:
 	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
-	@$(MAKE) --no-print-directory programs BUILD_PROFILE=$(BUILD_PROFILE)
+	@command -v dpkg-deb >/dev/null || { echo "make release needs Debian or a derivative." >&2; exit 2; }
 	$(call install,$(RELEASE_PACKAGES))
-	$(PODIUM) image build --out $(IMAGE)
-	$(PODIUM) image build --hardware metal --out $(RELEASED)-metal
+	@$(MAKE) --no-print-directory build-deps $(addprefix toolchain-,$(ARCHES))
+	@echo "Building a release for: $(ARCHES)"
+	@$(MAKE) --no-print-directory $(addprefix release-images-,$(ARCHES)) BUILD_PROFILE=$(BUILD_PROFILE)
 	rm -rf $(RELEASED)
-	$(PODIUM) release $(RELEASED) --image $(IMAGE) --image $(RELEASED)-metal $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key)
+	$(PODIUM) release $(RELEASED) $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key) \
+	$(foreach arch,$(ARCHES),--image $(call image_of,$(arch)) --image $(RELEASED)-metal-$(arch) --cli $(call binaries,$(arch))/podium)
+
+$(ALL_ARCHES:%=release-images-%): release-images-%: programs-% programs
+	$(call build_image,$*) --out $(call image_of,$*)
+	$(call build_image,$*) --hardware metal --out $(RELEASED)-metal-$*
 
 programs: build-deps
 	cargo build $(PROGRAMS)
 
+# The binaries of one architecture. The host's are the same as `programs`.
+$(ALL_ARCHES:%=programs-%): programs-%: toolchain-% programs
+	$(if $(filter $(HOST_ARCH),$*),@:,cargo build $(PROGRAMS) --target $(call target,$*) \
+	--config 'target.$(call target,$*).linker="$(call cpu,$*)-linux-gnu-gcc"')
+
+$(ALL_ARCHES:%=toolchain-%): toolchain-%: build-deps
+	@$(if $(filter $(HOST_ARCH),$*),:,scripts/check-host.sh cross $* $(call cpu,$*))
+
 build-deps:
-	$(call install,$(BUILD_PACKAGES))
+	@scripts/check-host.sh build $(BUILD_PACKAGES)
 
 run-deps: build-deps
 	$(call install,$(RUN_PACKAGES))
@@ -267,6 +305,16 @@ upgrade-test: image test-deps
 	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) cargo run --locked -p podium-qemu-tests --bin podium-e2e -- \
 	release-upgrade --from $(FROM) $(if $(PARTS),--parts $(PARTS))
 
+# Runs on an x86-64 host.
+test-arm64: toolchain-arm64 test-deps image
+	$(call install,$(QEMU_PACKAGES_arm64))
+	@$(MAKE) --no-print-directory image ARCH=arm64
+	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) cargo run --locked -p podium-qemu-tests --bin podium-e2e -- \
+	arm64 --arm64-image $(abspath $(call image_of,arm64))
+
+check-macos:
+	scripts/check-macos.sh
+
 # Takes about 40 minutes and needs an idle host. PARTS=boot,store selects benchmarks.
 bench: image test-deps
 	$(call install,nginx-light wrk dnsperf crun)
@@ -310,4 +358,4 @@ soak: build-deps
 	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 clean:
-	rm -rf .podium/clusters .podium/image
+	rm -rf .podium/clusters $(foreach arch,$(ALL_ARCHES),$(call image_of,$(arch)))
