@@ -31,6 +31,9 @@ $(if $(filter-out $(ALL_ARCHES) $(HOST_ARCH),$(ARCH)),$(error ARCH=$(ARCH): expe
 
 # scripts/check-host.sh puts a library here if the host lacks it.
 export LIBRARY_PATH := $(addsuffix :,$(LIBRARY_PATH))$(abspath .podium/cache/lib)
+# seccomp: a C compiler. Returns the directory of its libseccomp.a.
+seccomp = $(patsubst %/libseccomp.a,%,$(abspath $(shell $(1) -print-file-name=libseccomp.a 2>/dev/null)))
+export LIBSECCOMP_LIB_PATH = $(call seccomp,cc)
 
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 AS_ROOT = $(if $(SUDO),CARGO_TARGET_$(shell echo $(TARGET) | tr a-z- A-Z_)_RUNNER="sudo -E")
@@ -148,7 +151,8 @@ programs: build-deps
 
 # The binaries of one architecture. The host's are the same as `programs`.
 $(ALL_ARCHES:%=programs-%): programs-%: toolchain-% programs
-	$(if $(filter $(HOST_ARCH),$*),@:,cargo build $(PROGRAMS) --target $(call target,$*) \
+	$(if $(filter $(HOST_ARCH),$*),@:,LIBSECCOMP_LIB_PATH=$(call seccomp,$(call cpu,$*)-linux-gnu-gcc) \
+	cargo build $(PROGRAMS) --target $(call target,$*) \
 	--config 'target.$(call target,$*).linker="$(call cpu,$*)-linux-gnu-gcc"')
 
 $(ALL_ARCHES:%=toolchain-%): toolchain-%: build-deps
