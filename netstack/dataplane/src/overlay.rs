@@ -111,7 +111,7 @@ pub struct OverlayPeer {
     pub roams: bool,
 }
 
-/// Properties of the underlay network that the local interface does not reveal.
+/// Properties of the network between the nodes (the underlay) that cannot be read from the local interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Underlay {
     /// The smallest path MTU between machines, if one was discovered.
@@ -145,9 +145,9 @@ pub enum OverlayError {
         /// The node's pod CIDR.
         pods: Cidr,
     },
-    #[error("program the overlay's links and routes")]
+    #[error("cannot program the overlay's links and routes")]
     Route(#[from] NetlinkError),
-    #[error("program WireGuard")]
+    #[error("cannot program WireGuard")]
     WireGuard(#[from] WireGuardError),
 }
 

@@ -1,4 +1,5 @@
-//! Diagnosis of cluster capacity limits: an overloaded leader and pod CIDR exhaustion.
+//! `podium why` checks for two cluster-wide limits: controllers that cannot keep up with their work, and a pod network that is running out
+//! of per-node pod CIDRs.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -28,7 +29,11 @@ pub(crate) fn controllers(inquiry: &ObjectCache<'_>) -> Trouble {
     let far = if inquiry.look.sees_all { format!(" {}", quote(note)) } else { String::new() };
     let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this persists, reduce the load or \
      give the voters faster CPUs";
-    let finding = Finding::new(Reason::Overloaded, format!("its leader is behind{far}"), next);
+    let finding = Finding::new(
+        Reason::Overloaded,
+        format!("the controllers on the Raft leader are behind{far}"),
+        next,
+    );
     finding.told(&about, "The cluster's controllers are overloaded")
 }
 

@@ -1,7 +1,7 @@
 //! Custom resources: builds an API resource from each version of a CustomResourceDefinition (CRD).
 //!
-//! Each version becomes a [`ResourceDefinition`] with a single form, like that of a built-in kind. The API server decides which CRDs are
-//! served, converts between versions and runs CEL rules. CRDs themselves are validated in the module of that kind.
+//! Each CRD version becomes its own [`ResourceDefinition`], the same type that describes a built-in kind. The API server decides which CRDs
+//! are served, converts between versions and runs CEL rules. CRD objects themselves are validated in `kinds::apiextensions`.
 
 pub(crate) mod columns;
 mod json_path;
@@ -80,7 +80,8 @@ pub fn expressions(crd: &Value) -> Vec<(String, String)> {
     found
 }
 
-/// Greater for the version that clients should prefer: `v2`, `v1`, `v2beta1`, `v1alpha2`, `v1alpha1`, then all others from `a` to `z`.
+/// Returns a sort key that is greater for the version that clients should prefer. In descending order: `v2`, `v1`, `v2beta1`, `v1alpha2`,
+/// `v1alpha1`, then all others from `a` to `z`.
 #[must_use]
 pub fn priority(version: &str) -> impl Ord + '_ {
     let number = |text: &str| text.parse::<u64>().ok();

@@ -1,7 +1,8 @@
-//! Revocable users, stored as Person objects.
+//! Revocation of users' client certificates. Each user is stored as a Person object, and a certificate is valid only while that object
+//! exists.
 //!
-//! Client certificates cannot be revoked, so a user's certificate carries the UID of their Person ([`User::uid`](super::User::uid)).
-//! Deleting the Person invalidates the certificate, even if the name is reused.
+//! The certificate carries the UID of the Person ([`User::uid`](super::User::uid)), so it stays invalid even if a deleted user's name is
+//! reused.
 
 use podium_store::View;
 use podium_types::kind::resources;
@@ -14,7 +15,7 @@ use super::{MASTERS, User, dashboard_session};
 /// The group of all Persons, set as the organization in their certificates.
 pub const PEOPLE: &str = "podium:people";
 
-/// Returns false if the user has been deleted or revoked. Users that depend on no record are always valid.
+/// Returns false if the user's Person was deleted, or an admin session predates a key revocation. All other users are always valid.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
     if has_admin_session(user) {

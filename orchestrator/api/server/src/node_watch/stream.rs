@@ -1,4 +1,5 @@
-//! A voter's watch streams to workers: the shared store reader, wakeup pacing, and per-node updates.
+//! The streams in which the API server sends object changes to worker nodes (the node-scoped watch). Contains the store reader that all
+//! streams share, the rate limit on waking them, and the building of each node's updates.
 //!
 //! Independent of any runtime or clock: the caller supplies the sleep function.
 
@@ -19,11 +20,11 @@ use super::{NodeDetail, WatchBatch};
 use crate::Pipeline;
 use crate::planted_bugs::Bug;
 
-/// Interval for heartbeats on an idle stream, and for checking that this voter is not partitioned.
+/// Interval for heartbeats on an idle stream, and for checking that this control-plane machine is still connected to the Raft quorum.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Send and receive timeout: one heartbeat interval plus the store read that may precede it.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
-/// Reconnect delay. Another voter is either available immediately or not for a while.
+/// Delay before a worker reconnects. Another control-plane machine is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
 /// Pause per subscriber after a broadcast, several times the cost of one update. With 10,000 nodes, common changes go out at most twice a
@@ -34,18 +35,18 @@ const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Records indexed between yields when the first node subscribes: a few milliseconds.
 const SCAN_BATCH: usize = 512;
 
-/// The reason why a stream closed. The node may try another voter.
+/// The reason why a node's watch stream closed. The node may try another control-plane machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FeedError {
     /// The store was closed, or this voter cannot confirm that its state is current.
     #[error("this voter cannot confirm that its state is current")]
     Ended,
     /// The changes that the node still needs were discarded.
-    #[error("the node has fallen too far behind")]
+    #[error("the node has fallen too far behind its watch stream and must resync")]
     Behind,
 }
 
-/// All watch streams of a voter, shared between clones. [`NodeWatches::run`] must be running.
+/// All watch streams from this API server to worker nodes, shared between clones. [`NodeWatches::run`] must be running.
 #[derive(Clone)]
 pub struct NodeWatches(Arc<Shared>);
 

@@ -1,4 +1,5 @@
-//! Lazily decoded response objects.
+//! The object that an API request returns, in the requested API version. It wraps the stored bytes, and parses them only if the caller
+//! needs the JSON tree.
 
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ impl ServedObject {
         Self { resource, form: Form::Stored(record, revision) }
     }
 
-    /// An object that is already in its served form.
+    /// Wraps an in-memory object that is already in the requested API version.
     #[must_use]
     pub fn made(resource: Arc<Resource>, object: Value) -> Self {
         Self { resource, form: Form::Made(Arc::new(object)) }

@@ -1,5 +1,5 @@
-//! Local replica lifecycle, on primaries and secondaries: creates, expands, exports, snapshots and erases the replica file, and reports its
-//! status.
+//! Manages this node's replica of a replicated volume, whether or not the node is the primary: creates, expands, exports, snapshots and
+//! erases the replica file, and reports its status.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{
@@ -160,7 +160,7 @@ impl ReconcilePass<'_> {
             && self.reconciler.work().is_none()
         {
             let message =
-                "detaching this replica would leave fewer in sync than minInSyncCopies".to_owned();
+                "cannot detach this replica: fewer than minInSyncCopies replicas would remain in sync".to_owned();
             self.reconciler.file.snapshot =
                 Some(CopySnapshot { name, phase: SnapshotPhase::Failed, message });
         }

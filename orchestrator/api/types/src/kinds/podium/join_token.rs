@@ -1,8 +1,8 @@
 //! JoinToken (`podium.dev/v1`, cluster-scoped): allows machines to join the cluster, limited by time and number of uses (the counterpart of
 //! a kubeadm bootstrap token).
 //!
-//! The object holds no secret. The machines' token is an Ed25519 private key, and the object holds the public key. The token named
-//! [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
+//! The object holds no secret. The token given to machines is an Ed25519 private key, and the object holds only the public key. The token
+//! named [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
 //!
 //! The proof of possession is in `podium_peer`, and the join transaction is in `podium_api::pipeline`.
 
@@ -18,13 +18,13 @@ use crate::{GroupResource, names, time};
 /// `jointokens.podium.dev`
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "jointokens");
 
-/// The name of the token that is in every machine config.
+/// The name of the JoinToken that represents `cluster.token`, the token in every machine config.
 pub const FOUNDING: &str = "founding";
-/// The Machine label with the name of the token that it joined with.
+/// The Machine label that holds the name of the token with which the machine joined.
 pub const LABEL: &str = "podium.dev/join-token";
-/// A value of `spec.right`: machines run pods, and become voters only if an administrator allows it.
+/// A value of `spec.right`: machines that join with the token run pods, and become Raft voters only if an administrator allows it.
 pub const WORKER: &str = "Worker";
-/// A value of `spec.right`: the cluster may make the machines voters, which gives them all cluster state.
+/// A value of `spec.right`: machines that join with the token may be promoted to Raft voters, which gives them all cluster state.
 pub const VOTER: &str = "Voter";
 /// 32 bytes in base64.
 const KEY_LETTERS: usize = 44;

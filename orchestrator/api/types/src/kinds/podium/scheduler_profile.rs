@@ -1,8 +1,8 @@
 //! SchedulerProfile (`podium.dev/v1`, cluster-scoped): scheduler settings for the pods whose `schedulerName` is the profile's name (the
 //! counterpart of KubeSchedulerConfiguration).
 //!
-//! It is an API object rather than a file, because Podium has no such files and any voter may become the leader. Extender fields have their
-//! Kubernetes names, except that the address is given as for a webhook.
+//! It is an API object rather than a file, because Podium has no component config files and the scheduler may run on any control-plane
+//! machine. Extender fields have their Kubernetes names, except that the address is given as for a webhook.
 
 use std::time::Duration;
 
@@ -210,7 +210,7 @@ fn extender(report: &mut Report, path: &Path<'_>, it: &Value, before: &[Value]) 
     }
     weight(report, &path.child("weight"), &it["weight"], 1);
     if timeout(text(it, "httpTimeout")).is_none() {
-        let detail = "must be a duration such as 500ms, of 30s at most";
+        let detail = "must be a duration of at most 30s, such as 500ms";
         report.invalid(&path.child("httpTimeout"), it["httpTimeout"].clone(), detail);
     }
     for (index, resource) in items(it, "managedResources").iter().enumerate() {
