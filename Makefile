@@ -51,10 +51,10 @@ image_of = $(IMAGE)$(addprefix -,$(filter-out $(HOST_ARCH),$(1)))
 RELEASED = .podium/release
 
 # Debian packages. The test harness unpacks its other tools (a registry, Redis) itself.
-BUILD_PACKAGES = ca-certificates gcc libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev e2fsprogs
+BUILD_PACKAGES = ca-certificates gcc gpgv libc6-dev libelf-dev libseccomp-dev pkg-config zlib1g-dev
 QEMU_PACKAGES_amd64 = ovmf qemu-system-x86
 QEMU_PACKAGES_arm64 = ipxe-qemu qemu-efi-aarch64 qemu-system-arm
-RUN_PACKAGES = $(QEMU_PACKAGES_$(HOST_ARCH)) gpgv skopeo
+RUN_PACKAGES = $(QEMU_PACKAGES_$(HOST_ARCH)) e2fsprogs skopeo
 # Installation media, disk image formats, Secure Boot signing and a software TPM.
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 # Dashboard tests. Node.js installed from another source includes its own npm.

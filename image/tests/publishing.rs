@@ -188,6 +188,9 @@ fn bills_have_what_is_linked(out: &Path) {
     let is_cloud = |names: &[String]| {
         names.iter().find(|it| it.starts_with("linux-image-")).map(|it| it.contains("cloud"))
     };
+    assert!(
+        names("-metal-arm64").iter().any(|it| it.starts_with("linux-") && it.ends_with("arm64"))
+    );
     assert_eq!((is_cloud(&image), is_cloud(&metal)), (Some(true), Some(false)));
 }
 

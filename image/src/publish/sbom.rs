@@ -102,12 +102,17 @@ impl Components {
         let whole = [all.add(&[], whole)];
         let programs = IN_IMAGE.iter().flat_map(|name| self.find_by_name(name));
         all.needs.insert(whole[0].clone(), programs.collect());
-        for (role, licence) in [
+        let microcode = [Role::IntelMicrocode, Role::AmdMicrocode].into_iter();
+        let microcode = microcode.filter(|role| image.packages.input(*role).is_ok());
+        let always = [
             (image.hardware.kernel(), "GPL-2.0-only"),
             (Role::Boot, "LGPL-2.1-or-later"),
             (Role::Certificates, "MPL-2.0"),
-        ] {
-            let input = image.packages.input(role)?;
+        ];
+        for (role, licence) in
+            always.into_iter().chain(microcode.map(|it| (it, "LicenseRef-proprietary")))
+        {
+            let input = image.packages.input(role.on(image.architecture))?;
             let mut package = part("deb/debian", &input.package, &input.version, licence);
             package["hashes"] = hashes(&input.sha256);
             all.add(&whole, package);
