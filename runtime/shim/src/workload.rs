@@ -3,8 +3,9 @@
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
-use std::ffi::CString;
-use std::io::Write as _;
+use std::ffi::{CString, OsStr};
+use std::io::{Read as _, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -86,9 +87,9 @@ impl Executor for Workload {
             let _ = terminal::resize(std::io::stdin(), size);
         }
         restore_signals();
-        let (message, code) =
-            Invocation::of(spec).map_or_else(|message| (message, 127), Invocation::execute);
-        let _ = writeln!(std::io::stderr(), "podium: {message}");
+        let (message, code) = Invocation::of(spec)
+            .map_or_else(|message| (format!("podium: {message}"), 127), Invocation::execute);
+        let _ = writeln!(std::io::stderr(), "{message}");
         std::process::exit(code)
     }
 }
@@ -122,14 +123,30 @@ impl Invocation {
 
     /// Returns only on failure, with a message and an exit code.
     fn execute(self) -> (String, i32) {
-        let Err(error) = nix::unistd::execvpe(&self.file, &self.args, &self.env);
-        let message = format!("{CANNOT_EXECUTE}{:?}: {}", self.file, error.desc());
+        let Err(mut error) = nix::unistd::execve(&self.file, &self.args, &self.env);
+        let path = Path::new(OsStr::from_bytes(self.file.as_bytes()));
+        if error == Errno::ENOEXEC && !is_elf(path) {
+            // Runs a script without a `#!` line in `/bin/sh`.
+            let Err(of_shell) = nix::unistd::execvpe(&self.file, &self.args, &self.env);
+            error = of_shell;
+        }
+        if error == Errno::ENOEXEC {
+            // The message and exit code by which users of runc recognize a program for another architecture.
+            return (format!("exec {}: exec format error", path.display()), 255);
+        }
+        let message = format!("podium: {CANNOT_EXECUTE}{:?}: {}", self.file, error.desc());
         if error == Errno::ENOENT {
             (format!("{message} (the file exists, but not its interpreter or dynamic loader)"), 127)
         } else {
             (message, 126)
         }
     }
+}
+
+fn is_elf(path: &Path) -> bool {
+    let mut magic = [0; 4];
+    let read = std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut magic));
+    read.is_ok() && magic == *b"\x7fELF"
 }
 
 /// Drops the temporary CAP_SYS_ADMIN. It is not in the bounding set, so it cannot be regained.
@@ -218,6 +235,19 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
+
+    #[test]
+    fn program_of_another_architecture_is_not_run_as_a_script() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("program");
+        // An incomplete ELF header, which the kernel rejects like a foreign one. A shell would end the test with code 1.
+        fs::write(&path, b"\x7fELF\nexit 1\n").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
+        let file = CString::new(path.as_os_str().as_bytes()).unwrap();
+        let invocation = Invocation { args: vec![file.clone()], file, env: Vec::new() };
+        let expected = format!("exec {}: exec format error", path.display());
+        assert_eq!(invocation.execute(), (expected, 255));
+    }
 
     #[test]
     fn program_is_found_as_execvp_finds_it() {
