@@ -1,5 +1,5 @@
 //! I/O-free proxyDHCP responder for network boot (PXE 2.1, 2.2.3; HTTP boot in UEFI 2.10, 24.7). It offers a boot file and leaves addresses
-//! to the network's DHCP server. Only x86-64 UEFI clients are answered, because no other can boot the image.
+//! to the network's DHCP server. Only UEFI clients of the image's architecture are answered, because no other can boot it.
 
 use std::net::Ipv4Addr;
 
@@ -27,6 +27,14 @@ const OFFER: u8 = 2;
 const REQUEST: u8 = 3;
 const ACKNOWLEDGEMENT: u8 = 5;
 
+/// The IANA processor architecture types with which firmware asks for PXE and for HTTP boot.
+type ClientTypes = (&'static [u8], u8);
+/// Firmware uses either 7 or 9 for x86-64.
+const AMD64: ClientTypes = (&[7, 9], 16);
+const ARM64: ClientTypes = (&[11], 19);
+/// A machine serves its own image.
+const SERVED: ClientTypes = if cfg!(target_arch = "aarch64") { ARM64 } else { AMD64 };
+
 /// The port on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
@@ -38,6 +46,15 @@ pub enum Port {
 
 /// Builds a reply that offers the boot file at `server`, by TFTP or on `http_port`. Returns `None` for other requests.
 pub fn answer(request: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> Option<Vec<u8>> {
+    answer_for(SERVED, request, port, (server, http_port))
+}
+
+fn answer_for(
+    (pxe, http): ClientTypes,
+    request: &[u8],
+    port: Port,
+    (server, http_port): (Ipv4Addr, u16),
+) -> Option<Vec<u8>> {
     let (head, options) = request.split_first_chunk::<HEAD_BYTES>()?;
     if head.first() != Some(&1) || !head.ends_with(&COOKIE) {
         return None;
@@ -47,10 +64,11 @@ pub fn answer(request: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> O
         (Port::BootService, [REQUEST]) => ACKNOWLEDGEMENT,
         _ => return None,
     };
-    // IANA architecture types. Firmware uses either 7 or 9 for x86-64.
     let (class, file) = match option(options, ARCHITECTURE)? {
-        [0, 7 | 9] => ("PXEClient", FILE.to_owned()),
-        [0, 16] => ("HTTPClient", format!("http://{server}:{http_port}/{FILE}")),
+        [0, client] if pxe.contains(client) => ("PXEClient", FILE.to_owned()),
+        [0, client] if *client == http => {
+            ("HTTPClient", format!("http://{server}:{http_port}/{FILE}"))
+        }
         _ => return None,
     };
     option(options, CLASS).filter(|asked| asked.starts_with(class.as_bytes()))?;
@@ -112,7 +130,18 @@ mod tests {
     use super::*;
 
     fn answered(request: &[u8], port: Port) -> Option<Vec<u8>> {
-        answer(request, port, Ipv4Addr::new(10, 0, 0, 5), 6446)
+        answer_for(AMD64, request, port, (Ipv4Addr::new(10, 0, 0, 5), 6446))
+    }
+
+    #[test]
+    fn arm64_image_is_offered_only_to_arm64_firmware() {
+        let is_offered = |architecture, class| {
+            let request = discovery(architecture, class);
+            answer_for(ARM64, &request, Port::Dhcp, (Ipv4Addr::LOCALHOST, 80)).is_some()
+        };
+        assert!(is_offered(11, "PXEClient") && is_offered(19, "HTTPClient"));
+        assert!(!is_offered(7, "PXEClient") && !is_offered(16, "HTTPClient"));
+        assert!(!is_offered(10, "PXEClient"), "32-bit ARM");
     }
 
     #[test]

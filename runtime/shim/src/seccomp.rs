@@ -26,6 +26,10 @@ const UNKNOWN: ScmpAction = ScmpAction::Errno(libc::ENOSYS);
 /// libseccomp's optimization level for a binary tree. The kernel loads that in 1 ms, and a linear filter in 7 ms.
 const AS_TREE: u32 = 2;
 
+/// The 32-bit ABIs that the kernel also runs. The filter kills a process that uses any other.
+const COMPATIBLE: &[ScmpArch] =
+    if cfg!(target_arch = "aarch64") { &[ScmpArch::Arm] } else { &[ScmpArch::X86, ScmpArch::X32] };
+
 /// Always allowed.
 #[rustfmt::skip]
 const ALLOWED: &[&str] = &[
@@ -76,6 +80,8 @@ const ALLOWED: &[&str] = &[
     "msgrcv", "msgsnd", "recv", "recvfrom", "recvmmsg", "recvmmsg_time64", "recvmsg", "semctl", "semget", "semop", "semtimedop",
     "semtimedop_time64", "send", "sendmmsg", "sendmsg", "sendto", "setsockopt", "shmat", "shmctl", "shmdt", "shmget", "shutdown",
     "socketcall", "socketpair",
+    // Only 32-bit ARM has these
+    "arm_fadvise64_64", "arm_sync_file_range", "breakpoint", "cacheflush", "get_tls", "set_tls", "sync_file_range2",
 ];
 
 /// Allowed with a capability, refused with EPERM without.
@@ -197,8 +203,8 @@ fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
 fn compile(capabilities: &BTreeSet<&str>, shape: u32, to: &File) -> Result<(), SeccompError> {
     let mut context = ScmpFilterContext::new(UNKNOWN)?;
     context.set_ctl_optimize(shape)?;
-    if cfg!(target_arch = "x86_64") {
-        context.add_arch(ScmpArch::X86)?.add_arch(ScmpArch::X32)?;
+    for architecture in COMPATIBLE {
+        context.add_arch(*architecture)?;
     }
     for (name, action, condition) in rules(capabilities) {
         if let Ok(call) = ScmpSyscall::from_name(name) {
@@ -270,8 +276,10 @@ mod tests {
                 fs::read(file.path()).unwrap()
             });
             assert_ne!(list, tree);
-            // 64 bits, x32 and 32 bits.
-            for (machine, first) in [(0xc000_003e, 0), (0xc000_003e, 1 << 30), (0x4000_0003, 0)] {
+            let x86 = [(0xc000_003e, 0), (0xc000_003e, 1 << 30), (0x4000_0003, 0)];
+            let arm = [(0xc000_00b7, 0), (0x4000_0028, 0), (0x4000_0028, 0xf_0000)];
+            // The 64-bit ABI, then x32 and i386, or 32-bit ARM and its private calls.
+            for (machine, first) in if cfg!(target_arch = "aarch64") { arm } else { x86 } {
                 for call in first..first + 560 {
                     for argument in [1, 8, 40, 0x1000_0000] {
                         let data = [call, machine, 0, 0, argument, 0];

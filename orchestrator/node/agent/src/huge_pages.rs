@@ -8,13 +8,17 @@ use podium_types::object::list_at;
 use podium_types::requirements::RequirementKind::Limits;
 use podium_types::requirements::{ResourceAmounts, huge_page_bytes};
 
-/// Each page size of x86-64 has a resource name, a name in cgroup files, and a size in KiB.
-const SIZES: [(&str, &str, u64); 2] =
-    [("hugepages-2Mi", "2MB", 2 << 10), ("hugepages-1Gi", "1GB", 1 << 20)];
+/// Each page size has a resource name, a name in cgroup files, and a size in KiB. Only arm64 has the last two.
+const SIZES: [(&str, &str, u64); 4] = [
+    ("hugepages-2Mi", "2MB", 2 << 10),
+    ("hugepages-1Gi", "1GB", 1 << 20),
+    ("hugepages-64Ki", "64KB", 64),
+    ("hugepages-32Mi", "32MB", 32 << 10),
+];
 
 /// The bytes that the kernel has reserved for each of [`SIZES`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct HugePages([u64; 2]);
+pub(crate) struct HugePages([u64; SIZES.len()]);
 
 impl HugePages {
     /// Reads the pools. A node without the hugetlb controller offers none, because it could not enforce limits.
@@ -112,7 +116,7 @@ mod tests {
         for (container, expected) in [("a", "4194304"), ("b", "0")] {
             let group = root.path().join("pod").join(container);
             fs::create_dir_all(&group)?;
-            HugePages([8 << 20, 0]).limit(root.path(), &group, &pod(), container)?;
+            HugePages([8 << 20, 0, 0, 0]).limit(root.path(), &group, &pod(), container)?;
             assert_eq!(fs::read_to_string(group.join("hugetlb.2MB.rsvd.max"))?, expected);
             assert_eq!(fs::read_to_string(group.join("../hugetlb.2MB.max"))?, "4194304");
         }

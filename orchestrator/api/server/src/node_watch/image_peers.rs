@@ -11,7 +11,7 @@ const PEERS_MAX: usize = 3;
 /// Maximum Nodes scanned, one or two megabytes per query. All nodes may query for an image that none has.
 const SCANNED_NODES_MAX: usize = 512;
 
-/// Returns a few Ready nodes that list an image. Starts after `asker` in name order, to spread the load.
+/// Returns a few Ready nodes of the asker's architecture that list an image. Starts after `asker` in name order, to spread the load.
 #[must_use]
 pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
@@ -22,7 +22,15 @@ pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let listed = format!("\"{image}\"");
     let having = others.filter(|it| str::from_utf8(&it.value).is_ok_and(|it| it.contains(&listed)));
     let nodes = having.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());
+    // Another architecture has other layers under the same name.
+    let own: Option<Value> = view.get(&own).and_then(|it| serde_json::from_slice(&it.value).ok());
+    let wanted = own.as_ref().and_then(architecture);
+    let nodes = nodes.filter(|node| wanted.is_none() || architecture(node) == wanted);
     nodes.filter(is_ready).take(PEERS_MAX).map(|node| object::name(&node).to_owned()).collect()
+}
+
+fn architecture(node: &Value) -> Option<&str> {
+    node["metadata"]["labels"]["kubernetes.io/arch"].as_str()
 }
 
 fn is_ready(node: &Value) -> bool {

@@ -378,3 +378,14 @@ fn image_peers_are_ready_and_follow_the_requester_by_name() {
     }
     assert_eq!(lenders(&cluster.store.local(), "n2", "a"), ["n5", "n1"]);
 }
+
+#[test]
+fn image_peers_have_the_requesters_architecture() {
+    let mut cluster = Cluster::new();
+    for (name, architecture) in [("n1", "arm64"), ("n2", "amd64"), ("n3", "arm64")] {
+        let metadata = json!({"name": name, "labels": {"kubernetes.io/arch": architecture}});
+        let status = json!({"images": [{"names": ["a"]}], "conditions": [{"type": "Ready", "status": "True"}]});
+        cluster.put(resources::NODES, name, &json!({"metadata": metadata, "status": status}));
+    }
+    assert_eq!(lenders(&cluster.store.local(), "n1", "a"), ["n3"]);
+}
