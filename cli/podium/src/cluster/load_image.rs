@@ -2,15 +2,19 @@
 //!
 //! Each machine gets the file as it is, and reads and checks it by itself. Nothing of it goes through the store.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_image::bundle::Bundle;
+use podium_images::Reference;
+use podium_init::Architecture;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, list, text};
@@ -60,7 +64,15 @@ struct MachineSelection {
 
 /// Open archives with their display names.
 #[derive(Debug, Default)]
-pub(crate) struct Archives(Vec<(String, File)>);
+pub(crate) struct Archives(Vec<(String, Source)>);
+
+#[derive(Debug)]
+enum Source {
+    /// An archive, from which each machine selects its platform.
+    File(Arc<File>),
+    /// An image in a registry, and its archive for this host's architecture if that has been pulled.
+    Image(Reference, Option<Arc<File>>),
+}
 
 /// Responses by machine name.
 type LoadResults = Vec<(String, Value)>;
@@ -71,7 +83,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     let api = options.on.at.api(dir)?;
     let machines = machines(&api, &options.on.machines)?;
-    let archives = Archives::open(&options.archives)?;
+    let archives = Archives::open_with(&options.archives, |_| Ok(None))?;
     let answers = match options.archives.is_empty() {
         true => ask(&machines, |machine| api.read(&path(machine, None)))?,
         false => archives.send(&api, &machines, options.called.as_deref())?,
@@ -95,18 +107,24 @@ pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyho
 }
 
 impl Archives {
+    /// Opens the archives for a local cluster that has not started yet. Images are pulled now, so that a wrong name fails early.
     pub(crate) fn open(paths: &[PathBuf]) -> anyhow::Result<Self> {
+        Self::open_with(paths, |image| pull(image, Architecture::HOST.name()).map(Some))
+    }
+
+    fn open_with(
+        paths: &[PathBuf],
+        pull_early: impl Fn(&Reference) -> anyhow::Result<Option<Arc<File>>>,
+    ) -> anyhow::Result<Self> {
         let mut all = Vec::new();
         for path in paths {
             let name = path.display().to_string();
-            let file = match pull::reference(path) {
-                Some(image) => {
-                    progress::during(&format!("pulling {image}"), || pull::archive(&image))
-                        .map(Some)
-                }
-                None => progress::during(&format!("reading {name}"), || open(path)),
+            let source = match pull::reference(path) {
+                Some(image) => pull_early(&image).map(|file| Some(Source::Image(image, file))),
+                None => progress::during(&format!("reading {name}"), || open(path))
+                    .map(|file| file.map(Arc::new).map(Source::File)),
             };
-            all.extend(file.with_context(|| name.clone())?.map(|file| (name, file)));
+            all.extend(source.with_context(|| name.clone())?.map(|source| (name, source)));
         }
         Ok(Self(all))
     }
@@ -127,13 +145,48 @@ impl Archives {
         called: Option<&str>,
     ) -> anyhow::Result<LoadResults> {
         let mut answers = Vec::new();
-        for (name, file) in &self.0 {
-            let send = || ask(machines, |machine| upload(api, &path(machine, called), file));
+        for (name, source) in &self.0 {
+            let files = source.files(api, machines).with_context(|| name.clone())?;
+            let send_to = |machine: &str| upload(api, &path(machine, called), &files[machine]);
+            let send = || ask(machines, send_to);
             let sent = progress::during(&format!("uploading {name}"), send);
             answers.extend(sent.with_context(|| name.clone())?);
         }
         Ok(answers)
     }
+}
+
+impl Source {
+    /// Returns each machine's archive. An image is pulled once for each architecture.
+    fn files<'a>(
+        &self,
+        api: &Api,
+        machines: &'a [String],
+    ) -> anyhow::Result<BTreeMap<&'a str, Arc<File>>> {
+        let names = machines.iter().map(String::as_str);
+        let (image, early) = match self {
+            Self::File(file) => return Ok(names.map(|name| (name, Arc::clone(file))).collect()),
+            Self::Image(image, early) => (image, early.clone()),
+        };
+        let mut pulled = BTreeMap::from_iter(early.map(|it| (Architecture::HOST.to_string(), it)));
+        let mut files = BTreeMap::new();
+        for name in names {
+            let machine = api.read(&format!("{MACHINES}/{}", escaped(name)))?;
+            let architecture = text(&machine, "/status/architecture");
+            ensure!(!architecture.is_empty(), "{name} has not reported its architecture yet");
+            if !pulled.contains_key(architecture) {
+                let file = pull(image, architecture).with_context(|| format!("for {name}"))?;
+                pulled.insert(architecture.to_owned(), file);
+            }
+            files.insert(name, Arc::clone(&pulled[architecture]));
+        }
+        Ok(files)
+    }
+}
+
+fn pull(image: &Reference, architecture: &str) -> anyhow::Result<Arc<File>> {
+    let pull = || pull::archive(image, architecture);
+    progress::during(&format!("pulling {image} for {architecture}"), pull).map(Arc::new)
 }
 
 /// Opens the source as a single archive of known length. A bundle may have no images.
@@ -222,7 +275,7 @@ fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
 
 /// Lists each image with the machines that have it, as JSON and as text.
 fn table(answers: &[(String, Value)]) -> (Vec<Value>, String) {
-    let mut having = std::collections::BTreeMap::<_, Vec<&str>>::new();
+    let mut having = BTreeMap::<_, Vec<&str>>::new();
     for (machine, answer) in answers {
         for image in list(answer, "/images") {
             let bytes = image["bytes"].as_u64().unwrap_or_default();

@@ -25,12 +25,11 @@ pub(super) fn reference(argument: &Path) -> Option<Reference> {
     text.parse().ok().filter(|_| !is_path)
 }
 
-/// Pulls the image into an unlinked temporary file.
-pub(super) fn archive(reference: &Reference) -> anyhow::Result<File> {
+/// Pulls one architecture of the image into an unlinked temporary file.
+pub(super) fn archive(reference: &Reference, architecture: &str) -> anyhow::Result<File> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("image.tar");
-    // The machines' architecture, whatever this host's is.
-    let platform = Platform { architecture: "amd64".to_owned(), ..Platform::host() };
+    let platform = Platform { architecture: architecture.to_owned(), ..Platform::host() };
     let (config, credentials) = (Config::default(), credentials(reference));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(podium_images::save(&config, reference, &platform, &credentials, &path))?;
