@@ -1,7 +1,7 @@
 //! `podium upgrade`: starts, monitors and rolls back OS upgrades.
 //!
-//! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine, which verifies it
-//! and shares it with the others, bypassing the store.
+//! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine of its
+//! architecture, which verifies it and shares it with the others, bypassing the store.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -14,12 +14,17 @@ use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_client::https::HttpResponse;
 use podium_image::checksum;
+use podium_init::Architecture;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, leader, text, votes};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
+
+mod target;
+
+use target::{ByArchitecture, Release};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
@@ -36,24 +41,27 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Options of `podium upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// OS image file. Its signature is read from `FILE.sig` if that exists.
+    /// OS image file, one for each CPU architecture in the cluster. Its signature is read from `FILE.sig` if that exists.
     #[arg(conflicts_with_all = ["url", "image", "apply", "back"])]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
     /// HTTPS URL from which machines download the image.
     #[arg(long, requires = "digest", conflicts_with_all = ["image", "apply", "back"])]
-    url: Option<String>,
+    url: Vec<String>,
     /// Digest of the image at `--url`: `sha256:…`.
     #[arg(long, requires = "url")]
-    digest: Option<String>,
+    digest: Vec<String>,
     /// Registry reference of the image: `registry.example/podium:0.2.0@sha256:…`.
     #[arg(long, conflicts_with_all = ["apply", "back"])]
-    image: Option<String>,
+    image: Vec<String>,
+    /// CPU architecture of `--url` or `--image`. For a cluster that has several, repeat these options for each.
+    #[arg(long, conflicts_with_all = ["file", "apply", "back"])]
+    arch: Vec<Architecture>,
     /// Version of the image, if its URL or reference does not contain it.
     #[arg(long)]
     release: Option<String>,
     /// Base64 signature for `--url` or `--image`.
     #[arg(long)]
-    signature: Option<String>,
+    signature: Vec<String>,
     /// Stage the image on all machines without rebooting.
     #[arg(long)]
     stage: bool,
@@ -73,28 +81,23 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-/// A target version and its image reference in the ClusterUpgrade.
-struct TargetVersion {
-    version: String,
-    image: Value,
-}
-
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let present = read(&api)?;
-    let wanted = match (&options.file, &options.url, &options.image) {
-        (Some(file), ..) => Some(hand_over(&api, file)?),
-        (None, Some(url), _) => Some(elsewhere(options, "url", url)?),
-        (None, None, Some(image)) => Some(elsewhere(options, "reference", image)?),
-        (None, None, None) if options.back => Some(before(present.as_ref())?),
-        (None, None, None) if options.apply => None,
-        (None, None, None) => {
-            let machines = api.items(MACHINES)?;
-            let os = |it: &Value| json!({"name": it["metadata"]["name"], "version": it["status"]["version"], "os": it["status"]["os"]});
-            let value =
-                json!({"upgrade": present, "machines": machines.iter().map(os).collect::<Value>()});
-            return output::print_result(&value, draw(present.as_ref(), &machines));
-        }
+    let machines = api.items(MACHINES)?;
+    let wanted = if !options.file.is_empty() {
+        Some(hand_over_all(&api, &options.file, &target::fleet(machines))?)
+    } else if !options.url.is_empty() || !options.image.is_empty() {
+        Some(target::remote(options, &target::fleet(machines))?)
+    } else if options.back {
+        Some(target::before(present.as_ref(), &target::fleet(machines))?)
+    } else if options.apply {
+        None
+    } else {
+        let os = |it: &Value| json!({"name": it["metadata"]["name"], "version": it["status"]["version"], "os": it["status"]["os"]});
+        let value =
+            json!({"upgrade": present, "machines": machines.iter().map(os).collect::<Value>()});
+        return output::print_result(&value, draw(present.as_ref(), &machines));
     };
     let object = ask(present, wanted, options)?;
     if !options.stage {
@@ -131,7 +134,7 @@ fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
 /// Builds the desired ClusterUpgrade. Without `wanted`, it applies the staged version.
 fn ask(
     present: Option<Value>,
-    wanted: Option<TargetVersion>,
+    wanted: Option<ByArchitecture<Release>>,
     options: &Options,
 ) -> anyhow::Result<Value> {
     ensure!(
@@ -141,9 +144,8 @@ fn ask(
     let mut object = present.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
     });
-    if let Some(TargetVersion { version, image }) = wanted {
-        object["spec"]["version"] = json!(version);
-        object["spec"]["image"] = image;
+    if let Some(releases) = wanted {
+        target::set(&mut object["spec"], &releases);
     }
     object["spec"]["apply"] = json!(!options.stage);
     if let Some(most) = options.max_unavailable {
@@ -155,47 +157,27 @@ fn ask(
     Ok(object)
 }
 
-/// Returns the previous version recorded in the ClusterUpgrade.
-fn before(present: Option<&Value>) -> anyhow::Result<TargetVersion> {
-    let before = present.and_then(|present| present.pointer("/status/before"));
-    let before = before.context("cannot roll back: the cluster has no previous version")?;
-    Ok(TargetVersion {
-        version: text(before, "/version").to_owned(),
-        image: before["image"].clone(),
-    })
-}
-
-/// Builds the target for an image that the machines download themselves.
-fn elsewhere(options: &Options, place: &str, name: &str) -> anyhow::Result<TargetVersion> {
-    let digest = match &options.digest {
-        Some(digest) => digest.clone(),
-        None => {
-            let named = name.split_once('@').map(|(_, digest)| digest.to_owned());
-            named.context("the image needs its digest: NAME@sha256:…")?
-        }
-    };
-    let version = options.release.clone().or_else(|| version_in(name));
-    let version = version
-        .context("cannot infer the version from the image name: pass it as in --release 0.2.0")?;
-    let mut image = json!({"digest": digest, place: name});
-    if let Some(signature) = &options.signature {
-        image["signature"] = json!(signature);
+/// Uploads one file for each architecture, after checking that none is missing.
+fn hand_over_all(
+    api: &Api,
+    files: &[PathBuf],
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> anyhow::Result<ByArchitecture<Release>> {
+    let mut releases = ByArchitecture::new();
+    for (architecture, file) in target::files(files, fleet)? {
+        let release = hand_over(api, file, &fleet[&architecture], fleet.len() > 1)?;
+        releases.insert(architecture, release);
     }
-    Ok(TargetVersion { version, image })
+    Ok(releases)
 }
 
-/// Extracts the last three-part version from a name: `0.2.0` from `podium-0.2.0.efi`.
-fn version_in(name: &str) -> Option<String> {
-    let name = name.split_once('@').map_or(name, |(name, _)| name);
-    let pieces = name.split(|it: char| !it.is_ascii_digit() && it != '.');
-    let mut pieces = pieces.map(|piece| piece.trim_matches('.'));
-    let is_version =
-        |piece: &&str| piece.split('.').count() == 3 && piece.split('.').all(|it| !it.is_empty());
-    pieces.rfind(is_version).map(str::to_owned)
-}
-
-/// Uploads the file to one machine, which verifies it and reports its version.
-fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
+/// Uploads the file to one of `machines`, which verifies it and reports its version. In a mixed cluster, they may run it already.
+fn hand_over(
+    api: &Api,
+    file: &Path,
+    machines: &[Value],
+    is_mixed: bool,
+) -> anyhow::Result<Release> {
     let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
     let mut signature = file.as_os_str().to_owned();
     signature.push(".sig");
@@ -205,18 +187,27 @@ fn hand_over(api: &Api, file: &Path) -> anyhow::Result<TargetVersion> {
         Err(error) => return Err(error).context(PathBuf::from(signature).display().to_string()),
     };
     let leader = leader(api).unwrap_or_default();
-    let machine = choose(&api.items(MACHINES)?, &leader);
-    let machine = machine.context("no machine is ready; see `podium status`")?;
-    let version = progress::during(&format!("{machine} is receiving {}", file.display()), || {
-        upload(api, &machine, file, (&digest, signature.as_deref()))?;
-        version_on(api, &machine, &digest)
-    })?;
-    progress::note(format!("{machine} has {version}"));
+    let running = machines.iter().find(|it| text(it, "/status/os/running/digest") == digest);
+    let version = match running.filter(|_| is_mixed) {
+        Some(machine) => text(machine, "/status/os/running/version").to_owned(),
+        None => {
+            let name = file.display();
+            let machine = choose(machines, &leader).with_context(|| {
+                format!("no machine is ready to receive {name}; see `podium status`")
+            })?;
+            let version = progress::during(&format!("{machine} is receiving {name}"), || {
+                upload(api, &machine, file, (&digest, signature.as_deref()))?;
+                version_on(api, &machine, &digest)
+            })?;
+            progress::note(format!("{machine} has {version}"));
+            version
+        }
+    };
     let mut image = json!({"digest": digest});
     if let Some(signature) = signature {
         image["signature"] = json!(signature);
     }
-    Ok(TargetVersion { version, image })
+    Ok(Release { version, image })
 }
 
 /// Chooses the upload target with the least impact: a worker, or else a follower.
@@ -365,18 +356,6 @@ fn draw(object: Option<&Value>, machines: &[Value]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn version_is_read_from_the_name_of_an_image() {
-        for (name, version) in [
-            ("https://example.com/v1/podium-0.2.0.efi", Some("0.2.0")),
-            ("registry.example:5000/podium:10.20.30@sha256:0011", Some("10.20.30")),
-            ("https://10.0.0.7/podium.efi", None),
-            ("registry.example/podium@sha256:0.1.2", None),
-        ] {
-            assert_eq!(version_in(name).as_deref(), version, "{name}");
-        }
-    }
 
     fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Value {
         json!({"metadata": {"name": name}, "status": {

@@ -271,6 +271,12 @@ fn os_release() -> Value {
     )
 }
 
+/// A map from CPU architectures to releases.
+fn releases(description: &str) -> Value {
+    let release = json!({"$ref": "#/$defs/dev.podium.v1.OsRelease"});
+    json!({"type": "object", "additionalProperties": release, "description": description})
+}
+
 fn os_status() -> Value {
     object(
         "OsStatus reports the contents of a machine's two boot slots and its upgrade progress.",
@@ -322,7 +328,8 @@ fn cluster_upgrade_spec() -> Value {
         "ClusterUpgradeSpec sets the desired version and the rollout options.",
         &json!({
             "version": text("The version, such as 0.2.0."),
-            "image": own("OsImage", "OS image of this version."),
+            "image": own("OsImage", "OS image of this version, if all machines have one CPU architecture."),
+            "architectures": releases("OS image for each CPU architecture (amd64, arm64), instead of image. An entry's version defaults to spec.version."),
             "apply": flag("Whether machines boot the version. Otherwise it is only staged on all of them. Default: true."),
             "maxUnavailable": number("int32", "Maximum number of machines that may be unavailable at once. Voters are always upgraded one at a time. Default: 1."),
             "channel": own("OsChannel", "Release channel that the cluster checks for new versions automatically."),
@@ -336,6 +343,7 @@ fn cluster_upgrade_status() -> Value {
         &json!({
             "observedGeneration": number("int64", "Generation of the spec that this status refers to."),
             "before": own("OsRelease", "Rollback target: the version that most machines ran when this generation was first observed."),
+            "beforeByArchitecture": releases("Rollback target of each CPU architecture. Set only in a cluster that has several."),
             "failed": own("OsFailure", "The machine on which the version failed. All machines then roll back."),
             "firstAt": {"$ref": TIME, "description": "Time at which the first machine passed boot assessment with the version."},
             "machines": number("int32", "Total number of machines."),

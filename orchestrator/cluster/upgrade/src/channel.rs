@@ -7,9 +7,12 @@
 //! {"version": "0.2.0", "image": {"digest": "sha256:…", "signature": "…", "url": "https://…"}}
 //! ```
 //!
+//! It may have `architectures` beside `image`, which 0.1.0 reads. The object gets only the images that the cluster's machines need.
+//!
 //! The server is untrusted. The image must be signed by a key in the machine config, and only newer versions are accepted, which prevents a
 //! downgrade to a vulnerable release.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -17,9 +20,9 @@ use futures::future::BoxFuture;
 use podium_api::{Pipeline, User, step_executor};
 use podium_images::{ArtifactSource, Images};
 use podium_types::kind::resources;
-use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
-use podium_types::{ClusterUpgrade, ObjectKey, OsRelease, Step};
-use serde_json::json;
+use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeSpec};
+use podium_types::{ClusterUpgrade, Machine, ObjectKey, OsImage, OsRelease, Step};
+use serde_json::{Value, json};
 
 use super::preflight::signature;
 
@@ -70,14 +73,21 @@ impl Channel {
             serde_json::from_slice(&record.value).map_err(|error| error.to_string())?;
         let Some(channel) = &upgrade.spec.channel else { return Ok(None) };
         let file = self.read(&channel.url).await?;
-        let here = OsRelease { version: self.running.clone(), ..OsRelease::default() };
-        let known = upgrade.spec.release().unwrap_or(here);
-        let Some(OsRelease { version, image }) = newer_release(&file, &known, &self.keys)? else {
+        let known = Some(&upgrade.spec.version).filter(|it| !it.is_empty());
+        let version = known.unwrap_or(&self.running).clone();
+        let known = OsRelease { version, ..OsRelease::default() };
+        let prefix = ObjectKey::prefix(&resources::MACHINES, None);
+        let architectures = view.range(&prefix).filter_map(|record| {
+            serde_json::from_slice::<Machine>(&record.value).ok()?.status?.architecture
+        });
+        let architectures = architectures.collect();
+        let Some((version, spec)) = newer_release(&file, &known, &architectures, &self.keys)?
+        else {
             return Ok(None);
         };
         // The patch fails if the object has changed since it was read.
         let metadata = json!({"uid": upgrade.metadata.uid, "resourceVersion": record.mod_revision.0.to_string()});
-        let patch = json!({"metadata": metadata, "spec": {"version": version, "image": image}});
+        let patch = json!({"metadata": metadata, "spec": spec});
         let step = Step::Patch { key, subresource: None, patch };
         let user = User::system("controller:os-channel");
         step_executor::make(&self.pipeline, &user, step).await.map_err(|status| status.message)?;
@@ -98,15 +108,17 @@ impl Channel {
     }
 }
 
-/// Returns the file's release if it is newer than the known one.
+/// If the file's release is newer than the known one, returns its version and a merge patch of the spec for these architectures.
 fn newer_release(
     file: &[u8],
     known: &OsRelease,
+    architectures: &BTreeSet<String>,
     keys: &[[u8; 32]],
-) -> Result<Option<OsRelease>, String> {
-    let offered: OsRelease = serde_json::from_slice(file)
+) -> Result<Option<(String, Value)>, String> {
+    let offered: ClusterUpgradeSpec = serde_json::from_slice(file)
         .map_err(|error| format!("cannot parse the channel file: {error}"))?;
-    if !offered.is_later_than(known) {
+    let version = offered.version;
+    if !(OsRelease { version: version.clone(), ..OsRelease::default() }).is_later_than(known) {
         return Ok(None);
     }
     if keys.is_empty() {
@@ -114,10 +126,26 @@ fn newer_release(
             "a release channel requires cluster.upgradeKeys in the machine config".to_owned()
         );
     }
-    match signature(&offered.image, keys) {
-        Some(refusal) => Err(format!("{}: {}", offered.version, refusal.found)),
-        None => Ok(Some(offered)),
+    let signed = |image: &OsImage| match signature(image, keys) {
+        Some(refusal) => Err(format!("{version}: {}", refusal.found)),
+        None => Ok(json!(image)),
+    };
+    let image_for = |name: &String| match offered.architectures.get(name) {
+        Some(release) => signed(&release.image),
+        None => Err(format!("{version} has no image for {name}")),
+    };
+    let mut spec = json!({"version": version, "image": null, "architectures": null});
+    if offered.architectures.is_empty() {
+        spec["image"] = signed(&offered.image)?;
+    } else if let [only] = Vec::from_iter(architectures)[..] {
+        spec["image"] = image_for(only)?;
+    } else {
+        for name in architectures {
+            // Machines compare an image with its version, so an entry's own version would allow a downgrade.
+            spec["architectures"][name] = json!({"version": null, "image": image_for(name)?});
+        }
     }
+    Ok(Some((version, spec)))
 }
 
 #[cfg(test)]
@@ -141,8 +169,8 @@ mod tests {
         };
         let known = OsRelease { version: "0.2.0".to_owned(), ..OsRelease::default() };
         let offered = |file: &str| {
-            let offered = newer_release(file.as_bytes(), &known, &[key]);
-            offered.map(|release| release.map(|release| release.version))
+            let offered = newer_release(file.as_bytes(), &known, &BTreeSet::new(), &[key]);
+            offered.map(|release| release.map(|(version, _)| version))
         };
         assert_eq!(offered(&file("0.10.0", "ab")), Ok(Some("0.10.0".to_owned())));
         assert_eq!(offered(&file("0.2.0", "ab")), Ok(None));
@@ -150,8 +178,37 @@ mod tests {
         assert!(offered(&file("0.3.0", "cd")).is_err(), "another image than the signed one");
         assert!(offered("<html>").is_err());
         assert!(
-            newer_release(file("0.3.0", "ab").as_bytes(), &known, &[]).is_err(),
+            newer_release(file("0.3.0", "ab").as_bytes(), &known, &BTreeSet::new(), &[]).is_err(),
             "nobody is trusted"
         );
+    }
+
+    #[test]
+    fn channel_selects_the_images_of_the_clusters_architectures() {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).expect("a key");
+        let key: [u8; 32] = pair.public_key().as_ref().try_into().expect("32 bytes");
+        let image = |byte: u8| {
+            let signature = Some(STANDARD.encode(pair.sign(signed_line(&[byte; 32]).as_bytes())));
+            let digest = format!("sha256:{}", format!("{byte:02x}").repeat(32));
+            json!(OsImage { digest, signature, ..OsImage::default() })
+        };
+        let spec = |file: &Value, names: &[&str]| {
+            let names = names.iter().map(ToString::to_string).collect();
+            let offered =
+                newer_release(file.to_string().as_bytes(), &OsRelease::default(), &names, &[key]);
+            offered.map(|release| release.expect("a newer release").1)
+        };
+        let mut file = json!({"version": "0.3.0", "image": image(1), "architectures": {
+            "amd64": {"image": image(1)}, "arm64": {"version": "0.1.0", "image": image(2)},
+        }});
+        let single = json!({"version": "0.3.0", "image": image(2), "architectures": null});
+        assert_eq!(spec(&file, &["arm64"]), Ok(single));
+        let mixed = json!({"version": "0.3.0", "image": null, "architectures": {
+            "amd64": {"version": null, "image": image(1)}, "arm64": {"version": null, "image": image(2)},
+        }});
+        assert_eq!(spec(&file, &["amd64", "arm64"]), Ok(mixed));
+        assert_eq!(spec(&file, &["s390x"]), Err("0.3.0 has no image for s390x".to_owned()));
+        file["architectures"]["arm64"]["image"]["signature"] = Value::Null;
+        assert!(spec(&file, &["amd64", "arm64"]).is_err(), "one image is unsigned");
     }
 }

@@ -33,6 +33,7 @@ mod maintenance_window;
 mod planner;
 mod progress;
 mod quorum;
+mod targets;
 #[cfg(test)]
 mod tests;
 
@@ -138,7 +139,8 @@ fn is_same_machine(before: &Machine, after: &Machine) -> bool {
     let (old, new) = (before.status.as_ref(), after.status.as_ref());
     before.spec.os == after.spec.os
         && before.spec.voting == after.spec.voting
-        && old.map(|it| (&it.os, it.voter)) == new.map(|it| (&it.os, it.voter))
+        && old.map(|it| (&it.os, it.voter, &it.architecture))
+            == new.map(|it| (&it.os, it.voter, &it.architecture))
 }
 
 fn is_same_node(before: &Node, after: &Node) -> bool {

@@ -6,11 +6,11 @@ use podium_api::Status;
 use podium_controllers::Cache;
 use podium_controllers::cache::ZONE;
 use podium_types::kind::resources::{CLUSTER_UPGRADES, MACHINES, NODES};
-use podium_types::{ClusterUpgrade, ObjectKey, Step, object};
+use podium_types::{ClusterUpgrade, Machine, ObjectKey, Step, object};
 use serde_json::json;
 
 use crate::findings::describe;
-use crate::nodes::PLANNED_IMAGE;
+use crate::nodes::PLANNED_VERSION;
 use crate::simulation::Simulation;
 
 /// Resolves machine names and a zone to a non-empty list of node names.
@@ -107,7 +107,18 @@ pub(crate) fn upgrade(
     let current = simulation.fork.get(&key);
     let limit =
         max_unavailable.map(i64::from).or(object::i64_at(&current, &["spec", "maxUnavailable"]));
-    let spec = json!({"version": "999.0.0", "image": {"digest": PLANNED_IMAGE}, "maxUnavailable": limit.unwrap_or(1)});
+    let mut spec = json!({"version": PLANNED_VERSION, "maxUnavailable": limit.unwrap_or(1)});
+    let image = |number: usize| json!({"digest": format!("sha256:{number:f>64}")});
+    let machines = simulation.driver.world().all::<Machine>();
+    let architectures: BTreeSet<&str> =
+        machines.filter_map(|(_, it)| it.status.as_ref()?.architecture.as_deref()).collect();
+    if architectures.len() <= 1 {
+        spec["image"] = image(0);
+    } else {
+        for (number, name) in architectures.into_iter().enumerate() {
+            spec["architectures"][name] = json!({"image": image(number)});
+        }
+    }
     let object = json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": key.name}, "spec": spec});
     if current.is_null() {
         simulation.fork.call(Step::Create { resource: CLUSTER_UPGRADES, object })?;

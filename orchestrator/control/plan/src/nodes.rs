@@ -15,9 +15,8 @@ use serde_json::json;
 use crate::findings::Findings;
 use crate::fork::Fork;
 
-/// The digest of the imaginary OS image that a planned upgrade installs.
-pub(crate) const PLANNED_IMAGE: &str =
-    "sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff";
+/// The version of the imaginary OS images that a planned upgrade installs.
+pub(crate) const PLANNED_VERSION: &str = "999.0.0";
 
 pub(crate) struct SimulatedNodes {
     /// The names of the running nodes.
@@ -158,17 +157,17 @@ impl SimulatedNodes {
 
     /// Stages or boots the planned image, as the upgrade controller requests.
     fn upgrade(&mut self, fork: &Fork, key: &ObjectKey, machine: &Machine) -> Result<(), Status> {
-        let Some(order) = machine.spec.os.as_ref().filter(|it| it.image.digest == PLANNED_IMAGE)
+        let Some(order) = machine.spec.os.as_ref().filter(|it| it.version == PLANNED_VERSION)
         else {
             return Ok(());
         };
         let mut status = machine.status.as_ref().and_then(|it| it.os.clone()).unwrap_or_default();
-        if status.running.digest == PLANNED_IMAGE {
+        if status.running.digest == order.image.digest {
             return Ok(());
         }
         let slot = OsSlot {
             version: order.version.clone(),
-            digest: PLANNED_IMAGE.to_owned(),
+            digest: order.image.digest.clone(),
             blessed: order.boot,
         };
         status.generation = order.generation;

@@ -3,6 +3,7 @@
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, VoterEligibility};
 
+use super::targets::Targets;
 use crate::cache::Cache;
 use crate::node_health::Liveness;
 use crate::node_lifecycle::{condition, taint};
@@ -14,6 +15,8 @@ pub(super) const CORDONED_BY: (&str, &str) = ("podium.dev/cordoned-by", "upgrade
 #[derive(Debug, Clone)]
 pub(super) struct Member<'a> {
     pub(super) name: &'a str,
+    /// `None` until the machine has reported its status.
+    pub(super) architecture: Option<&'a str>,
     pub(super) votes: bool,
     pub(super) leads: bool,
     /// Whether the machine is alive and Ready.
@@ -71,6 +74,7 @@ fn observe_machine<'a>(
     let status = machine.status.as_ref();
     Member {
         name,
+        architecture: status.and_then(|status| status.architecture.as_deref()),
         votes: status.is_some_and(|status| status.voter == Some(true)),
         leads: name == leader,
         serves: lives && node.is_some_and(|node| serves(node)),
@@ -128,12 +132,13 @@ impl Member<'_> {
             && !self.status.is_some_and(|status| moves.contains(&status.phase))
     }
 
-    /// The machine's progress towards the release requested by this ClusterUpgrade generation.
-    pub(super) fn place(&self, release: &OsRelease, generation: i64) -> MachinePhase {
+    /// The machine's progress towards its release, as requested by this ClusterUpgrade generation.
+    pub(super) fn place(&self, targets: &Targets, generation: i64) -> MachinePhase {
         let order = self.order.filter(|order| order.generation == generation);
         if order.is_some() && self.boots() {
             return MachinePhase::Booting;
         }
+        let Some(release) = targets.of(self) else { return MachinePhase::Idle };
         let is_blessed = self.status.is_some_and(|status| status.running.blessed);
         if is_blessed && self.runs(release) {
             return MachinePhase::UpToDate;

@@ -11,23 +11,25 @@
 //! # Rules
 //!
 //! - The rollback version is persisted before any machine upgrades, and the decision to roll back before any machine rolls back.
-//! - One canary goes first: a machine that has the image, else a worker, else a voter. The others wait until the canary is healthy and the
-//!   channel's soak period has passed. The leader goes last.
+//! - Nothing starts until there is an image for every machine's architecture.
+//! - One canary for each image goes first: a machine that has the image, else a worker, else a voter. The others wait until the canaries are
+//!   healthy and the channel's soak period has passed. The leader goes last.
 //! - At most `maxUnavailable` machines are cordoned for the upgrade or down, and a voter only if all other voters are healthy.
 //! - A machine is not cordoned while a PodDisruptionBudget blocks eviction of its pods.
 //! - After the upgrade has completed, a late machine that rolls back does not trigger a cluster-wide rollback.
 //! - A machine instructed to boot is left alone until it reports the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kinds::podium::cluster_upgrade::{ClusterUpgradeStatus, OsFailure};
-use podium_types::{ClusterUpgrade, Now, ObjectKey, OsImage, OsOrder, OsRelease};
+use podium_types::{ClusterUpgrade, Now, ObjectKey, OsOrder, OsRelease};
 
 use super::drain::DrainState;
 use super::fleet::{Cordon, MachinePhase, Member};
 use super::quorum::can_spare;
+use super::targets::{Targets, before_by_architecture, most_common_release};
 use super::{maintenance_window, progress};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
@@ -62,7 +64,7 @@ pub(super) fn next(
 ) -> Decision {
     let generation = upgrade.metadata.generation.unwrap_or_default();
     let known = upgrade.status.clone().unwrap_or_default();
-    let Some(wanted) = upgrade.spec.release() else {
+    let Some(wanted) = Targets::wanted(&upgrade.spec, members) else {
         let conditions = known.conditions;
         let status = ClusterUpgradeStatus {
             observed_generation: generation,
@@ -74,7 +76,8 @@ pub(super) fn next(
     if known.observed_generation != generation {
         let status = ClusterUpgradeStatus {
             observed_generation: generation,
-            before: most_common_release(members, |member| !member.runs(&wanted)),
+            before: most_common_release(members, |member| !wanted.is_run_by(member)),
+            before_by_architecture: before_by_architecture(members, &wanted),
             conditions: known.conditions,
             ..ClusterUpgradeStatus::default()
         };
@@ -95,9 +98,9 @@ pub(super) fn next(
     let goal = match is_rollback {
         false => Some(wanted.clone()),
         true if planted_bugs::active(Bug::ForgetWhatWasBefore) => {
-            most_common_release(members, |_| true)
+            most_common_release(members, |_| true).map(Targets::All)
         }
-        true => known.before.clone(),
+        true => Targets::before(&known, members),
     };
     let Some(goal) = goal else {
         let mut status = known;
@@ -105,7 +108,20 @@ pub(super) fn next(
         return Decision { uncordon: left_behind(members), status, ..Decision::default() };
     };
     let line = line(members, &goal, &wanted, (generation, is_rollback));
-    let course = Rollout { upgrade, generation, goal, is_rollback, line, now, leaving };
+    let missing = if is_rollback { Vec::new() } else { wanted.missing(members) };
+    // A machine of another architecture that joins after the upgrade has completed keeps its image and holds up no other.
+    let lacks_image = !missing.is_empty() && !progress::is_true(&known, progress::DONE);
+    let course = Rollout {
+        upgrade,
+        generation,
+        wanted: &wanted,
+        missing,
+        lacks_image,
+        is_rollback,
+        line,
+        now,
+        leaving,
+    };
     course.decide(known)
 }
 
@@ -115,50 +131,43 @@ pub(super) fn left_behind(members: &[Member<'_>]) -> Vec<String> {
     members.iter().filter(left).map(|member| member.name.to_owned()).collect()
 }
 
-/// The most common release that the selected machines run and have marked good.
-fn most_common_release(
-    members: &[Member<'_>],
-    some: impl Fn(&Member<'_>) -> bool,
-) -> Option<OsRelease> {
-    let mut runs = BTreeMap::new();
-    for member in members.iter().filter(|member| some(member)) {
-        let Some(slot) = member.status.map(|status| &status.running) else { continue };
-        if slot.blessed && !slot.digest.is_empty() {
-            *runs.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
-        }
-    }
-    let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;
-    // An earlier request for this release has its image source and signer.
-    let orders = members.iter().filter_map(|member| member.order);
-    let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);
-    let plain = || OsImage { digest: digest.clone(), ..OsImage::default() };
-    Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(plain) })
-}
-
 /// A machine and its progress towards the target release.
 pub(super) struct UpgradingMachine<'a> {
     pub(super) member: &'a Member<'a>,
+    /// The target release, unless there is none for the machine's architecture.
+    pub(super) goal: Option<&'a OsRelease>,
     pub(super) place: MachinePhase,
     /// Whether the machine still has to move to the target release.
     pub(super) is_due: bool,
 }
 
+impl UpgradingMachine<'_> {
+    fn digest(&self) -> Option<&str> {
+        self.goal.map(|goal| goal.image.digest.as_str())
+    }
+
+    fn has_goal(&self) -> bool {
+        self.goal.is_some_and(|goal| self.member.has(goal))
+    }
+}
+
 /// Returns all machines in upgrade order.
 fn line<'a>(
     members: &'a [Member<'a>],
-    goal: &OsRelease,
-    wanted: &OsRelease,
+    goals: &'a Targets,
+    wanted: &Targets,
     (generation, is_rollback): (i64, bool),
 ) -> Vec<UpgradingMachine<'a>> {
     let traveller = |member: &'a Member<'a>| {
-        let place = member.place(goal, generation);
+        let (goal, place) = (goals.of(member), member.place(goals, generation));
         // Only machines that have upgraded roll back.
         let is_due =
-            if is_rollback { member.runs(wanted) } else { place != MachinePhase::UpToDate };
-        UpgradingMachine { member, place, is_due: is_due || place == MachinePhase::Booting }
+            if is_rollback { wanted.is_run_by(member) } else { place != MachinePhase::UpToDate };
+        let is_due = goal.is_some() && (is_due || place == MachinePhase::Booting);
+        UpgradingMachine { member, goal, place, is_due }
     };
     let mut line: Vec<_> = members.iter().map(traveller).collect();
-    line.sort_by_key(|it| (it.member.leads, !it.member.has(goal), it.member.votes, it.member.name));
+    line.sort_by_key(|it| (it.member.leads, !it.has_goal(), it.member.votes, it.member.name));
     line
 }
 
@@ -166,7 +175,11 @@ fn line<'a>(
 pub(super) struct Rollout<'a> {
     pub(super) upgrade: &'a ClusterUpgrade,
     pub(super) generation: i64,
-    pub(super) goal: OsRelease,
+    pub(super) wanted: &'a Targets,
+    /// Messages about architectures without an image.
+    missing: Vec<String>,
+    /// Whether a missing image blocks the upgrade.
+    pub(super) lacks_image: bool,
     pub(super) is_rollback: bool,
     pub(super) line: Vec<UpgradingMachine<'a>>,
     pub(super) now: Now,
@@ -206,13 +219,14 @@ impl Rollout<'_> {
     fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
         let (mut decision, mut waits) = (Decision::default(), WaitReasons::default());
         let is_there = self.line.iter().any(|it| it.place == MachinePhase::UpToDate);
-        if !self.is_rollback && is_there && status.first_at.is_none() {
+        if !self.is_rollback && is_there && self.canary().is_none() && status.first_at.is_none() {
             status.first_at = Some(Time(self.now.wall));
         }
         for refused in self.line.iter().filter(|it| it.place == MachinePhase::Refused) {
             waits.add(progress::refusal(refused.member), None);
         }
-        let is_refused = !waits.reasons.is_empty();
+        let is_refused = !waits.reasons.is_empty() || self.lacks_image;
+        waits.reasons.extend_from_slice(&self.missing);
         let turn = self.turn(&status, &mut waits);
         self.order(turn, is_refused, &mut decision);
         let mut keep = Vec::new();
@@ -237,7 +251,24 @@ impl Rollout<'_> {
 
     /// Determines which machines may start upgrading.
     fn turn(&self, status: &ClusterUpgradeStatus, waits: &mut WaitReasons) -> NextMachines<'_> {
-        let is_proof = |it: &UpgradingMachine<'_>| match it.place {
+        if let Some(canary) = self.canary().filter(|_| !self.is_rollback) {
+            return NextMachines::Of(canary);
+        }
+        if !self.is_rollback && !self.line.iter().any(|it| self.is_proof(it)) {
+            return NextMachines::Nobody;
+        }
+        let left = self.remaining_soak(status);
+        if left.is_zero() {
+            return NextMachines::Everybody;
+        }
+        let since = "waiting until the first machine has run the new version for long enough";
+        waits.add(since.to_owned(), Some(left));
+        NextMachines::Nobody
+    }
+
+    /// Whether a machine shows that its image works.
+    fn is_proof(&self, it: &UpgradingMachine<'_>) -> bool {
+        match it.place {
             MachinePhase::UpToDate => true,
             MachinePhase::Staged => !self.upgrade.spec.applies(),
             MachinePhase::Idle
@@ -245,16 +276,16 @@ impl Rollout<'_> {
             | MachinePhase::Refused
             | MachinePhase::Booting
             | MachinePhase::FellBack => false,
-        };
-        if self.is_rollback || self.line.iter().any(is_proof) {
-            let left = self.remaining_soak(status);
-            if left.is_zero() {
-                return NextMachines::Everybody;
-            }
-            let since = "waiting until the first machine has run the new version for long enough";
-            waits.add(since.to_owned(), Some(left));
-            return NextMachines::Nobody;
         }
+    }
+
+    /// The machine that is next to try an image that has not worked anywhere yet.
+    fn canary(&self) -> Option<&str> {
+        let proofs = self.line.iter().filter(|it| self.is_proof(it));
+        let proven: BTreeSet<&str> = proofs.filter_map(UpgradingMachine::digest).collect();
+        let unproven = || {
+            self.line.iter().filter(|it| it.digest().is_some_and(|digest| !proven.contains(digest)))
+        };
         let has_begun = |it: &&UpgradingMachine<'_>| match it.place {
             MachinePhase::Fetching | MachinePhase::Refused | MachinePhase::Staged => {
                 it.member.serves
@@ -265,11 +296,10 @@ impl Rollout<'_> {
         let may_begin =
             |it: &&UpgradingMachine<'_>| it.member.serves && it.place == MachinePhase::Idle;
         // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps the turn.
-        let begun = self.line.iter().filter(has_begun);
+        let begun = unproven().filter(has_begun);
         let first = begun
             .min_by_key(|it| (it.place != MachinePhase::Booting, it.member.cordon != Cordon::Ours));
-        let first = first.or_else(|| self.line.iter().find(may_begin));
-        first.map_or(NextMachines::Nobody, |first| NextMachines::Of(first.member.name))
+        first.or_else(|| unproven().find(may_begin)).map(|first| first.member.name)
     }
 
     /// The canary's remaining soak time. Applies only to newer versions from a release channel.
@@ -279,7 +309,8 @@ impl Rollout<'_> {
         else {
             return Duration::ZERO;
         };
-        if status.before.as_ref().is_some_and(|before| !self.goal.is_later_than(before)) {
+        let goal = OsRelease { version: spec.version.clone(), ..OsRelease::default() };
+        if status.before.as_ref().is_some_and(|before| !goal.is_later_than(before)) {
             return Duration::ZERO;
         }
         let since = status.first_at.as_ref().map(|at| elapsed(at.0, self.now));
@@ -290,25 +321,32 @@ impl Rollout<'_> {
     /// Instructs machines to fetch the image. Each machine that has it serves one peer at a time.
     fn order(&self, turn: NextMachines<'_>, is_refused: bool, decision: &mut Decision) {
         let serving = || self.line.iter().filter(|it| it.member.serves);
-        let have = serving().filter(|it| it.member.has(&self.goal)).count();
-        let mut fetch = serving().filter(|it| it.place == MachinePhase::Fetching).count();
+        // The number of machines that have each image, and that fetch it.
+        let mut transfers = BTreeMap::<_, (usize, usize)>::new();
+        for it in serving() {
+            let (have, fetch) = transfers.entry(it.digest()).or_default();
+            *have += usize::from(it.has_goal());
+            *fetch += usize::from(it.place == MachinePhase::Fetching);
+        }
         for it in serving().filter(|it| it.is_due) {
+            let (have, fetch) = transfers.entry(it.digest()).or_default();
             let begins = it.place == MachinePhase::Idle && turn.is_of(it.member) && !is_refused;
             // A machine that declined to reboot keeps the release staged until it can.
             let stays =
                 it.place == MachinePhase::Refused && it.member.order.is_some_and(|it| it.boot);
-            if begins && (it.member.has(&self.goal) || fetch < have.max(1)) {
-                fetch += usize::from(!it.member.has(&self.goal));
-                decision.orders.push(self.order_of(it.member, false));
+            if begins && (it.has_goal() || *fetch < (*have).max(1)) {
+                *fetch += usize::from(!it.has_goal());
+                decision.orders.extend(self.order_of(it, false));
             } else if stays {
-                decision.orders.push(self.order_of(it.member, false));
+                decision.orders.extend(self.order_of(it, false));
             }
         }
     }
 
-    fn order_of(&self, member: &Member<'_>, boot: bool) -> (String, OsOrder) {
-        let OsRelease { version, image } = self.goal.clone();
-        (member.name.to_owned(), OsOrder { version, image, boot, generation: self.generation })
+    fn order_of(&self, it: &UpgradingMachine<'_>, boot: bool) -> Option<(String, OsOrder)> {
+        let OsRelease { version, image } = it.goal?.clone();
+        let order = OsOrder { version, image, boot, generation: self.generation };
+        Some((it.member.name.to_owned(), order))
     }
 
     /// Continues draining cordoned machines within `maxUnavailable`. Returns how many more may become unavailable.
@@ -330,7 +368,7 @@ impl Rollout<'_> {
             if budget > 0 && turn.is_of(it.member) {
                 budget -= 1;
                 keep.push(it.member.name);
-                self.drain(it.member, decision, waits);
+                self.drain(it, decision, waits);
             }
         }
         let back =
@@ -375,7 +413,7 @@ impl Rollout<'_> {
                 continue;
             }
             if it.member.cordon == Cordon::Theirs {
-                self.drain(it.member, decision, waits);
+                self.drain(it, decision, waits);
             } else {
                 let DrainState { blocked, .. } = (self.leaving)(name);
                 if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
@@ -391,7 +429,8 @@ impl Rollout<'_> {
     }
 
     /// Evicts a machine's pods, then instructs it to boot the release.
-    fn drain(&self, member: &Member<'_>, decision: &mut Decision, waits: &mut WaitReasons) {
+    fn drain(&self, it: &UpgradingMachine<'_>, decision: &mut Decision, waits: &mut WaitReasons) {
+        let member = it.member;
         let DrainState { left, free, blocked } = (self.leaving)(member.name);
         if left > 0 {
             decision.evict.extend(free);
@@ -401,7 +440,7 @@ impl Rollout<'_> {
             return;
         }
         match self.check_quorum(member, &[]) {
-            Ok(()) => decision.orders.push(self.order_of(member, true)),
+            Ok(()) => decision.orders.extend(self.order_of(it, true)),
             Err(why) => waits.add(format!("{}: {why}", member.name), None),
         }
     }

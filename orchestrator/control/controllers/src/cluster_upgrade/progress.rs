@@ -1,8 +1,8 @@
 //! ClusterUpgrade status and conditions.
 
+use podium_types::Now;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use podium_types::kinds::podium::cluster_upgrade::ClusterUpgradeStatus;
-use podium_types::{Now, OsRelease};
 
 use super::fleet::{Cordon, MachinePhase, Member};
 use super::planner::{Rollout, UpgradingMachine};
@@ -52,12 +52,10 @@ pub(super) fn report(
     mut status: ClusterUpgradeStatus,
     mut reasons: Vec<String>,
 ) -> ClusterUpgradeStatus {
-    let OsRelease { version, .. } = &course.goal;
-    let wanted = course.upgrade.spec.release().unwrap_or_default();
     let generation = course.generation;
     let all = || course.line.iter().map(|it| it.member);
     let updated =
-        all().filter(|it| it.place(&wanted, generation) == MachinePhase::UpToDate).count();
+        all().filter(|it| it.place(course.wanted, generation) == MachinePhase::UpToDate).count();
     status.machines = i32::try_from(course.line.len()).unwrap_or(i32::MAX);
     status.updated = i32::try_from(updated).unwrap_or(i32::MAX);
 
@@ -70,13 +68,14 @@ pub(super) fn report(
     let mut open: Vec<&UpgradingMachine<'_>> =
         course.line.iter().filter(|it| is_open(it)).collect();
     open.sort_by_key(|it| it.member.name);
-    reasons.extend(open.iter().filter_map(|it| describe_step(it, version)));
+    reasons.extend(open.iter().filter_map(|it| describe_step(it)));
     reasons.truncate(MAX_REASONS);
     status.waits_for = reasons;
 
-    let is_over = open.is_empty();
+    let is_over = open.is_empty() && !course.lacks_image;
     let (has_failed, failure) = (status.failed.is_some(), failure(&status));
     let reason = match (has_failed, is_over) {
+        (false, false) if course.lacks_image => "ImageMissing",
         (false, false) => "Upgrading",
         (false, true) => "Complete",
         (true, false) => "Returning",
@@ -90,7 +89,8 @@ pub(super) fn report(
 }
 
 /// Describes a machine's current upgrade step.
-fn describe_step(it: &UpgradingMachine<'_>, version: &str) -> Option<String> {
+fn describe_step(it: &UpgradingMachine<'_>) -> Option<String> {
+    let version = &it.goal?.version;
     let (name, message) = (it.member.name, it.member.status.map(|status| &status.message));
     Some(match it.place {
         MachinePhase::Fetching => format!("{name} gets {version}"),

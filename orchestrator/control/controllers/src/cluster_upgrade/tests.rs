@@ -15,6 +15,8 @@ use super::fleet::{Cordon, Member};
 use super::planner::{Decision, next};
 use super::progress::{DONE, is_true};
 
+mod architectures;
+
 /// A fake machine's reaction to a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum UpgradeOutcome {
@@ -24,6 +26,7 @@ enum UpgradeOutcome {
 }
 
 struct Machine {
+    architecture: &'static str,
     votes: bool,
     serves: bool,
     cordon: Cordon,
@@ -56,6 +59,7 @@ impl Machine {
     fn new(votes: bool) -> Self {
         let running = slot("0.1.0");
         Self {
+            architecture: "amd64",
             votes,
             serves: true,
             cordon: Cordon::No,
@@ -69,7 +73,7 @@ impl Machine {
     /// Performs one upgrade step. Returns whether there was one.
     fn work(&mut self) -> bool {
         let Some(order) = self.order.clone() else { return false };
-        let wanted = slot(&order.version);
+        let wanted = OsSlot { digest: order.image.digest.clone(), ..slot(&order.version) };
         let (fate, status) = (self.fate, &mut self.status);
         let known = (status.generation, status.phase);
         status.generation = order.generation;
@@ -134,6 +138,7 @@ impl Cluster {
         for (name, machine) in &self.machines {
             members.push(Member {
                 name,
+                architecture: Some(machine.architecture),
                 votes: machine.votes,
                 leads: *name == self.leader,
                 serves: machine.serves,

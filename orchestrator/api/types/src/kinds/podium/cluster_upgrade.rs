@@ -4,6 +4,8 @@
 //!
 //! The rollout is in `podium_controllers::cluster_upgrade`, and the node installs the image.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -29,6 +31,8 @@ pub const CLUSTER: &str = "cluster";
 pub const RETRY_ANNOTATION: &str = "podium.dev/asked";
 /// The valid days of a maintenance window, in weekday order.
 pub const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
+/// The valid keys of `spec.architectures`.
+pub const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 /// The default maxUnavailable.
 const DEFAULT_MAX_UNAVAILABLE: i32 = 1;
 /// Default soak time on the first machine for a version from a release channel. A full day includes both night and peak load.
@@ -108,19 +112,48 @@ impl Rules for ClusterUpgradeRules {
     }
 }
 
-/// Requires both the version and its image. With a channel, both may be omitted.
+/// Requires the version and either one image or one for each architecture. With a channel, all may be omitted.
 fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let (version, image) = (text(spec, "version"), &spec["image"]);
-    let (of_image, digest) = (path.child("image"), text(image, "digest"));
-    if version.is_empty() && digest.is_empty() && spec.get("channel").is_some() {
+    let has_image = !text(image, "digest").is_empty();
+    let architectures = spec["architectures"].as_object().filter(|all| !all.is_empty());
+    if version.is_empty() && !has_image && architectures.is_none() && spec.get("channel").is_some()
+    {
         return;
     }
     if version.is_empty() {
         report.required(&path.child("version"), "must specify the target version");
-    } else if !is_version(version) {
-        let detail = "must be three numbers with at most 10 characters, (e.g. 0.2.0)";
-        report.invalid(&path.child("version"), version, detail);
     }
+    check_version(report, path, version);
+    let Some(architectures) = architectures else {
+        return check_image(report, &path.child("image"), image);
+    };
+    if has_image {
+        report.forbidden(&path.child("image"), "may not be set together with architectures");
+    }
+    let (path, mut digests) = (path.child("architectures"), Vec::new());
+    for (name, release) in architectures {
+        report.one_of(&path, &Value::from(name.as_str()), &ARCHITECTURES);
+        let path = path.key(name);
+        check_version(report, &path, text(release, "version"));
+        let (of_image, digest) = (path.child("image"), text(&release["image"], "digest"));
+        check_image(report, &of_image, &release["image"]);
+        if !digest.is_empty() && digests.contains(&digest) {
+            report.duplicate(&of_image.child("digest"), digest);
+        }
+        digests.push(digest);
+    }
+}
+
+fn check_version(report: &mut Report, parent: &Path<'_>, version: &str) {
+    if !version.is_empty() && !is_version(version) {
+        let detail = "must be three numbers with at most 10 characters, (e.g. 0.2.0)";
+        report.invalid(&parent.child("version"), version, detail);
+    }
+}
+
+fn check_image(report: &mut Report, of_image: &Path<'_>, image: &Value) {
+    let digest = text(image, "digest");
     if digest.is_empty() {
         report.required(&of_image.child("digest"), "the version alone does not identify the image");
     } else if !is_digest(digest) {
@@ -209,7 +242,11 @@ pub struct ClusterUpgradeSpec {
     /// For example `0.2.0`. Empty until a channel has provided a version.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub version: String,
+    /// The image, if all machines have one CPU architecture.
     pub image: OsImage,
+    /// The release for each CPU architecture, instead of `image`. An empty version stands for `version`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub architectures: BTreeMap<String, OsRelease>,
     /// Whether to boot the version. Otherwise it is only staged on all machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply: Option<bool>,
@@ -257,6 +294,9 @@ pub struct ClusterUpgradeStatus {
     /// The rollback target: the version that most of the machines to be upgraded ran when this generation was first observed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<OsRelease>,
+    /// The rollback target of each CPU architecture. Set only in a cluster that has several.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub before_by_architecture: BTreeMap<String, OsRelease>,
     /// The machine on which the version failed. Once set, `before` is the target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<OsFailure>,
@@ -285,11 +325,21 @@ pub struct OsFailure {
 }
 
 impl ClusterUpgradeSpec {
-    /// The desired release, if one is set.
+    /// The desired release, if `image` is set.
     #[must_use]
     pub fn release(&self) -> Option<OsRelease> {
         let release = OsRelease { version: self.version.clone(), image: self.image.clone() };
         Some(release).filter(|release| !release.image.digest.is_empty())
+    }
+
+    /// The entries of `architectures`, each with its effective version.
+    #[must_use]
+    pub fn releases_by_architecture(&self) -> BTreeMap<String, OsRelease> {
+        let mut all = self.architectures.clone();
+        for release in all.values_mut().filter(|release| release.version.is_empty()) {
+            release.version.clone_from(&self.version);
+        }
+        all
     }
 
     /// Whether machines should boot the version rather than only stage it.

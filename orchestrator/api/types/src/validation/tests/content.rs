@@ -366,6 +366,22 @@ fn cluster_upgrade_is_a_singleton_and_requires_version_and_image() {
     for (object, line) in cases {
         assert_eq!(create_errors(of("ClusterUpgrade"), object), [line]);
     }
+    let mixed =
+        |architectures: Value| upgrade(json!({"version": "0.2.0", "architectures": architectures}));
+    let entry = json!({"image": {"digest": digest}});
+    assert!(create_errors(of("ClusterUpgrade"), mixed(json!({"arm64": entry}))).is_empty());
+    for (object, start) in [
+        (with("architectures", json!({"arm64": entry})), "spec.image: Forbidden"),
+        (mixed(json!({"aarch64": entry})), r#"spec.architectures: Unsupported value: "aarch64""#),
+        (mixed(json!({"arm64": {}})), "spec.architectures[arm64].image.digest: Required"),
+        (
+            mixed(json!({"amd64": entry, "arm64": entry})),
+            "spec.architectures[arm64].image.digest: Duplicate",
+        ),
+    ] {
+        let errors = create_errors(of("ClusterUpgrade"), object);
+        assert!(errors.len() == 1 && errors[0].starts_with(start), "{errors:?}");
+    }
     let mut another = with("apply", json!(false));
     another["metadata"]["name"] = json!("another");
     let line = r#"metadata.name: Invalid value: "another": the ClusterUpgrade is a singleton and must be named "cluster""#;

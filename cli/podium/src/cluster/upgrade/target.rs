@@ -1,0 +1,274 @@
+//! The images that `podium upgrade` requests: one for each CPU architecture in the cluster.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+use podium_client::exit::ExitReason;
+use podium_init::os_image::{HEAD_BYTES, Manifest};
+use serde_json::{Value, json};
+
+use super::super::objects::text;
+use super::Options;
+
+/// A version and its `OsImage`.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Release {
+    pub(super) version: String,
+    pub(super) image: Value,
+}
+
+/// Values by CPU architecture.
+pub(super) type ByArchitecture<T> = BTreeMap<String, T>;
+
+/// The cluster's Machines by architecture. Those that have not reported it yet are left out, unless none has.
+pub(super) fn fleet(machines: Vec<Value>) -> ByArchitecture<Vec<Value>> {
+    let mut fleet = ByArchitecture::<Vec<Value>>::new();
+    for machine in machines {
+        let architecture = text(&machine, "/status/architecture").to_owned();
+        fleet.entry(architecture).or_default().push(machine);
+    }
+    if fleet.len() > 1 {
+        fleet.remove("");
+    }
+    fleet
+}
+
+/// Selects the image for each architecture of the cluster, and ignores the others. An image of unknown architecture is only for a cluster
+/// that has a single one; the machines check it.
+fn assign<T>(
+    offered: Vec<(Option<String>, T)>,
+    fleet: &ByArchitecture<Vec<Value>>,
+    remedy: &str,
+) -> anyhow::Result<ByArchitecture<T>> {
+    let only = fleet.keys().next().filter(|_| fleet.len() == 1);
+    let mut images = ByArchitecture::new();
+    for (architecture, image) in offered {
+        let Some(architecture) = architecture.or_else(|| only.cloned()) else { continue };
+        if images.insert(architecture.clone(), image).is_some() {
+            return Err(ExitReason::Usage.because(format!("two images are for {architecture}")));
+        }
+    }
+    images.retain(|architecture, _| fleet.contains_key(architecture));
+    if let Some((architecture, machines)) = fleet.iter().find(|it| !images.contains_key(it.0)) {
+        let names: Vec<&str> = machines.iter().map(|it| text(it, "/metadata/name")).collect();
+        bail!("no image for the architecture {architecture} ({}): {remedy}", names.join(", "));
+    }
+    ensure!(!images.is_empty(), "no machine is ready; see `podium status`");
+    Ok(images)
+}
+
+/// Assigns image files to the cluster's architectures by their manifests.
+pub(super) fn files<'a>(
+    files: &'a [PathBuf],
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> anyhow::Result<ByArchitecture<&'a Path>> {
+    let (mut offered, mut first) = (Vec::new(), None);
+    for file in files {
+        let (name, mut head) = (file.display(), Vec::new());
+        File::open(file)
+            .and_then(|it| it.take(HEAD_BYTES as u64).read_to_end(&mut head))
+            .with_context(|| name.to_string())?;
+        let manifest = Manifest::read(&head);
+        if manifest.is_err() && files.len() == 1 && fleet.len() == 1 {
+            // The machine gives the reason and the remedy.
+            offered.push((None, file.as_path()));
+            continue;
+        }
+        let manifest = manifest.with_context(|| format!("{name} is not an OS image"))?;
+        let (version, other) = *first.get_or_insert((manifest.version, file));
+        ensure!(
+            version == manifest.version,
+            "the images must have one version, but {} is {version} and {name} is {}",
+            other.display(),
+            manifest.version
+        );
+        offered.push((Some(manifest.architecture), file.as_path()));
+    }
+    assign(offered, fleet, "pass one file for each architecture in the cluster")
+}
+
+/// Builds the targets for images that the machines download themselves. Repeated options are paired in order.
+pub(super) fn remote(
+    options: &Options,
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> anyhow::Result<ByArchitecture<Release>> {
+    let (flag, field, names) = match options.url.is_empty() {
+        true => ("--image", "reference", &options.image),
+        false => ("--url", "url", &options.url),
+    };
+    let Options { arch, digest, signature, .. } = options;
+    for (option, count) in
+        [("--arch", arch.len()), ("--digest", digest.len()), ("--signature", signature.len())]
+    {
+        if count != 0 && count != names.len() {
+            return Err(ExitReason::Usage.because(format!("pass {option} once for each {flag}")));
+        }
+    }
+    let mut offered = Vec::new();
+    for (index, name) in names.iter().enumerate() {
+        let named = name.split_once('@').map(|(_, digest)| digest);
+        let digest = digest.get(index).map(String::as_str).or(named);
+        let digest = digest.context("the image needs its digest: NAME@sha256:…")?;
+        let version = options.release.clone().or_else(|| version_in(name)).context(
+            "cannot infer the version from the image name: pass it as in --release 0.2.0",
+        )?;
+        let mut image = json!({"digest": digest, field: name});
+        if let Some(signature) = signature.get(index) {
+            image["signature"] = json!(signature);
+        }
+        offered.push((arch.get(index).map(ToString::to_string), Release { version, image }));
+    }
+    assign(offered, fleet, &format!("pass --arch and {flag} for each architecture in the cluster"))
+}
+
+/// Extracts the last three-part version from a name: `0.2.0` from `podium-0.2.0.efi`.
+fn version_in(name: &str) -> Option<String> {
+    let name = name.split_once('@').map_or(name, |(name, _)| name);
+    let pieces = name.split(|it: char| !it.is_ascii_digit() && it != '.');
+    let mut pieces = pieces.map(|piece| piece.trim_matches('.'));
+    let is_version =
+        |piece: &&str| piece.split('.').count() == 3 && piece.split('.').all(|it| !it.is_empty());
+    pieces.rfind(is_version).map(str::to_owned)
+}
+
+/// Whether a machine has the image in one of its boot slots.
+fn holds(machine: &Value, digest: &str) -> bool {
+    ["running", "other"].iter().any(|slot| machine["status"]["os"][slot]["digest"] == digest)
+}
+
+/// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the image that it runs.
+pub(super) fn before(
+    upgrade: Option<&Value>,
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> anyhow::Result<ByArchitecture<Release>> {
+    let status = upgrade.map(|it| &it["status"]).filter(|it| !it["before"].is_null());
+    let status = status.context("cannot roll back: the cluster has no previous version")?;
+    let mut releases = ByArchitecture::new();
+    for (architecture, machines) in fleet {
+        let digest = text(status, "/before/image/digest");
+        let is_ours = fleet.len() == 1 || machines.iter().any(|it| holds(it, digest));
+        let recorded = status["beforeByArchitecture"].get(architecture);
+        let release = match recorded.or(is_ours.then_some(&status["before"])) {
+            Some(it) => {
+                Release { version: text(it, "/version").to_owned(), image: it["image"].clone() }
+            }
+            None => {
+                let mut slots = machines.iter().map(|it| &it["status"]["os"]["running"]);
+                let slot = slots.find(|it| !text(it, "/digest").is_empty()).with_context(|| {
+                    format!("cannot roll back: no image is known for {architecture}")
+                })?;
+                let image = json!({"digest": slot["digest"]});
+                Release { version: text(slot, "/version").to_owned(), image }
+            }
+        };
+        releases.insert(architecture.clone(), release);
+    }
+    Ok(releases)
+}
+
+/// Sets the releases in a ClusterUpgrade's spec. A single one goes in `image`, which 0.1.0 understands.
+pub(super) fn set(spec: &mut Value, releases: &ByArchitecture<Release>) {
+    if let Some(spec) = spec.as_object_mut() {
+        spec.retain(|field, _| field != "image" && field != "architectures");
+    }
+    for (index, (architecture, Release { version, image })) in releases.iter().enumerate() {
+        if index == 0 {
+            spec["version"] = json!(version);
+        }
+        if releases.len() == 1 {
+            spec["image"] = image.clone();
+        } else if spec["version"] == *version {
+            spec["architectures"][architecture] = json!({"image": image});
+        } else {
+            spec["architectures"][architecture] = json!({"version": version, "image": image});
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    /// Machines n1, n2 and so on. Each runs `new-ARCH` and has `old-ARCH` in its other slot.
+    fn cluster(architectures: &[&str]) -> ByArchitecture<Vec<Value>> {
+        let machine = |(architecture, number): (&&str, u16)| {
+            json!({"metadata": {"name": format!("n{number}")}, "status": {"architecture": architecture, "os": {
+                "running": {"version": "0.3.0", "digest": format!("new-{architecture}")},
+                "other": {"version": "0.2.0", "digest": format!("old-{architecture}")},
+            }}})
+        };
+        fleet(architectures.iter().zip(1..).map(machine).collect())
+    }
+
+    fn spec(releases: anyhow::Result<ByArchitecture<Release>>) -> Result<Value, String> {
+        let mut spec = json!({"image": {"digest": "stale"}, "architectures": {"arm64": {}}});
+        set(&mut spec, &releases.map_err(|error| error.to_string())?);
+        Ok(spec)
+    }
+
+    fn requested(arguments: &str, architectures: &[&str]) -> Result<Value, String> {
+        let command = Options::augment_args(clap::Command::new("upgrade")).no_binary_name(true);
+        let matches = command.try_get_matches_from(arguments.split(' ')).expect("arguments");
+        let options = Options::from_arg_matches(&matches).expect("options");
+        spec(remote(&options, &cluster(architectures)))
+    }
+
+    #[test]
+    fn version_is_read_from_the_name_of_an_image() {
+        for (name, version) in [
+            ("https://example.com/v1/podium-0.2.0.efi", Some("0.2.0")),
+            ("https://example.com/podium-0.2.0-arm64.efi", Some("0.2.0")),
+            ("registry.example:5000/podium:10.20.30@sha256:0011", Some("10.20.30")),
+            ("https://10.0.0.7/podium.efi", None),
+            ("registry.example/podium@sha256:0.1.2", None),
+        ] {
+            assert_eq!(version_in(name).as_deref(), version, "{name}");
+        }
+    }
+
+    #[test]
+    fn each_architecture_of_the_cluster_needs_exactly_one_image() {
+        let both = "--arch amd64 --image r/p:0.3.0@a --arch aarch64 --image r/p:0.3.0@b";
+        let image =
+            |digest: &str| json!({"digest": digest, "reference": format!("r/p:0.3.0@{digest}")});
+        let mixed = json!({"amd64": {"image": image("a")}, "arm64": {"image": image("b")}});
+        assert_eq!(
+            requested(both, &["amd64", "arm64"]),
+            Ok(json!({"version": "0.3.0", "architectures": mixed}))
+        );
+        for arguments in [both, "--image r/p:0.3.0@b"] {
+            let single = json!({"version": "0.3.0", "image": image("b")});
+            assert_eq!(requested(arguments, &["arm64"]), Ok(single));
+        }
+        for (arguments, start) in [
+            ("--arch amd64 --image r/p:0.3.0@a", "no image for the architecture arm64 (n2, n3)"),
+            ("--image r/p:0.3.0@a", "no image for the architecture amd64 (n1)"),
+            ("--arch amd64 --image r/p:0.3.0@a --image r/p:0.3.0@b", "pass --arch once for each"),
+            (&both.replace("amd64", "arm64"), "two images are for arm64"),
+        ] {
+            let error = requested(arguments, &["amd64", "arm64", "arm64"]).expect_err(start);
+            assert!(error.starts_with(start), "{error}");
+        }
+    }
+
+    #[test]
+    fn rollback_returns_each_architecture_to_its_previous_image() {
+        let release = |version, digest| json!({"version": version, "image": {"digest": digest}});
+        let mut upgrade = json!({"status": {"before": release("0.2.0", "old-amd64")}});
+        let back = |upgrade: &Value, all: &[&str]| spec(before(Some(upgrade), &cluster(all)));
+        let mixed = |arm64: Value| {
+            let amd64 = json!({"image": {"digest": "old-amd64"}});
+            Ok(json!({"version": "0.2.0", "architectures": {"amd64": amd64, "arm64": arm64}}))
+        };
+        assert_eq!(back(&upgrade, &["amd64"]), Ok(release("0.2.0", "old-amd64")));
+        let joined_later = mixed(release("0.3.0", "new-arm64"));
+        assert_eq!(back(&upgrade, &["amd64", "arm64"]), joined_later);
+        upgrade["status"]["beforeByArchitecture"] = json!({"arm64": release("0.2.1", "old-arm64")});
+        assert_eq!(back(&upgrade, &["amd64", "arm64"]), mixed(release("0.2.1", "old-arm64")));
+    }
+}

@@ -1,0 +1,116 @@
+//! The release that each machine upgrades or rolls back to, which depends on its CPU architecture.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::kinds::podium::cluster_upgrade::{ClusterUpgradeSpec, ClusterUpgradeStatus};
+use podium_types::{OsImage, OsRelease};
+
+use super::fleet::Member;
+
+/// The number of machines that a message names.
+const NAMES_MAX: usize = 3;
+
+/// The target release of each machine.
+#[derive(Debug, Clone)]
+pub(super) enum Targets {
+    All(OsRelease),
+    ByArchitecture(BTreeMap<String, OsRelease>),
+}
+
+impl Targets {
+    /// The releases that the spec requests, if any.
+    pub(super) fn wanted(spec: &ClusterUpgradeSpec, members: &[Member<'_>]) -> Option<Self> {
+        match spec.architectures.is_empty() {
+            true => spec.release().map(|release| Self::single(release, members)),
+            false => Some(Self::ByArchitecture(spec.releases_by_architecture())),
+        }
+    }
+
+    /// The recorded rollback targets, if any.
+    pub(super) fn before(status: &ClusterUpgradeStatus, members: &[Member<'_>]) -> Option<Self> {
+        match status.before_by_architecture.is_empty() {
+            true => status.before.clone().map(|release| Self::single(release, members)),
+            false => Some(Self::ByArchitecture(status.before_by_architecture.clone())),
+        }
+    }
+
+    /// In a mixed cluster, an image of unspecified architecture is only for that of the machines that have it.
+    fn single(release: OsRelease, members: &[Member<'_>]) -> Self {
+        if architectures(members).len() <= 1 {
+            return Self::All(release);
+        }
+        let holder = members.iter().filter(|it| it.has(&release)).find_map(|it| it.architecture);
+        Self::ByArchitecture(holder.map(|it| (it.to_owned(), release)).into_iter().collect())
+    }
+
+    pub(super) fn of(&self, member: &Member<'_>) -> Option<&OsRelease> {
+        match self {
+            Self::All(release) => Some(release),
+            Self::ByArchitecture(releases) => releases.get(member.architecture?),
+        }
+    }
+
+    /// Whether the machine runs its target release.
+    pub(super) fn is_run_by(&self, member: &Member<'_>) -> bool {
+        self.of(member).is_some_and(|release| member.runs(release))
+    }
+
+    /// One message for each architecture that has machines but no image.
+    pub(super) fn missing(&self, members: &[Member<'_>]) -> Vec<String> {
+        let mut lacking = BTreeMap::<&str, Vec<&str>>::new();
+        for member in members.iter().filter(|member| self.of(member).is_none()) {
+            if let Some(architecture) = member.architecture {
+                lacking.entry(architecture).or_default().push(member.name);
+            }
+        }
+        let describe = |(architecture, mut names): (&str, Vec<&str>)| {
+            if names.len() > NAMES_MAX {
+                names.truncate(NAMES_MAX);
+                names.push("...");
+            }
+            format!(
+                "no image for {architecture} ({}): set one for each architecture in spec.architectures",
+                names.join(", ")
+            )
+        };
+        lacking.into_iter().map(describe).collect()
+    }
+}
+
+fn architectures<'a>(members: &[Member<'a>]) -> BTreeSet<&'a str> {
+    members.iter().filter_map(|member| member.architecture).collect()
+}
+
+/// The rollback target of each architecture. Empty unless the cluster is mixed.
+pub(super) fn before_by_architecture(
+    members: &[Member<'_>],
+    wanted: &Targets,
+) -> BTreeMap<String, OsRelease> {
+    let all = architectures(members);
+    let before = |architecture: &&str| {
+        let is_due =
+            |it: &Member<'_>| it.architecture == Some(*architecture) && !wanted.is_run_by(it);
+        Some(((*architecture).to_owned(), most_common_release(members, is_due)?))
+    };
+    all.iter().filter(|_| all.len() > 1).filter_map(before).collect()
+}
+
+/// The most common release that the selected machines run and have marked good.
+pub(super) fn most_common_release(
+    members: &[Member<'_>],
+    some: impl Fn(&Member<'_>) -> bool,
+) -> Option<OsRelease> {
+    let mut runs = BTreeMap::new();
+    for member in members.iter().filter(|member| some(member)) {
+        let Some(slot) = member.status.map(|status| &status.running) else { continue };
+        if slot.blessed && !slot.digest.is_empty() {
+            *runs.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
+        }
+    }
+    let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;
+    // An earlier request for this release has its image source and signer.
+    let orders = members.iter().filter_map(|member| member.order);
+    let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);
+    let plain = || OsImage { digest: digest.clone(), ..OsImage::default() };
+    Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(plain) })
+}
