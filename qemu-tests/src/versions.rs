@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use podium_image::cpio::Tree;
 use podium_image::derive::{self, Change};
 use podium_init::os_image::OsVersion;
@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 
 use crate::scenario::Rig;
 
-const STUB: &str = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub";
 /// API path of the Machine collection.
 pub const MACHINES: &str = "/apis/podium.dev/v1/machines";
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
@@ -30,10 +29,10 @@ pub struct BaseImage {
 }
 
 impl BaseImage {
-    /// Reads the image. Requires systemd's EFI stub on the host.
+    /// Reads the image.
     pub fn read(image: &OsImage) -> anyhow::Result<Self> {
         let uki = std::fs::read(image.uki())?;
-        let stub = std::fs::read(STUB).context(STUB)?;
+        let stub = derive::stub(&uki)?;
         Ok(Self { version: image.version()?, uki, stub })
     }
 

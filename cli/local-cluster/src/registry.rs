@@ -172,20 +172,34 @@ impl Registry {
 
     /// Pushes an image, overwriting its tags.
     pub fn push(&self, image: &content::Image) -> anyhow::Result<()> {
+        self.push_layout(image, |layout| image.write_layout(layout))
+    }
+
+    /// Pushes a multi-architecture image under the name and tags of its first entry.
+    pub fn push_index(&self, images: &[content::Image]) -> anyhow::Result<()> {
+        let first = images.first().context("an image index needs an entry")?;
+        self.push_layout(first, |layout| content::write_index(images, layout))
+    }
+
+    fn push_layout(
+        &self,
+        content::Image { name, tags, .. }: &content::Image,
+        write: impl FnOnce(&Path) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let layouts = self.cache.join("images");
         // Other registry instances share both the data directory and the cached layouts.
         let _alone = (debian::lock_directory(&self.folder)?, debian::lock_directory(&layouts)?);
-        let layout = layouts.join(image.name);
-        image.write_layout(&layout)?;
+        let layout = layouts.join(name);
+        write(&layout)?;
         let source = format!("oci:{}:{}", layout.display(), content::LAYOUT_TAG);
-        image.tags.iter().try_for_each(|tag| self.copy(&source, image.name, tag))
+        tags.iter().try_for_each(|tag| self.copy(&["--all"], &source, name, tag))
     }
 
     /// Pushes the images of an archive. Machine configs written afterwards mirror the registries in the image names.
     pub fn push_archive(&mut self, file: &Path) -> anyhow::Result<()> {
         let _alone = debian::lock_directory(&self.folder)?;
         for archive::ArchivedImage { source, name } in archive::images(file)? {
-            self.copy(&source, &name.repository, &name.tag)?;
+            self.copy(&[], &source, &name.repository, &name.tag)?;
             self.hosts.insert(name.host);
         }
         let hosts: Vec<&str> = self.hosts.iter().map(String::as_str).collect();
@@ -199,9 +213,16 @@ impl Registry {
     }
 
     /// Pushes `source`, which is a skopeo image reference.
-    fn copy(&self, source: &str, repository: &str, tag: &str) -> anyhow::Result<()> {
+    fn copy(
+        &self,
+        options: &[&str],
+        source: &str,
+        repository: &str,
+        tag: &str,
+    ) -> anyhow::Result<()> {
         let mut copy = Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"])
+            .args(options)
             .arg(source)
             .arg(format!("docker://{}/{repository}:{tag}", self.address));
         debian::run(copy).with_context(|| format!("push {repository}:{tag}")).map(drop)

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context as _;
+use podium_init::Architecture;
 use serde_json::{Value, json};
 
 use crate::debian;
@@ -51,6 +52,7 @@ pub struct Image {
     pub tags: &'static [&'static str],
     /// The default command.
     pub command: Vec<&'static str>,
+    architecture: Architecture,
     folder: &'static str,
     nodes: BTreeMap<String, Node>,
 }
@@ -93,9 +95,25 @@ fn busybox(cache: &Path) -> anyhow::Result<Image> {
         name: "library/busybox",
         tags: &["latest", "1.35"],
         command: vec!["sh"],
+        architecture: Architecture::HOST,
         folder: "/",
         nodes,
     })
+}
+
+/// Test image with the busybox of any architecture. Not preloaded.
+pub fn busybox_for(
+    cache: &Path,
+    name: &'static str,
+    architecture: Architecture,
+) -> anyhow::Result<Image> {
+    let mut image = Image { name, tags: &["latest"], architecture, ..busybox(cache)? };
+    if architecture != Architecture::HOST {
+        let tree = debian::unpack_for(cache, "busybox-static", &["busybox-static"], architecture)?;
+        let from = debian::resolve(&tree, "bin/busybox")?;
+        image.nodes.insert("bin/busybox".to_owned(), Node::File { from, mode: 0o755 });
+    }
+    Ok(image)
 }
 
 /// Test image with busybox and OpenBSD netcat as `netcat`. Not preloaded.
@@ -129,9 +147,7 @@ pub fn python(cache: &Path, name: &'static str) -> anyhow::Result<Image> {
 /// Builds an image with busybox and the shared libraries unpacked in `tree`.
 pub fn busybox_and_libraries(cache: &Path, tree: &Path) -> anyhow::Result<Image> {
     let mut image = busybox(cache)?;
-    for folder in ["lib64", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"] {
-        add_libraries(tree, folder, &mut image.nodes)?;
-    }
+    add_all_libraries(tree, &mut image.nodes)?;
     Ok(image)
 }
 
@@ -162,9 +178,7 @@ pub fn labelled(cache: &Path, name: &'static str, label: &str) -> anyhow::Result
 fn redis(cache: &Path) -> anyhow::Result<Image> {
     let tree = debian::unpack(cache, "redis", &REDIS_PACKAGES)?;
     let mut nodes = skeleton();
-    for folder in ["lib64", "lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"] {
-        add_libraries(&tree, folder, &mut nodes)?;
-    }
+    add_all_libraries(&tree, &mut nodes)?;
     for name in ["redis-server", "redis-cli", "redis-benchmark"] {
         let from = debian::resolve(&tree, &format!("usr/bin/{name}"))?;
         nodes.insert(format!("usr/bin/{name}"), Node::File { from, mode: 0o755 });
@@ -175,6 +189,7 @@ fn redis(cache: &Path) -> anyhow::Result<Image> {
         tags: &["e2e", "7"],
         // In protected mode, Redis would reject clients from other pods.
         command: vec!["redis-server", "--protected-mode", "no", "--save", ""],
+        architecture: Architecture::HOST,
         folder: "/data",
         nodes,
     })
@@ -191,6 +206,13 @@ fn skeleton() -> BTreeMap<String, Node> {
         ("root".to_owned(), Node::Folder { mode: 0o700 }),
         ("tmp".to_owned(), Node::Folder { mode: 0o1777 }),
     ])
+}
+
+/// Adds the dynamic linker and the shared libraries of the host's architecture.
+fn add_all_libraries(tree: &Path, nodes: &mut BTreeMap<String, Node>) -> anyhow::Result<()> {
+    let own = format!("lib/{}-linux-gnu", Architecture::HOST.kernel_name());
+    let folders = ["lib64", "lib", &own, &format!("usr/{own}")];
+    folders.iter().try_for_each(|folder| add_libraries(tree, folder, nodes))
 }
 
 /// Adds the shared libraries directly in `folder`, with their symlinks.
@@ -251,45 +273,24 @@ impl Image {
     }
 
     fn write_layout_as(&self, reference: &str, folder: &Path) -> anyhow::Result<()> {
-        let blobs = folder.join("blobs/sha256");
-        let _ = fs::remove_dir_all(folder);
-        fs::create_dir_all(&blobs).with_context(|| blobs.display().to_string())?;
-        let put = |bytes: &[u8]| -> anyhow::Result<String> {
-            let digest = sha256_hex(bytes);
-            fs::write(blobs.join(&digest), bytes)?;
-            Ok(format!("sha256:{digest}"))
-        };
-        let descriptor = |kind: &str, digest: &str, size: usize| json!({ "mediaType": kind, "digest": digest, "size": size });
-        let layer = self.layer()?;
+        write_layout(folder, reference, |blobs| self.write_manifest(blobs))
+    }
+
+    /// Writes the image's blobs and returns the descriptor of its manifest.
+    fn write_manifest(&self, blobs: &Path) -> anyhow::Result<Value> {
         // Uncompressed: the digest of the layer is its diff id.
-        let layer_digest = put(&layer)?;
-        let config = self.config(&layer_digest).to_string();
-        let config_digest = put(config.as_bytes())?;
-        let manifest = json!({
-            "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": descriptor("application/vnd.oci.image.config.v1+json", &config_digest, config.len()),
-            "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer_digest, layer.len())],
-        })
-        .to_string();
-        let manifest_digest = put(manifest.as_bytes())?;
-        let mut entry = descriptor(
-            "application/vnd.oci.image.manifest.v1+json",
-            &manifest_digest,
-            manifest.len(),
-        );
-        entry["annotations"] = json!({ "org.opencontainers.image.ref.name": reference });
-        fs::write(
-            folder.join("index.json"),
-            json!({ "schemaVersion": 2, "manifests": [entry] }).to_string(),
-        )?;
-        fs::write(folder.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
-        Ok(())
+        let layer = put(blobs, "application/vnd.oci.image.layer.v1.tar", &self.layer()?)?;
+        let config = self.config(layer["digest"].as_str().unwrap_or_default()).to_string();
+        let config = put(blobs, "application/vnd.oci.image.config.v1+json", config.as_bytes())?;
+        let kind = "application/vnd.oci.image.manifest.v1+json";
+        let manifest =
+            json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]});
+        put(blobs, kind, manifest.to_string().as_bytes())
     }
 
     fn config(&self, diff_id: &str) -> Value {
         json!({
-            "architecture": "amd64",
+            "architecture": self.architecture,
             "os": "linux",
             "config": {
                 "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
@@ -321,6 +322,44 @@ impl Image {
         };
         self.nodes.keys().flat_map(ancestors).filter(|path| !path.is_empty()).collect()
     }
+}
+
+/// Writes a multi-architecture image as an OCI layout into `folder`, which is replaced.
+pub(super) fn write_index(images: &[Image], folder: &Path) -> anyhow::Result<()> {
+    write_layout(folder, LAYOUT_TAG, |blobs| {
+        let mut manifests = Vec::new();
+        for image in images {
+            let mut entry = image.write_manifest(blobs)?;
+            entry["platform"] = json!({"os": "linux", "architecture": image.architecture});
+            manifests.push(entry);
+        }
+        let kind = "application/vnd.oci.image.index.v1+json";
+        let index = json!({"schemaVersion": 2, "mediaType": kind, "manifests": manifests});
+        put(blobs, kind, index.to_string().as_bytes())
+    })
+}
+
+/// Replaces `folder` with an OCI layout of one entry. `write` stores its blobs and returns its descriptor.
+fn write_layout(
+    folder: &Path,
+    reference: &str,
+    write: impl FnOnce(&Path) -> anyhow::Result<Value>,
+) -> anyhow::Result<()> {
+    let blobs = folder.join("blobs/sha256");
+    let _ = fs::remove_dir_all(folder);
+    fs::create_dir_all(&blobs).with_context(|| blobs.display().to_string())?;
+    let mut entry = write(&blobs)?;
+    entry["annotations"] = json!({"org.opencontainers.image.ref.name": reference});
+    let index = json!({"schemaVersion": 2, "manifests": [entry]});
+    fs::write(folder.join("index.json"), index.to_string())?;
+    Ok(fs::write(folder.join("oci-layout"), json!({"imageLayoutVersion": "1.0.0"}).to_string())?)
+}
+
+/// Stores a blob and returns its descriptor.
+fn put(blobs: &Path, kind: &str, bytes: &[u8]) -> anyhow::Result<Value> {
+    let digest = sha256_hex(bytes);
+    fs::write(blobs.join(&digest), bytes)?;
+    Ok(json!({"mediaType": kind, "digest": format!("sha256:{digest}"), "size": bytes.len()}))
 }
 
 fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, node: &Node) -> anyhow::Result<()> {

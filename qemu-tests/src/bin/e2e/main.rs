@@ -1,5 +1,6 @@
 //! `podium-e2e`: the benchmarks and the end-to-end suites that take too long for CI.
 
+mod arm64;
 mod autoscaling;
 mod bare_metal;
 mod bench;
@@ -32,6 +33,8 @@ use clap::Parser;
 #[derive(Parser)]
 #[command(name = "podium-e2e")]
 enum Command {
+    /// A cluster of amd64 and arm64 machines.
+    Arm64(arm64::Arguments),
     /// Horizontal pod autoscaling under changing load.
     Autoscaling,
     /// Installation, network boot, Secure Boot and TPM.
@@ -94,6 +97,7 @@ struct Filter {
 
 fn main() -> anyhow::Result<()> {
     match Command::parse() {
+        Command::Arm64(arguments) => arm64::run(&arguments),
         Command::Autoscaling => autoscaling::run(),
         Command::BareMetal(filter) => bare_metal::run(&filter.tests),
         Command::Bench(arguments) => bench::run(arguments),
