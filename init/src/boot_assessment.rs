@@ -1,5 +1,5 @@
 //! Boot assessment (compare systemd's automatic boot assessment): a pure state machine that uses the node's health reports to decide
-//! whether to keep a new OS version.
+//! whether to keep a new OS version or to trigger an A/B rollback.
 //!
 //! ```text
 //!  unhealthy ◄────────► serving ── for STEADY ──► Bless
