@@ -13,8 +13,11 @@ pub fn can_spare(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
     let missing: Vec<&str> = missing.map(|(voter, _)| voter.as_str()).collect();
     match missing.as_slice() {
         [] => Ok(()),
-        [one] => Err(format!("{one} votes too, and does not serve now")),
-        several => Err(format!("{} vote too, and do not serve now", several.join(", "))),
+        [one] => Err(format!("quorum is at risk, because the voter {one} is unavailable")),
+        several => Err(format!(
+            "quorum is at risk, because the voters {} are unavailable",
+            several.join(", ")
+        )),
     }
 }
 
@@ -29,9 +32,9 @@ mod tests {
         };
         assert_eq!(can_spare("n1", &voters([true; 3])), Ok(()));
         assert_eq!(can_spare("n1", &voters([false, true, true])), Ok(()), "it is away already");
-        let one = "n2 votes too, and does not serve now".to_owned();
+        let one = "quorum is at risk, because the voter n2 is unavailable".to_owned();
         assert_eq!(can_spare("n1", &voters([true, false, true])), Err(one));
-        let two = "n2, n3 vote too, and do not serve now".to_owned();
+        let two = "quorum is at risk, because the voters n2, n3 are unavailable".to_owned();
         assert_eq!(can_spare("n1", &voters([true, false, false])), Err(two));
         assert_eq!(can_spare("n4", &voters([false; 3])), Ok(()), "a worker");
         assert_eq!(can_spare("n1", &[("n1".to_owned(), true)]), Ok(()), "there is no other way");
