@@ -136,7 +136,7 @@ fn awaited(line: &str) -> Finding {
             message,
             "Get more of the covered pods ready on other nodes, or relax the PodDisruptionBudget: `kubectl get pdb -A`",
         )
-    } else if has("not serve now") {
+    } else if has("quorum is at risk") || has("not serve now") {
         // The voter may have just rebooted. A dead voter gets its own diagnosis.
         let next = "Wait if the voter is booting; otherwise run `podium why voters`";
         Finding::new(Reason::VoterDown, message, next).with(Severity::Waiting)

@@ -105,7 +105,7 @@ fn each_invalid_upgrade_fails_its_check() {
         ("fallback", "0.1.0 is not blessed", |it| {
             it.machine.fallback = Err("0.1.0 is not blessed yet".to_owned());
         }),
-        ("quorum", "n3 votes too", |it| it.machine.voters[2].1 = false),
+        ("quorum", "the voter n3 is unavailable", |it| it.machine.voters[2].1 = false),
         ("version", "the image is 0.3.0, and 0.2.0 was asked for", |it| {
             it.manifest.version = "0.3.0".parse().expect("a version");
         }),

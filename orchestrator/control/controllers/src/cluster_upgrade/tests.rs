@@ -347,7 +347,7 @@ fn voter_does_not_reboot_while_another_is_down() {
     cluster.machine("n3").serves = false;
     cluster.run();
     assert_eq!(cluster.booted, ["n4"]);
-    assert_eq!(cluster.waits(), ["n2: n3 votes too, and does not serve now"]);
+    assert_eq!(cluster.waits(), ["n2: quorum is at risk, because the voter n3 is unavailable"]);
     cluster.machine("n3").serves = true;
     cluster.run();
     assert_eq!(cluster.versions(), ["0.2.0"; 4]);
