@@ -40,7 +40,9 @@ pub(super) fn follow(sources: &Receiver<Source>) {
     let mut last: Option<Outcome> = None;
     let mut burst = Burst { booted_at: booted_at(), wait: INTERVAL };
     for turn in 0.. {
-        match sources.recv_timeout(wait) {
+        // Messages that queued up during a slow poll cause only one more.
+        let latest = |first| sources.try_iter().last().unwrap_or(first);
+        match sources.recv_timeout(wait).map(latest) {
             Ok(new) if new == current => {}
             Ok(new) => {
                 (current, retry, last) = (new, RETRY_MIN, None);
