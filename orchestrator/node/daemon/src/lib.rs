@@ -20,6 +20,7 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod azure;
 mod builtin_objects;
 mod compose;
 mod leader_environment;
@@ -76,6 +77,7 @@ pub fn run(mode: Mode) -> ExitCode {
         .build();
     let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
         podium_init::heap::start_trimming()?;
+        runtime.spawn(azure::run());
         let ended = match mode {
             Mode::Maintenance => runtime.block_on(maintenance::run()),
             Mode::Node => runtime.block_on(compose::run()),

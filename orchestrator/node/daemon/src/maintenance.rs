@@ -3,7 +3,7 @@
 //! ```text
 //!  config URL on the kernel command line ── retry until it succeeds ───────────────┐
 //!  cloud metadata service ── user data ────────────────────────────────────────────┼──► PID 1, which stops this process
-//!         └── no user data or no cloud ──► listen, fingerprint on the console ─────┘
+//!         └── no config or no service ───► listen, fingerprint on the console ─────┘
 //! ```
 //!
 //! While listening, the machine trusts the first client (`podium_init::maintenance`), because it has no credentials to authenticate clients
@@ -14,7 +14,7 @@ mod cloud_metadata;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use podium_bootstrap::Fingerprint;
@@ -97,18 +97,28 @@ async fn call(from: IpAddr) -> std::io::Result<usize> {
     socket.send_to(ANNOUNCEMENT, (Ipv4Addr::BROADCAST, PORT)).await
 }
 
-/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they never open
-/// the machine to unauthenticated setup.
+/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they do not open
+/// the machine to unauthenticated setup, unless the metadata service turns out not to exist.
 async fn fetch() -> bool {
     let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let url =
         line.split_whitespace().rev().find_map(|it| it.strip_prefix(CONFIG_URL)?.strip_prefix('='));
     let service = cloud_metadata::detect();
-    let fetch = async || {
+    let (started, mut presence) = (Instant::now(), cloud_metadata::Presence::default());
+    let mut fetch = async || {
         let client = http_client::client(http_client::trust(None))?;
         let text = match (url, service) {
             (Some(url), _) => Some(from_url(&client, url).await?),
-            (None, Some(service)) => service.user_data(&client, cloud_metadata::ADDRESS).await?,
+            (None, Some(service)) => {
+                let user_data = service.user_data(&client, cloud_metadata::ADDRESS).await;
+                if presence.is_absent(&user_data, started.elapsed()) {
+                    tracing::warn!(
+                        "the cloud's metadata service is not available; waiting for setup instead"
+                    );
+                    return Ok(false);
+                }
+                user_data?
+            }
             (None, None) => None,
         };
         let Some(text) = text else { return anyhow::Ok(false) };

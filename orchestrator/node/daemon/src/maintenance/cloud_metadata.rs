@@ -1,16 +1,40 @@
 //! Cloud instance metadata (IMDS) client for user data. The cloud is identified from DMI data. Other machines make no request, because any
 //! host could respond there.
 
-use anyhow::Context as _;
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_init::config;
 use podium_init::hardware::dmi_attribute;
 use podium_node_common::http_client;
+use reqwest::StatusCode;
 
 /// The metadata address of all supported clouds.
 pub(super) const ADDRESS: &str = "http://169.254.169.254";
 /// No cloud allows more than 256 KiB of user data.
 const BYTES_MAX: usize = 512 << 10;
+/// Time after which a service that has never responded is taken to be absent. DMI data can name a cloud that has no such service, as with
+/// a dedicated server or an OpenStack VM with only a config drive.
+const ABSENT_AFTER: Duration = Duration::from_secs(120);
+
+/// Decides when to stop asking a metadata service.
+#[derive(Debug, Default)]
+pub(super) struct Presence {
+    /// Whether the service has shown that it exists. It is then asked until it returns a config or none.
+    is_confirmed: bool,
+}
+
+impl Presence {
+    /// Records the result of [`Service::user_data`], and returns whether the service is absent.
+    pub(super) fn is_absent<T>(&mut self, result: &anyhow::Result<T>, elapsed: Duration) -> bool {
+        let error = result.as_ref().err().and_then(|it| it.downcast_ref::<reqwest::Error>());
+        // A disabled service, or another server at its address, rejects the request.
+        let rejects = |it: StatusCode| it.is_client_error() && it != StatusCode::TOO_MANY_REQUESTS;
+        self.is_confirmed |= !error.is_some_and(|error| error.status().is_none_or(rejects));
+        !self.is_confirmed && elapsed >= ABSENT_AFTER
+    }
+}
 
 /// A cloud's metadata service.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +63,7 @@ const fn plain(
     Service { dmi_match, path, auth, is_base64: false }
 }
 
-const SERVICES: [Service; 8] = [
+const SERVICES: [Service; 7] = [
     plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", AuthMethod::Token),
     // Older Xen-based EC2 instances: `4.11.amazon`.
     plain(("product_version", ".amazon"), "/latest/user-data", AuthMethod::Token),
@@ -49,8 +73,7 @@ const SERVICES: [Service; 8] = [
         AuthMethod::Header("Metadata-Flavor", "Google"),
     ),
     Service {
-        // Azure. Other Hyper-V hosts use a different asset tag.
-        dmi_match: ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77"),
+        dmi_match: crate::azure::DMI_MATCH,
         path: "/metadata/instance/compute/userData?api-version=2021-01-01&format=text",
         auth: AuthMethod::Header("Metadata", "true"),
         is_base64: true,
@@ -63,7 +86,6 @@ const SERVICES: [Service; 8] = [
     },
     plain(("product_name", "OpenStack"), "/openstack/latest/user_data", AuthMethod::None),
     plain(("sys_vendor", "Hetzner"), "/hetzner/v1/userdata", AuthMethod::None),
-    plain(("sys_vendor", "DigitalOcean"), "/metadata/v1/user-data", AuthMethod::None),
 ];
 
 /// Detects the metadata service of this machine's cloud.
@@ -72,7 +94,7 @@ pub(super) fn detect() -> Option<Service> {
 }
 
 impl Service {
-    /// Fetches the user data. Returns `None` if the instance has none.
+    /// Fetches the user data. Returns `None` if the instance has none, or only cloud-init's.
     pub(super) async fn user_data(
         self,
         client: &reqwest::Client,
@@ -86,16 +108,16 @@ impl Service {
                 let token_request = client.put(format!("{address}/latest/api/token"));
                 let token_request =
                     token_request.header("X-aws-ec2-metadata-token-ttl-seconds", "60");
-                let token = http_client::body(token_request, BYTES_MAX)
-                    .await?
-                    .context("the metadata service returned no IMDSv2 token")?;
-                request.header("X-aws-ec2-metadata-token", token)
+                match http_client::body(token_request, BYTES_MAX).await? {
+                    Some(token) => request.header("X-aws-ec2-metadata-token", token),
+                    // The service has only IMDSv1.
+                    None => request,
+                }
             }
         };
         let body = http_client::body(request, BYTES_MAX).await?.unwrap_or_default();
         let body = if self.is_base64 { STANDARD.decode(body.trim_ascii())? } else { body };
-        Ok(Some(podium_init::config::text_from_bytes(&body)?)
-            .filter(|text| !text.trim().is_empty()))
+        Ok(Some(config::text_from_bytes(&body)?).filter(|text| !config::is_foreign_user_data(text)))
     }
 }
 
@@ -122,6 +144,8 @@ mod tests {
                 (200, "YTogYg==\n")
             }
             "GET /hetzner/v1/userdata" => (200, ""),
+            "GET /openstack/latest/user_data" => (200, "#cloud-config\nusers: []"),
+            busy if busy.contains("/busy/") => (503, ""),
             _ => (401, ""),
         }
     }
@@ -140,16 +164,32 @@ mod tests {
             }
         });
         let client = http_client::client(http_client::trust(None)).expect("a client");
-        let [amazon, _, google, azure, oracle, _, hetzner, _] = SERVICES;
+        let [amazon, _, google, azure, oracle, openstack, hetzner] = SERVICES;
         let given = Some(Some("a: b".to_owned()));
         for (service, expected) in [
             (amazon, &given),
             (azure, &given),
             (google, &Some(None)),
             (hetzner, &Some(None)),
+            (openstack, &Some(None)),
             (oracle, &None),
         ] {
             assert_eq!(&service.user_data(&client, &address).await.ok(), expected, "{service:?}");
+        }
+
+        // Bound but not listening, so connections are refused.
+        let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+        closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+        let closed = format!("http://{}", closed.local_addr().expect("an address"));
+        let refused = oracle.user_data(&client, &closed).await;
+        let denied = oracle.user_data(&client, &address).await;
+        let busy = oracle.user_data(&client, &format!("{address}/busy")).await;
+        for (first, is_absent) in
+            [(&refused, true), (&denied, true), (&busy, false), (&Ok(None), false)]
+        {
+            let mut presence = Presence::default();
+            assert!(!presence.is_absent(first, ABSENT_AFTER / 2));
+            assert_eq!(presence.is_absent(&refused, ABSENT_AFTER), is_absent, "{first:?}");
         }
     }
 }
