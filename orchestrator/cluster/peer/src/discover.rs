@@ -13,6 +13,9 @@ use crate::peers::Shared;
 
 /// An administratively scoped group (RFC 2365): it does not leave the site, and with a TTL of 1 not the link.
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 64, 44);
+/// The announcements before which the group is joined again. A switch port with spanning tree drops the first IGMP reports, and a snooping
+/// switch then withholds the group until its next query, up to 125 s later.
+const REJOIN_AT: [u32; 6] = [10, 20, 30, 40, 50, 60];
 
 /// Joins the group on every interface that has one of this machine's addresses, and sends announcements from each.
 pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
@@ -36,10 +39,21 @@ pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
 async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> {
     let socket = listen(own, port)?;
     let mut tick = tokio::time::interval(shared.pace.hello);
+    let mut sent = 0u32;
     let mut datagram = vec![0; DATAGRAM_BYTES + 1];
     loop {
         tokio::select! {
-            _ = tick.tick() => send(shared, &socket, own, port).await,
+            _ = tick.tick() => {
+                if REJOIN_AT.contains(&sent) {
+                    for address in v4(own) {
+                        // Fails for the second address of an interface.
+                        let _ = socket.leave_multicast_v4(GROUP, address);
+                    }
+                    join(&socket, own)?;
+                }
+                sent = sent.saturating_add(1);
+                send(shared, &socket, own, port).await;
+            }
             heard = socket.recv_from(&mut datagram) => {
                 let (bytes, from) = heard?;
                 let heard = datagram.get(..bytes).unwrap_or_default();
@@ -69,14 +83,20 @@ fn listen(own: &[IpAddr], port: u16) -> io::Result<UdpSocket> {
     socket.set_nonblocking(true)?;
     socket.set_multicast_ttl_v4(1)?;
     socket.bind(&SockAddr::from(SocketAddrV4::new(GROUP, port)))?;
+    let socket = UdpSocket::from_std(socket.into())?;
+    join(&socket, own)?;
+    Ok(socket)
+}
+
+fn join(socket: &UdpSocket, own: &[IpAddr]) -> io::Result<()> {
     for address in v4(own) {
         // Two addresses on one interface cause a duplicate join.
-        match socket.join_multicast_v4(&GROUP, &address) {
+        match socket.join_multicast_v4(GROUP, address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             joined => joined?,
         }
     }
-    UdpSocket::from_std(socket.into())
+    Ok(())
 }
 
 async fn send(shared: &Shared, socket: &UdpSocket, own: &[IpAddr], port: u16) {

@@ -381,6 +381,26 @@ fn bootstrap_requires_full_connectivity() {
 }
 
 #[test]
+fn switch_ports_that_start_forwarding_late_yield_one_cluster() {
+    // Seven machines are enough for two clusters.
+    const COUNT: usize = 7;
+    for seconds_apart in [0, 1, 2, 10] {
+        let mut model = Model::new(COUNT, 3);
+        model.cut = (0..COUNT).flat_map(|b| (0..b).map(move |a| (a, b))).collect();
+        rounds(&mut model, 30);
+        assert!(model.formed.is_empty());
+        for port in 0..COUNT {
+            model.cut.retain(|(_, b)| *b > port);
+            rounds(&mut model, seconds_apart);
+        }
+        rounds(&mut model, 10);
+        assert_eq!(model.formed.len(), 1, "{seconds_apart} s apart");
+        let cluster = model.formed.keys().next().copied();
+        assert!(model.slots.iter().all(|it| it.standing.cluster() == cluster));
+    }
+}
+
+#[test]
 fn crashed_proposer_completes_bootstrap_after_restart() {
     let mut model = Model::new(3, 3);
     let proposer = lowest(&model);
