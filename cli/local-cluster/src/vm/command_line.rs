@@ -16,7 +16,7 @@ use crate::write_cache;
 const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
 /// The network of a management controller, with the addresses of HPE's iLO. `restrict` isolates it from the host.
 const MANAGEMENT_NETWORK: &str =
-    "user,restrict=on,ipv6=off,net=16.1.15.0/28,host=16.1.15.1,dhcpstart=16.1.15.2,dns=16.1.15.14";
+    "user,restrict=on,ipv6=off,net=16.1.15.0/30,host=16.1.15.1,dhcpstart=16.1.15.2,dns=16.1.15.3";
 
 /// QEMU options and their values.
 type Arguments = Vec<(&'static str, String)>;
