@@ -32,7 +32,7 @@ pub(crate) fn run(Arguments { arm64_image, timings_factor }: &Arguments) -> anyh
         machines: 3,
         expect: Some(2),
         join_only: vec![ARM],
-        memory_mebibytes: 1536,
+        memory_mebibytes: 768,
         processors: 1,
         timings_factor: *timings_factor,
         firmware: Firmware::Uefi,
