@@ -93,13 +93,17 @@ pub fn assert_same_object(found: &Value, reported: &Value) {
     }
 }
 
-/// Removes the `.` markers from `managedFields`. They are computed on read, and 0.1.0 put them on other structs than Kubernetes does.
+/// Removes what 0.1.0 computed differently from Kubernetes when it served `managedFields`: the `.` markers, and the fields inside a
+/// ControllerRevision's `data`, which is atomic.
 fn with_owned_leaves(object: &Value) -> Value {
     fn strip(value: &mut Value) {
         match value {
             Value::Array(items) => items.iter_mut().for_each(strip),
             Value::Object(fields) => {
                 fields.remove(".");
+                if fields.contains_key("f:revision") {
+                    fields.remove("f:data");
+                }
                 fields.values_mut().for_each(strip);
             }
             _ => {}
