@@ -49,11 +49,19 @@ pub(super) fn judge(
         return Err(format!("{}: a generation was observed that does not exist yet", name()));
     }
     match (controller(before), controller(after)) {
-        (Some(old), Some(new)) if old != new => {
+        (Some(old), Some(new)) if old != new && !is_claim_handover(change, before, after) => {
             Err(format!("{} was taken from {old} by {new}", name()))
         }
         _ => special(change, before, after).map_err(|what| format!("{}: {what}", name())),
     }
+}
+
+/// Whether a PVC moves between a StatefulSet and the pod that is scaled away, as `whenScaled: Delete` requires.
+fn is_claim_handover(change: &Change<'_>, before: &Value, after: &Value) -> bool {
+    let kinds = [before, after].map(|it| it["metadata"]["ownerReferences"][0]["kind"].as_str());
+    change.key.resource.resource == "persistentvolumeclaims"
+        && kinds.contains(&Some("StatefulSet"))
+        && kinds.contains(&Some("Pod"))
 }
 
 fn created(key: &ObjectKey, objects: &BTreeMap<ObjectKey, Value>) -> Result<(), String> {
