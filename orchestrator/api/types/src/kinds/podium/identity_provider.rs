@@ -155,7 +155,9 @@ pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
 /// Validates a PEM CA bundle.
 pub(super) fn check_ca_bundle(report: &mut Report, path: &Path<'_>, text: &str) {
     match pem::read(text) {
-        Ok(found) if found.is_empty() => report.invalid(path, pem::OMITTED, "must contain at least one PEM certificate"),
+        Ok(found) if found.is_empty() => {
+            report.invalid(path, pem::OMITTED, "must contain at least one PEM certificate");
+        }
         Ok(_) => {}
         Err(error) => report.invalid(path, pem::OMITTED, &error.to_string()),
     }

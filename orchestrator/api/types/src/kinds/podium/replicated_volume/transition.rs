@@ -129,7 +129,10 @@ impl Transition<'_> {
             );
         }
         let stays = new.writer == old.writer && (new.open || !old.open);
-        require(stays || (new.writer.is_none() && !new.open), "can only release the volume by both closing it and clearing the primary")?;
+        require(
+            stays || (new.writer.is_none() && !new.open),
+            "can only release the volume by both closing it and clearing the primary",
+        )?;
         let alone = self.is_alone() && self.old.is_in_sync(self.me);
         require(
             old.open || !new.open || alone,
