@@ -1,5 +1,6 @@
 //! Two-node tests of dual stack, Services, NetworkPolicies, load balancers and the gateway. `podium-e2e traffic` has the longer tests.
 
+mod acme;
 mod dual_stack;
 mod gateway;
 mod load_balancer;
@@ -35,6 +36,7 @@ mod native {
             network_policy::SCENARIOS,
             load_balancer::SCENARIOS,
             gateway::SCENARIOS,
+            acme::SCENARIOS,
         ])
     }
 }

@@ -131,6 +131,11 @@ pub fn static_bash(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/static-bash", &["bash-static"], ("bin/bash-static", "bin/bash"))
 }
 
+/// Test image with busybox and the ACME server Pebble. Not preloaded.
+pub fn pebble(cache: &Path) -> anyhow::Result<Image> {
+    busybox_with(cache, "library/pebble", &["pebble", "libc6"], ("usr/bin/pebble", "bin/pebble"))
+}
+
 /// Benchmark image with busybox and iperf3. Not preloaded.
 pub fn iperf(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/iperf3", &IPERF_PACKAGES, ("usr/bin/iperf3", "usr/bin/iperf3"))
