@@ -66,3 +66,6 @@ pub use resource::Resource;
 pub use selector::{FieldSelector, LabelSelector};
 pub use step::{Propagation, Step};
 pub use time::Now;
+
+/// The CPU architecture of this binary, as Kubernetes names it.
+pub const HOST_ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };

@@ -163,7 +163,7 @@ pub(crate) fn facts(
         kernel_version: line("/proc/sys/kernel/osrelease"),
         boot_id: line("/proc/sys/kernel/random/boot_id"),
         uptime: Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default(),
-        architecture: architecture().to_owned(),
+        architecture: podium_types::HOST_ARCHITECTURE.to_owned(),
         images,
         pressure: pressure(capacity, has_disk_pressure),
     }
@@ -204,15 +204,6 @@ fn print_pool(bytes: u64) -> String {
 
 fn print_cpu(milli: u64) -> String {
     Quantity::from_milli(i64::try_from(milli).unwrap_or(i64::MAX)).to_string()
-}
-
-/// The CPU architecture's `GOARCH` name, which images also use.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 #[cfg(test)]

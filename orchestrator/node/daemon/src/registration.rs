@@ -167,8 +167,8 @@ impl Registration {
         let node = ObjectKey::new(resources::NODES, "", self.name.clone());
         let mut want = self.node(facts, &addresses);
         self.ensure(&node, &want).await?;
-        // Apply taints before the Node becomes Ready and receives pods.
-        self.update_metadata(&node).await?;
+        // Apply labels and taints before the Node becomes Ready and receives pods.
+        self.update_metadata(&node, facts).await?;
         self.keep_times(&node, &mut want).await?;
         self.update_status(&node, want["status"].take()).await?;
         let machine = ObjectKey::new(resources::MACHINES, "", self.name.clone());
@@ -182,8 +182,15 @@ impl Registration {
         self.update_status(&machine, want["status"].take()).await
     }
 
-    async fn update_metadata(&self, key: &ObjectKey) -> Result<(), ApiError> {
+    async fn update_metadata(&self, key: &ObjectKey, facts: &NodeFacts) -> Result<(), ApiError> {
         let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
+        // A separate write, because the API may reject the labels and taints of the machine config.
+        if labels_and_taints::set_platform(&mut node, &facts.architecture) {
+            let step = Step::Update { key: key.clone(), subresource: None, object: node };
+            self.client.call(step).await?;
+            let Some(updated) = self.client.get(key).await? else { return Ok(()) };
+            node = updated;
+        }
         let provided =
             self.in_cloud && cloud_provider::set_provided_ip(&mut node, &self.addresses.borrow());
         let marked = *self.config_committed.borrow() && self.marks.apply(&mut node);

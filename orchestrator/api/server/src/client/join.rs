@@ -157,7 +157,8 @@ impl JoinRequest {
         let mut labels = json!({
             "kubernetes.io/hostname": self.name,
             "kubernetes.io/os": "linux",
-            "kubernetes.io/arch": architecture(),
+            // The node corrects this before it becomes Ready. A 0.1.0 node does not set the label, so it cannot be left out.
+            "kubernetes.io/arch": podium_types::HOST_ARCHITECTURE,
         });
         if self.voter {
             labels["node-role.kubernetes.io/control-plane"] = json!("");
@@ -192,15 +193,6 @@ fn set_spec(machine: &mut Value, field: &str, value: Value) {
 
 fn update(key: &ObjectKey, object: Value) -> Step {
     Step::Update { key: key.clone(), subresource: None, object }
-}
-
-/// Returns the CPU architecture as Kubernetes names it.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 #[cfg(test)]

@@ -44,9 +44,27 @@ impl LabelsAndTaints {
     }
 }
 
+/// Reconciles the OS and architecture labels, as the kubelet does. Returns whether the Node changed.
+pub(super) fn set_platform(node: &mut Value, architecture: &str) -> bool {
+    let labels = object::map_of(&mut node["metadata"]["labels"]);
+    let mut changed = false;
+    for (name, value) in [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture)] {
+        changed |= labels.insert(name.to_owned(), json!(value)).is_none_or(|old| old != value);
+    }
+    changed
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wrong_and_missing_platform_labels_are_corrected() {
+        let mut node = json!({"metadata": {"labels": {"kubernetes.io/arch": "amd64", "a": "b"}}});
+        assert!(set_platform(&mut node, "arm64") && !set_platform(&mut node, "arm64"));
+        let labels = json!({"kubernetes.io/arch": "arm64", "kubernetes.io/os": "linux", "a": "b"});
+        assert_eq!(node["metadata"]["labels"], labels);
+    }
 
     #[test]
     fn own_labels_are_synced_and_foreign_ones_are_kept() {

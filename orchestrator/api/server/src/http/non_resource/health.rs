@@ -20,17 +20,8 @@ pub fn version() -> Value {
     json!({
         "major": "1", "minor": "37", "gitVersion": GIT_VERSION, "gitCommit": "", "gitTreeState": "clean",
         "buildDate": "1970-01-01T00:00:00Z", "goVersion": "none", "compiler": "rustc",
-        "platform": format!("linux/{}", architecture()),
+        "platform": format!("linux/{}", podium_types::HOST_ARCHITECTURE),
     })
-}
-
-/// Returns the CPU architecture as container images name it.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 /// Serves `/livez`, `/readyz`, `/healthz` and their individual checks.
