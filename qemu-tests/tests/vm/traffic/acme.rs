@@ -48,7 +48,8 @@ fn start_pebble(rig: &mut Rig) -> anyhow::Result<CertificateDer<'static>> {
     ]);
     rig.apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
     rig.wait_for_pods("gateway", &["pebble"])?;
-    let management = HttpsClient::new(rig.forward_port(0, MANAGEMENT_PORT)?, &address, &tls.cert.pem())?;
+    let management =
+        HttpsClient::new(rig.forward_port(0, MANAGEMENT_PORT)?, &address, &tls.cert.pem())?;
     rig.until("Pebble's root certificate", |_| {
         Ok(Some(CertificateDer::from_pem_slice(&management.get("/roots/0")?.body)?))
     })
@@ -77,6 +78,9 @@ fn certificate_is_issued(rig: &mut Rig) -> anyhow::Result<()> {
     }
     // The second order uses the stored account and an authorization that is already valid.
     rig.kubectl_in("gateway", &["delete", "secret/shop"])?;
+    // A change of the ConfigMap ends the backoff that follows every order.
+    let patch = r#"--patch={"data": {"email": "other@example.org"}}"#;
+    rig.kubectl_in("kube-system", &["patch", "configmap/gateway-acme", patch])?;
     ensure!(wait_for_certificate(rig)? != first, "the deleted certificate came back");
     rig.visit(1, &root).map(drop)
 }
