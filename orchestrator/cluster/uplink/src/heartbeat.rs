@@ -21,6 +21,7 @@
 mod inbox;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use podium_controllers::node_health::{Heartbeat, PeerTracker, Timings};
 use podium_peer::frame::{self, FrameError};
 use serde::{Deserialize, Serialize};
 use tokio::io::split;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
@@ -216,54 +217,36 @@ pub async fn serve<S: Session>(
     let time_limit = board.timings.alone;
     let limit = if votes { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
-    // Backpressure: stop reading from a node that does not read acknowledgements.
-    let (heard, mut unanswered) = mpsc::channel(1);
-    let (waits, mut waiting) = watch::channel(false);
-    let hear = async {
-        loop {
-            let said: HeartbeatMessage =
-                match frame::receive(&mut incoming, limit, time_limit).await {
-                    Err(FrameError::Closed) => return Ok(()),
-                    heard => heard?,
-                };
-            match said {
-                HeartbeatMessage::V1 { ready, hears } => {
-                    let hears = hears.into_iter().filter(|_| votes);
-                    let hears = hears.map(|(name, age)| (name, Duration::from_millis(age)));
-                    board.heard(Heartbeat { from: node.to_owned(), ready, hears: hears.collect() });
-                    if heard.send(()).await.is_err() {
-                        return Ok(());
-                    }
+    let (mut everywhere, mut is_draining) = (board.progress.everywhere(), false);
+    everywhere.mark_changed();
+    loop {
+        // A partly read frame must survive the other branch.
+        let mut receiving = pin!(frame::receive(&mut incoming, limit, time_limit));
+        let received = loop {
+            tokio::select! {
+                Ok(()) = everywhere.changed(), if is_draining => {
+                    let progress = HeartbeatAck::Services { everywhere: *everywhere.borrow_and_update() };
+                    frame::send(&mut outgoing, &progress, time_limit).await?;
                 }
-                HeartbeatMessage::Services(standing) => {
-                    board.progress.told(node, standing.programmed);
-                    waits.send_replace(standing.waiting > 0);
-                }
+                received = &mut receiving => break received,
             }
+        };
+        match received {
+            Ok(HeartbeatMessage::V1 { ready, hears }) => {
+                let hears = hears.into_iter().filter(|_| votes);
+                let hears = hears.map(|(name, age)| (name, Duration::from_millis(age)));
+                board.heard(Heartbeat { from: node.to_owned(), ready, hears: hears.collect() });
+                // Backpressure: nothing is read from a node that does not read acknowledgements.
+                frame::send(&mut outgoing, &HeartbeatAck::V1, time_limit).await?;
+            }
+            Ok(HeartbeatMessage::Services(status)) => {
+                board.progress.told(node, status.programmed);
+                is_draining = status.waiting > 0;
+            }
+            Err(FrameError::Closed) => return Ok(()),
+            Err(error) => return Err(error),
         }
-    };
-    let answer = async {
-        let mut everywhere = board.progress.everywhere();
-        everywhere.mark_changed();
-        loop {
-            let noted = tokio::select! {
-                Some(()) = unanswered.recv() => HeartbeatAck::V1,
-                everywhere = news(&mut waiting, &mut everywhere) => HeartbeatAck::Services { everywhere },
-            };
-            frame::send(&mut outgoing, &noted, time_limit).await?;
-        }
-    };
-    tokio::select! {
-        ended = hear => ended,
-        ended = answer => ended,
     }
-}
-
-/// Waits until the node has a draining pod and there is new progress. Cancellation-safe. Both senders outlive the session.
-async fn news(waiting: &mut watch::Receiver<bool>, everywhere: &mut watch::Receiver<u64>) -> u64 {
-    let _ = waiting.wait_for(|waits| *waits).await;
-    let _ = everywhere.changed().await;
-    *everywhere.borrow_and_update()
 }
 
 /// The heartbeat sender.

@@ -281,3 +281,14 @@ fn peer_beat_format_matches_its_fixtures() {
         .postcard::<HeartbeatAck>("response")
         .check();
 }
+
+#[tokio::test]
+async fn heartbeat_and_acknowledgement_stay_small() -> Result<(), FrameError> {
+    let hears = ["n1", "n2", "n3"].map(|voter| (voter.to_owned(), Duration::from_millis(900)));
+    let heartbeat = said(Heartbeat { from: "worker".to_owned(), ready: true, hears: hears.into() });
+    let (mut sent, mut received) = (Vec::new(), Vec::new());
+    frame::send(&mut sent, &heartbeat, DEADLINE).await?;
+    frame::send(&mut received, &HeartbeatAck::V1, DEADLINE).await?;
+    assert_eq!((sent.len(), received.len()), (22, 5));
+    Ok(())
+}
