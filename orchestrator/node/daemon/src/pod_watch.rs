@@ -67,6 +67,10 @@ fn change(node: &str, event: &WatchEvent) -> Option<Change> {
 
 /// Decodes a pod, if it is bound to this node.
 fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
+    // A voter sees all pods of the cluster. A substring search is much cheaper than decoding them.
+    if str::from_utf8(&record.value).is_ok_and(|json| !json.contains(&format!("\"{node}\""))) {
+        return None;
+    }
     let mut pod: Pod = match serde_json::from_slice(&record.value) {
         Ok(pod) => pod,
         Err(error) => {
