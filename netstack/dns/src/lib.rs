@@ -21,6 +21,7 @@ mod resolver;
 mod server;
 mod stats;
 mod tcp;
+mod udp;
 mod wire;
 mod zone;
 

@@ -1,5 +1,4 @@
-//! The DNS server's sockets and UDP loop. One task per socket answers local names and cache hits inline, with two system calls per query.
-//! Only forwarded queries spawn a task.
+//! The DNS server's sockets, with one task for each.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,9 +8,8 @@ use rustix::net::sockopt;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
-use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
-use crate::tcp;
-use crate::wire::{DATAGRAM_BYTES, Transport};
+use crate::resolver::DnsResolver;
+use crate::{tcp, udp};
 
 /// The receive buffer size: about 2,500 queries. A dropped query delays its pod by five seconds, and the kernel allocates only what is
 /// used.
@@ -54,33 +52,10 @@ impl Server {
     pub async fn run(self) -> Result<(), ServerError> {
         let mut tasks = JoinSet::new();
         for (socket, listener) in self.sockets {
-            tasks.spawn(serve_udp(Arc::new(socket), self.resolver.clone()));
+            tasks.spawn(udp::serve(Arc::new(socket), self.resolver.clone()));
             tasks.spawn(tcp::serve(listener, self.resolver.clone()));
         }
         let Some(ended) = tasks.join_next().await else { return Ok(()) };
         ended.unwrap_or_else(|error| Err(error.into())).map_err(ServerError::Stopped)
-    }
-}
-
-/// Serves UDP queries. A response that would block is dropped, so that one client cannot delay others.
-async fn serve_udp(socket: Arc<UdpSocket>, resolver: DnsResolver) -> io::Result<()> {
-    let mut message = vec![0; usize::from(DATAGRAM_BYTES)];
-    let mut buffers = QueryBuffers::default();
-    socket.writable().await?;
-    loop {
-        let (length, client) = socket.recv_from(&mut message).await?;
-        match resolver.answer(&message[..length], (client.ip(), Transport::Udp), &mut buffers) {
-            Resolution::Answered => drop(socket.try_send_to(&buffers.out, client)),
-            Resolution::Deferred(later) => {
-                // Hold a weak reference, so that the address is released as soon as the server stops.
-                let socket = Arc::downgrade(&socket);
-                tokio::spawn(async move {
-                    if let Some((answer, socket)) = later.answer().await.zip(socket.upgrade()) {
-                        let _ = socket.try_send_to(&answer, client);
-                    }
-                });
-            }
-            Resolution::Ignored => {}
-        }
     }
 }
