@@ -64,6 +64,7 @@ use crate::status::Status;
 use crate::streams::PodStreams;
 
 use connection::clients::{Clients, MemoryPermit};
+use content::cache::EncodingCache;
 use content::{compress, negotiate};
 use non_resource::{discovery, health, openapi, openid, prometheus, recovery, rotation};
 use priority_and_fairness::FlowController;
@@ -100,6 +101,7 @@ pub struct Server {
     more_metrics: OnceLock<Arc<dyn ExtraMetrics>>,
     meter: Arc<RequestMetrics>,
     clients: Clients,
+    encodings: EncodingCache,
     turns: FlowController,
     /// Set to true to close all watches and log streams.
     closing: watch::Sender<bool>,
@@ -178,6 +180,7 @@ impl Server {
             more_metrics: OnceLock::new(),
             meter: Arc::default(),
             clients,
+            encodings: EncodingCache::default(),
             turns: FlowController::new(limits.seating),
             closing,
         })

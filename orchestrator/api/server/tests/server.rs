@@ -79,6 +79,8 @@ mod panics;
 mod priority_and_fairness;
 #[path = "server/prometheus.rs"]
 mod prometheus;
+#[path = "server/protobuf.rs"]
+mod protobuf;
 #[path = "server/proxy.rs"]
 mod proxy;
 #[path = "server/scheduler.rs"]
@@ -269,8 +271,7 @@ async fn bodies_use_the_negotiated_media_types() {
     assert_eq!((code, headers["content-type"].to_str().ok()), (200, Some("application/yaml")));
     let read: Value = serde_saphyr::from_str(&text).expect("YAML");
     assert_eq!(read["data"], json!({"a": "yes"}));
-    let (code, _, text) =
-        server.get(&one, &[("accept", "application/vnd.kubernetes.protobuf")]).await;
+    let (code, _, text) = server.get(&one, &[("accept", "application/cbor")]).await;
     assert_eq!((code, &parsed(&text)["reason"]), (406, &json!("NotAcceptable")));
     let metadata = ("accept", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1");
     let (_, _, text) = server.get(CONFIG_MAPS, &[metadata]).await;

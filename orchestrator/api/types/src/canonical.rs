@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::object;
 
-pub use fields::{fields, pick};
+pub use fields::{fields, pick, value_length};
 
 /// The bytes to store for an object: canonical, and without its resourceVersion.
 #[must_use]

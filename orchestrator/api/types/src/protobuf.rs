@@ -96,6 +96,18 @@ pub fn packed(bytes: &[u8]) -> impl Iterator<Item = Result<u64, Truncated>> {
 pub struct Message(Vec<u8>);
 
 impl Message {
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
+    /// Returns the encoded size of a field with `length` bytes of content.
+    #[must_use]
+    pub fn field_length(field: u32, length: usize) -> usize {
+        let varint = |number: usize| (number | 1).ilog2() as usize / 7 + 1;
+        varint((field << 3) as usize) + varint(length) + length
+    }
+
     /// A message whose only field is another message.
     #[must_use]
     pub fn of(field: u32, inner: &Self) -> Self {
@@ -118,9 +130,44 @@ impl Message {
 
     /// Adds a string or bytes.
     pub fn bytes(&mut self, field: u32, bytes: &[u8]) {
+        self.header(field, bytes.len());
+        self.raw(bytes);
+    }
+
+    /// Adds the tag and length of a field, which `length` bytes must follow.
+    pub fn header(&mut self, field: u32, length: usize) {
         self.varint(u64::from(field << 3 | 2));
-        self.varint(bytes.len() as u64);
+        self.varint(length as u64);
+    }
+
+    /// Adds bytes that are already encoded.
+    pub fn raw(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
+    }
+
+    /// Starts a nested message. Pass the result to [`Self::close`] after adding its fields.
+    #[must_use]
+    pub(crate) fn open(&mut self, field: u32) -> usize {
+        self.header(field, 0);
+        self.0.len()
+    }
+
+    /// Sets the length of a nested message. One byte is reserved for it, so a longer message moves.
+    pub(crate) fn close(&mut self, start: usize) {
+        let end = self.0.len();
+        let length = end - start;
+        self.0[start - 1] = length as u8;
+        if length >= 0x80 {
+            self.0[start - 1] |= 0x80;
+            self.varint(length as u64 >> 7);
+            let added = self.0.len() - end;
+            self.0[start..].rotate_right(added);
+        }
+    }
+
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
     }
 
     /// Adds a message.

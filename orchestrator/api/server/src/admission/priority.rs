@@ -91,6 +91,7 @@ fn default_class(state: &View) -> Option<Value> {
     let prefix = ObjectKey::prefix(&resources::PRIORITY_CLASSES, None);
     let classes = state
         .range(&prefix)
+        .filter(|record| memchr::memmem::find(&record.value, b"globalDefault").is_some())
         .filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
     let defaults = classes.filter(|class| object::bool_at(class, &["globalDefault"]));
     defaults.min_by_key(|class| object::i64_at(class, &["value"]).unwrap_or_default())

@@ -145,6 +145,11 @@ impl AuditContext {
         self.goes_on || self.answer.is_some()
     }
 
+    /// Returns true if the audit event is to include the response body.
+    pub(crate) fn records_response(&self) -> bool {
+        self.answer.is_some()
+    }
+
     /// Buffers a chunk of the response body.
     pub(crate) fn record_chunk(&mut self, piece: &[u8]) {
         match &mut self.answer {

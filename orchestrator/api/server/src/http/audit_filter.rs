@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE, USER_AGENT};
+use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, Entry, HeaderMap, USER_AGENT};
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt as _;
@@ -18,7 +18,7 @@ use crate::authentication::User;
 
 use super::Server;
 use super::connection::identity::Authenticator;
-use super::content::body;
+use super::content::{body, protobuf};
 use super::response::{Body, Reply};
 use crate::request_info::RequestInfo;
 
@@ -38,6 +38,28 @@ pub(super) fn begin<Content>(
         agent: agent.unwrap_or_default(),
     };
     server.auditor.witness(&origin, asked)
+}
+
+/// Requests JSON in place of protobuf if the audit event includes the response. Clients select their decoder by the Content-Type.
+pub(super) fn request_readable_response(witness: &AuditContext, headers: &mut HeaderMap) {
+    if witness.records_response()
+        && let Entry::Occupied(values) = headers.entry(ACCEPT)
+    {
+        for value in values {
+            let text = value.to_str().unwrap_or_default().to_owned();
+            let entries = text.split(',').map(|entry| {
+                match entry.trim_start().split_at_checked(protobuf::MEDIA_TYPE.len()) {
+                    Some((name, parameters)) if name.eq_ignore_ascii_case(protobuf::MEDIA_TYPE) => {
+                        format!("application/json{parameters}")
+                    }
+                    _ => entry.to_owned(),
+                }
+            });
+            if let Ok(readable) = entries.collect::<Vec<_>>().join(",").parse() {
+                *value = readable;
+            }
+        }
+    }
 }
 
 /// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection ends.

@@ -51,7 +51,7 @@ impl Server {
         let more = listing.remaining.map(|more| {
             format!("the list is truncated: {more} more Trouble objects are not shown")
         });
-        let mut reply = view.list(Arc::clone(&path.resource), listing);
+        let mut reply = view.list(Arc::clone(&path.resource), listing).await?;
         response::warn(&mut reply, more.as_slice());
         Ok(reply)
     }

@@ -21,6 +21,7 @@ use super::content::transform::{Include, View};
 use super::content::{body, negotiate};
 use super::response::{self, Reply};
 use super::route::{ResourcePath, Route};
+use super::streams::websocket;
 use super::watch_memory::WatchMemory;
 use super::{RequestContext, Server, watch_stream};
 
@@ -57,7 +58,7 @@ impl Server {
         view: View,
     ) -> Result<Reply, Status> {
         let asked = version(context)?;
-        let leaderless = match self.read(context, target.clone(), view, asked).await {
+        let leaderless = match self.read(context, target.clone(), view.clone(), asked).await {
             Err(status) if asked.is_none() && status.is_leaderless() => status,
             answer => return answer,
         };
@@ -84,7 +85,7 @@ impl Server {
         }
         let options = ListOptions { resource_version, ..list_options(context)? };
         let listing = self.pipeline.list(context.user, &target, &options).await?;
-        Ok(view.list(Arc::clone(&target.resource), listing))
+        view.list(Arc::clone(&target.resource), listing).await
     }
 
     pub(super) fn view(
@@ -94,9 +95,14 @@ impl Server {
     ) -> Result<View, Status> {
         // Review results have no Table form.
         let question = target.resource.definition.question;
-        let has_rows = matches!(question, None | Some(ReviewKind::Usage | ReviewKind::Trouble));
+        let table = matches!(question, None | Some(ReviewKind::Usage | ReviewKind::Trouble));
+        // A watch over a WebSocket sends text messages.
+        let protobuf =
+            target.kind().schema.has_protobuf() && !websocket::is_requested(context.headers);
         Ok(View {
-            form: negotiate::form(context.headers, has_rows)?,
+            kind: Arc::clone(target.kind()),
+            cache: self.encodings.clone(),
+            form: negotiate::form(context.headers, negotiate::Available { table, protobuf })?,
             include: Include::parse(context.query.get("includeObject"))?,
             now: self.pipeline.now().wall,
         })
@@ -241,7 +247,6 @@ impl Server {
         let wanted = watch_stream::WatchParams {
             memory: WatchMemory::new(context.memory, &self.clients.watches, selector_bytes),
             view,
-            resource: Arc::clone(&collection.resource),
             bookmarks: options.allow_bookmarks,
             timeout: timeout.map_or(watch_stream::DEFAULT_TIMEOUT, Duration::from_secs),
         };

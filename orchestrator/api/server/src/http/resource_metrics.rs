@@ -53,7 +53,7 @@ impl Server {
         }
         let silent: Vec<String> =
             silent.into_iter().take(REPORTED_FAILURES_MAX).map(|it| it.message).collect();
-        let mut reply = view.list(Arc::clone(&path.resource), listing);
+        let mut reply = view.list(Arc::clone(&path.resource), listing).await?;
         response::warn(&mut reply, &silent);
         Ok(reply)
     }

@@ -46,13 +46,18 @@ pub(super) fn json(value: &Value) -> Reply {
 
 /// Builds a response from bytes and a content type.
 pub(super) fn bytes(content_type: HeaderValue, bytes: impl Into<Bytes>) -> Reply {
-    new(200, content_type, whole(bytes))
+    encoded(200, content_type, bytes)
 }
 
-/// Builds a response with the value in the negotiated encoding.
+/// Builds a response with any status code.
+pub(super) fn encoded(code: u16, content_type: HeaderValue, bytes: impl Into<Bytes>) -> Reply {
+    new(code, content_type, whole(bytes))
+}
+
+/// Builds a response with the value in YAML if that was negotiated, and otherwise in JSON.
 pub(super) fn value(code: u16, encoding: Encoding, value: &Value) -> Reply {
     match encoding {
-        Encoding::Json => new(code, JSON, whole(value.to_string())),
+        Encoding::Json | Encoding::Protobuf => new(code, JSON, whole(value.to_string())),
         Encoding::Yaml => match serde_saphyr::to_string(value) {
             Ok(yaml) => new(code, YAML, whole(yaml)),
             Err(error) => status(&Status::internal(error)),
@@ -65,9 +70,12 @@ pub(super) fn json_bytes(code: u16, bytes: Bytes) -> Reply {
     new(code, JSON, whole(bytes))
 }
 
-/// Builds a streamed JSON response.
-pub(super) fn json_stream(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Reply {
-    new(200, JSON, streamed(futures::StreamExt::map(pieces, Ok)))
+/// Builds a streamed response. An error in the stream aborts the connection.
+pub(super) fn stream(
+    content_type: &'static str,
+    pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+) -> Reply {
+    new(200, HeaderValue::from_static(content_type), streamed(pieces))
 }
 
 /// Builds a streamed text response. An error in the stream aborts the connection.

@@ -180,7 +180,7 @@ impl Route {
     }
 
     fn in_group(resources: &Resources, group: &str, version: &str, rest: &[&str]) -> Self {
-        if !resources.group_versions().contains(&(group, version)) {
+        if resources.of_group_version(group, version).next().is_none() {
             return Self::NotFound;
         }
         let find = |resource: &str| resources.find(group, version, resource);

@@ -1,25 +1,27 @@
-//! Watch response streaming: one line of JSON per event.
+//! Watch response streaming: one line of JSON or one protobuf frame per event.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use http::Request;
 use http::request::Parts;
 use http_body_util::BodyStream;
 use hyper::body::Frame;
-use podium_types::Resource;
 use podium_types::time::InstantExt as _;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::host_traits::Clock;
 use crate::pipeline::{WatchEvent, Watcher};
 use crate::status::Status;
 
+use super::content::negotiate::{Encoding, Representation};
+use super::content::protobuf;
 use super::content::transform::View;
 use super::response::{self, Reply};
 use super::streams::websocket;
@@ -29,33 +31,28 @@ use super::watch_memory::WatchMemory;
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// Default watch timeout, which rebalances clients across servers. Kubernetes uses 30 to 60 minutes.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
+/// Events that are already available are sent together, up to this stored size.
+const BATCH_BYTES: usize = 8 * 1024;
 
 /// State of a watch response.
 struct WatchStream {
     watcher: Watcher,
     memory: WatchMemory,
     view: View,
-    resource: Arc<Resource>,
     clock: Arc<dyn Clock>,
     first: bool,
-    /// When the next bookmark is due. `None` unless the client allows bookmarks.
-    next_bookmark: Option<Instant>,
+    allows_bookmarks: bool,
     deadline: Instant,
+    /// Fires at the next bookmark or at the deadline. It is not set again for each event.
+    timer: Pin<Box<Sleep>>,
     closing: watch::Receiver<bool>,
-    state: State,
-}
-
-#[derive(PartialEq)]
-enum State {
-    Running,
-    Ended,
+    has_ended: bool,
 }
 
 /// Options of a watch response.
 pub(super) struct WatchParams {
     pub(super) memory: WatchMemory,
     pub(super) view: View,
-    pub(super) resource: Arc<Resource>,
     pub(super) bookmarks: bool,
     pub(super) timeout: Duration,
 }
@@ -67,20 +64,31 @@ pub(super) fn reply(
     clock: Arc<dyn Clock>,
     closing: watch::Receiver<bool>,
 ) -> Reply {
-    let now = Instant::now();
+    let deadline = Instant::now().saturating_add(wanted.timeout);
+    let content_type = match wanted.view.form.encoding {
+        Encoding::Protobuf => protobuf::WATCH_MEDIA_TYPE,
+        Encoding::Json | Encoding::Yaml => "application/json",
+    };
     let watching = WatchStream {
         watcher,
         memory: wanted.memory,
         view: wanted.view,
-        resource: wanted.resource,
         clock,
         first: true,
-        next_bookmark: wanted.bookmarks.then(|| now.saturating_add(BOOKMARK_EVERY)),
-        deadline: now.saturating_add(wanted.timeout),
+        allows_bookmarks: wanted.bookmarks,
+        deadline,
+        timer: Box::pin(sleep_until(next_wakeup(wanted.bookmarks, deadline))),
         closing,
-        state: State::Running,
+        has_ended: false,
     };
-    response::json_stream(lines(watching))
+    response::stream(content_type, chunks(Box::new(watching)))
+}
+
+fn next_wakeup(allows_bookmarks: bool, deadline: Instant) -> Instant {
+    match allows_bookmarks {
+        true => deadline.min(Instant::now().saturating_add(BOOKMARK_EVERY)),
+        false => deadline,
+    }
 }
 
 /// Serves a watch over a WebSocket, one message per event, for browsers that cannot read a streaming response.
@@ -91,7 +99,7 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     let events = BodyStream::new(watch.into_body());
     crate::panics::spawn(async move {
         match socket.await {
-            Ok(socket) => websocket::send_all(socket, events.filter_map(message)).await,
+            Ok(socket) => websocket::send_all(socket, events.flat_map(messages)).await,
             Err(error) => {
                 tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
             }
@@ -100,96 +108,90 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     Ok(reply)
 }
 
-async fn message(event: io::Result<Frame<Bytes>>) -> Option<Message> {
-    let line = event.ok()?.into_data().ok()?;
-    Some(Message::Text(line.try_into().ok()?))
+fn messages(chunk: io::Result<Frame<Bytes>>) -> impl Stream<Item = Message> {
+    let chunk = chunk.ok().and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+    let lines = chunk.split_inclusive(|byte| *byte == b'\n');
+    let texts = lines.filter_map(|line| chunk.slice_ref(line).try_into().ok());
+    stream::iter(texts.map(Message::Text).collect::<Vec<_>>())
 }
 
-fn lines(watching: WatchStream) -> impl Stream<Item = Bytes> + Send {
+fn chunks(watching: Box<WatchStream>) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::unfold(watching, |mut watching| async move {
-        let line = watching.next().await?;
-        Some((line, watching))
+        let chunk = watching.next().await?;
+        Some((Ok(chunk), watching))
     })
 }
 
 impl WatchStream {
     async fn next(&mut self) -> Option<Bytes> {
-        if self.state == State::Ended {
-            return None;
-        }
-        loop {
-            if Instant::now() >= self.deadline {
-                return self.last();
+        while !self.has_ended {
+            if Instant::now() >= self.deadline || self.watcher.is_over() {
+                self.has_ended = true;
+                return self.bookmark();
             }
             let may_settle = self.memory.is_new() && self.watcher.bookmark().is_some();
             // Events first: a bookmark must not overtake one.
             tokio::select! {
                 biased;
-                event = self.watcher.next() => return match event {
-                    Ok(event) => self.counted(&event).await,
-                    Err(_) if self.watcher.is_over() => self.last(),
-                    Err(status) => Some(self.error(&status)),
+                event = self.watcher.next() => if !self.watcher.is_over() {
+                    return self.batch(event).await;
                 },
-                () = closed(&mut self.closing) => {
-                    self.state = State::Ended;
-                    return None;
-                }
-                () = sleep_until(self.deadline) => return self.last(),
-                () = at(self.next_bookmark) => {
-                    self.next_bookmark = Some(Instant::now().saturating_add(BOOKMARK_EVERY));
-                    if let Some(bookmark) = self.watcher.bookmark() {
-                        return Some(self.line(&bookmark));
+                () = closed(&mut self.closing) => break,
+                () = &mut self.timer => if Instant::now() < self.deadline {
+                    self.timer.as_mut().reset(next_wakeup(self.allows_bookmarks, self.deadline));
+                    if let Some(bookmark) = self.bookmark() {
+                        return Some(bookmark);
                     }
-                }
+                },
                 () = std::future::ready(()), if may_settle => self.memory.mark_idle(),
             }
         }
+        None
     }
 
-    /// Reserves memory for an event and encodes it. Returns `None` if no memory is available; the watch then closes, and the client resumes
-    /// before this event.
-    async fn counted(&mut self, event: &WatchEvent) -> Option<Bytes> {
-        let count = self.memory.reserve(event.object.stored_bytes()).await?;
-        Some(count(self.line(event)))
+    /// Encodes an event together with those that are ready after it. Returns `None` if no memory is available; the watch then closes, and
+    /// the client resumes before these events.
+    async fn batch(&mut self, first: Result<WatchEvent, Status>) -> Option<Bytes> {
+        let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let error = loop {
+            match next {
+                Some(Ok(event)) => {
+                    bytes += event.object.stored_bytes();
+                    events.push(event);
+                }
+                Some(Err(status)) if !self.watcher.is_over() => break Some(Box::new(status)),
+                Some(Err(_)) | None => break None,
+            }
+            next = (bytes < BATCH_BYTES).then(|| self.watcher.next().now_or_never()).flatten();
+        };
+        let account = self.memory.reserve(bytes).await?;
+        Some(account(self.encode(&events, error.as_deref())))
     }
 
-    /// Ends the watch on timeout, with a final bookmark if the client allows one.
-    fn last(&mut self) -> Option<Bytes> {
-        self.state = State::Ended;
-        let bookmark = self.next_bookmark.and_then(|_| self.watcher.bookmark())?;
-        Some(self.line(&bookmark))
+    fn bookmark(&mut self) -> Option<Bytes> {
+        let bookmark = self.watcher.bookmark().filter(|_| self.allows_bookmarks)?;
+        Some(self.encode(&[bookmark], None))
     }
 
-    fn line(&mut self, event: &WatchEvent) -> Bytes {
-        self.view.now = self.clock.now().wall;
-        let object = self.view.event_object(&self.resource, &event.object, self.first);
-        self.first = false;
-        framed(event.kind.as_str(), &object)
+    /// Encodes events, followed by the error that ends the watch, if any.
+    fn encode(&mut self, events: &[WatchEvent], error: Option<&Status>) -> Bytes {
+        if self.view.form.shape == Representation::Table {
+            self.view.now = self.clock.now().wall;
+        }
+        let mut out = Vec::new();
+        let mut push =
+            |event| self.view.push_event(&mut out, event, std::mem::take(&mut self.first));
+        let failure = events.iter().find_map(|event| push(event).err());
+        if let Some(status) = failure.as_ref().or(error) {
+            self.has_ended = true;
+            self.view.push_error(&mut out, status);
+        }
+        out.into()
     }
-
-    fn error(&mut self, status: &Status) -> Bytes {
-        self.state = State::Ended;
-        framed("ERROR", status.to_json().to_string().as_bytes())
-    }
-}
-
-fn framed(kind: &str, object: &[u8]) -> Bytes {
-    let mut line = Vec::with_capacity(object.len() + 40);
-    line.extend_from_slice(format!(r#"{{"type":"{kind}","object":"#).as_bytes());
-    line.extend_from_slice(object);
-    line.extend_from_slice(b"}\n");
-    line.into()
 }
 
 /// Waits until the server closes its streams.
 pub(super) async fn closed(closing: &mut watch::Receiver<bool>) {
     // An error means that the server is gone, which closes its streams too.
     let _ = closing.wait_for(|closing| *closing).await;
-}
-
-async fn at(when: Option<Instant>) {
-    match when {
-        Some(when) => sleep_until(when).await,
-        None => std::future::pending().await,
-    }
 }

@@ -8,6 +8,7 @@
 //! An object's entries are either all compact or all full.
 
 use std::borrow::Cow;
+use std::fmt::Write as _;
 
 use podium_types::resource::ResourceDefinition;
 use podium_types::{Kind, object};
@@ -165,9 +166,10 @@ pub(crate) fn in_full(
     created: &str,
 ) -> Option<String> {
     let entries: Vec<CompactEntry<'_>> = serde_json::from_slice(entries).ok()?;
-    let object = &mut serde_json::Deserializer::from_slice(bytes);
+    let object = &mut serde_json::Deserializer::from_str(str::from_utf8(bytes).ok()?);
     let told = tell(kind, has_status_subresource, ManagerOperation::Written, object).ok()?;
-    let mut text = "[".to_owned();
+    let mut text = String::with_capacity(told.main.len() + told.status.len() + 384);
+    text.push('[');
     for CompactEntry { manager, subresource, time } in &entries {
         let fields = of_part(&told, subresource);
         if fields == "{}" {
@@ -179,9 +181,9 @@ pub(crate) fn in_full(
         let (version, manager) = (kind.api_version(), Value::from(&**manager));
         let time = if time.is_empty() { created } else { &**time };
         let part = if subresource.is_empty() { "" } else { r#""subresource":"status","# };
-        text.push_str(&format!(
+        write!(text,
             r#"{{"apiVersion":"{version}","fieldsType":"FieldsV1","fieldsV1":{fields},"manager":{manager},"operation":"Update",{part}"time":"{time}"}}"#
-        ));
+        ).ok()?;
     }
     text.push(']');
     Some(text)

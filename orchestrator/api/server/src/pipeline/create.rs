@@ -411,8 +411,10 @@ impl Pipeline {
         if self.config.bugs.has(Bug::CreateInTerminatingNamespace) {
             return Ok(None);
         }
-        let namespace = parse(record);
-        if object::deletion_timestamp(&namespace).is_some() {
+        // The search saves parsing almost every Namespace.
+        if memchr::memmem::find(&record.value, b"deletionTimestamp").is_some()
+            && object::deletion_timestamp(&parse(record)).is_some()
+        {
             let names = &target.resource.names;
             return Err(Status::namespace_terminating(names, name, target.namespace));
         }

@@ -7,15 +7,16 @@
 use std::sync::Arc;
 
 use podium_store::{Record, Revision, StoreError, View};
+use podium_types::kind::resources;
 use podium_types::resource::{Action, Verb};
 use podium_types::selector::{FieldSelector, LabelSelector};
-use podium_types::{ObjectKey, Resource};
+use podium_types::{ObjectKey, Resource, canonical};
 use serde_json::Value;
 
 use super::continue_token::ContinueToken;
 use super::{
     ListOptions, Pipeline, ReadOptions, ResourceVersionMatch, ServedObject, Target, scale,
-    served_object,
+    served_object, splice,
 };
 use crate::authentication::User;
 use crate::crd_conversion::is_current;
@@ -84,8 +85,26 @@ impl Selection {
         if self.fields.exact("metadata.name").is_some_and(|wanted| Some(wanted) != name) {
             return false;
         }
-        let object = ServedObject::record(Arc::clone(&self.resource), record.clone()).value();
-        self.labels.matches(&object) && (!fields || self.fields.matches(&object))
+        // Valid labels and node names have no JSON escapes, so they are compared as stored, without parsing the object.
+        if !self.labels.is_everything() {
+            let labels = splice::labels(&record.value).unwrap_or_default();
+            let label =
+                |key: &str| canonical::pick(labels, [key])[0].map(|it| it.trim_matches('"'));
+            if !self.labels.matches_labels(label) {
+                return false;
+            }
+        }
+        if !fields || self.fields.is_empty() {
+            return true;
+        }
+        if *self.resource.stored_as() == resources::PODS
+            && let Some(node) = self.fields.exact("spec.nodeName")
+            && memchr::memmem::find(&record.value, node.as_bytes()).is_none()
+        {
+            return false;
+        }
+        self.fields
+            .matches(&ServedObject::record(Arc::clone(&self.resource), record.clone()).value())
     }
 
     /// Returns the store key prefix to scan.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use podium_store::{Record, Revision};
-use podium_types::{Resource, object};
+use podium_types::{Resource, canonical, object};
 use serde_json::Value;
 
 use super::splice;
@@ -28,7 +28,7 @@ enum Form {
 impl ServedObject {
     /// Wraps a store record, reporting its own revision as the resourceVersion.
     #[must_use]
-    pub(super) fn record(resource: Arc<Resource>, record: Arc<Record>) -> Self {
+    pub(crate) fn record(resource: Arc<Resource>, record: Arc<Record>) -> Self {
         let revision = record.mod_revision;
         Self { resource, form: Form::Stored(record, revision) }
     }
@@ -47,6 +47,14 @@ impl ServedObject {
     #[must_use]
     pub fn resource(&self) -> &Arc<Resource> {
         &self.resource
+    }
+
+    /// Returns the record and the resourceVersion, unless the object was built in memory.
+    pub(crate) fn stored(&self) -> Option<(&Arc<Record>, Revision)> {
+        match &self.form {
+            Form::Stored(record, revision) => Some((record, *revision)),
+            Form::Made(_) => None,
+        }
     }
 
     /// Returns the stored size, or 0 for an object built in memory.
@@ -94,10 +102,10 @@ impl ServedObject {
             return bytes.into();
         }
         let text = match &self.form {
-            Form::Made(value) => value.to_string(),
-            Form::Stored(..) => self.value().to_string(),
+            Form::Made(value) => canonical::encode_value(value),
+            Form::Stored(..) => canonical::encode_value(&self.value()),
         };
-        splice::served(text.as_bytes(), None, &self.resource).map_or(text.into(), Bytes::from)
+        splice::served(&text, None, &self.resource).unwrap_or(text).into()
     }
 
     /// Serializes the object's metadata for clients.

@@ -4,6 +4,7 @@
 //! Doing this by copying bytes keeps large lists and events with many watchers cheap.
 
 use podium_types::Resource;
+use podium_types::canonical::value_length;
 
 use crate::patch::compact_managers;
 
@@ -15,7 +16,7 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
     if let Some(list) = offset_after(bytes, metadata, b"\"managedFields\":")
         && bytes[list..].starts_with(compact_managers::COMPACT_PREFIX)
     {
-        let end = list + length(&bytes[list..])?;
+        let end = list + value_length(&bytes[list..])?;
         let created =
             offset_after(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
                 std::str::from_utf8(bytes[start..].split(|byte| *byte == b'"').next()?).ok()
@@ -23,6 +24,7 @@ pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -
         let (kind, apart) = (&resource.kind, resource.definition.has_status());
         let created = created.unwrap_or_default();
         let managers = compact_managers::in_full(kind, apart, &bytes[list..end], bytes, created)?;
+        out.reserve_exact(bytes.len() - metadata + managers.len());
         out.extend_from_slice(&bytes[metadata..list]);
         out.extend_from_slice(managers.as_bytes());
         rest = end;
@@ -54,60 +56,27 @@ fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)
 /// The top-level `metadata` in the bytes of an object.
 pub(super) fn metadata(bytes: &[u8]) -> Option<&[u8]> {
     let start = offset_after(bytes, 1, b"\"metadata\":")?;
-    bytes.get(start..start + length(&bytes[start..])?)
+    bytes.get(start..start + value_length(&bytes[start..])?)
+}
+
+/// The top-level `metadata.labels` in the bytes of an object.
+pub(super) fn labels(bytes: &[u8]) -> Option<&str> {
+    let start = offset_after(bytes, offset_after(bytes, 1, b"\"metadata\":{")?, b"\"labels\":")?;
+    str::from_utf8(bytes.get(start..start + value_length(&bytes[start..])?)?).ok()
 }
 
 /// Returns the offset just after `field` in the JSON object whose opening brace precedes `start`. `field` consists of the quoted name, the
 /// colon and optionally the start of the value.
 fn offset_after(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
-    let mut depth = 0_usize;
     let mut at = start;
-    while let Some(byte) = bytes.get(at) {
-        match byte {
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth = depth.checked_sub(1)?,
-            b'"' => {
-                // Canonical JSON has no space, so a key follows `{` or `,`, which a value never does outside of lists.
-                let is_key = at > 0 && matches!(bytes[at - 1], b'{' | b',');
-                if depth == 0 && is_key && bytes[at..].starts_with(field) {
-                    return Some(at + field.len());
-                }
-                at = string_end(bytes, at)?;
-            }
-            _ => {}
-        }
-        at += 1;
-    }
-    None
-}
-
-/// Returns the length in bytes of the JSON object or array at the start of `bytes`.
-fn length(bytes: &[u8]) -> Option<usize> {
-    let (mut depth, mut at) = (0_usize, 0);
-    loop {
-        match bytes.get(at)? {
-            b'{' | b'[' => depth += 1,
-            b'}' | b']' => depth = depth.checked_sub(1)?,
-            b'"' => at = string_end(bytes, at)?,
-            _ => {}
-        }
-        at += 1;
-        if depth == 0 {
-            return Some(at);
+    while !bytes.get(at..)?.starts_with(field) {
+        at += value_length(&bytes[at..])? + 1;
+        at += value_length(&bytes[at..])? + 1;
+        if bytes[at - 1] != b',' {
+            return None;
         }
     }
-}
-
-/// The index of the closing quote of the string that begins at `at`.
-fn string_end(bytes: &[u8], at: usize) -> Option<usize> {
-    let mut at = at + 1;
-    loop {
-        match bytes.get(at)? {
-            b'\\' => at += 2,
-            b'"' => return Some(at),
-            _ => at += 1,
-        }
-    }
+    Some(at + field.len())
 }
 
 #[cfg(test)]

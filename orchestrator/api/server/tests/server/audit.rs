@@ -162,7 +162,9 @@ async fn audit_level_selects_the_recorded_objects() {
     let (server, yaml) = (&audited.server, "application/yaml");
     let headers = [("content-type", yaml), ("accept", yaml), ("user-agent", "tool")];
     server.call("POST", CONFIG_MAPS, &headers, "metadata: {name: a}\ndata: {b: c}").await;
-    server.get(&format!("{CONFIG_MAPS}?fieldSelector=metadata.name=a"), &[]).await;
+    server
+        .get(&format!("{CONFIG_MAPS}?fieldSelector=metadata.name=a"), &[protobuf::CLIENT_GO])
+        .await;
     server.call("PATCH", &format!("{CONFIG_MAPS}/a"), &[MERGE], r#"{"data": null}"#).await;
     let large = json!({"metadata": {"name": "a"}, "data": {"b": "c".repeat(300_000)}});
     server.call("PUT", &format!("{CONFIG_MAPS}/a"), &[], &large.to_string()).await;

@@ -7,9 +7,9 @@
 pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = object.strip_prefix('{').unwrap_or_default();
     std::iter::from_fn(move || {
-        let (name, behind) = rest.split_at_checked(length(rest)?)?;
+        let (name, behind) = rest.split_at_checked(value_length(rest.as_bytes())?)?;
         let behind = behind.strip_prefix(':')?;
-        let (value, behind) = behind.split_at_checked(length(behind)?)?;
+        let (value, behind) = behind.split_at_checked(value_length(behind.as_bytes())?)?;
         rest = behind.strip_prefix(',').unwrap_or_default();
         Some((name.strip_prefix('"')?.strip_suffix('"')?, value))
     })
@@ -27,23 +27,25 @@ pub fn pick<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [Option<&'
     values
 }
 
-/// Returns the length of the field name or value at the start of `text`.
-fn length(text: &str) -> Option<usize> {
-    let (mut bytes, mut depth) = (text.bytes().enumerate(), 0_usize);
+/// Returns the length of the field name or value at the start of `json`, which is part of a compact JSON object or array.
+#[must_use]
+pub fn value_length(json: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (0, 0_usize);
     loop {
-        match bytes.next()? {
-            (at, b',' | b':' | b'}') if depth == 0 => return Some(at),
-            (_, b'{' | b'[') => depth += 1,
-            (_, b'}' | b']') => depth = depth.checked_sub(1)?,
-            (_, b'"') => loop {
-                match bytes.next()?.1 {
-                    b'"' => break,
-                    b'\\' => _ = bytes.next(),
-                    _ => {}
+        match json.get(at)? {
+            b',' | b':' | b'}' | b']' if depth == 0 => return (at > 0).then_some(at),
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            b'"' => loop {
+                at += 1 + memchr::memchr2(b'"', b'\\', json.get(at + 1..)?)?;
+                if json[at] == b'"' {
+                    break;
                 }
+                at += 1;
             },
             _ => {}
         }
+        at += 1;
     }
 }
 

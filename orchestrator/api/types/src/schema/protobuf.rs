@@ -8,6 +8,8 @@
 //! - An unknown field has no name, so it is emitted under its number for [`super::check`] to report. Empty ones are skipped, because newer
 //!   clients encode zero values for fields that they do not use.
 
+pub(super) mod write;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -26,7 +28,7 @@ const DEPTH_MAX: usize = 100;
 /// Maximum number of unknown fields reported.
 const UNKNOWN_FIELDS_MAX: usize = 100;
 
-/// A protobuf decoding error.
+/// A protobuf decoding or encoding error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
     /// The body lacks the Kubernetes protobuf prefix.

@@ -98,12 +98,26 @@ pub(crate) struct Type {
     pub(crate) additional: Option<Box<Field>>,
     /// The type's fields, sorted by name.
     fields: Vec<Field>,
+    /// The [`prefix`] of each field's name. Searching these is several times faster than comparing names.
+    prefixes: Vec<u64>,
+}
+
+/// Returns the first eight bytes of a name, as a number with the same sort order.
+fn prefix(name: &str) -> u64 {
+    match name.as_bytes().first_chunk() {
+        Some(bytes) => u64::from_be_bytes(*bytes),
+        None => name
+            .bytes()
+            .enumerate()
+            .fold(0, |all, (at, byte)| all | u64::from(byte) << (56 - 8 * at)),
+    }
 }
 
 impl Type {
     pub(crate) fn new(definition: Name, mut fields: Vec<Field>) -> Self {
         fields.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Self { definition, atomic: false, additional: None, fields }
+        let prefixes = fields.iter().map(|field| prefix(&field.name)).collect();
+        Self { definition, atomic: false, additional: None, fields, prefixes }
     }
 
     /// The unqualified type name, such as `DeploymentSpec`.
@@ -126,8 +140,11 @@ impl Type {
     }
 
     pub(crate) fn field(&self, name: &str) -> Option<&Field> {
-        let at = self.fields.binary_search_by(|field| (*field.name).cmp(name)).ok()?;
-        self.fields.get(at)
+        let wanted = prefix(name);
+        let candidates = self.fields.get(self.prefixes.partition_point(|it| *it < wanted)..)?;
+        candidates.first().filter(|field| field.name == name).or_else(|| {
+            candidates.get(candidates.binary_search_by(|field| (*field.name).cmp(name)).ok()?)
+        })
     }
 }
 

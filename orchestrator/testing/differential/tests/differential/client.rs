@@ -101,7 +101,7 @@ impl Client {
         &self,
         verb: &str,
         path: &str,
-        body: String,
+        body: impl Into<reqwest::Body>,
     ) -> reqwest::Result<Response> {
         let events = verb.strip_prefix("WATCH:").map(|count| count.parse().expect("a count"));
         let (method, header, media_type) = match verb {
@@ -110,6 +110,7 @@ impl Client {
             "STRATEGIC" => ("PATCH", "content-type", "strategic-merge-patch+json"),
             "APPLY" => ("PATCH", "content-type", "apply-patch+yaml"),
             "YAML" => ("POST", "content-type", "yaml"),
+            "PROTOBUF" => ("POST", "content-type", "vnd.kubernetes.protobuf"),
             "TABLE" => ("GET", "accept", "json;as=Table;v=v1;g=meta.k8s.io"),
             "METADATA" => ("GET", "accept", "json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"),
             _ if verb == "SAVE" || events.is_some() => ("GET", "accept", "json"),

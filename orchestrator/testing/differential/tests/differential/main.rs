@@ -13,6 +13,7 @@ mod generate;
 #[path = "../../../../api/server/tests/support/pki.rs"]
 #[allow(dead_code, unreachable_pub, reason = "shared with the API server's tests")]
 mod pki;
+mod protobuf;
 mod report;
 mod scenarios;
 mod schema;
@@ -76,7 +77,9 @@ async fn run(one_in: u64) -> Report {
     let mut cases = generate::cases(&schemas, &scenarios, seed, &is_selected);
     cases.extend(scenarios.cases(&schemas).into_iter().filter(|case| is_selected(&case.name)));
     let mut report = Report::new(differences::load());
+    let mut encoder = protobuf::EncoderCheck::default();
     for case in &cases {
+        encoder.add(&reference.client, case).await;
         let (expected, actual) =
             tokio::join!(reference_responses(&reference.client, case), podium.run(case));
         report.add(case, &expected, &actual);
@@ -85,6 +88,7 @@ async fn run(one_in: u64) -> Report {
         report.write(Path::new(&directory)).expect("the report directory is writable");
     }
     println!("seed {seed}\n{}", report.summary());
+    encoder.assert_agreement();
     report
 }
 

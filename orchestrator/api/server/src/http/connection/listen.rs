@@ -379,7 +379,7 @@ async fn answer(
     server: &Server,
     guest: &Authenticator,
     sender: AuthenticationResult,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> (Reply, Option<MemoryPermit>) {
     let asks = match sender {
         AuthenticationResult::Certain(asks) => asks,
@@ -396,6 +396,9 @@ async fn answer(
     let (asked, user) = (server.asked(&request), asks.is_ok().then_some(&client.user));
     let metered = request_metrics::begin(server, &request, &asked, user);
     let witness = audit_filter::begin(server, &request, &asked, user);
+    if let Some(witness) = &witness {
+        audit_filter::request_readable_response(witness, request.headers_mut());
+    }
     let work = async {
         match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
             Ok(memory) => {

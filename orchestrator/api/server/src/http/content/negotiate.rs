@@ -3,6 +3,7 @@
 use http::HeaderMap;
 use http::header::ACCEPT;
 
+use super::protobuf;
 use crate::status::Status;
 
 /// The representation of an object in a response.
@@ -17,10 +18,12 @@ pub(in crate::http) enum Representation {
 }
 
 /// The serialization format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(in crate::http) enum Encoding {
     Json,
     Yaml,
+    /// Only for full objects of built-in kinds.
+    Protobuf,
 }
 
 /// The negotiated representation and encoding.
@@ -57,16 +60,29 @@ pub(in crate::http) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = Acc
     })
 }
 
-/// Negotiates the format of objects and lists. `has_rows` allows Table output.
+/// The optional formats that a response has.
+#[derive(Clone, Copy, Default)]
+pub(in crate::http) struct Available {
+    pub(in crate::http) table: bool,
+    pub(in crate::http) protobuf: bool,
+}
+
+/// Negotiates the format of objects and lists.
 ///
 /// # Errors
 /// 406 if no accepted format is supported.
-pub(in crate::http) fn form(headers: &HeaderMap, has_rows: bool) -> Result<ResponseFormat, Status> {
+pub(in crate::http) fn form(
+    headers: &HeaderMap,
+    available: Available,
+) -> Result<ResponseFormat, Status> {
     let mut entries = accepted(headers).filter(|entry| !entry.media_type.is_empty()).peekable();
     if entries.peek().is_none() {
         return Ok(ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json });
     }
-    let fits = |form: &ResponseFormat| has_rows || form.shape != Representation::Table;
+    let fits = |form: &ResponseFormat| match (form.encoding, form.shape) {
+        (Encoding::Protobuf, shape) => available.protobuf && shape == Representation::Whole,
+        (_, shape) => available.table || shape != Representation::Table,
+    };
     let found = entries.find_map(|entry| supported(&entry).filter(fits));
     found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
 }
@@ -76,7 +92,7 @@ pub(in crate::http) fn encoding(headers: &HeaderMap) -> Encoding {
     accepted(headers).find_map(|entry| encoding_of(&entry)).unwrap_or(Encoding::Json)
 }
 
-/// Returns the encoding for an Accept entry, if supported.
+/// Returns the text encoding for an Accept entry, if supported.
 pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> {
     match entry.media_type.as_str() {
         "application/json" | "*/*" | "application/*" => Some(Encoding::Json),
@@ -86,7 +102,8 @@ pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> 
 }
 
 fn supported(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
-    let encoding = encoding_of(entry)?;
+    let is_protobuf = entry.media_type == protobuf::MEDIA_TYPE;
+    let encoding = encoding_of(entry).or(is_protobuf.then_some(Encoding::Protobuf))?;
     let meta = entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some("v1");
     let shape = match entry.parameter("as") {
         None => Representation::Whole,
@@ -104,19 +121,21 @@ mod tests {
     use http::HeaderMap;
     use http::header::ACCEPT;
 
-    use super::{Encoding, Representation, ResponseFormat, form};
+    use super::{Available, Encoding, Representation, ResponseFormat, form};
+
+    const TABLE: Available = Available { table: true, protobuf: false };
 
     fn of(accept: &str) -> Result<ResponseFormat, u16> {
         let mut headers = HeaderMap::new();
         headers.insert(ACCEPT, accept.parse().expect("a header"));
-        form(&headers, true).map_err(|status| status.code)
+        form(&headers, TABLE).map_err(|status| status.code)
     }
 
     #[test]
     fn first_supported_media_type_wins() {
         let json = |shape| Ok(ResponseFormat { shape, encoding: Encoding::Json });
         assert_eq!(
-            form(&HeaderMap::new(), true).map_err(|status| status.code),
+            form(&HeaderMap::new(), TABLE).map_err(|status| status.code),
             json(Representation::Whole)
         );
         assert_eq!(of("*/*"), json(Representation::Whole));
@@ -149,7 +168,9 @@ mod tests {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
         let without_rows = |accept: &str| {
             let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
-            form(&headers, false).map(|form| form.shape).map_err(|status| status.code)
+            form(&headers, Available::default())
+                .map(|form| form.shape)
+                .map_err(|status| status.code)
         };
         assert_eq!(without_rows(table), Err(406));
         assert_eq!(without_rows(&format!("{table},application/json")), Ok(Representation::Whole));

@@ -1,23 +1,26 @@
 //! Rendering of objects, lists and watch events as full objects, Tables or PartialObjectMetadata.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::stream;
 use jiff::Timestamp;
-use podium_types::Resource;
 use podium_types::resource::{DefaultRules, Rules};
+use podium_types::{Kind, Resource};
 use serde_json::{Value, json};
 
 use crate::http::response::{self, Reply};
-use crate::pipeline::{Listing, ServedObject};
+use crate::pipeline::{Listing, ServedObject, WatchEvent};
 use crate::status::Status;
 
+use super::cache::{EncodingCache, WhenFull};
 use super::compress::{LargeResponse, THRESHOLD_BYTES};
 use super::negotiate::{Encoding, Representation, ResponseFormat};
+use super::protobuf;
 
 /// Approximate response chunk size. Balances the number of writes against memory per client.
-const CHUNK_BYTES: usize = 32 * 1024;
+pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 
 /// The `includeObject` option of a Table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +44,11 @@ impl Include {
 }
 
 /// Rendering options for one response.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone)]
 pub(in crate::http) struct View {
+    /// The kind of the full objects in the response.
+    pub(in crate::http) kind: Arc<Kind>,
+    pub(in crate::http) cache: EncodingCache,
     pub(in crate::http) form: ResponseFormat,
     pub(in crate::http) include: Include,
     /// Reference time for age columns.
@@ -63,6 +69,9 @@ impl View {
         };
         match self.form.encoding {
             Encoding::Json => response::json_bytes(code, json),
+            Encoding::Protobuf => {
+                protobuf::object(code, &self.kind, &json).unwrap_or_else(|it| response::status(&it))
+            }
             Encoding::Yaml => match serde_json::from_slice(&json) {
                 Ok(value) => response::value(code, Encoding::Yaml, &value),
                 Err(error) => response::status(&Status::internal(error)),
@@ -71,25 +80,28 @@ impl View {
     }
 
     /// Renders a list as a chunked response.
-    pub(in crate::http) fn list(self, resource: Arc<Resource>, listing: Listing) -> Reply {
+    pub(in crate::http) async fn list(
+        self,
+        resource: Arc<Resource>,
+        listing: Listing,
+    ) -> Result<Reply, Status> {
         let bytes: usize = listing.items.iter().map(ServedObject::stored_bytes).sum();
-        let chunks = self.chunks(resource, listing);
-        match self.form.encoding {
-            Encoding::Json => {
-                let mut reply = response::json_stream(stream::iter(chunks));
-                if bytes >= THRESHOLD_BYTES {
-                    reply.extensions_mut().insert(LargeResponse);
-                }
-                reply
-            }
+        let mut reply = match self.form.encoding {
+            Encoding::Json => response::stream(
+                "application/json",
+                stream::iter(self.chunks(resource, listing).map(Ok)),
+            ),
+            Encoding::Protobuf => protobuf::list(&self.kind, listing, self.cache).await?,
             Encoding::Yaml => {
-                let whole: Vec<Bytes> = chunks.collect();
-                match serde_json::from_slice(&whole.concat()) {
-                    Ok(list) => response::value(200, Encoding::Yaml, &list),
-                    Err(error) => response::status(&Status::internal(error)),
-                }
+                let whole: Vec<Bytes> = self.chunks(resource, listing).collect();
+                let list = serde_json::from_slice(&whole.concat()).map_err(Status::internal)?;
+                response::value(200, Encoding::Yaml, &list)
             }
+        };
+        if bytes >= THRESHOLD_BYTES {
+            reply.extensions_mut().insert(LargeResponse);
         }
+        Ok(reply)
     }
 
     fn chunks(
@@ -114,7 +126,7 @@ impl View {
                 if index > 0 {
                     piece.push(b',');
                 }
-                piece.extend_from_slice(&self.item(Some(&resource), &item));
+                piece.extend_from_slice(&self.shared_item(&item, WhenFull::Keep));
             }
             Some(Bytes::from(std::mem::take(&mut piece)))
         })
@@ -156,16 +168,57 @@ impl View {
         }
     }
 
-    /// Renders a watch event's object. `first` marks the first event of a Table watch.
-    pub(in crate::http) fn event_object(
-        &self,
-        resource: &Resource,
-        object: &ServedObject,
-        first: bool,
-    ) -> Bytes {
+    /// Like [`Self::item`], but uses the cache for full objects.
+    fn shared_item(&self, item: &ServedObject, when_full: WhenFull) -> Bytes {
+        let encode = || self.item(Some(item.resource()), item);
         match self.form.shape {
-            Representation::Whole | Representation::Metadata => self.item(Some(resource), object),
-            Representation::Table => self.table_of_one(Some(resource), object, first),
+            Representation::Whole => {
+                let cached = self.cache.get_or_encode(item, Encoding::Json, when_full, || {
+                    Ok::<_, Infallible>(encode())
+                });
+                let Ok(json) = cached;
+                json
+            }
+            Representation::Metadata | Representation::Table => encode(),
+        }
+    }
+
+    /// Appends a watch event. `first` marks the first event of a Table watch.
+    pub(in crate::http) fn push_event(
+        &self,
+        out: &mut Vec<u8>,
+        event: &WatchEvent,
+        first: bool,
+    ) -> Result<(), Status> {
+        let (event_type, object) = (event.kind.as_str(), &event.object);
+        match (self.form.encoding, self.form.shape) {
+            (Encoding::Protobuf, _) => {
+                let encode = || protobuf::message(&self.kind, &object.json());
+                let message = self.cache.get_or_encode(
+                    object,
+                    Encoding::Protobuf,
+                    WhenFull::Clear,
+                    encode,
+                )?;
+                protobuf::push_event(out, event_type, &self.kind, &message);
+            }
+            (_, Representation::Table) => push_line(
+                out,
+                event_type,
+                &self.table_of_one(Some(object.resource()), object, first),
+            ),
+            _ => push_line(out, event_type, &self.shared_item(object, WhenFull::Clear)),
+        }
+        Ok(())
+    }
+
+    /// Appends the ERROR event that ends a watch.
+    pub(in crate::http) fn push_error(&self, out: &mut Vec<u8>, status: &Status) {
+        let (json, kind) = (status.to_json().to_string(), Kind::machinery("Status"));
+        if self.form.encoding != Encoding::Protobuf {
+            push_line(out, "ERROR", json.as_bytes());
+        } else if let Ok(message) = protobuf::message(&kind, json.as_bytes()) {
+            protobuf::push_event(out, "ERROR", &kind, &message);
         }
     }
 
@@ -197,6 +250,13 @@ impl View {
             Include::Object => String::from_utf8_lossy(&object.json()).into_owned(),
         };
         format!(r#"{{"cells":{cells},"object":{object}}}"#)
+    }
+}
+
+fn push_line(out: &mut Vec<u8>, event_type: &str, object: &[u8]) {
+    out.reserve(object.len() + 32);
+    for part in [br#"{"type":""#, event_type.as_bytes(), br#"","object":"#, object, b"}\n"] {
+        out.extend_from_slice(part);
     }
 }
 

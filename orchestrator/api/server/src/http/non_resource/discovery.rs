@@ -115,7 +115,9 @@ impl DiscoveryFormat {
         match found {
             Some(entry) if entry.parameter("as").is_some() => Ok(Self::Aggregated),
             Some(entry) => Ok(Self::Legacy(encoding_of(&entry).unwrap_or(Encoding::Json))),
-            None => Ok(Self::Legacy(negotiate::form(headers, false)?.encoding)),
+            None => Ok(Self::Legacy(
+                negotiate::form(headers, negotiate::Available::default())?.encoding,
+            )),
         }
     }
 }

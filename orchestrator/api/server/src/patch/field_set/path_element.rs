@@ -20,15 +20,21 @@ pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
 
 /// Returns the FieldsV1 path element for a list item whose key values come from `lookup`.
 pub(super) fn keyed<'a>(keys: &'a [ItemKey], lookup: impl Fn(&str) -> Option<&'a Value>) -> String {
-    let mut step = "k:{".to_owned();
+    let mut step = Vec::with_capacity(64);
+    step.extend_from_slice(b"k:{");
     for key in keys {
         if let Some(value) = lookup(&key.name).or(key.default.as_ref()) {
-            let comma = if step.ends_with('{') { "" } else { "," };
-            step.push_str(&format!("{comma}{}:{value}", Value::from(&*key.name)));
+            if !step.ends_with(b"{") {
+                step.push(b',');
+            }
+            // Writing JSON values to a vector does not fail.
+            let _ = serde_json::to_writer(&mut step, &*key.name);
+            step.push(b':');
+            let _ = serde_json::to_writer(&mut step, value);
         }
     }
-    step.push('}');
-    step
+    step.push(b'}');
+    String::from_utf8(step).unwrap_or_default()
 }
 
 /// Parses and normalizes a client-supplied FieldsV1 path element.

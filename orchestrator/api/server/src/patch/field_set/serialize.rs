@@ -63,7 +63,8 @@ pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
     manner: ManagerOperation,
     object: D,
 ) -> Result<SerializedFields, D::Error> {
-    let mut told = SerializedFields { main: "{".to_owned(), status: "{".to_owned() };
+    let mut told =
+        SerializedFields { main: String::with_capacity(1024) + "{", status: "{".to_owned() };
     object.deserialize_map(Object { kind, apart, manner, told: &mut told })?;
     told.main.push('}');
     told.status.push('}');
@@ -311,13 +312,13 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         }
         if let Some(keys) = keys {
             let value = |name: &str| key_values.iter().find(|it| it.0 == name).map(|it| &it.1);
-            let step = Value::from(path_element::keyed(keys, value)).to_string();
+            let step = serde_json::to_string(&path_element::keyed(keys, value)).unwrap_or_default();
             let bare = self.out.len() == open.0 + r#"{".":{}"#.len();
             if bare {
                 self.out.truncate(open.0 + 1);
             }
             self.out.push('}');
-            self.out.insert_str(front, &format!("{step}:"));
+            self.out.insert_str(front, &(step + ":"));
             return Ok(true);
         }
         let is_owned = self.entry || self.manner == ManagerOperation::Applied;

@@ -1,8 +1,9 @@
 mod sample;
 
 use proptest::prelude::*;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::write::{protobuf_envelope, write_protobuf};
 use super::{MAGIC, ProtobufError, read_protobuf};
 use crate::kind::Kind;
 use crate::kinds;
@@ -40,9 +41,46 @@ proptest! {
         for kind in all() {
             let (object, body) = sample(&kind, seed);
             prop_assert_eq!(read_protobuf(&kind, &body), Ok(object.clone()), "{}", kind.name);
+            prop_assert_eq!(round_trip(&kind, &object), Ok(object.clone()), "{}", kind.name);
             prop_assert!(check(&kind, object, FieldValidation::Strict).is_ok(), "{}", kind.name);
         }
     }
+}
+
+fn round_trip(kind: &Kind, object: &Value) -> Result<Value, ProtobufError> {
+    let message = write_protobuf(kind, object.to_string().as_bytes())?;
+    read_protobuf(
+        kind,
+        &[protobuf_envelope(kind.api_version(), &kind.name, message.len()), message].concat(),
+    )
+}
+
+#[test]
+fn encoder_keeps_escapes_long_values_and_early_times() {
+    let kind = &of("Lease").kind;
+    for (length, time) in
+        [(120, "1969-12-31T23:59:59.250000Z"), (20_000, "1970-01-01T00:00:00.000000Z")]
+    {
+        let annotations = json!({"a\"\\": "\n\u{1}é\\", "empty": "", "long": "x".repeat(length)});
+        let lease = json!({"apiVersion": kind.api_version(), "kind": "Lease",
+            "metadata": {"annotations": annotations}, "spec": {"renewTime": time, "leaseTransitions": 0}});
+        assert_eq!(round_trip(kind, &lease), Ok(lease));
+    }
+}
+
+#[test]
+fn encoder_omits_nulls_and_unknown_fields_and_names_a_wrong_type() {
+    let kind = &of("Pod").kind;
+    let pod = json!({"later": [{"a": "]"}], "metadata": {"creationTimestamp": null, "name": "n"}});
+    assert_eq!(
+        round_trip(kind, &pod),
+        Ok(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "n"}}))
+    );
+    let error = round_trip(kind, &json!({"spec": {"priority": "high"}})).expect_err("a string");
+    assert_eq!(
+        error.to_string(),
+        r#"protobuf: the field has the wrong type (in field "spec.priority")"#
+    );
 }
 
 /// A message of fields that hold bytes.

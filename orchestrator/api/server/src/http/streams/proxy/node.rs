@@ -141,10 +141,12 @@ impl Server {
         };
         let listing = self.pipeline.list(&User::system("node-proxy"), &pods, &options).await?;
         let view = View {
+            kind: pods.kind().clone(),
+            cache: self.encodings.clone(),
             form: ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json },
             include: Include::Nothing,
             now: self.pipeline.now().wall,
         };
-        Ok(view.list(pods.resource, listing))
+        view.list(pods.resource, listing).await
     }
 }
