@@ -109,7 +109,7 @@ help:
 	@echo "make check-macos   check that the CLI compiles for macOS"
 	@echo "make differential  compare the API server with kube-apiserver (ONLY=REGEX SEED=$(SEED))"
 	@echo "make campaign      run the extended test suites (MINUTES=$(MINUTES))"
-	@echo "make bench         run the benchmarks of docs/reference/benchmarks.md"
+	@echo "make bench         compare Podium with its peers; see docs/reference/benchmarks.md"
 	@echo "make scale         load-test the control plane with hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
 	@echo "make soak          run three control-plane members under load and faults for two hours"
 	@echo "make sim           replay one simulator seed (SEED=$(SEED) STEPS=$(STEPS))"
@@ -285,7 +285,8 @@ program = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml). Native machines need root; the cache stays the user's.
 e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(AS_ROOT) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
 	--profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' \
-	$(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
+	$(RESTORE_OWNER)
+RESTORE_OWNER = $(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
 NATIVE = binary(=vm) & test(native::)
 
 # The end-to-end tests, on the native provider and in QEMU.
@@ -319,14 +320,12 @@ test-arm64: toolchain-arm64 test-deps image
 check-macos:
 	scripts/check-macos.sh
 
-# Takes about 40 minutes and needs an idle host. PARTS=boot,store selects benchmarks.
-bench: image test-deps
+# Compares Podium with its peers, on an idle host: docs/reference/benchmarks.md. PARTS=api,boot selects benchmarks.
+bench: image test-deps kube-apiserver
 	$(call install,nginx-light wrk dnsperf crun)
-	cargo build $(PROGRAMS) -p podium-sim
-	cargo build --profile $(BUILD_PROFILE) --locked -p podium-qemu-tests -p podium-store -p podium-api -p podium-shim -p podium-gateway -p podium-dns \
-	--example serve --example serve_dns --example serve_routes --bin podium-e2e --example bare_init --example commit_rate --example start_times
-	$(RELEASE)/podium-e2e bench --image $(IMAGE) --programs $(RELEASE) --page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
-	$(if $(EARLIER_API),--earlier-api $(EARLIER_API))
+	cargo build $(PROGRAMS) -p podium-bench -p podium-scale $(if $(findstring losses,$(PARTS)),-p podium-sim)
+	$(SUDO) $(RELEASE)/podium-bench --image $(IMAGE) --programs $(RELEASE) --kubernetes $(REFERENCE)/bin \
+	--page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) $(RESTORE_OWNER)
 
 # Runs the extended suites for MINUTES: docs/internals/extended-suites.md. ONLY=seeds,cuts selects suites.
 campaign: simulator image test-deps

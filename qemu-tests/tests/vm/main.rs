@@ -4,6 +4,7 @@
 //! `make long` and not in `make test`.
 
 mod add_ons;
+mod binary_size;
 mod boot;
 mod boot_slots;
 mod bootstrap;

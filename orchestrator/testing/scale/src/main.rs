@@ -36,7 +36,7 @@ struct Options {
     /// Numbers of store members; each is run with every node count.
     #[arg(long, default_value = "1", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..=7))]
     members: Vec<u8>,
-    /// Scenarios to run, in order. By default all, with `fill` only on the largest cluster.
+    /// Scenarios to run, in order. By default all except `bind` and `busy`, with `fill` only on the largest cluster.
     #[arg(long, value_enum, value_delimiter = ',')]
     stories: Vec<Scenario>,
     /// Number of pods in the scenario `pods`.
@@ -140,8 +140,11 @@ fn tell(options: &Options, size: Size, report: &mut Report) -> anyhow::Result<()
 
 fn stories(options: &Options, size: Size) -> Vec<Scenario> {
     let is_largest = options.nodes.iter().max() == Some(&size.nodes);
-    let all =
-        Scenario::value_variants().iter().filter(|story| is_largest || **story != Scenario::Fill);
+    let all = Scenario::value_variants().iter().filter(|story| match story {
+        Scenario::Bind | Scenario::Busy => false,
+        Scenario::Fill => is_largest,
+        _ => true,
+    });
     let asked =
         if options.stories.is_empty() { all.copied().collect() } else { options.stories.clone() };
     asked.into_iter().filter(|story| !Scenario::FIRST.contains(story)).collect()

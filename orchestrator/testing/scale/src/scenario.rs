@@ -50,6 +50,8 @@ pub(crate) enum Scenario {
     Rest,
     /// A Deployment gets ten pods for each node, up to 30,000.
     Pods,
+    /// A Deployment like that of `pods` is bound to nodes, which do not start it.
+    Bind,
     /// One pod is deleted and replaced; requires `pods`.
     Death,
     /// A Deployment with a pod for each node, to be spread evenly over all.
@@ -68,6 +70,8 @@ pub(crate) enum Scenario {
     Fill,
     /// The cluster idles.
     Idle,
+    /// The cluster idles while another thread keeps a core busy.
+    Busy,
     /// A tenth of the nodes, up to 100, fail, and their pods are rescheduled.
     Rack,
 }
@@ -96,15 +100,17 @@ impl ScenarioRunner {
     /// Runs a scenario. Returns no row if it does not apply.
     pub(crate) fn tell(&mut self, story: Scenario) -> anyhow::Result<Option<Measurement>> {
         let (nodes, living) = (self.cluster.size.nodes, self.cluster.living);
+        let pods = self.pods.unwrap_or((10 * nodes).min(30_000));
         let figures = match story {
             Scenario::Enrol => self.enrol(),
             Scenario::Connect => self.connect(),
             Scenario::Lead => self.lead(),
             Scenario::Rest => self.rest(FIRST_REST),
             Scenario::Pods => {
-                let pods = self.pods.unwrap_or((10 * nodes).min(30_000));
                 self.start(format!("a Deployment of {pods} pods"), pods, vec![plain(WEB, pods)])
             }
+            Scenario::Bind => self.bind(pods),
+            Scenario::Busy => self.busy(),
             Scenario::Death => self.death(),
             Scenario::Spread => {
                 let step = deploy(SPREAD, living, &workload::spread(SPREAD));
@@ -174,6 +180,24 @@ impl ScenarioRunner {
         let figures = watch.stop(format!("idle with {pods} pods"), tenths, CpuTime::default())?;
         self.rest = figures.processor.times(10.0);
         Ok(figures)
+    }
+
+    fn busy(&self) -> anyhow::Result<Measurement> {
+        let mut watch = Stopwatch::start(&self.cluster)?;
+        while watch.elapsed() < 2 * self.idle {
+            std::hint::black_box(());
+        }
+        watch.done()?;
+        let seconds = watch.elapsed().as_secs_f64();
+        watch.stop("a second with one core busy".to_owned(), seconds, self.rest)
+    }
+
+    fn bind(&self, pods: usize) -> anyhow::Result<Measurement> {
+        let watch = Stopwatch::start(&self.cluster)?;
+        self.cluster.call(vec![plain(workload::NEVER_STARTED, pods)], 1)?;
+        let expected = watch.before.nodes.bound + pods;
+        self.cluster.until("the pods are bound", |state| Ok(state.nodes.bound >= expected))?;
+        self.finish(watch, format!("{pods} pods are bound"), pods)
     }
 
     fn deployments(&self, name: &str, count: usize, each: usize) -> anyhow::Result<Measurement> {

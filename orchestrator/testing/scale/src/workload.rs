@@ -5,6 +5,8 @@ use podium_types::kind::resources;
 use serde_json::{Value, json};
 
 pub const NAMESPACE: &str = "default";
+/// The name of a Deployment whose pods the hollow nodes leave Pending.
+pub const NEVER_STARTED: &str = "pending";
 
 /// Creates a Deployment. `rules` adds scheduling constraints to its pod spec.
 #[must_use]

@@ -42,6 +42,9 @@ const TRANSACTIONS_MAX: usize = PODS + 22;
 /// The API call budget. Each pod takes a create, a bind, two Events, and the node's read and status update.
 const CALLS_MAX: usize = 6 * PODS + 11;
 
+/// The heap allocations per pod, with a margin of a tenth.
+const ALLOCATIONS_MAX: u64 = 2700;
+
 /// Counts of API calls and store transactions.
 #[derive(Debug, Default)]
 struct Counts {
@@ -246,7 +249,7 @@ fn pod_startup_stays_within_operation_budget() {
     let mut cluster = Cluster::new();
     *cluster.counts.lock().unwrap() = Counts::default();
     cluster.ask(deploy("web", PODS, &Value::Null));
-    cluster.run();
+    let allocations = allocation_counter::measure(|| cluster.run()).count_total / PODS as u64;
     let running = cluster.pods().iter().filter(|(_, pod)| pod.stage == Stage::Running).count();
     assert_eq!(running, PODS);
     let counts = cluster.counts.lock().unwrap();
@@ -255,4 +258,8 @@ fn pod_startup_stays_within_operation_budget() {
     println!("{counts:#?}");
     assert!(counts.transactions <= TRANSACTIONS_MAX, "the bound is {TRANSACTIONS_MAX}");
     assert!(calls <= CALLS_MAX, "{calls} calls; the bound is {CALLS_MAX}");
+    assert!(
+        allocations <= ALLOCATIONS_MAX,
+        "{allocations} allocations per pod; the bound is {ALLOCATIONS_MAX}"
+    );
 }

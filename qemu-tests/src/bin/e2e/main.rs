@@ -1,9 +1,8 @@
-//! `podium-e2e`: the benchmarks and the end-to-end suites that take too long for CI.
+//! `podium-e2e`: the end-to-end suites that take too long for CI.
 
 mod arm64;
 mod autoscaling;
 mod bare_metal;
-mod bench;
 mod boot_assessment;
 mod campaign;
 mod clients;
@@ -39,8 +38,6 @@ enum Command {
     Autoscaling,
     /// Installation, network boot, Secure Boot and TPM.
     BareMetal(Filter),
-    /// Run the benchmarks.
-    Bench(bench::Arguments),
     /// Rollback from OS versions that fail to boot or to serve.
     BootAssessment(boot_assessment::Arguments),
     /// Run the extended suites in turn for a given time.
@@ -100,7 +97,6 @@ fn main() -> anyhow::Result<()> {
         Command::Arm64(arguments) => arm64::run(&arguments),
         Command::Autoscaling => autoscaling::run(),
         Command::BareMetal(filter) => bare_metal::run(&filter.tests),
-        Command::Bench(arguments) => bench::run(arguments),
         Command::BootAssessment(arguments) => boot_assessment::run(arguments),
         Command::Campaign(arguments) => campaign::run(arguments),
         Command::CaptureFixture(options) => releases::capture::run(&options),

@@ -228,7 +228,9 @@ impl Node {
         if pod.stage == Stage::Running {
             seen.tally.running += 1;
             *seen.running.entry(deployment(&key).to_owned()).or_default() += 1;
-        } else if let Some(key) = ObjectKey::parse(&key) {
+        } else if deployment(&key) != podium_scale::workload::NEVER_STARTED
+            && let Some(key) = ObjectKey::parse(&key)
+        {
             tokio::spawn(Arc::clone(self).answer(key, pod));
         }
     }

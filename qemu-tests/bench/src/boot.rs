@@ -155,7 +155,7 @@ impl BaselineVm {
         let console = bench.folder.join(format!("{name}.log"));
         let initramfs = bench.folder.join(format!("{name}.cpio"));
         let _ = std::fs::remove_file(&console);
-        std::fs::write(&initramfs, archive(&bench.programs.join("examples/bare_init"))?)?;
+        std::fs::write(&initramfs, archive(&bench.programs.join("bare_init"))?)?;
         let line = format!("{} {words}", bench.image.command_line());
         let mut command = Command::new("qemu-system-x86_64");
         command

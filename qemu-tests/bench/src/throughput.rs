@@ -9,11 +9,12 @@ use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use serde_json::Value;
 
 use super::Bench;
+use super::comparison::{Goal, Rounds, Row};
 use super::single_node::LIMIT;
 use super::statistics::{Table, median, spread};
 
 const ROUNDS: usize = 5;
-const SECONDS: &str = "3";
+const SECONDS: &str = "1";
 
 /// A server on the first machine and a client on the second, in both the pod network and the host network.
 const PODS: [(&str, u16, bool); 4] = [
@@ -23,41 +24,52 @@ const PODS: [(&str, u16, bool); 4] = [
     ("host-client", 1, true),
 ];
 
-/// An overlay mode and the config change that selects it.
-type Overlay = (&'static str, fn(&mut Document));
+/// An overlay mode, its goal, and the config change that selects it.
+type Overlay = (&'static str, f64, fn(&mut Document));
 
-pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
-    let overlays: [Overlay; 3] = [
-        ("WireGuard", |config| config.cluster.overlay = Some("wireguard".to_owned())),
-        ("VXLAN", |config| config.cluster.overlay = Some("vxlan".to_owned())),
-        ("routes", |config| config.cluster.overlay = Some("routes".to_owned())),
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+    let overlays: [Overlay; 2] = [
+        ("routes", 0.95, |config| config.cluster.overlay = Some("routes".to_owned())),
+        ("VXLAN", 0.85, |config| config.cluster.overlay = Some("vxlan".to_owned())),
     ];
+    let row = |(name, goal, adjust): Overlay| {
+        let rounds =
+            rounds(&ClusterOptions { adjust, ..bench.native_options("bench-throughput", 2)? })?;
+        Ok(Row::beside(
+            format!("pod to pod, {name}"),
+            "Mbit/s",
+            "host network",
+            &rounds,
+            Goal::AtLeast(goal),
+        ))
+    };
+    overlays.into_iter().map(row).collect()
+}
+
+/// Measures the default overlay in QEMU, because the host's kernel may lack WireGuard.
+pub(crate) fn wireguard(bench: &mut Bench) -> anyhow::Result<String> {
+    let [pods, hosts] = rounds(&bench.options("bench-wireguard", 2)?)?;
     let mut table = Table::new(
         "Pod to pod between two machines, TCP, one stream: Mbit/s, min / **median** / max of five",
-        &["", "pod network", "host network", "ratio of the medians"],
+        &["pod network", "host network", "ratio of the medians"],
     );
-    for (name, adjust) in overlays {
-        let options = ClusterOptions {
-            adjust,
-            ..bench.options(&format!("bench-{}", name.to_lowercase()), 2)?
-        };
-        let mut rig = Rig::boot(&options)?;
-        let (mut pods, mut hosts) = (Vec::new(), Vec::new());
-        prepare(&mut rig)?;
-        for round in 1..=ROUNDS {
-            pods.push(transfer(&rig, "client", "server")?);
-            hosts.push(transfer(&rig, "host-client", "host-server")?);
-            eprintln!(
-                "throughput: {name}, round {round} of {ROUNDS}: {:.0} and {:.0} Mbit/s",
-                median(&pods),
-                median(&hosts)
-            );
-        }
-        rig.cluster.shut_down(LIMIT)?;
-        let ratio = format!("{:.2}", median(&pods) / median(&hosts));
-        table.row(&[name.to_owned(), spread(&pods, 0), spread(&hosts, 0), ratio]);
-    }
+    table.row(&[
+        spread(&pods, 0),
+        spread(&hosts, 0),
+        format!("{:.2}", median(&pods) / median(&hosts)),
+    ]);
     Ok(table.finish())
+}
+
+fn rounds(options: &ClusterOptions) -> anyhow::Result<Rounds> {
+    let (mut rig, [mut pods, mut hosts]) = (Rig::boot(options)?, Rounds::default());
+    prepare(&mut rig)?;
+    for _ in 0..ROUNDS {
+        pods.push(transfer(&rig, "client", "server")?);
+        hosts.push(transfer(&rig, "host-client", "host-server")?);
+    }
+    rig.cluster.shut_down(LIMIT)?;
+    Ok([pods, hosts])
 }
 
 fn prepare(rig: &mut Rig) -> anyhow::Result<()> {

@@ -10,7 +10,8 @@ use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 
 use super::Bench;
-use super::statistics::{Table, median, processor_seconds, spread};
+use super::comparison::{Goal, Rounds, Row};
+use super::statistics::processor_seconds;
 
 const ROUNDS: usize = 5;
 const ROUND: &str = "2s";
@@ -19,35 +20,34 @@ const BACKEND: u16 = 25_480;
 /// HTTP ports of Podium and nginx. TLS uses the next port.
 const PORTS: [u16; 2] = [25_482, 25_484];
 /// Scheme, requested file and file size.
-const LOADS: [(&str, &str, usize); 3] =
-    [("http", "small", 1 << 10), ("https", "small", 1 << 10), ("http", "large", 100 << 10)];
+const LOADS: [(&str, &str, usize); 4] = [
+    ("http", "small", 1 << 10),
+    ("https", "small", 1 << 10),
+    ("http", "large", 100 << 10),
+    ("https", "large", 100 << 10),
+];
 
-pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let folder = tempfile::tempdir()?;
     let [_backend, proxies @ ..] = start(&bench.programs, folder.path())?;
-    let mut table = Table::new(
-        "Gateway: thousands of requests, min / **median** / max of five rounds",
-        &["response", "proxy", "per second", "per CPU-second", "p99, ms"],
-    );
+    let mut rows = Vec::new();
     for (scheme, file, bytes) in LOADS {
-        let mut figures: [[Vec<f64>; 3]; 2] = Default::default();
+        let (mut rates, mut p99) = (Rounds::default(), Rounds::default());
         for _ in 0..ROUNDS {
-            for ((proxy, port), figures) in proxies.iter().zip(PORTS).zip(&mut figures) {
-                let port = port + u16::from(scheme == "https");
-                let found = round(proxy, &format!("{scheme}://localhost:{port}/{file}"))?;
-                figures.iter_mut().zip(found).for_each(|(all, one)| all.push(one));
+            for (side, proxy) in proxies.iter().enumerate() {
+                let port = PORTS[side] + u16::from(scheme == "https");
+                let [rate, latency] = round(proxy, &format!("{scheme}://localhost:{port}/{file}"))?;
+                rates[side].push(rate);
+                p99[side].push(latency);
             }
         }
-        let share = median(&figures[0][1]) / median(&figures[1][1]);
-        for (name, figures) in
-            [format!("Podium, {share:.2} of nginx"), "nginx".into()].into_iter().zip(figures)
-        {
-            let mut cells = vec![format!("{} KiB, {scheme}", bytes >> 10), name];
-            cells.extend(figures.iter().map(|values| spread(values, 1)));
-            table.row(&cells);
-        }
+        let label = format!("gateway, {} KiB, {}", bytes >> 10, scheme.to_uppercase());
+        rows.push(
+            Row::beside(label, "per CPU-second", "nginx", &rates, Goal::AtLeast(1.0))
+                .with_p99(&p99),
+        );
     }
-    Ok(table.finish())
+    Ok(rows)
 }
 
 /// Starts one nginx process, pinned to a CPU, with this `http` block.
@@ -76,7 +76,7 @@ fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
         "open_file_cache max=8; sendfile on; server {{ listen 127.0.0.1:{BACKEND}; root {at}; }}"
     );
     let mut podium = Command::new("taskset");
-    podium.args(["--cpu-list", "0"]).arg(programs.join("examples/serve_routes"));
+    podium.args(["--cpu-list", "0"]).arg(programs.join("serve_routes"));
     podium.args([ours.to_string(), (ours + 1).to_string(), format!("127.0.0.1:{BACKEND}")]);
     podium.args([folder.join("chain"), folder.join("key")]);
     let hosts: Vec<String> = (0..999).map(|number| format!("{number}.example.org")).collect();
@@ -103,8 +103,8 @@ fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
     Ok(servers)
 }
 
-/// Returns thousands of requests per second, the same per proxy CPU-second (the client CPU may be the bottleneck), and p99 latency in ms.
-fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 3]> {
+/// Returns the requests per proxy CPU-second (the client CPU may be the bottleneck), and p99 latency in ms.
+fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 2]> {
     let mut command = Command::new("taskset");
     command.args([
         "--cpu-list",
@@ -132,8 +132,7 @@ fn round(proxy: &Child, url: &str) -> anyhow::Result<[f64; 3]> {
         let (number, unit) = slow.split_at(slow.find(char::is_alphabetic)?);
         let (_, scale) =
             [("us", 0.001), ("ms", 1.0), ("s", 1000.0)].into_iter().find(|it| it.0 == unit)?;
-        let rate: f64 = behind("Requests/sec:")?.parse().ok()?;
-        Some([rate / 1000.0, requests / seconds / 1000.0, number.parse::<f64>().ok()? * scale])
+        Some([requests / seconds, number.parse::<f64>().ok()? * scale])
     };
     read().with_context(|| format!("cannot parse the output of wrk: {said}"))
 }

@@ -59,25 +59,22 @@ pub(crate) fn host(bench: &Bench) -> anyhow::Result<String> {
     let version =
         String::from_utf8_lossy(&version.stdout).lines().next().unwrap_or_default().to_owned();
     Ok(format!(
-        "\nHost: {processors} CPUs ({}), {memory} GiB, Linux {}; {version}, {:?}. Guests: 2 CPUs, \
-         512 MiB unless noted.\n",
+        "\nPodium {}. Host: {processors} CPUs ({}), {memory} GiB, Linux {}.\n{version}, {:?}. Host load before the run: {}.",
+        env!("CARGO_PKG_VERSION"),
         model.map_or("unknown", |(_, model)| model),
         read("/proc/sys/kernel/osrelease").trim(),
         bench.accelerator,
+        load_average(),
     ))
 }
 
-pub(crate) fn load_average() -> String {
+fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().next().unwrap_or("unknown").to_owned()
 }
 
-/// Returns a process's user and system CPU time in seconds (proc(5); ticks are 10 ms regardless of HZ).
+/// Returns a process's user and system CPU time in seconds.
 pub(crate) fn processor_seconds(process: u32) -> anyhow::Result<f64> {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    let after = stat.rsplit_once(')').map_or("", |(_, after)| after);
-    let field = |index: usize| {
-        after.split_whitespace().nth(index).and_then(|text| text.parse::<f64>().ok())
-    };
-    Ok((field(11).unwrap_or_default() + field(12).unwrap_or_default()) / 100.0)
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(process.try_into()?))?;
+    Ok(std::time::Duration::from(clock.now()?).as_secs_f64())
 }

@@ -47,7 +47,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let folder = bench.folder.join("store");
     let (mut ours, mut theirs) = (Results::default(), Results::default());
     for _ in 0..ROUNDS {
-        measure_ours(&bench.programs.join("examples/commit_rate"), &folder, &mut ours)?;
+        measure_ours(&bench.programs.join("commit_rate"), &folder, &mut ours)?;
         for members in MEMBERS {
             measure_etcd(&program, &folder, members, &mut theirs)?;
         }

@@ -1,7 +1,7 @@
 //! Store benchmark on real files: commit throughput for 1 and 3 in-process members with 1 and 64 clients and 1 KiB values, and write
 //! downtime when the leader of 3 is lost.
 //!
-//! Run `cargo run --release -p podium-store --example commit_rate -- [directory] [seconds]`. With COMMIT_RATE_PLAIN set, it prints only
+//! Run `cargo run --release -p podium-bench --bin commit_rate -- [directory] [seconds]`. With COMMIT_RATE_PLAIN set, it prints only
 //! numbers, with times in milliseconds.
 //!
 //! The members share one disk and the same CPUs, as etcd's do in the comparison in docs/reference/benchmarks.md. The network is a function call.

@@ -8,18 +8,18 @@ use podium_local_cluster::{Cluster, ClusterOptions};
 
 use super::Bench;
 use super::boot::{BaselineVm, follow};
+use super::comparison::{Goal, Row};
 use super::single_node::LIMIT;
-use super::statistics::{Table, spread};
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 3;
 /// The minimum supported memory size.
 const MEMORY_MEBIBYTES: u32 = 256;
 
-pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let options = bench.options("bench-forming", 3)?;
     let options = ClusterOptions { memory_mebibytes: MEMORY_MEBIBYTES, ..options };
     let mut cluster = Cluster::prepare(&options)?;
-    let (mut bare, mut first, mut all) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut bare, mut all) = (Vec::new(), Vec::new());
     for round in 1..=ROUNDS {
         eprintln!("forming: round {round} of {ROUNDS}");
         bare.push(boot_bare(bench)?);
@@ -30,15 +30,15 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         cluster.shut_down(LIMIT)?;
         ready.sort_by(f64::total_cmp);
         eprintln!("forming: Ready after {ready:.1?} s");
-        first.extend(ready.first());
         all.extend(ready.last());
     }
-    let mut table = Table::new(
-        "Three blank machines of 256 MiB, one config: seconds from QEMU start, min / **median** / max of five",
-        &["baseline: all three at PID 1", "first Ready", "all three Ready"],
-    );
-    table.row(&[spread(&bare, 1), spread(&first, 1), spread(&all, 1)]);
-    Ok(table.finish())
+    Ok(vec![Row::beside(
+        "three machines Ready (emulated)",
+        "s",
+        "kernels at PID 1",
+        &[all, bare],
+        Goal::AtMost(2.2),
+    )])
 }
 
 /// Seconds until each machine was Ready.

@@ -1,4 +1,4 @@
-//! DNS server benchmark against Knot and Unbound: the same records, pinned to one CPU, queried over loopback by dnsperf on another.
+//! DNS server benchmark against Unbound: the same records, pinned to one CPU, queried over loopback by dnsperf on another.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -12,54 +12,52 @@ use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 
 use super::Bench;
-use super::statistics::{Table, median, processor_seconds, spread};
+use super::comparison::{Goal, Rounds, Row};
+use super::statistics::processor_seconds;
 
-/// The servers and their less common libraries. They are unpacked, because installing them would start services on the host.
-const PACKAGES: &str = "knot libbpf1 libcap-ng0 libdnssec9 libknot13 liblmdb0 liburcu8 libxdp1 libzscanner4 \
-    unbound libevent-2.1-7 libexpat1 libnghttp2-14 libprotobuf-c1 libpython3.11";
+/// Unbound and its less common libraries. They are unpacked, because installing them would start a service on the host.
+const PACKAGES: &str =
+    "unbound libevent-2.1-7 libexpat1 libnghttp2-14 libprotobuf-c1 libpython3.11";
 const ROUNDS: usize = 5;
-const ROUND_SECONDS: &str = "3";
-/// Ports of Podium, Knot and Unbound.
-const PORTS: [u16; 3] = [25_353, 25_354, 25_355];
+const ROUND_SECONDS: &str = "1";
+const SERVICES: u32 = 10_000;
+/// Ports of Podium and Unbound.
+const PORTS: [u16; 2] = [25_353, 25_355];
 const AUTHORITY: &str =
     "cluster.local. 5 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 5";
 
 /// Query mixes: label, query file, and the expected NXDOMAIN fraction.
 const LOADS: [(&str, &str, f64); 2] = [("hits", "hits", 0.0), ("search lists", "searches", 0.75)];
 
-pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
+pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let tree = debian::unpack(&bench.cache, "name-servers", &Vec::from_iter(PACKAGES.split(' ')))?;
     let tree = tree.canonicalize()?;
-    let mut table = Table::new(
-        "DNS: thousands of responses per server CPU-second, min / **median** / max of five rounds",
-        &["Services", "queries", "Podium", "knot", "unbound", "Podium / unbound"],
-    );
-    for services in [1000, 10_000] {
-        let folder = tempfile::tempdir()?;
-        write_files(folder.path(), services)?;
-        let servers = start(&bench.programs, &tree, folder.path())?;
-        for (load, file, absent) in LOADS {
-            let mut rates: [Vec<f64>; 3] = Default::default();
-            for _ in 0..ROUNDS {
-                for ((server, port), rates) in servers.iter().zip(PORTS).zip(&mut rates) {
-                    rates.push(round(server, port, &folder.path().join(file), absent)? / 1000.0);
-                }
+    let folder = tempfile::tempdir()?;
+    write_files(folder.path())?;
+    let (servers, mut rows) = (start(&bench.programs, &tree, folder.path())?, Vec::new());
+    for (load, file, absent) in LOADS {
+        let mut rates = Rounds::default();
+        for _ in 0..ROUNDS {
+            for ((server, port), rates) in servers.iter().zip(PORTS).zip(&mut rates) {
+                rates.push(round(server, port, &folder.path().join(file), absent)?);
             }
-            let share = median(&rates[0]) / median(&rates[2]);
-            let mut cells = vec![services.to_string(), load.to_owned()];
-            cells.extend(rates.iter().map(|rates| spread(rates, 0)));
-            cells.push(format!("{share:.2}"));
-            table.row(&cells);
         }
+        rows.push(Row::beside(
+            format!("DNS, 10,000 Services, {load}"),
+            "per CPU-second",
+            "Unbound",
+            &rates,
+            Goal::AtLeast(1.0),
+        ));
     }
-    Ok(table.finish())
+    Ok(rows)
 }
 
 /// Writes the zone data and query files.
-fn write_files(folder: &Path, services: u32) -> anyhow::Result<()> {
+fn write_files(folder: &Path) -> anyhow::Result<()> {
     let [mut ours, mut hits, mut searches] = [const { String::new() }; 3];
     let mut records = vec![AUTHORITY.to_owned(), "cluster.local. 5 IN NS ns.invalid.".to_owned()];
-    for number in 0..services {
+    for number in 0..SERVICES {
         let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 96, 1, 0).to_bits() + number);
         let (service, namespace) = (format!("service-{number}"), format!("team-{}", number % 100));
         let name = format!("{service}.{namespace}.svc.cluster.local.");
@@ -71,19 +69,14 @@ fn write_files(folder: &Path, services: u32) -> anyhow::Result<()> {
             writeln!(searches, "{name}{end} A\n{name}{end} AAAA")?;
         }
     }
-    let (at, [_, knot_port, unbound_port]) = (folder.display(), PORTS);
-    let knot = format!(
-        "server:\n  listen: 127.0.0.1@{knot_port}\n  rundir: {at}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
-         log:\n  - target: stderr\n    any: error\ndatabase:\n  storage: {at}\nzone:\n  - domain: cluster.local\n    file: {at}/zone\n"
-    );
+    let (at, [_, unbound_port]) = (folder.display(), PORTS);
     let mut unbound = format!(
         "server:\ninterface: 127.0.0.1@{unbound_port}\nnum-threads: 1\nusername: \"\"\nchroot: \"\"\ndirectory: \"{at}\"\npidfile: \"\"\n\
          use-syslog: no\nverbosity: 0\nmodule-config: \"iterator\"\nlocal-zone: \"cluster.local.\" static\n"
     );
     records.iter().try_for_each(|record| writeln!(unbound, "local-data: \"{record}\""))?;
-    let zone = records.join("\n") + "\n";
-    let names = ["services", "hits", "searches", "zone", "knot.conf", "unbound.conf"];
-    for (name, text) in names.into_iter().zip([ours, hits, searches, zone, knot, unbound]) {
+    let names = ["services", "hits", "searches", "unbound.conf"];
+    for (name, text) in names.into_iter().zip([ours, hits, searches, unbound]) {
         std::fs::write(folder.join(name), text)?;
     }
     Ok(())
@@ -98,13 +91,12 @@ fn start(programs: &Path, tree: &Path, folder: &Path) -> anyhow::Result<Vec<Chil
         command.args(["--cpu-list", "0"]).arg(program).env("LD_LIBRARY_PATH", &libraries);
         command
     };
-    let mut ours = pinned(programs.join("examples/serve_dns"));
+    let mut ours = pinned(programs.join("serve_dns"));
+    ours.envs([podium_init::heap::SETTINGS]);
     ours.arg(format!("127.0.0.1:{}", PORTS[0])).stdin(File::open(folder.join("services"))?);
-    let mut knot = pinned(tree.join("usr/sbin/knotd"));
-    knot.arg("-c").arg(folder.join("knot.conf"));
     let mut unbound = pinned(tree.join("usr/sbin/unbound"));
     unbound.args(["-d", "-c"]).arg(folder.join("unbound.conf"));
-    let servers = [ours, knot, unbound].into_iter().map(Child::spawn).collect::<Result<_, _>>()?;
+    let servers = [ours, unbound].into_iter().map(Child::spawn).collect::<Result<_, _>>()?;
     PORTS.into_iter().try_for_each(wait_for_zone)?;
     Ok(servers)
 }

@@ -1,13 +1,18 @@
 //! API server benchmark for custom resources, compared with a built-in kind: 0.5 KB objects, and CRDs as large as those of popular
 //! operators.
 
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
 use podium_client::https::HttpsClient;
+use podium_qemu_tests::scenario::Rig;
 use serde_json::{Map, Value, json};
 
 use super::Bench;
-use super::api::{MANY, config_map, rate, resident, start};
 use super::statistics::{Table, median, spread};
 
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS: usize = 5;
 const CLIENTS: usize = 32;
 const OBJECTS: usize = 6_400;
@@ -38,19 +43,19 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 }
 
 fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
-    let (server, api) =
-        start(&bench.programs.join("examples/serve"), &bench.folder.join("custom"))?;
+    let mut rig = Rig::boot(&bench.native_options("bench-custom", 1)?)?;
+    let (server, api) = (crate::native::node_process(&mut rig, 0)?, rig.cluster.api_of(0)?);
     let kilobytes_each = |name: &str, fields: usize| {
         // The first CRD includes one-time shared costs.
         use_kind(&api, name, fields, None, 1)?;
-        let before = resident(&server)?;
+        let before = resident(server)?;
         (0..DEFINITIONS)
             .try_for_each(|at| use_kind(&api, &format!("{name}{at}"), fields, None, 1).map(drop))?;
-        anyhow::Ok((resident(&server)? - before) * 1024.0 * 1.024 / DEFINITIONS as f64)
+        anyhow::Ok((resident(server)? - before) * 1024.0 * 1.024 / DEFINITIONS as f64)
     };
     let (small, large) = (kilobytes_each("small", 0)?, kilobytes_each("large", FIELDS)?);
     let built_in = rate(&api, CLIENTS, OBJECTS, |at| {
-        ("POST", MANY.to_owned(), config_map(&format!("c{at}")))
+        ("POST", CONFIG_MAPS.to_owned(), config_map(&format!("c{at}")))
     })?;
     let plain = use_kind(&api, "plain", 0, None, OBJECTS)?;
     let ruled = use_kind(&api, "ruled", 0, Some("self.size <= size(self.text)"), OBJECTS)?;
@@ -91,4 +96,40 @@ fn use_kind(
             json!({"metadata": {"name": format!("g{at}")}, "spec": {"text": "x".repeat(500)}}),
         )
     })
+}
+
+fn config_map(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"text": "x".repeat(500)}})
+}
+
+/// Splits the requests among the clients and returns responses per second. A callback builds each request from its index.
+fn rate(
+    api: &HttpsClient,
+    clients: usize,
+    requests: usize,
+    request: impl Fn(usize) -> (&'static str, String, Value) + Copy + Send,
+) -> anyhow::Result<f64> {
+    let sessions =
+        (0..clients).map(|_| api.session_within(REQUEST_TIMEOUT)).collect::<Result<Vec<_>, _>>()?;
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let mut running = Vec::new();
+        for (client, mut session) in sessions.into_iter().enumerate() {
+            running.push(scope.spawn(move || {
+                for (method, path, body) in (client..requests).step_by(clients).map(request) {
+                    let answer = session.request(method, &path, &body)?;
+                    ensure!(answer.status < 300, "{}", String::from_utf8_lossy(&answer.body));
+                }
+                Ok(())
+            }));
+        }
+        running.into_iter().try_for_each(|it| it.join().ok().context("a client has panicked")?)
+    })?;
+    Ok(requests as f64 / began.elapsed().as_secs_f64())
+}
+
+fn resident(server: u32) -> anyhow::Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{server}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix(" kB"));
+    Ok(line.context("no VmRSS")?.trim().parse::<f64>()? / 1024.0)
 }

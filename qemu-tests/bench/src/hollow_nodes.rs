@@ -1,0 +1,112 @@
+//! Control plane benchmarks with hollow nodes, measured by `podium-scale`: scheduling beside Kubernetes, and 10,000 nodes.
+
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::Context as _;
+use serde_json::{Value, json};
+
+use crate::Bench;
+use crate::api::client::{self, Call, JSON, Server};
+use crate::api::objects::{self, Kind};
+use crate::comparison::{Goal, Row};
+use crate::kubernetes::Kubernetes;
+
+const NODES: usize = 1000;
+const PODS: usize = 5000;
+
+/// The rows that `podium-scale` wrote. A run that fails lacks the remaining scenarios.
+struct Report(Vec<Value>);
+
+impl Report {
+    fn run(bench: &Bench, flags: &str) -> anyhow::Result<Self> {
+        let directory = tempfile::tempdir_in(&bench.folder)?;
+        let mut command = Command::new(bench.programs.join("podium-scale"));
+        command.args(flags.split(' ')).args(["--deadline=180", "--folder"]).arg(directory.path());
+        let status =
+            command.arg("--report").arg(directory.path()).stdout(std::io::stderr()).status()?;
+        let rows = std::fs::read(directory.path().join("figures.json"));
+        Ok(Self(serde_json::from_slice(&rows.with_context(|| format!("podium-scale: {status}"))?)?))
+    }
+
+    /// Returns a figure, summed over the components if it is a CPU time.
+    fn get(&self, scenario: &str, field: &str) -> Option<f64> {
+        let value = &self.0.iter().find(|row| row["story"] == scenario)?[field];
+        value.as_f64().or_else(|| value.as_array()?.iter().map(Value::as_f64).sum())
+    }
+}
+
+pub(crate) fn large_cluster(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+    let report = Report::run(bench, "--nodes=10000 --pods=10000 --stories=idle,pods,busy")?;
+    let row = |label, unit, value, bound| {
+        Row::alone(format!("10,000 nodes: {label}"), unit, value, Goal::AtMost(bound))
+    };
+    Ok(vec![
+        row("heartbeats", "% of a core", report.get("idle", "processor"), 15.0),
+        row("a pod until Running", "CPU ms", report.get("pods", "beyond_rest"), 0.6),
+        row("marked down with a core busy", "nodes", report.get("busy", "doubted"), 0.0),
+    ])
+}
+
+pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
+    let report = Report::run(bench, &format!("--nodes={NODES} --pods={PODS} --stories=bind"))?;
+    let figure = |field| report.get("bind", field).context("podium-scale did not bind the pods");
+    let (seconds, cpu) = (figure("wall_seconds")?, figure("processor")? * PODS as f64 / 1e3);
+
+    let mut kubernetes = Kubernetes::start(bench)?;
+    objects::set_up(&kubernetes.kubectl)?;
+    let flags = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0 --kube-api-qps=100000 --kube-api-burst=100000";
+    kubernetes.spawn("kube-scheduler", flags)?;
+    kubernetes.spawn(
+        "kube-controller-manager",
+        &format!("{flags} --controllers=deployment,replicaset"),
+    )?;
+    let [peer_seconds, peer_cpu] = client::block_on(async {
+        let nodes: Vec<_> = (0..NODES).map(|index| post("/api/v1/nodes", &node(index))).collect();
+        client::run(&kubernetes.server.connect(1).await?, 16, &nodes).await?;
+        // One bound pod shows that all components are running.
+        deploy(&kubernetes.server, "listed", 1).await?;
+        deploy(&kubernetes.server, "created", PODS).await
+    })?;
+    let row = |what, unit, ours, theirs| {
+        Row::beside(
+            format!("bind 5,000 Pods on 1,000 nodes, {what}"),
+            unit,
+            "Kubernetes",
+            &[vec![ours], vec![theirs]],
+            Goal::AtMost(0.1),
+        )
+    };
+    Ok(vec![row("time", "s", seconds, peer_seconds), row("CPU", "CPU-seconds", cpu, peer_cpu)])
+}
+
+/// Creates a Deployment, and returns the seconds and CPU-seconds until its pods are bound.
+async fn deploy(server: &Server, namespace: &str, replicas: usize) -> anyhow::Result<[f64; 2]> {
+    let connection = &mut server.connect(1).await?[0];
+    let bound =
+        Kind::Pod.get(namespace, "?watch=1&resourceVersion=0&fieldSelector=spec.nodeName!=");
+    let (watch, labels) = (connection.send(&bound).await?, json!({"app": "web"}));
+    let deployment = json!({"metadata": {"name": "web"}, "spec": {
+        "replicas": replicas, "selector": {"matchLabels": labels},
+        "template": {"metadata": {"labels": labels}, "spec": {"containers": [objects::container()]}},
+    }});
+    let (began, before) = (Instant::now(), server.cpu_seconds()?);
+    connection
+        .call(&post(&format!("/apis/apps/v1/namespaces/{namespace}/deployments"), &deployment))
+        .await?;
+    client::events(watch, replicas).await?;
+    Ok([began.elapsed().as_secs_f64(), server.cpu_seconds()? - before])
+}
+
+fn post(path: &str, object: &Value) -> Call {
+    Call { body: object.to_string().into(), ..Call::get(path, JSON) }
+}
+
+fn node(index: usize) -> Value {
+    let (name, capacity) =
+        (format!("node-{index}"), json!({"cpu": "32", "memory": "64Gi", "pods": "110"}));
+    json!({
+        "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
+        "status": {"capacity": capacity, "allocatable": capacity, "conditions": [{"type": "Ready", "status": "True"}]},
+    })
+}
