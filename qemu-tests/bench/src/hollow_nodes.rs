@@ -1,19 +1,20 @@
 //! Control plane benchmarks with hollow nodes, measured by `podium-scale`: scheduling beside Kubernetes, and 10,000 nodes.
 
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 
 use crate::Bench;
-use crate::api::client::{self, Call, JSON, Server};
-use crate::api::objects::{self, Kind};
+use crate::api::client::{self, Call, JSON};
+use crate::api::objects;
 use crate::comparison::{Goal, Row};
 use crate::kubernetes::Kubernetes;
 
 const NODES: usize = 1000;
 const PODS: usize = 5000;
+const BIND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The rows that `podium-scale` wrote. A run that fails lacks the remaining scenarios.
 struct Report(Vec<Value>);
@@ -56,7 +57,7 @@ pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let mut kubernetes = Kubernetes::start(bench)?;
     objects::set_up(&kubernetes.kubectl)?;
     let flags = "--kubeconfig=kubeconfig --leader-elect=false --secure-port=0 --kube-api-qps=100000 --kube-api-burst=100000";
-    kubernetes.spawn("kube-scheduler", flags)?;
+    kubernetes.spawn("kube-scheduler", &format!("{flags} --v=2"))?;
     kubernetes.spawn(
         "kube-controller-manager",
         &format!("{flags} --controllers=deployment,replicaset"),
@@ -65,8 +66,8 @@ pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         let nodes: Vec<_> = (0..NODES).map(|index| post("/api/v1/nodes", &node(index))).collect();
         client::run(&kubernetes.server.connect(1).await?, 16, &nodes).await?;
         // One bound pod shows that all components are running.
-        deploy(&kubernetes.server, "listed", 1).await?;
-        deploy(&kubernetes.server, "created", PODS).await
+        deploy(&kubernetes, "listed", 1).await?;
+        deploy(&kubernetes, "created", PODS).await
     })?;
     let row = |what, unit, ours, theirs| {
         Row::beside(
@@ -81,20 +82,29 @@ pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Creates a Deployment, and returns the seconds and CPU-seconds until its pods are bound.
-async fn deploy(server: &Server, namespace: &str, replicas: usize) -> anyhow::Result<[f64; 2]> {
+async fn deploy(
+    kubernetes: &Kubernetes,
+    namespace: &str,
+    replicas: usize,
+) -> anyhow::Result<[f64; 2]> {
+    let (server, labels) = (&kubernetes.server, json!({"app": "web"}));
     let connection = &mut server.connect(1).await?[0];
-    let bound =
-        Kind::Pod.get(namespace, "?watch=1&resourceVersion=0&fieldSelector=spec.nodeName!=");
-    let (watch, labels) = (connection.send(&bound).await?, json!({"app": "web"}));
     let deployment = json!({"metadata": {"name": "web"}, "spec": {
         "replicas": replicas, "selector": {"matchLabels": labels},
         "template": {"metadata": {"labels": labels}, "spec": {"containers": [objects::container()]}},
     }});
+    // The scheduler's log is read because kube-apiserver ends a watch of bound pods under this load.
+    let bound =
+        || kubernetes.log().map(|log| log.matches("Successfully bound pod to node").count());
+    let expected = bound()? + replicas;
     let (began, before) = (Instant::now(), server.cpu_seconds()?);
     connection
         .call(&post(&format!("/apis/apps/v1/namespaces/{namespace}/deployments"), &deployment))
         .await?;
-    client::events(watch, replicas).await?;
+    while bound()? < expected {
+        ensure!(began.elapsed() < BIND_TIMEOUT, "kube-scheduler did not bind {replicas} pods");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
     Ok([began.elapsed().as_secs_f64(), server.cpu_seconds()? - before])
 }
 

@@ -58,15 +58,19 @@ impl Kubernetes {
         this.spawn("kube-apiserver", &flags)?;
         let began = Instant::now();
         while this.kubectl.run(&["get", "--raw=/readyz"]).is_err() {
-            let log = this.directory.path().join("log");
             ensure!(
                 began.elapsed() < START_TIMEOUT,
                 "kube-apiserver did not start:\n{}",
-                fs::read_to_string(log)?
+                this.log()?
             );
             std::thread::sleep(Duration::from_millis(500));
         }
         Ok(this)
+    }
+
+    /// Returns the standard error of all components.
+    pub(crate) fn log(&self) -> std::io::Result<String> {
+        Ok(String::from_utf8_lossy(&fs::read(self.directory.path().join("log"))?).into_owned())
     }
 
     /// Starts a component, whose CPU time then counts as the server's. Its working directory has the file `kubeconfig`.

@@ -140,7 +140,8 @@ fn main() -> anyhow::Result<()> {
     let is_named = |name: &str| only.iter().any(|it| it == name);
     let (host, began, mut rows) = (statistics::host(&bench)?, Instant::now(), Vec::new());
     for (name, measure) in COMPARISONS.into_iter().filter(|it| only.is_empty() || is_named(it.0)) {
-        rows.extend(measure(&mut bench).context(name)?);
+        let measured = measure(&mut bench).with_context(|| comparison::table(&rows));
+        rows.extend(measured.with_context(|| format!("{name} failed, after these results"))?);
         eprintln!("{name}: finished after {} s", began.elapsed().as_secs());
     }
     if !rows.is_empty() {
