@@ -3,7 +3,7 @@
 use http_body_util::BodyExt as _;
 use podium_types::Kind;
 use podium_types::protobuf::{Fields, WireValue};
-use podium_types::schema::{protobuf_envelope, read_protobuf};
+use podium_types::schema::{protobuf_envelope, read_protobuf, write_protobuf};
 
 use super::*;
 
@@ -98,4 +98,13 @@ async fn errors_discovery_and_kinds_without_protobuf_use_json() {
         assert_eq!(parsed(&String::from_utf8_lossy(&body))["kind"], kind);
     }
     server.stop().await;
+}
+
+/// An informer lists again only if it can read the 410 that ends its watch.
+#[test]
+fn status_of_an_expired_watch_has_a_protobuf_encoding() {
+    let (kind, status) = (Kind::machinery("Status"), Status::too_old(1, 2).to_json());
+    let message = write_protobuf(&kind, status.to_string().as_bytes()).expect("a message");
+    let body = [protobuf_envelope("v1", "Status", message.len()), message].concat();
+    assert_eq!(read_protobuf(&kind, &body), Ok(status));
 }
