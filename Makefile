@@ -64,11 +64,11 @@ PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
 TEST_PACKAGES = $(RELEASE_PACKAGES) openssl busybox-static cpio docker-registry fdisk iproute2 nftables perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
 
-# Time budget of each stage of `make test`, in seconds, for a cold build on two cores. `lint` builds the tests and `image` builds the
-# product. `unit` runs in parallel with `image`, and `sim` with `e2e`, so the total is 40 minutes.
-BUDGET_lint = 600
-BUDGET_unit = 480
-BUDGET_image = 840
+# Time budget of each stage of `make test`, in seconds, for a cold build on two cores. `lint` builds everything. `image` and `sim` run
+# in parallel with `unit` and `e2e`, so the total is 40 minutes.
+BUDGET_lint = 1140
+BUDGET_unit = 300
+BUDGET_image = 300
 BUDGET_e2e = 960
 BUDGET_sim = 960
 
@@ -89,13 +89,17 @@ TESTS = --workspace --tests --locked --features podium-sim/planted-bugs
 PLANTED = binary(planted) + test(planted::)
 # Tests that are too slow for CI. `make long` runs them.
 LONG = test(extended::)
-# Uses Clippy as the compiler, so that linting and testing share one build.
-CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings__CLIPPY_HACKERY__
+TEST_CARGO = RUSTC_WORKSPACE_WRAPPER=$(abspath scripts/test-compiler.sh) cargo
+NEXTEST = $(TEST_CARGO) nextest run --cargo-profile testing $(TESTS)
+# The binaries of the test build: docs/internals/testing.md.
+TESTING = $(dir $(RELEASE))testing
+test-image vm native: BUILD_PROFILE = testing
+test-image vm native: IMAGE = .podium/test-image
 
 # install: Debian packages. A host that has all of them needs neither root nor a network.
 install = @scripts/check-host.sh packages $(1)
 
-.PHONY: help up down image release test lint lint-scripts native unit kube-apiserver differential update-snapshots sim loss simulator sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage vm-stage spare-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs check-macos test-arm64
+.PHONY: help up down image release test lint lint-scripts native unit kube-apiserver differential update-snapshots sim loss test-build test-image sim-all loss-all planted deny vm long upgrade-test unit-stage image-stage e2e-stage sim-stage bench campaign fuzz scale soak clean build-deps run-deps test-deps programs check-macos test-arm64
 .PHONY: $(foreach arch,$(ALL_ARCHES),programs-$(arch) release-images-$(arch) toolchain-$(arch))
 help:
 	@echo "make up            boot a cluster in QEMU (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 DISK=100G OFFLINE=1)"
@@ -171,7 +175,6 @@ test-deps: run-deps
 test: test-deps
 	@rm -f $(STAGES)
 	$(call stage,lint,$(MAKE) --no-print-directory lint)
-	@$(MAKE) --no-print-directory --jobs=2 unit-stage image-stage
 	@$(MAKE) --no-print-directory --jobs=2 --keep-going e2e-stage sim-stage; code=$$?; cat $(STAGES); exit $$code
 
 # Tests spend much of their time waiting. The CPU-bound stages have no deadlines, so they run alongside at the lowest priority.
@@ -179,19 +182,25 @@ unit-stage:
 	$(call stage,unit,$(MAKE) --no-print-directory unit)
 
 image-stage:
-	$(call stage,image,nice -n 19 $(MAKE) --no-print-directory --jobs=1 image)
+	$(call stage,image,nice -n 19 $(MAKE) --no-print-directory --jobs=1 --assume-old=test-build test-image)
 
-e2e-stage:
+e2e-stage: unit-stage image-stage
 	$(call stage,e2e,$(MAKE) --no-print-directory vm)
 
-sim-stage:
-	$(call stage,sim,nice -n 19 $(MAKE) --no-print-directory --jobs=1 sim-all loss-all planted deny)
+sim-stage: image-stage
+	$(call stage,sim,nice -n 19 $(MAKE) --no-print-directory --jobs=1 --assume-old=test-build sim-all loss-all planted deny)
 
 lint: test-deps lint-scripts
 	cargo fmt --all --check
 	@# A macro declares these modules, so `cargo fmt` does not find them.
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
-	$(CLIPPY) cargo build $(TESTS) --examples
+	@$(MAKE) --no-print-directory test-build
+
+test-build: build-deps
+	$(TEST_CARGO) build --profile testing $(TESTS) --examples $(addprefix --bin ,podium init node shim podium-sim)
+
+test-image: test-build
+	$(call build_image,$(HOST_ARCH)) --allow-newer --out $(IMAGE)
 
 # scripts: extensions, and interpreters in a shebang line. Lists the matching files that .config/lint-exempt.txt does not name.
 scripts = $(filter-out $(shell grep -v ' ' .config/lint-exempt.txt) third_party/%,$(sort $(wildcard $(shell \
@@ -233,8 +242,8 @@ deny:
 
 # Tests that use namespaces and cgroups fail without root. The RAID 1 tests run in `make vm`.
 unit: test-deps kube-apiserver
-	$(AS_ROOT) $(CLIPPY) \
-	cargo nextest run $(TESTS) --no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
+	$(AS_ROOT) $(NEXTEST) \
+	--no-fail-fast -E 'not (package(podium-qemu-tests) + binary_id(podium-disks::mirror) + $(PLANTED) + $(LONG))'
 
 # The reference of the differential test. If it cannot be installed, only that test fails.
 KUBERNETES = 1.34.3
@@ -246,11 +255,11 @@ kube-apiserver:
 differential: test-deps kube-apiserver
 	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
 	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
-	$(CLIPPY) cargo nextest run $(TESTS) --no-capture -E 'package(podium-differential) & $(LONG)'
+	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(LONG)'
 
 # Records additions to the public surface, and generates cli.md and api-differences.md in docs/reference.
 update-snapshots:
-	PODIUM_UPDATE_SNAPSHOTS=1 $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/) + test(=differences::documentation_lists_the_differences)'
+	PODIUM_UPDATE_SNAPSHOTS=1 $(NEXTEST) --no-fail-fast -E 'package(=podium) & test(/^(surface|help)::/) + test(=differences::documentation_lists_the_differences)'
 
 sim:
 	cargo run --release --locked -p podium-sim $(if $(BUG),--features planted-bugs) -- --seed $(SEED) --steps $(STEPS) \
@@ -260,30 +269,26 @@ sim:
 loss:
 	cargo run --release --locked -p podium-sim -- loss --seeds 1 --first $(SEED) $(if $(GUARANTEE),--guarantee $(GUARANTEE))
 
-# Built together with the shipped binaries, which share most of its dependencies.
-simulator: build-deps
-	cargo build $(PROGRAMS) -p podium-sim
-
-sim-all: simulator
-	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
-	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
-	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
-	$(RELEASE)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
+sim-all: test-build
+	$(TESTING)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
+	$(TESTING)/podium-sim run --load tenants --nodes 3 --seeds 2
+	$(TESTING)/podium-sim run --load claims --nodes 3 --seeds 3
+	$(TESTING)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
 
 # Runs every seed against every node-loss guarantee.
-loss-all: simulator
-	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
+loss-all: test-build
+	$(TESTING)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
 
 # Checks that the tests detect every injected bug. Shipped binaries are built without the `planted-bugs` feature.
 planted:
-	$(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast -E '($(PLANTED)) - ($(LONG))'
+	$(NEXTEST) --no-fail-fast -E '($(PLANTED)) - ($(LONG))'
 
 # program: a crate and a test. Prints the path of a test binary that runs in a VM, because the host's kernel may lack features.
-program = $$($(CLIPPY) cargo test $(TESTS) --no-run --message-format json | \
+program = $$($(TEST_CARGO) test --profile testing $(TESTS) --no-run --message-format json | \
 	sed -n '/$(1)/s|.*"executable":"\([^"]*/$(2)-[^"]*\)".*|\1|p')
 
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml). Native machines need root; the cache stays the user's.
-e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(AS_ROOT) $(CLIPPY) cargo nextest run $(TESTS) --no-fail-fast \
+e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(AS_ROOT) $(NEXTEST) --no-fail-fast \
 	--profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' \
 	$(RESTORE_OWNER)
 RESTORE_OWNER = $(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
@@ -299,7 +304,7 @@ native: test-deps
 	$(call e2e,$(NATIVE) - $(LONG))
 
 # The tests that are too slow for CI. The traffic tests also run in QEMU, to cover the image's kernel and WireGuard.
-long: simulator image test-deps kube-apiserver
+long: test-build image test-deps kube-apiserver
 	$(call install,buildah curl mmdebstrap)
 	PODIUM_KILLS=20 $(call e2e,$(LONG) + (binary(=vm) & test(/^process_restart::/)))
 	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
@@ -328,11 +333,11 @@ bench: image test-deps kube-apiserver
 	--page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) $(RESTORE_OWNER)
 
 # Runs the extended suites for MINUTES: docs/internals/extended-suites.md. ONLY=seeds,cuts selects suites.
-campaign: simulator image test-deps
+campaign: test-build image test-deps
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) curl)
 	$(call install,$(BROWSER_PACKAGES))
-	$(CLIPPY) cargo build $(TESTS) --message-format json-render-diagnostics > .podium/artifacts.json
-	PODIUM=$(PODIUM) $(RELEASE)/../debug/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
+	$(TEST_CARGO) build --profile testing $(TESTS) --message-format json-render-diagnostics > .podium/artifacts.json
+	PODIUM=$(PODIUM) $(TESTING)/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(TESTING)/podium-sim \
 	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
 # Fuzzes one parser of untrusted input with libFuzzer for MINUTES. SEED selects the parser and seeds the fuzzer.
@@ -361,4 +366,4 @@ soak: build-deps
 	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 clean:
-	rm -rf .podium/clusters $(foreach arch,$(ALL_ARCHES),$(call image_of,$(arch)))
+	rm -rf .podium/clusters .podium/test-image $(foreach arch,$(ALL_ARCHES),$(call image_of,$(arch)))
