@@ -58,7 +58,9 @@ impl Watch {
         let (stop, most) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, seen) = (Arc::clone(&stop), Arc::clone(&most));
         let thread = std::thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
+            let mut is_last = false;
+            while !is_last {
+                is_last = stopped.load(Ordering::Relaxed);
                 // Some requests fail while machines are down.
                 if let Ok(list) = api.get(PODS).and_then(|answer| answer.json()) {
                     let items = list["items"].as_array().map(Vec::as_slice).unwrap_or_default();
@@ -97,7 +99,8 @@ fn prepare(rig: &mut Rig) -> anyhow::Result<u16> {
 }
 
 fn loses(rig: &mut Rig, lose: &Fault, back: &Fault, lost: u16) -> anyhow::Result<()> {
-    let watch = Watch::start(rig.cluster.api()?);
+    // A request to the lost machine could block the poller for the whole failover.
+    let watch = Watch::start(rig.cluster.api_of(other_than(&[lost])?)?);
     rig.cluster.inject(lose)?;
     let away = Instant::now();
     // The Service keeps the old endpoint until the failure is detected, but only a new replica can respond.
