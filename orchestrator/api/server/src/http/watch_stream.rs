@@ -33,6 +33,27 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Events that are already available are sent together, up to this stored size.
 const BATCH_BYTES: usize = 8 * 1024;
+/// A busy watch collects events for this long, because each send costs a TLS record and a system call.
+const BATCH_DELAY: Duration = Duration::from_millis(4);
+/// A watch is busy if it caught up twice within this time.
+const BUSY_INTERVAL: Duration = Duration::from_millis(15);
+
+/// Decides when a watch sends its next batch. Single events and backlogs are never delayed.
+#[derive(Default)]
+struct Pacer {
+    caught_up: Option<Instant>,
+}
+
+impl Pacer {
+    /// Records a batch, and returns the time before which no other is sent, if any.
+    fn after_batch(&mut self, bytes: usize, now: Instant) -> Option<Instant> {
+        if bytes >= BATCH_BYTES {
+            return None;
+        }
+        let interval = now.duration_since(self.caught_up.replace(now)?);
+        (interval < BUSY_INTERVAL).then(|| now.saturating_add(BATCH_DELAY))
+    }
+}
 
 /// State of a watch response.
 struct WatchStream {
@@ -46,6 +67,8 @@ struct WatchStream {
     /// Fires at the next bookmark or at the deadline. It is not set again for each event.
     timer: Pin<Box<Sleep>>,
     closing: watch::Receiver<bool>,
+    pacer: Pacer,
+    paused_until: Option<Instant>,
     has_ended: bool,
 }
 
@@ -79,6 +102,8 @@ pub(super) fn reply(
         deadline,
         timer: Box::pin(sleep_until(next_wakeup(wanted.bookmarks, deadline))),
         closing,
+        pacer: Pacer::default(),
+        paused_until: None,
         has_ended: false,
     };
     response::stream(content_type, chunks(Box::new(watching)))
@@ -125,6 +150,9 @@ fn chunks(watching: Box<WatchStream>) -> impl Stream<Item = io::Result<Bytes>> +
 impl WatchStream {
     async fn next(&mut self) -> Option<Bytes> {
         while !self.has_ended {
+            if let Some(end) = self.paused_until.take() {
+                sleep_until(end).await;
+            }
             if Instant::now() >= self.deadline || self.watcher.is_over() {
                 self.has_ended = true;
                 return self.bookmark();
@@ -165,6 +193,7 @@ impl WatchStream {
             next = (bytes < BATCH_BYTES).then(|| self.watcher.next().now_or_never()).flatten();
         };
         let account = self.memory.reserve(bytes).await?;
+        self.paused_until = self.pacer.after_batch(bytes, Instant::now());
         Some(account(self.encode(&events, error.as_deref())))
     }
 
@@ -194,4 +223,20 @@ impl WatchStream {
 pub(super) async fn closed(closing: &mut watch::Receiver<bool>) {
     // An error means that the server is gone, which closes its streams too.
     let _ = closing.wait_for(|closing| *closing).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_busy_watch_without_a_backlog_is_delayed() {
+        let (mut pacer, start) = (Pacer::default(), Instant::now());
+        let at = |milliseconds| start + Duration::from_millis(milliseconds);
+        assert_eq!(pacer.after_batch(100, at(0)), None);
+        assert_eq!(pacer.after_batch(100, at(1)), Some(at(5)));
+        assert_eq!(pacer.after_batch(BATCH_BYTES, at(5)), None);
+        assert_eq!(pacer.after_batch(100, at(5)), Some(at(9)));
+        assert_eq!(pacer.after_batch(100, at(100)), None);
+    }
 }
