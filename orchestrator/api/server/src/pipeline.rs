@@ -366,9 +366,10 @@ impl Pipeline {
         names: &GroupResource,
         namespace: &'a str,
     ) -> Result<Target<'a>, Status> {
-        let resources = self.resources();
-        let resource = resources.stored(names).ok_or_else(Status::no_such_resource)?;
-        Ok(Target::collection(Arc::clone(resource), namespace))
+        // Built-in resources do not wait for the registry, which may be parsing a CRD.
+        let built_in = podium_types::kinds::stored(names).cloned();
+        let resource = built_in.or_else(|| self.resources().stored(names).cloned());
+        Ok(Target::collection(resource.ok_or_else(Status::no_such_resource)?, namespace))
     }
 
     pub(crate) fn environment(&self) -> Environment {

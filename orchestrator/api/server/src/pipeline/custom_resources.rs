@@ -48,6 +48,9 @@ impl Pipeline {
     /// Returns the API version in which an object is stored. Internal components use it because they need only metadata, so a namespace can
     /// be emptied even after a conversion webhook is gone.
     pub(super) fn version_of(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
+        if podium_types::kinds::stored(&key.resource).is_some() {
+            return None;
+        }
         let resources = self.resources();
         let kind = resources.custom(&key.resource)?;
         let object = parse(self.store.local().get(&key.storage_key())?);
