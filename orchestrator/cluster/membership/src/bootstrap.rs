@@ -69,7 +69,7 @@ impl Host for NodeHost {
     }
 
     fn initialise<'a>(&'a self, set: &'a MemberSet) -> BoxFuture<'a, Result<(), StoreError>> {
-        Box::pin(self.store.initialise(podium_bootstrap::members(set)))
+        Box::pin(self.store.initialise_together(podium_bootstrap::members(set)))
     }
 }
 

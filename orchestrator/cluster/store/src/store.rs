@@ -130,6 +130,19 @@ impl<R: AsyncRuntime> Store<R> {
         }
     }
 
+    /// Like [`Self::initialise`], but elects the first leader sooner if all voters call it at about the same time.
+    ///
+    /// # Errors
+    /// As [`Self::initialise`].
+    pub async fn initialise_together(&self, members: Vec<Member>) -> Result<(), StoreError> {
+        let is_first = members.iter().all(|member| member.id >= self.core.member());
+        self.initialise(members).await?;
+        if is_first {
+            drop(R::spawn(election_order::resolve_split_vote(Arc::downgrade(&self.core))));
+        }
+        Ok(())
+    }
+
     /// Handles a message from a member that the transport has authenticated.
     pub fn serve(&self, from: MemberId, message: Message) -> BoxFuture<'static, Message> {
         let core = self.core.clone();

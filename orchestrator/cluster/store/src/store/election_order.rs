@@ -33,6 +33,19 @@ pub(super) async fn campaign_in_order<R: AsyncRuntime>(core: Weak<Core<R>>) {
     }
 }
 
+/// Campaigns until term 1 has a leader or is over. Each voter votes for itself when it initialises, so that election usually fails.
+pub(super) async fn resolve_split_vote<R: AsyncRuntime>(core: Weak<Core<R>>) {
+    while let Some(pause) = core.upgrade().map(|core| core.config.timings.heartbeat) {
+        R::sleep(pause).await;
+        let undecided =
+            core.upgrade().filter(|core| core.ballot().term <= 1 && core.leader().is_none());
+        let Some(core) = undecided else { return };
+        if core.raft.trigger().elect(true).await.is_err() {
+            return;
+        }
+    }
+}
+
 impl<R: AsyncRuntime> Core<R> {
     /// Records contact with the leader.
     pub(super) fn record_leader_contact(&self) {

@@ -280,6 +280,24 @@ async fn leadership_can_be_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn split_first_election_ends_without_an_election_timeout() {
+    let (network, disks, stores, log) = Default::default();
+    let mut cluster = Cluster { network, disks, stores, log };
+    for id in (1..=3).map(MemberId) {
+        let mut config = config(id);
+        config.timings.election_min = TIMEOUT * 10;
+        config.timings.election_max = TIMEOUT * 20;
+        cluster.open_as(config).await.unwrap();
+        cluster.network.cut(id);
+    }
+    for store in cluster.stores.values() {
+        store.initialise_together((1..=3).map(member).collect()).await.unwrap();
+    }
+    cluster.network.heal();
+    assert_eq!(cluster.leader().await.status().member, MemberId(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_initialise_is_rejected() {
     let cluster = Cluster::start(1, LogLimits::default()).await;
     let again = cluster.leader().await.initialise(vec![member(1)]).await.unwrap_err();

@@ -38,6 +38,6 @@ impl Host for SimHost {
         if let Err(what) = self.cluster.census().makes(self.node, set) {
             self.cluster.ledger().accuse(Violation::Rule(what));
         }
-        Box::pin(self.store.initialise(podium_bootstrap::members(set)))
+        Box::pin(self.store.initialise_together(podium_bootstrap::members(set)))
     }
 }
