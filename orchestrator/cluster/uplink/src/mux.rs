@@ -19,11 +19,14 @@ use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use futures::task::AtomicWaker;
 use podium_api::node_watch::NodeDetail;
 use podium_peer::Protocol;
 use tokio::io::ReadBuf;
@@ -146,13 +149,35 @@ async fn carry<F: Future<Output = ()>>(
 ) -> io::Result<()> {
     let mut carrier = MuxDriver { session, lanes: MuxStreams::default() };
     let mut served = FuturesUnordered::new();
+    let streams = Arc::new(StreamWaker::default());
+    let waker = Waker::from(Arc::clone(&streams));
     poll_fn(move |context| {
+        streams.task.register(context.waker());
+        streams.is_due.store(true, Ordering::SeqCst);
         carrier.receive(context, &mut |purpose, lane| served.push(serve(purpose, lane)))?;
-        while let Poll::Ready(Some(())) = served.poll_next_unpin(context) {}
+        // The swap makes visible what preceded a suppressed wakeup on another thread.
+        streams.is_due.swap(false, Ordering::SeqCst);
+        while let Poll::Ready(Some(())) = served.poll_next_unpin(&mut Context::from_waker(&waker)) {
+        }
         carrier.send(context)?;
         Poll::Pending
     })
     .await
+}
+
+/// Wakes a connection's task, unless it is about to poll its streams. Otherwise each message would schedule the task a second time.
+#[derive(Default)]
+struct StreamWaker {
+    task: AtomicWaker,
+    is_due: AtomicBool,
+}
+
+impl Wake for StreamWaker {
+    fn wake(self: Arc<Self>) {
+        if !self.is_due.swap(true, Ordering::SeqCst) {
+            self.task.wake();
+        }
+    }
 }
 
 /// Moves bytes between a connection and its streams. Dropping it closes the streams.
@@ -162,12 +187,13 @@ struct MuxDriver<S> {
 }
 
 impl<S: Session> MuxDriver<S> {
-    /// Reads all available data.
+    /// Reads all available data. [`Self::send`] must follow in the same poll.
     fn receive(
         &mut self,
         context: &mut Context<'_>,
         opened: &mut impl FnMut(SessionKind, MuxStream),
     ) -> io::Result<()> {
+        self.lanes.suspend_wakeups();
         let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
         loop {
             let mut bytes = ReadBuf::uninit(&mut buffer);

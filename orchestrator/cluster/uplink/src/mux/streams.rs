@@ -101,6 +101,11 @@ impl MuxStreams {
         Ok(opened.into_iter().map(lane).collect())
     }
 
+    /// Stops new output from waking the connection's task, until the next [`Self::poll_send`].
+    pub(super) fn suspend_wakeups(&self) {
+        self.lock().carrier = None;
+    }
+
     /// Writes the buffered output to the connection. Ready once the buffer is empty; the task is woken when there is more.
     pub(super) fn poll_send(
         &self,

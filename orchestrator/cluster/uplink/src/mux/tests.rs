@@ -14,13 +14,15 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// A voter that echoes call streams and never reads heartbeat streams.
 fn echo(session: DuplexStream) -> JoinHandle<io::Result<()>> {
-    tokio::spawn(carry(session, |purpose, lane| async move {
-        let (mut incoming, mut outgoing) = split(lane);
-        match purpose {
-            SessionKind::Calls => drop(tokio::io::copy(&mut incoming, &mut outgoing).await),
-            SessionKind::Beats => std::future::pending().await,
-        }
-    }))
+    tokio::spawn(carry(session, echo_stream))
+}
+
+async fn echo_stream(purpose: SessionKind, stream: MuxStream) {
+    let (mut incoming, mut outgoing) = split(stream);
+    match purpose {
+        SessionKind::Calls => drop(tokio::io::copy(&mut incoming, &mut outgoing).await),
+        SessionKind::Beats => std::future::pending().await,
+    }
 }
 
 async fn repeats(lane: &mut Box<dyn Session>, sent: &[u8]) {
@@ -130,4 +132,22 @@ async fn unresponsive_connection_is_replaced() {
     trunks.open(&[1], SessionKind::Beats).await.expect("a session");
     assert_eq!(board.ends.lock().expect("it").len(), 2);
     assert_eq!(timeout(LIMIT, first.read(&mut [0])).await.expect("in time").expect("the end"), 0);
+}
+
+#[tokio::test]
+async fn message_and_its_response_take_one_poll_of_the_voter() {
+    let ((here, there), polls) = (duplex(1000), Arc::new(Mutex::new(0)));
+    let (mut voter, counted) = (Box::pin(carry(there, echo_stream)), Arc::clone(&polls));
+    tokio::spawn(poll_fn(move |context| {
+        *counted.lock().expect("the count") += 1;
+        voter.as_mut().poll(context)
+    }));
+    let connection = MuxConnection::start(here);
+    let _idle = connection.open(SessionKind::Beats).expect("a stream");
+    let mut stream = connection.open(SessionKind::Calls).expect("a stream");
+    for _ in 0..100 {
+        repeats(&mut stream, b"ping").await;
+    }
+    // Opening the streams takes a few more.
+    assert!(*polls.lock().expect("the count") <= 105, "{polls:?}");
 }

@@ -35,7 +35,11 @@ impl PeerTracker {
 
     /// Records a peer's heartbeat or heartbeat response.
     pub fn hear(&mut self, from: &str, now: Duration) {
-        self.heard.insert(from.to_owned(), now);
+        if let Some(last) = self.heard.get_mut(from) {
+            *last = now;
+        } else {
+            self.heard.insert(from.to_owned(), now);
+        }
     }
 
     /// Builds the next heartbeat. One that is more than [`Timings::stall`] late lists no peers, because this node was paused and its
