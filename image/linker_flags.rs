@@ -1,4 +1,4 @@
-//! Linker flags for `node`. The binary is in the initramfs, so its size costs memory on every machine.
+//! Build script of `init`, `node` and `shim`. They are in the initramfs, so their size costs memory on every machine.
 
 fn main() {
     // Rust links with LLD only for this target. GNU ld for arm64 has neither option.
@@ -8,5 +8,6 @@ fn main() {
         // Packed relocations keep ASLR and take a fiftieth of the space.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
-    println!("cargo::rerun-if-changed=build.rs");
+    // Without such a line, Cargo runs this script again after any change to the package.
+    println!("cargo::rerun-if-env-changed=TARGET");
 }
