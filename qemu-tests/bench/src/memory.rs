@@ -88,8 +88,7 @@ fn sample(text: &str) -> BTreeMap<&'static str, f64> {
             ("init", "1") => "`init`",
             ("init", _) => "`init net` and `init record`",
             ("node", _) => "`node`",
-            // libcontainer runs from a sealed copy of the binary, which the kernel names `exe`.
-            ("shim" | "exe", _) => SHIM,
+            ("shim", _) => SHIM,
             (OWN, _) => OWN,
             ("MemTotal", _) => "total",
             ("MemAvailable", _) => "available",

@@ -213,7 +213,7 @@ fn a_pod_without_its_shim_is_killed_whole_and_started_again(rig: &mut Rig) -> an
     // Two shells and three sleeps.
     let members = processes(rig, &["sleep 200000"])?;
     ensure!(members.len() == 5, "{members:?}");
-    let shim = processes(rig, &["--serve", &uid])?;
+    let shim = processes(rig, &["--dir", &uid])?;
     ensure!(shim.len() == 1, "{shim:?}");
     for process in &shim {
         kill(rig, &["kill", "-9", process])?;

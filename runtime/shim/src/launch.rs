@@ -1,12 +1,11 @@
-//! Shim startup. `shim --dir <dir>` re-executes itself as the server and exits when that is ready. PID 1 adopts the server, so it survives
-//! the agent.
+//! Shim startup. `shim --dir <dir>` forks the server and exits when that is ready. PID 1 adopts the server, so it survives the agent.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Read as _, Write as _};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, PipeWriter, Read as _, Write as _};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
+use nix::unistd::{ForkResult, fork};
 use podium_shim_protocol::paths;
 use thiserror::Error;
 
@@ -37,30 +36,37 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ShimError {
     move |source| ShimError::Io { action, source }
 }
 
-/// Starts the server for the pod in `dir` and waits until it is ready. Returns [`ShimError::NotStarted`] if it exits first.
+/// Forks the server for the pod in `dir`. The parent returns when the server is ready, or with [`ShimError::NotStarted`] if it exits
+/// first. The server returns after its shutdown.
+#[allow(unsafe_code, reason = "a fork saves loading the binary a second time")]
 pub fn launch(dir: &Path) -> Result<(), ShimError> {
-    let mut server = Command::new("/proc/self/exe")
-        .arg("--serve")
-        .arg(dir)
-        .env_clear()
-        .current_dir("/")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(failed("start the server"))?;
+    let (mut reader, writer) = io::pipe().map_err(failed("create a pipe"))?;
+    // SAFETY: the shim has one thread, so the child inherits no held lock.
+    let forked = unsafe { fork() }.map_err(|error| failed("start the server")(error.into()))?;
+    let ForkResult::Parent { child } = forked else {
+        drop(reader);
+        detach(writer).map_err(failed("detach from the launcher"))?;
+        return serve(dir);
+    };
+    drop(writer);
     let mut output = String::new();
-    if let Some(mut stdout) = server.stdout.take() {
-        stdout.read_to_string(&mut output).map_err(failed("read the server's readiness"))?;
-    }
+    reader.read_to_string(&mut output).map_err(failed("read the server's readiness"))?;
     if output == READY {
         return Ok(());
     }
-    let _ = server.wait();
+    let _ = nix::sys::wait::waitpid(child, None);
     Err(ShimError::NotStarted)
 }
 
+/// Replaces the launcher's standard input, standard output and working directory.
+fn detach(readiness: PipeWriter) -> io::Result<()> {
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    rustix::stdio::dup2_stdout(readiness)?;
+    std::env::set_current_dir("/")
+}
+
 /// Sets up the pod in `dir` and serves requests until shutdown.
-pub fn serve(dir: &Path) -> Result<(), ShimError> {
+fn serve(dir: &Path) -> Result<(), ShimError> {
     close_inherited().map_err(failed("close inherited descriptors"))?;
     rustix::process::setsid().map_err(|error| failed("leave the agent's session")(error.into()))?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))

@@ -12,6 +12,7 @@
 //!   the rest. The shim's socket and directory are not mounted into containers.
 //! - The binary must be on a read-only filesystem, as in the image. A container's init process briefly runs it, and could otherwise be used
 //!   to overwrite it.
+//! - The caller must clear the environment, which the pod's pause process inherits.
 //! - There is one thread, because libcontainer runs Rust code between clone and exec.
 //! - A panic aborts, also in a forked child ([`abort_on_panic`]).
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -53,6 +54,6 @@ mod user_namespace;
 mod workload;
 
 pub use external_runtime::{monitor, pause};
-pub use launch::{ShimError, launch, serve};
+pub use launch::{ShimError, launch};
 pub use pod::SetUpError;
 pub use process::abort_on_panic;

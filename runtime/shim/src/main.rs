@@ -1,4 +1,4 @@
-//! The shim binary. `shim --dir <dir>` starts a pod's supervisor and exits when it is ready; `shim --serve <dir>` is the supervisor.
+//! The shim binary. `shim --dir <dir>` starts a pod's supervisor and exits when it is ready.
 //! `--pause` and `--monitor` are the helper processes of pods with an external runtime.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -12,7 +12,6 @@ fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let result = match arguments.as_slice() {
         [flag, dir] if flag == "--dir" => podium_shim::launch(Path::new(dir)),
-        [flag, dir] if flag == "--serve" => podium_shim::serve(Path::new(dir)),
         [flag] if flag == "--pause" => podium_shim::pause(),
         [flag, dir, id] if flag == "--monitor" => return podium_shim::monitor(Path::new(dir), id),
         _ => {

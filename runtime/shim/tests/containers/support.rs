@@ -77,7 +77,12 @@ impl TestPod {
     }
 
     pub(crate) fn launch(&self) -> std::process::Output {
-        Command::new(env!("CARGO_BIN_EXE_shim")).arg("--dir").arg(self.dir()).output().unwrap()
+        Command::new(env!("CARGO_BIN_EXE_shim"))
+            .env_clear()
+            .arg("--dir")
+            .arg(self.dir())
+            .output()
+            .unwrap()
     }
 
     pub(crate) fn dir(&self) -> &Path {
