@@ -97,3 +97,30 @@ fn keys(update: &InformerEvent) -> impl Iterator<Item = ObjectKey> {
     };
     keys.into_iter().filter_map(ObjectKey::parse)
 }
+
+#[cfg(test)]
+mod tests {
+    use podium_store::Revision;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_node_name_field_binds_a_pod() {
+        let is_bound = |node: Option<&str>, label: &str| {
+            let pod = json!({"metadata": {"labels": {"a": label}}, "spec": {"nodeName": node, "containers": []}});
+            let record = Record {
+                key: "/registry/core/pods/default/web".into(),
+                value: pod.to_string().into(),
+                create_revision: Revision(1),
+                mod_revision: Revision(1),
+                version: 1,
+            };
+            bound("n1", &record).is_some()
+        };
+        assert!(is_bound(Some("n1"), "b"));
+        assert!(!is_bound(Some("n10"), "b"));
+        assert!(!is_bound(Some("n2"), "n1"));
+        assert!(!is_bound(None, "n1"));
+    }
+}
