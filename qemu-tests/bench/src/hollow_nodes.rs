@@ -23,7 +23,7 @@ impl Report {
     fn run(bench: &Bench, flags: &str) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir_in(&bench.folder)?;
         let mut command = Command::new(bench.programs.join("podium-scale"));
-        command.args(flags.split(' ')).args(["--deadline=180", "--folder"]).arg(directory.path());
+        command.args(flags.split(' ')).args(["--deadline=300", "--folder"]).arg(directory.path());
         let status =
             command.arg("--report").arg(directory.path()).stdout(std::io::stderr()).status()?;
         let rows = std::fs::read(directory.path().join("figures.json"));

@@ -98,6 +98,8 @@ impl Node {
     }
 
     async fn beat(self: Arc<Self>, voter: usize) {
+        // A worker learns the voters' names from its first snapshot, and sends no heartbeat before.
+        let _ = self.revision.subscribe().wait_for(|revision| *revision > 0).await;
         let mut was_heard = false;
         loop {
             let Err(error) = self.beat_on(voter, &mut was_heard).await;
