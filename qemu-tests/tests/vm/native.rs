@@ -157,10 +157,12 @@ fn pause_and_resume(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn reboot(rig: &mut Rig) -> anyhow::Result<()> {
     let boot_id = |rig: &Rig| rig.field("default", "node/n2", ".status.nodeInfo.bootID");
-    let before = boot_id(rig)?;
+    let system_uuid = |rig: &Rig| rig.field("default", "node/n2", ".status.nodeInfo.systemUUID");
+    let (before, uuid) = (boot_id(rig)?, system_uuid(rig)?);
     // To init, SIGINT is Ctrl-Alt-Del.
     signal(rig.cluster.machine(1).process_id().context("n2 is off")?, Signal::INT)?;
     rig.until("a new boot ID", |rig| Ok((boot_id(rig)? != before).then_some(())))?;
+    ensure!(!uuid.is_empty() && system_uuid(rig)? == uuid, "systemUUID was {uuid:?}");
     let log = rig.until("the last boot's log", |rig| {
         rig.podium(&["logs", "n2", "--boot", "-1"]).map(Some)
     })?;

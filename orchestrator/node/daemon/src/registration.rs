@@ -294,6 +294,8 @@ impl Registration {
             .iter()
             .map(|(names, bytes)| json!({"names": names, "sizeBytes": bytes}))
             .collect();
+        let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+        let system_uuid = podium_init::hardware::dmi_attribute("product_uuid");
         let mut spec = JoinRequest::node_spec(&self.name, self.in_cloud);
         (spec["podCIDR"], spec["podCIDRs"]) = (json!(self.pod_cidr), json!([self.pod_cidr]));
         json!({
@@ -317,10 +319,10 @@ impl Registration {
                     "kernelVersion": facts.kernel_version,
                     "kubeProxyVersion": "",
                     "kubeletVersion": podium_api::http::GIT_VERSION,
-                    "machineID": std::fs::read_to_string("/etc/machine-id").unwrap_or_default().trim(),
+                    "machineID": machine_id.trim(),
                     "operatingSystem": "linux",
                     "osImage": format!("Podium {}", self.machine.version),
-                    "systemUUID": self.machine.boot_id,
+                    "systemUUID": if system_uuid.is_empty() { machine_id.trim() } else { &system_uuid },
                 },
             },
         })
