@@ -2,8 +2,9 @@
 
 use podium_compatibility::{Fixture, assert_same_object};
 use podium_store::StoreHandle as _;
-use podium_types::{GroupResource, ObjectKey};
-use serde_json::Value;
+use podium_types::schema::{protobuf_envelope, read_protobuf, write_protobuf};
+use podium_types::{GroupResource, ObjectKey, kinds};
+use serde_json::{Value, json};
 
 /// The storage key for an object's URL path.
 pub(crate) fn storage_key(path: &str, object: &Value) -> String {
@@ -32,5 +33,46 @@ async fn store_from_earlier_release_yields_all_its_objects() {
             assert_same_object(&stored, reported);
         }
         store.shutdown().await;
+    }
+}
+
+#[test]
+fn objects_from_earlier_release_survive_protobuf() {
+    for fixture in Fixture::all() {
+        let mut checked = 0;
+        for (path, object) in fixture.objects() {
+            let key = ObjectKey::parse(&storage_key(path, object)).expect(path);
+            let kind = kinds::stored(&key.resource).map(|resource| &resource.kind);
+            let Some(kind) = kind.filter(|kind| kind.schema.has_protobuf()) else { continue };
+            let message = write_protobuf(kind, object.to_string().as_bytes()).expect(path);
+            let envelope = protobuf_envelope(kind.api_version(), &kind.name, message.len());
+            let decoded = read_protobuf(kind, &[envelope, message].concat()).expect(path);
+            assert_values_kept(object, &decoded, path);
+            checked += 1;
+        }
+        assert!(checked > 10, "only {checked} objects have a protobuf encoding");
+    }
+}
+
+/// Zero values and empty collections may be omitted, as they are by Go clients.
+fn assert_values_kept(before: &Value, after: &Value, path: &str) {
+    match before {
+        Value::Object(fields) => {
+            // An embedded object, such as a claim template, has no protobuf fields for its type.
+            let is_type =
+                |name: &str| fields.contains_key("spec") && matches!(name, "apiVersion" | "kind");
+            for (name, value) in fields.iter().filter(|(name, _)| !is_type(name)) {
+                assert_values_kept(value, &after[name], &format!("{path}.{name}"));
+            }
+        }
+        Value::Array(items) => {
+            for (index, item) in items.iter().enumerate() {
+                assert_values_kept(item, &after[index], &format!("{path}[{index}]"));
+            }
+        }
+        zero if after.is_null() && [json!(""), json!(0), json!(false)].contains(zero) => {}
+        // The decoder gives every time six decimal places.
+        Value::String(time) if *after == time.replace('Z', ".000000Z") => {}
+        _ => assert_eq!(after, before, "{path}"),
     }
 }
