@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::case::Case;
 use crate::client::{Client, Response};
-use crate::compare;
+use crate::compare::{self, Aspect};
 
 #[derive(Default)]
 pub(crate) struct EncoderCheck {
@@ -32,7 +32,10 @@ impl EncoderCheck {
             [protobuf_envelope(kind.api_version(), &kind.name, message.len()), message].concat();
         let actual = reference.send("PROTOBUF", &request.path, body).await.expect("a response");
         self.checked += 1;
-        for mismatch in compare::responses(&expected, &actual) {
+        let mut mismatches = compare::responses(&expected, &actual);
+        // Protobuf cannot distinguish an empty list from an absent one, so only the JSON request can own the field.
+        mismatches.retain(|it| it.aspect != Aspect::ManagedFields || request.label != "create []");
+        for mismatch in mismatches {
             self.failures.push(format!("{}, {}: {}", case.name, request.label, mismatch.detail));
         }
     }
