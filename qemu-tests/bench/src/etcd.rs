@@ -1,14 +1,14 @@
 //! Minimal etcd client for benchmarks: `etcdserverpb.KV/Put`, member status and leader transfer, over plaintext gRPC with hand-encoded
 //! messages.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use podium_types::protobuf::{Fields, Message, WireValue};
 use tokio::net::TcpStream;
 
 /// Connection limit. Clients share the connections, which are spread across the members.
@@ -88,29 +88,27 @@ pub(crate) async fn connect(port: u16) -> anyhow::Result<Sender> {
 }
 
 pub(crate) async fn put_one(sender: &mut Sender, key: &str) -> anyhow::Result<()> {
-    let mut message = Vec::with_capacity(VALUE_BYTES + key.len() + 16);
-    bytes_field(&mut message, 1, key.as_bytes());
-    bytes_field(&mut message, 2, &[7; VALUE_BYTES]);
-    call(sender, "KV/Put", &message).await.map(drop)
+    let mut message = Message::with_capacity(VALUE_BYTES + key.len() + 16);
+    message.bytes(1, key.as_bytes());
+    message.bytes(2, &[7; VALUE_BYTES]);
+    call(sender, "KV/Put", message.as_bytes()).await.map(drop)
 }
 
 /// Returns the IDs of a member and of its leader.
 pub(crate) async fn status(sender: &mut Sender) -> anyhow::Result<(u64, u64)> {
     let status = call(sender, "Maintenance/Status", &[]).await?;
-    let fields = fields(&status).context("a StatusResponse")?;
-    let header = fields.get(&1).and_then(|header| header.1).context("its header")?;
-    let header = self::fields(header).context("a ResponseHeader")?;
-    let (member, _) = header.get(&2).context("member_id")?;
+    let Some(WireValue::Bytes(header)) = field(&status, 1) else { bail!("no ResponseHeader") };
+    let Some(WireValue::Number(member)) = field(header, 2) else { bail!("no member_id") };
     // Protobuf omits the field when it is 0, which means no leader.
-    let leader = fields.get(&4).map_or(0, |(leader, _)| *leader);
-    Ok((*member, leader))
+    let Some(WireValue::Number(leader)) = field(&status, 4) else { return Ok((member, 0)) };
+    Ok((member, leader))
 }
 
 /// Transfers leadership to member `to`. `sender` must be connected to the leader.
 pub(crate) async fn move_leader(sender: &mut Sender, to: u64) -> anyhow::Result<()> {
-    let mut message = vec![1 << 3];
-    varint(&mut message, to);
-    call(sender, "Maintenance/MoveLeader", &message).await.map(drop)
+    let mut message = Message::default();
+    message.number(1, to);
+    call(sender, "Maintenance/MoveLeader", message.as_bytes()).await.map(drop)
 }
 
 /// Makes an uncompressed unary gRPC call.
@@ -133,47 +131,6 @@ async fn call(sender: &mut Sender, method: &str, message: &[u8]) -> anyhow::Resu
     Ok(framed.split_off(5))
 }
 
-fn varint(message: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        message.push((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
-    }
-    message.push(number as u8);
-}
-
-fn bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
-    message.push(number << 3 | 2);
-    varint(message, bytes.len() as u64);
-    message.extend_from_slice(bytes);
-}
-
-/// The last value of each protobuf field: a varint, or a length and bytes.
-type Fields<'a> = BTreeMap<u64, (u64, Option<&'a [u8]>)>;
-
-/// Decodes a protobuf message, or returns `None` if its encoding is unsupported.
-fn fields(mut message: &[u8]) -> Option<Fields<'_>> {
-    let mut fields = BTreeMap::new();
-    while !message.is_empty() {
-        let tag = read_varint(&mut message)?;
-        let number = read_varint(&mut message)?;
-        let bytes = match tag & 7 {
-            0 => None,
-            2 => Some(message.split_off(..usize::try_from(number).ok()?)?),
-            _ => return None,
-        };
-        fields.insert(tag >> 3, (number, bytes));
-    }
-    Some(fields)
-}
-
-fn read_varint(message: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = *message.split_off_first()?;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(number);
-        }
-    }
-    None
+fn field(message: &[u8], number: u32) -> Option<WireValue<'_>> {
+    Fields::of(message).flatten().find(|it| it.0 == number).map(|it| it.1)
 }
