@@ -5,8 +5,8 @@ use podium_image::cpio::Node;
 use podium_local_cluster::boot::OsImage;
 use podium_qemu_tests::scenario::image;
 
-/// The budgets hold for both Cargo profiles.
-const BUDGETS_MIB: [(&str, f64); 3] = [("init", 6.0), ("node", 54.0), ("shim", 8.0)];
+/// For the `testing` profile, about a tenth above the current sizes.
+const BUDGETS_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
 
 #[test]
 fn binaries_stay_within_their_size_budgets() -> anyhow::Result<()> {
