@@ -4,6 +4,7 @@
 #
 #   check-host.sh build PACKAGE...     the OS, Rust, the packages and static linking
 #   check-host.sh packages PACKAGE...  only the packages
+#   check-host.sh tests                what the tests need and no package provides: Rust components, root and kernel features
 #   check-host.sh cross ARCH CPU       the toolchain for another architecture, such as `arm64 aarch64`
 set -eu
 cd "$(dirname "$0")/.."
@@ -30,7 +31,6 @@ fedora_names() {
         case $package in
         bird2) echo bird ;;
         busybox-static) echo busybox ;;
-        docker-registry) echo docker-distribution ;;
         fdisk) echo util-linux ;;
         fonts-inter) echo rsms-inter-fonts ;;
         g++) echo gcc-c++ libstdc++-static ;;
@@ -68,6 +68,10 @@ missing_debs() {
     done
 }
 
+enabled_units() {
+    find /etc/systemd/system -path '*.wants/*' -printf '%f\n' 2>/dev/null | sort -u
+}
+
 # shellcheck disable=SC2086 # The lists are split into words.
 packages() {
     case $(manager) in
@@ -75,8 +79,14 @@ packages() {
         missing=$(missing_debs "$@")
         [ -n "$missing" ] || return 0
         sudo=$([ "$(id -u)" = 0 ] || echo sudo)
+        units_before=$(enabled_units)
         { $sudo apt-get update -qq && $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing; } ||
             fail "Cannot install the missing packages. As root, run:" "  apt-get install --no-install-recommends$missing"
+        # Debian enables the services that it installs, such as the benchmarks' nginx. The tests start their own instances.
+        for unit in $(enabled_units | grep -vxF "$units_before"); do
+            if [ -d /run/systemd/system ]; then $sudo systemctl stop "$unit"; fi
+            $sudo find /etc/systemd/system -type l -path "*.wants/$unit" -delete
+        done
         ;;
     dnf)
         missing=
@@ -123,6 +133,37 @@ build() {
     static_libraries cc
 }
 
+# Reports every unmet requirement, not only the first. The probes run in new namespaces and change nothing on the host.
+tests() {
+    problems=
+    require() {
+        message=$1
+        shift
+        "$@" >/dev/null 2>&1 || problems="$problems
+  - $message"
+    }
+    as_root() {
+        if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi
+    }
+    require "Clippy: rustup component add clippy" clippy-driver --version
+    require "rustfmt: rustup component add rustfmt" rustfmt --version
+    require "a Git checkout" git rev-parse HEAD
+    require "Linux 6.1 or later" sh -c '{ echo 6.1; uname -r; } | sort --check=quiet --version-sort'
+    require "cgroup v2 at /sys/fs/cgroup or /sys/fs/cgroup/unified" grep -Eq ' /sys/fs/cgroup(/unified)? cgroup2 ' /proc/mounts
+    if as_root unshare --mount --net true; then
+        require "loop devices" as_root losetup --find
+        require "overlayfs" as_root sh -c 'grep -qw overlay /proc/filesystems || modprobe --dry-run overlay'
+        require "nftables" as_root unshare --net nft add table inet probe
+        require "TAP devices" as_root unshare --net ip tuntap add probe mode tap
+        require "bridges" as_root unshare --net ip link add type bridge
+        require "veth devices" as_root unshare --net ip link add type veth
+        require "VXLAN" as_root unshare --net ip link add type vxlan id 1 dstport 4789
+    else
+        require "root or sudo, with the permission to create namespaces" false
+    fi
+    [ -z "$problems" ] || fail "The tests cannot run on this host. They need:$problems"
+}
+
 # Adding an architecture to dpkg affects the whole host, so that is left to the user.
 cross() {
     target=$2-unknown-linux-gnu
@@ -139,6 +180,6 @@ cross() {
 }
 
 case ${1-} in
-build | packages | cross) "$@" ;;
-*) fail "usage: $0 build|packages PACKAGE... | cross ARCH CPU" ;;
+build | packages | tests | cross) "$@" ;;
+*) fail "usage: $0 build|packages PACKAGE... | tests | cross ARCH CPU" ;;
 esac

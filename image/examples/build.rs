@@ -23,6 +23,7 @@ fn main() -> anyhow::Result<()> {
         out,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: false,
+        compression: podium_image::initramfs::CompressionLevel::Best,
         variant: podium_image::Variant::default(),
     })?;
     for note in &artifacts.notes {

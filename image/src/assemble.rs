@@ -38,6 +38,7 @@ pub struct BuildOptions {
     /// Use the newest package if the locked version is no longer in the Debian archive. Such a build records the difference in
     /// [`Artifacts::notes`] and is not reproducible from the lock file.
     pub allow_newer: bool,
+    pub compression: CompressionLevel,
     /// Target hardware, additional drivers and signing options.
     pub variant: Variant,
 }
@@ -93,7 +94,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut templates = file_systems::templates()?;
     let template = &templates.remove(file_systems::STATE).context("no STATE template")?;
     files.extend(templates.into_iter().map(|(name, bytes)| (format!("lib/podium/{name}"), bytes)));
-    let esp_bytes = variant.esp_bytes();
+    let esp_bytes = variant.esp_bytes(options.compression);
     files.extend(disk::esp_templates(
         variant.architecture,
         boot_manager,
@@ -115,9 +116,8 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs, &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
-    initramfs.extend(
-        initramfs::pack(&tree, CompressionLevel::Best).context("compressing the initramfs")?,
-    );
+    initramfs
+        .extend(initramfs::pack(&tree, options.compression).context("compressing the initramfs")?);
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::UkiSections {
         stub,

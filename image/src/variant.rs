@@ -7,6 +7,7 @@ use anyhow::ensure;
 use podium_init::Architecture;
 use podium_init::hardware::matches;
 
+use crate::initramfs::CompressionLevel;
 use crate::lock::Role;
 use crate::microcode::CpuVendor;
 use crate::secure_boot::Signer;
@@ -74,8 +75,9 @@ impl Default for Variant {
 impl Variant {
     /// Returns the size of the EFI system partition: two images plus a third being written. Bare metal and additions to the image get
     /// twice the space, and so does arm64, whose kernel is not compressed.
-    pub(crate) fn esp_bytes(&self) -> u64 {
+    pub(crate) fn esp_bytes(&self, compression: CompressionLevel) -> u64 {
         let is_small = self.hardware == Hardware::Cloud
+            && matches!(compression, CompressionLevel::Best)
             && self.extensions.is_empty()
             && self.microcode.is_empty();
         let mebibytes = if is_small { 128 } else { 256 };

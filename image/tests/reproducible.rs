@@ -37,6 +37,7 @@ fn options(folder: &Path) -> BuildOptions {
         version: "1.2.3".to_owned(),
         // Newer packages change the image, but the two builds still match each other.
         allow_newer: true,
+        compression: podium_image::initramfs::CompressionLevel::Best,
         variant: Variant::default(),
     }
 }

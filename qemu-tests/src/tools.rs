@@ -26,6 +26,8 @@ with zipfile.ZipFile(io.BytesIO(layer)) as inner:
 pub struct Tool {
     program: PathBuf,
     kubeconfig: PathBuf,
+    /// The minor version of kubectl.
+    minor: u32,
 }
 
 impl Tool {
@@ -45,7 +47,7 @@ impl Tool {
             download(cache, minor, name, &program)
                 .with_context(|| format!("get {name} of 1.{minor}"))?;
         }
-        Ok(Self { program, kubeconfig: kubeconfig.to_owned() })
+        Ok(Self { program, kubeconfig: kubeconfig.to_owned(), minor })
     }
 
     /// Builds the command without starting it.
@@ -53,6 +55,11 @@ impl Tool {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.arg("--kubeconfig").arg(&self.kubeconfig).args(arguments);
+        if self.minor <= 33 {
+            // Over a WebSocket, these versions discard output that arrives before they have set up their streams
+            // (kubernetes/kubernetes#131189). They use SPDY instead.
+            command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false");
+        }
         command
     }
 

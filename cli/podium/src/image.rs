@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use podium_image::disk::{self, SectorSize};
 use podium_image::fetch::Mirrors;
+use podium_image::initramfs::CompressionLevel;
 use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
@@ -59,6 +60,9 @@ pub(crate) struct BuildArgs {
     /// If a locked package is no longer in the archive, warn and use the newest of its series.
     #[arg(long)]
     allow_newer: bool,
+    /// Compress quickly, for test builds. The image is larger.
+    #[arg(long)]
+    fast: bool,
     /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
@@ -337,6 +341,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
         out: out.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: options.allow_newer,
+        compression: if options.fast { CompressionLevel::Fast } else { CompressionLevel::Best },
         variant: Variant {
             architecture: options.arch.unwrap_or(Architecture::HOST),
             hardware: match options.hardware {

@@ -23,6 +23,8 @@ mod help;
 mod image;
 mod kubeconfig_merge;
 mod manual;
+#[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+mod nss;
 mod output;
 mod progress;
 mod publish;
@@ -30,6 +32,11 @@ mod rig;
 mod secret;
 #[cfg(test)]
 mod surface;
+
+const _: () = assert!(
+    cfg!(debug_assertions) || !podium_planted_bugs::ENABLED,
+    "a release build must not support bug injection"
+);
 
 /// Build Podium images and manage Podium clusters.
 #[derive(Debug, Parser)]
@@ -112,6 +119,8 @@ fn main() -> ExitCode {
 }
 
 fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
+    #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+    nss::use_built_in_services()?;
     match command {
         Command::Rig(_)
         | Command::Cluster(Cluster::Rig(_))

@@ -72,7 +72,14 @@ impl Surface {
     }
 
     fn check(&self, snapshot: &str) -> anyhow::Result<()> {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("surface").join(snapshot);
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("surface");
+        let released = std::fs::read_to_string(directory.join("released").join(snapshot))?;
+        let removed = Self::parse(&released).lines_not_in(self);
+        anyhow::ensure!(
+            removed.is_empty(),
+            "restore these entries of the last release:\n\n{removed}"
+        );
+        let path = directory.join(snapshot);
         self.compare(&path, is_updating())
     }
 }

@@ -4,7 +4,7 @@
 //! and tests. The binaries are static, so the Rust standard library and the build host's C libraries are listed too.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context as _;
@@ -36,17 +36,10 @@ pub(super) struct Components {
     needs: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Resolves a tool in the directory of `$CARGO` if it exists there, because `sudo -E` preserves that variable but resets `$PATH`.
-fn of_toolchain(name: &str) -> PathBuf {
-    let beside = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name(name));
-    beside.filter(|path| path.is_file()).unwrap_or_else(|| name.into())
-}
-
 impl Components {
     pub(super) fn of(project: &Path, architecture: Architecture) -> anyhow::Result<Self> {
-        let mut cargo = Command::new(of_toolchain("cargo"));
+        let mut cargo = Command::new("cargo");
         // cargo queries rustc for target information.
-        cargo.env("RUSTC", of_toolchain("rustc"));
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--target", architecture.rust_target()]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
@@ -57,7 +50,7 @@ impl Components {
             .chain([&COMMAND_LINE])
             .flat_map(|name| all.find_by_name(name))
             .collect();
-        let mut rustc = Command::new(of_toolchain("rustc"));
+        let mut rustc = Command::new("rustc");
         let rust = host_tools::capture("rustc", rustc.arg("--version").current_dir(project))?;
         let rust = rust.split(' ').nth(1).context("cannot parse the output of rustc --version")?;
         all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));

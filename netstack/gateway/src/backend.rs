@@ -221,7 +221,7 @@ impl Endpoint {
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_BYTES);
         let (sender, connection) = builder.handshake(self.socket(b"http/1.1").await?).await.ok()?;
-        tokio::spawn(connection.with_upgrades());
+        podium_tasks::spawn(connection.with_upgrades());
         Some(sender)
     }
 
@@ -262,7 +262,7 @@ impl Endpoint {
         // Many clients share this connection, so a stalled one must not exhaust its flow control window.
         builder.initial_connection_window_size(1 << 30).max_header_list_size(HEAD_BYTES_MAX);
         let (sender, connection) = builder.handshake(self.socket(b"h2").await?).await.ok()?;
-        tokio::spawn(connection);
+        podium_tasks::spawn(connection);
         Some((shared.insert(sender).clone(), false))
     }
 

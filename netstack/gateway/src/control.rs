@@ -61,7 +61,7 @@ impl ControlClient {
         if listens.is_err() {
             child.start_kill()?;
         }
-        tokio::spawn(async move { child.wait().await });
+        podium_tasks::spawn(async move { child.wait().await });
         listens??;
         UnixStream::connect(socket).await.map(Self)
     }
@@ -107,7 +107,7 @@ pub(crate) async fn serve_control(proxy: Arc<Proxy>, mut node: UnixStream) -> io
             io::Result::Ok(proxy.listener_errors())
         };
         // Loading keys and compiling regular expressions must not block HTTP requests.
-        let response = tokio::task::spawn_blocking(execute).await??;
+        let response = podium_tasks::spawn_blocking(execute).await??;
         write(&mut node, response.as_bytes()).await?;
     }
 }

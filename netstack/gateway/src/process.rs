@@ -98,7 +98,7 @@ async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
     loop {
         tokio::select! {
             Ok((node, _)) = listener.accept() => {
-                tokio::spawn(control::serve_control(Arc::clone(&proxy), node));
+                podium_tasks::spawn(control::serve_control(Arc::clone(&proxy), node));
             }
             _ = rounds.tick() => {
                 proxy.maintain();

@@ -149,11 +149,19 @@ impl Proxy {
                     ListenPort::Tcp(port) => {
                         let socket = bind((address, port).into(), Type::STREAM)?;
                         socket.listen(BACKLOG)?;
-                        tokio::spawn(accept(shared, TcpListener::from_std(socket.into())?, port))
+                        podium_tasks::spawn(accept(
+                            shared,
+                            TcpListener::from_std(socket.into())?,
+                            port,
+                        ))
                     }
                     ListenPort::Udp(port) => {
                         let socket = bind((address, port).into(), Type::DGRAM)?;
-                        tokio::spawn(udp::serve(shared, udp::Listener::new(socket.into())?, port))
+                        podium_tasks::spawn(udp::serve(
+                            shared,
+                            udp::Listener::new(socket.into())?,
+                            port,
+                        ))
                     }
                 }))
             });
@@ -247,7 +255,7 @@ async fn accept(shared: Arc<Shared>, listener: TcpListener, port: u16) {
         };
         let (client, (closer, closed)) = (client.ip().to_canonical(), oneshot::channel());
         let (slot, shared) = (shared.connections.enter(client, closer), Arc::clone(&shared));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let _slot = slot;
             tokio::select! {
                 biased;

@@ -160,7 +160,7 @@ impl MatchedRequest<'_> {
         let pool = self.action.pool(to).cloned();
         if let (Some(mut copy), Some(share), Some(pool)) = (backend::copy(request), share, pool) {
             head::address(&mut copy, to.is_http2)?;
-            tokio::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
+            podium_tasks::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
                 let (_share, answer) = (share, pool.send(copy).await.ok()?);
                 Body::of(answer.response.into_body()).buffer(BUFFER_BYTES as u64).await.ok()?;
                 answer.lease.map(PooledConnection::release)

@@ -5,7 +5,7 @@ use podium_image::cpio::Node;
 use podium_local_cluster::boot::OsImage;
 use podium_qemu_tests::scenario::image;
 
-/// For the `testing` profile, about a tenth above the current sizes.
+/// For the `release` profile, about a tenth above the current sizes.
 const BUDGETS_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
 
 #[test]

@@ -21,7 +21,7 @@ const ONE_TRY: BootCounter = BootCounter { left: 1, done: 0 };
 /// Number of power cuts; each costs a boot. `make campaign ONLY=upgrade-cuts` tries all cut points.
 const CUTS: usize = 2;
 
-fn options(name: &str) -> anyhow::Result<ClusterOptions> {
+pub(crate) fn options(name: &str) -> anyhow::Result<ClusterOptions> {
     Ok(ClusterOptions { firmware: Firmware::Uefi, registry: false, ..blank(name)? })
 }
 
@@ -71,7 +71,7 @@ fn boot_manager_skips_truncated_image() -> anyhow::Result<()> {
 }
 
 /// Upgrades the machine, and returns the upgrade's range of entries in the write log.
-fn the_next_version_keeps_what_the_first_has_written(
+pub(crate) fn the_next_version_keeps_what_the_first_has_written(
     rig: &mut Rig,
 ) -> anyhow::Result<Range<usize>> {
     let (first, next) = (original()?.version, NextVersion::after(&OsImage::open(&image()?)?)?);

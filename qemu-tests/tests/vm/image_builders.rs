@@ -70,14 +70,13 @@ const PYTHON: &str = r#"
 for image in base nginx postgres; do
     skopeo --insecure-policy copy -q --dest-tls-verify=false oci:oci:$image docker://$REGISTRY/builders/$image:1
 done
-[ -x crane/bin/crane ] || micromamba create -qy -p "$PWD/crane" -c conda-forge crane
 mkdir -p lib/site
 echo crane > lib/site/index.html
 tar -cf site.tar --mode=644 lib/site/index.html
-crane/bin/crane --insecure mutate $REGISTRY/builders/base:1 --append site.tar --user 65534:65534 --workdir /lib/site \
+crane --insecure mutate $REGISTRY/builders/base:1 --append site.tar --user 65534:65534 --workdir /lib/site \
     --entrypoint python3,-m,http.server,8080 -t $REGISTRY/builders/python:single
-crane/bin/crane --insecure index append -m $REGISTRY/builders/python:single -t $REGISTRY/builders/python:inner
-crane/bin/crane --insecure index append --flatten=false -m $REGISTRY/builders/python:inner -t $REGISTRY/builders/python:1
+crane --insecure index append -m $REGISTRY/builders/python:single -t $REGISTRY/builders/python:inner
+crane --insecure index append --flatten=false -m $REGISTRY/builders/python:inner -t $REGISTRY/builders/python:1
 "#;
 
 /// Builds an OCI layout, unless the cache has one from the same recipe. Returns the directory that contains it.

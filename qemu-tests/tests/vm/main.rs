@@ -1,7 +1,7 @@
 //! End-to-end tests of the shipped image. They share one executable to save compile and link time.
 //!
-//! Tests in a module named `native` use the native provider; the others boot QEMU. Tests in a module named `extended` run in
-//! `make long` and not in `make test`.
+//! Tests in a module named `native` use the native provider; the others boot QEMU. `make test` runs those in `native` and
+//! [`smoke`], unless they are also in a module named `extended`. `make test-full` runs all.
 
 mod add_ons;
 mod binary_size;
@@ -30,6 +30,7 @@ mod registry;
 mod release;
 mod replicated_volumes;
 mod single_node;
+mod smoke;
 mod traffic;
 mod upgrade_validation;
 mod volumes;

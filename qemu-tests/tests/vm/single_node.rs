@@ -7,7 +7,7 @@ use podium_qemu_tests::scenario::{
     BOOT_LIMIT, CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, project, snapshot_options,
 };
 
-fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
+pub(crate) fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     let example = project().join("examples/redis.yaml");
     rig.kubectl.run(&["apply", "-f", &example.display().to_string()])?;
     rig.apply(CLIENT)?;
@@ -20,7 +20,7 @@ fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn a_pod_finds_the_service_by_name_and_uses_it(rig: &mut Rig) -> anyhow::Result<()> {
+pub(crate) fn a_pod_finds_the_service_by_name_and_uses_it(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_redis("redis-master", WAIT_TIMEOUT)?;
     let found = rig.exec(&["nslookup", "redis-master.default.svc.cluster.local"])?;
     ensure!(found.contains("10.96."), "{found}");

@@ -237,7 +237,7 @@ impl Pull<'_> {
 
 /// Runs blocking work on Tokio's blocking pool.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(|| crate::panic_boundary::run(work)).await {
+    match podium_tasks::spawn_blocking(|| crate::panic_boundary::run(work)).await {
         Ok(value) => value.expect("blocking work on an image panicked"),
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),

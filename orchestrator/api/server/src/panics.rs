@@ -19,7 +19,7 @@ impl Status {
 
 /// Spawns a task that serves one request. A panic ends only this task.
 pub(crate) fn spawn(task: impl Future<Output: Send + 'static> + Send + 'static) {
-    tokio::spawn(contain_future(COMPONENT, Box::pin(task)));
+    podium_tasks::spawn(contain_future(COMPONENT, Box::pin(task)));
 }
 
 /// Writes this process's metrics for caught panics and for objects whose reconciliation is suspended after a panic.

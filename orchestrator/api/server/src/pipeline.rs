@@ -66,7 +66,6 @@ use crate::authorization::{Attributes, Authorizer, ClusterAuthorizer, Decision, 
 use crate::environment::Environment;
 use crate::host_traits::{Clock, HeartbeatSource, IdSource, LeaderMonitor};
 use crate::pipeline::admission_chain::{AdmissionChain, Level, WebhookMetrics};
-use crate::planted_bugs::Bugs;
 use crate::registry::{Registry, Resources};
 use crate::status::Status;
 use crate::webhook_client::{NoWebhookClient, WebhookClient};
@@ -106,8 +105,6 @@ pub struct Config {
     pub pod_security: Level,
     /// The token issuer URL, where verifiers find the public keys.
     pub issuer: String,
-    /// Bugs injected to check that tests detect them. Empty in production.
-    pub bugs: Bugs,
 }
 
 impl Default for Config {
@@ -119,7 +116,6 @@ impl Default for Config {
             store_bytes: None,
             pod_security: Level::default(),
             issuer: tokens::ISSUER.to_owned(),
-            bugs: Bugs::NONE,
         }
     }
 }
@@ -389,11 +385,6 @@ impl Pipeline {
     #[must_use]
     pub fn is_within_quota(&self) -> bool {
         !self.alarm.is_full()
-    }
-
-    /// Returns the bugs injected for testing. There are none in production.
-    pub(crate) fn bugs(&self) -> Bugs {
-        self.config.bugs
     }
 
     #[must_use]

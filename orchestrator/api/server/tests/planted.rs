@@ -1,5 +1,4 @@
 //! Tests that each injected bug breaks its property, and that the unmodified pipeline does not.
-#![cfg(feature = "planted-bugs")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,8 +8,8 @@ use futures::future::{BoxFuture, ready};
 use podium_api::admission::{AdmissionChain, AdmissionRequest, ValidatingPlugin};
 use podium_api::host_traits::SystemIds;
 use podium_api::node_watch::{NodeDetail, NodeWatches};
-use podium_api::pipeline::{Config, DeleteOptions, WriteOptions};
-use podium_api::planted_bugs::{Bug, Bugs};
+use podium_api::pipeline::{DeleteOptions, WriteOptions};
+use podium_api::planted_bugs::{Bug, plant};
 use podium_api::{Pipeline, Status, User};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
@@ -129,14 +128,10 @@ impl ValidatingPlugin for ConcurrentWriter {
 fn each_injected_bug_breaks_its_property() {
     block_on(async {
         for &bug in Bug::ALL {
-            let unsound =
-                Fixture::with(Config { bugs: Bugs::only(bug), ..Config::default() }).await;
-            assert!(!holds(bug, &unsound).await, "{} does nothing", bug.name());
-            assert!(
-                holds(bug, &Fixture::new().await).await,
-                "{} is there without being planted",
-                bug.name()
-            );
+            plant(Some(bug));
+            assert!(!holds(bug, &Fixture::new().await).await, "{bug:?} does nothing");
+            plant(None);
+            assert!(holds(bug, &Fixture::new().await).await, "{bug:?} occurs without injection");
         }
     });
 }

@@ -1,4 +1,5 @@
-//! Build script that derives the schemas of the served kinds from k8s-openapi, so that they are not copied into the repository.
+//! Build script that packs the schemas of the served kinds. `make update-schemas` exports `kubernetes.json` from k8s-openapi; deriving
+//! the schemas here would compile that crate a second time.
 //!
 //! It generates two files, compressed with zlib because that crate compiles quickly. `structure.zz` lists the fields and their shapes; it
 //! is needed to decode every request, so it is small and fast to parse. `definitions.zz` is JSON with descriptions, needed only for OpenAPI
@@ -19,18 +20,16 @@ use std::{env, fs};
 
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
-use k8s_openapi::schemars::SchemaGenerator;
-use k8s_openapi::schemars::generate::SchemaSettings;
 use serde_json::Value;
 
 const REFERENCE: &str = "#/$defs/";
 const EXTENSIONS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
+const KUBERNETES: &str = include_str!("kubernetes.json");
 const PROTOBUF: &str = include_str!("protobuf.txt");
 const ENUMS: &str = include_str!("enums.txt");
 
 fn main() {
     println!("cargo::rerun-if-changed=build");
-    println!("cargo::rerun-if-changed=src/kinds.rs");
     let definitions = definitions();
     let out = env::var("OUT_DIR").expect("cargo sets OUT_DIR");
     write(Path::new(&out), "structure.zz", structure(&definitions).as_bytes());
@@ -44,34 +43,10 @@ fn write(directory: &Path, name: &str, bytes: &[u8]) {
     fs::write(directory.join(name), compressed).expect("OUT_DIR is writable");
 }
 
-/// Extracts the schema types from the list of kinds.
-macro_rules! kinds {
-    (
-        travelling { $($travelling:ty;)* }
-        $($group:ident $(with $shared:ident)? { $($constant:ident = $module:ident $(: $($schema:ty),+)?;)* })*
-    ) => {
-        use k8s_openapi::api::{apps, authentication, authorization, autoscaling, certificates};
-        use k8s_openapi::api::{coordination, core, discovery, events, networking, policy, rbac};
-        use k8s_openapi::api::{admissionregistration, batch, flowcontrol, node, resource, scheduling, storage};
-        use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions;
-        use k8s_openapi::apimachinery::pkg::apis::meta;
-
-        /// Adds the schemas of all listed types.
-        pub(crate) fn add(generator: &mut k8s_openapi::schemars::SchemaGenerator) {
-            $(generator.subschema_for::<$travelling>();)*
-            $($($($(generator.subschema_for::<$schema>();)+)?)*)*
-        }
-    };
-}
-
-#[path = "../src/kinds.rs"]
-mod kinds;
-
 /// The JSON schemas of all kinds and of the types that they reference, by definition name.
 fn definitions() -> BTreeMap<String, Value> {
-    let mut generator = SchemaGenerator::new(SchemaSettings::draft2020_12());
-    kinds::add(&mut generator);
-    let mut definitions: BTreeMap<_, _> = generator.take_definitions(true).into_iter().collect();
+    let mut definitions: BTreeMap<String, Value> =
+        serde_json::from_str(KUBERNETES).expect("kubernetes.json is valid");
     definitions.extend(podium_kinds::definitions());
     add_enums(&mut definitions);
     adjust_crd_schemas(&mut definitions);
@@ -123,7 +98,7 @@ fn structure(definitions: &BTreeMap<String, Value>) -> String {
             let is_alpha = name.contains(".v1alpha");
             assert!(
                 number.is_some() || named || is_alpha || !name.starts_with("io.k8s.api"),
-                "protobuf.txt is older than k8s-openapi: it lacks {name}.{field}"
+                "protobuf.txt is older than kubernetes.json: it lacks {name}.{field}"
             );
             let number = number.map(|number| format!(" {number}")).unwrap_or_default();
             writeln!(text, " {field} {shape}{number}").expect("writing to memory");

@@ -31,7 +31,6 @@ pub mod node_scope;
 pub mod object;
 pub mod openapi;
 pub mod panic_containment;
-pub mod planted_bugs;
 pub mod protobuf;
 pub mod qos;
 pub mod quantity;

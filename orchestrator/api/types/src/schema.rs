@@ -4,7 +4,7 @@
 //! and times become canonical. A type mismatch is an error that names the field in Kubernetes' wording. [`read_protobuf`] converts a
 //! protobuf body to JSON. [`Cursor`] walks a kind's *field tree* (the in-memory form of its schema) for patch merging.
 //!
-//! The field tree of the built-in kinds is derived from k8s-openapi at build time (`build/main.rs`) and decompressed on first use. A custom
+//! The field tree of the built-in kinds is derived from their JSON schemas at build time (`build/main.rs`) and decompressed on first use. A custom
 //! resource has its own, compiled from its OpenAPI schema. Its objects are decoded through `structural`, and type mismatches are left to
 //! validation.
 

@@ -78,7 +78,7 @@ impl BackupHandler {
     async fn archive(&self) -> anyhow::Result<ImageBody> {
         let (backups, view) = (Arc::clone(&self.0), self.0.store.read().await?);
         let (key, (sink, mut entries)) = (key(&view)?, mpsc::channel::<Vec<u8>>(1));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let mut writer = Writer::new(&key, &sink);
             let write = async {
                 let root = backups.take(&mut writer, view).await?;

@@ -11,9 +11,9 @@ use podium_backup::format::CHUNK_BYTES;
 use podium_backup::wire::{FRAME_BYTES, File, MachineRequest, MachineResponse, VolumeChunk};
 use podium_disks::{Disks, FileSpec};
 use podium_peer::frame;
+use podium_tasks::spawn_blocking;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use super::{FRAME_TIMEOUT, WorkerCopyStore};
 
@@ -31,7 +31,7 @@ impl BackupAgent {
     /// Opens a session that serves one [`MachineRequest`].
     pub fn connect(self: &Arc<Self>) -> Connection {
         let ((mut own, other), holder) = (tokio::io::duplex(BUFFER_BYTES), Arc::clone(self));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             if let Err(error) = holder.serve(&mut own).await {
                 tracing::warn!("backup request failed: {error:#}");
                 // The voter may have disconnected.

@@ -22,9 +22,10 @@ use podium_backup::archive;
 use podium_backup::wire::{Digest, FRAME_BYTES, MachineResponse, WorkerCopy};
 use podium_node_common::atomic_file;
 use podium_peer::frame;
+use podium_tasks::spawn_blocking;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::FRAME_TIMEOUT;
@@ -108,7 +109,7 @@ impl WorkerCopyStore {
             return;
         }
         match podium_peer::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.port))) {
-            Ok(listener) => drop(tokio::spawn(Arc::clone(self).listen(listener))),
+            Ok(listener) => drop(podium_tasks::spawn(Arc::clone(self).listen(listener))),
             Err(error) => {
                 self.is_offered.store(false, Ordering::Relaxed);
                 tracing::warn!(%error, port = self.port, "cannot listen for downloads of the state backup");
@@ -130,11 +131,11 @@ impl WorkerCopyStore {
                 oldest.abort();
             }
             let spare = Arc::clone(&self);
-            unauthenticated.push_back(tokio::spawn(async move {
+            unauthenticated.push_back(podium_tasks::spawn(async move {
                 let Ok(copy) = spare.admit(&mut stream).await else { return };
                 tracing::info!(%remote, "serving a download of the state backup");
                 // The client is authenticated, so it leaves the limited pool. An interrupted download lacks the end marker.
-                tokio::spawn(async move { drop(spare.give(&mut stream, copy).await) });
+                podium_tasks::spawn(async move { drop(spare.give(&mut stream, copy).await) });
             }));
         }
     }

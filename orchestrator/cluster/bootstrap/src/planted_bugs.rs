@@ -1,7 +1,7 @@
 //! Bugs that test builds can switch on in cluster bootstrap, to check that the tests detect them (mutation testing); see
-//! [`podium_types::switched_bugs`].
+//! [`podium_planted_bugs`].
 
-podium_types::switched_bugs! {
+podium_planted_bugs::define! {
     /// A machine discards its accepted member set when a member of the set is unreachable.
     ReleaseUnseen,
     /// A machine announces its accepted member set without syncing it to disk.

@@ -45,7 +45,7 @@ impl Netboot {
             let mut links = status.network.links.iter();
             let link = links.find(|link| link.addresses.iter().any(|it| it.address.is_ipv4()));
             let link = link.context("this machine has no IPv4 address")?.name.clone();
-            let image = tokio::task::spawn_blocking(move || copy_image(&status)).await??;
+            let image = podium_tasks::spawn_blocking(move || copy_image(&status)).await??;
             pxe_server::serve(&link, image, self.addresses.clone())
                 .context("cannot listen on the network boot ports")?;
             tracing::info!("blank machines on {link} are booted");

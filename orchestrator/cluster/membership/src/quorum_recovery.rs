@@ -91,7 +91,7 @@ impl QuorumRecovery {
         // Restart after a disk failure too, because a stopped store never resumes.
         if self.store.status().stopped.is_some() {
             let restart = self.restart.clone();
-            tokio::spawn(async move {
+            podium_tasks::spawn(async move {
                 sleep(RESTART_DELAY).await;
                 restart.send_replace(Some(
                     "this machine is recovering quorum without the lost voters",

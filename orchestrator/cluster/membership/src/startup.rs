@@ -19,10 +19,10 @@ use podium_node_common::atomic_file;
 use podium_peer::{Config as PeerConfig, PeerTimeouts, Peers, PinnedKeys};
 use podium_store::disk::os::OsDisk;
 use podium_store::{Member, MemberId, Message, Role, StoreHandle as _, Transport, TransportError};
+use podium_tasks::spawn_blocking;
 use podium_uplink::transport::{DirectTransport, MuxTransport, VoterTransport};
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use crate::bootstrap::{NodeBootstrap, NodeHost, PeerClient};
 use crate::identity::Identity;
@@ -224,8 +224,8 @@ impl OpenedMachine {
         let others = PeerClient { peers: Arc::clone(&peers), problem: meeting.problem };
         let standing = former.form(&others).await?;
         let id = standing.cluster().context("this machine is not in a cluster")?;
-        tokio::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
-        tokio::spawn(save_hints(Arc::downgrade(&peers), hints));
+        podium_tasks::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
+        podium_tasks::spawn(save_hints(Arc::downgrade(&peers), hints));
         let seating = Arc::new(MembershipContext {
             key,
             cluster: id,
@@ -238,7 +238,7 @@ impl OpenedMachine {
         let joined = match standing {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
-                tokio::spawn(greet(Arc::clone(&former), others));
+                podium_tasks::spawn(greet(Arc::clone(&former), others));
                 let joined = join_handler.read_joined().await?.context(
                     "cannot start as a worker: the saved result of joining the cluster is missing",
                 )?;
@@ -254,7 +254,7 @@ impl OpenedMachine {
                 former.pin(&others, id, &first);
                 voters.replace(voters::pinned(&store.status().membership));
                 former.count();
-                tokio::spawn(keep(Arc::clone(&former), others, id, first));
+                podium_tasks::spawn(keep(Arc::clone(&former), others, id, first));
                 None
             }
         };

@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::encryption::Encryption;
 use crate::history::HistoryLimits;
 use crate::member::{FeatureLevel, MemberId};
-use crate::planted_bugs::Bugs;
 
 /// One member's settings.
 #[derive(Debug, Clone)]
@@ -24,8 +23,6 @@ pub struct Config {
     /// The store format version (feature level) that this member announces to the cluster. Only tests override [`FeatureLevel::OFFERED`],
     /// to emulate other versions.
     pub offers: FeatureLevel,
-    /// Injected bugs, for the simulator.
-    pub bugs: Bugs,
 }
 
 impl Config {
@@ -40,7 +37,6 @@ impl Config {
             encryption: None,
             supports: FeatureLevel::SUPPORTED,
             offers: FeatureLevel::OFFERED,
-            bugs: Bugs::NONE,
         }
     }
 }

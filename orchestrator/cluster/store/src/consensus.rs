@@ -24,11 +24,11 @@ pub(crate) type LeaderId = leader_id_std::LeaderId<u64, MemberId>;
 pub(crate) type Term = <LeaderId as RaftLeaderId>::Committed;
 pub(crate) type LogId = openraft::LogId<Term>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type Payload = EntryPayload<Arc<Command>, MemberId, Member>;
+pub(crate) type Payload = EntryPayload<Arc<Command>, RaftMembership>;
 pub(crate) type Entry = openraft::Entry<Term, Payload>;
 pub(crate) type RaftMembership = openraft::Membership<MemberId, Member>;
-pub(crate) type StoredMembership = openraft::StoredMembership<Term, MemberId, Member>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<Term, MemberId, Member>;
+pub(crate) type StoredMembership = openraft::StoredMembership<Term, RaftMembership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<Term, RaftMembership>;
 
 /// The openraft type configuration for runtime `R`.
 pub(crate) struct TypeConfig<R>(PhantomData<fn() -> R>);
@@ -38,6 +38,8 @@ impl<R: AsyncRuntime> RaftTypeConfig for TypeConfig<R> {
     type R = Reply;
     type NodeId = MemberId;
     type Node = Member;
+    type Membership = RaftMembership;
+    type MembershipEdit = openraft::ChangeMembers<MemberId, Member>;
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;

@@ -12,7 +12,6 @@ use crate::error::StoreError;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::history::HistoryLimits;
 use crate::member::{MemberId, Membership};
-use crate::planted_bugs::Bugs;
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::state::{Command, Position, State};
@@ -36,7 +35,7 @@ impl EphemeralStore {
     /// Creates an empty store with these history limits.
     #[must_use]
     pub fn new(limits: HistoryLimits) -> Self {
-        Self { replica: Replica::new(limits, Bugs::NONE), index: Arc::new(AtomicU64::new(0)) }
+        Self { replica: Replica::new(limits), index: Arc::new(AtomicU64::new(0)) }
     }
 
     /// Creates a store that starts with the records of `view`, which it shares instead of copying.

@@ -18,7 +18,7 @@ use futures::future::{BoxFuture, FutureExt, Shared};
 use crate::consensus::network::CallError;
 use crate::format::v1;
 use crate::member::MemberId;
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 
 /// Number of low bits of a Raft term that count elections. The high bits are the recovery epoch, which each quorum recovery raises.
 const ELECTION_BITS: u32 = 32;
@@ -59,12 +59,11 @@ pub(crate) struct EpochFence {
     probing: AtomicBool,
     /// Whether a peer in the same epoch has contacted this member.
     met: AtomicBool,
-    bugs: Bugs,
 }
 
 impl EpochFence {
     /// Creates the fence from the member's last term. `asks` means that it must probe its peers before participating.
-    pub(crate) fn new(last_term: Option<u64>, asks: bool, bugs: Bugs) -> Self {
+    pub(crate) fn new(last_term: Option<u64>, asks: bool) -> Self {
         let (notify, notified) = oneshot::channel();
         Self {
             own: Mutex::new(last_term.map(era)),
@@ -73,7 +72,6 @@ impl EpochFence {
             notified: notified.shared(),
             probing: AtomicBool::new(asks),
             met: AtomicBool::new(false),
-            bugs,
         }
     }
 
@@ -82,7 +80,7 @@ impl EpochFence {
         let theirs = era(term);
         let ours = {
             let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-            if self.bugs.has(Bug::FollowLaterEra) {
+            if planted_bugs::active(Bug::FollowLaterEra) {
                 *own = (*own).max(Some(theirs));
             }
             *own.get_or_insert(theirs)
@@ -160,7 +158,6 @@ mod tests {
 
     use super::{EpochFence, SenderEpoch, recovery_term};
     use crate::member::MemberId;
-    use crate::planted_bugs::Bugs;
 
     const OTHER: MemberId = MemberId(2);
 
@@ -174,7 +171,7 @@ mod tests {
 
     #[test]
     fn member_without_data_adopts_the_first_recovery_epoch_it_sees() {
-        let fence = EpochFence::new(None, false, Bugs::NONE);
+        let fence = EpochFence::new(None, false);
         assert_eq!(fence.classify(OTHER, 3 << 32 | 5), SenderEpoch::SameEpoch);
         assert_eq!(fence.classify(OTHER, 3 << 32 | 9), SenderEpoch::SameEpoch);
         assert_eq!(fence.classify(OTHER, 2 << 32 | 99), SenderEpoch::Behind);

@@ -45,7 +45,7 @@ mod log;
 mod member;
 mod membership_admin;
 mod message;
-mod planted_bugs;
+pub mod planted_bugs;
 mod record;
 mod replica;
 mod snapshot;
@@ -69,7 +69,6 @@ pub use member::{FeatureLevel, Member, MemberId, Membership};
 pub use membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 pub use openraft::AsyncRuntime;
 pub use openraft::impls::TokioRuntime;
-pub use planted_bugs::{Bug, Bugs, PLANTED_BUGS};
 pub use record::{
     Guard, KEY_LIMIT_BYTES, OPERATION_LIMIT, Operation, Outcome, Record, Revision,
     TRANSACTION_LIMIT_BYTES, Transaction, TransactionId, VALUE_LIMIT_BYTES,

@@ -16,7 +16,7 @@ use futures::channel::oneshot;
 use crate::error::{StoreError, WatchError};
 use crate::history::{History, HistoryLimits};
 use crate::member::{FeatureLevel, MemberId};
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::record::Revision;
 use crate::state::{Command, Position, Reply, State};
 use crate::view::View;
@@ -34,10 +34,10 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn wants(&self, number: u64, event: &WatchEvent, bugs: Bugs) -> bool {
+    fn wants(&self, number: u64, event: &WatchEvent) -> bool {
         event.revision > self.after
             && event.key.starts_with(&self.prefix)
-            && !(bugs.has(Bug::LostWatchEvent) && number % 7 == 6)
+            && !(planted_bugs::active(Bug::LostWatchEvent) && number % 7 == 6)
     }
 
     fn wake(&mut self) {
@@ -54,7 +54,6 @@ struct Inner {
     next_watcher: u64,
     waiting: Vec<(u64, oneshot::Sender<()>)>,
     closed: Option<String>,
-    bugs: Bugs,
 }
 
 pub(crate) struct Replica {
@@ -68,7 +67,7 @@ impl fmt::Debug for Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(limits: HistoryLimits, bugs: Bugs) -> Arc<Self> {
+    pub(crate) fn new(limits: HistoryLimits) -> Arc<Self> {
         let inner = Inner {
             state: State::new(),
             history: History::new(limits, Revision::ZERO),
@@ -76,7 +75,6 @@ impl Replica {
             next_watcher: 0,
             waiting: Vec::new(),
             closed: None,
-            bugs,
         };
         Arc::new(Self { inner: Mutex::new(inner) })
     }
@@ -125,10 +123,9 @@ impl Replica {
     pub(crate) fn apply(&self, position: Position, command: Option<&Command>) -> Reply {
         let mut inner = self.lock();
         inner.state.applied = Some(position);
-        let bugs = inner.bugs;
         let mut reply = Reply::Done;
         if let Some(command) = command {
-            let (answer, events) = inner.state.apply(position.index, command, bugs);
+            let (answer, events) = inner.state.apply(position.index, command);
             reply = answer;
             inner.publish(&events);
             inner.trim();
@@ -291,7 +288,7 @@ impl Inner {
         self.history.push(events, &self.state.view);
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == end) {
             for (number, event) in (end..).zip(events) {
-                if watcher.wants(number, event, self.bugs) {
+                if watcher.wants(number, event) {
                     watcher.wake();
                     break;
                 }
@@ -318,7 +315,7 @@ impl Inner {
         let Some((number, event)) = self.history.pop() else { return };
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == number) {
             watcher.cursor = watcher.cursor.saturating_add(1);
-            if watcher.wants(number, &event, self.bugs) {
+            if watcher.wants(number, &event) {
                 watcher.lost = true;
                 watcher.wake();
             }
@@ -332,7 +329,7 @@ impl Inner {
             return None;
         }
         while let Some(event) = self.history.get(watcher.cursor) {
-            if watcher.wants(watcher.cursor, event, self.bugs) {
+            if watcher.wants(watcher.cursor, event) {
                 return Some(event.clone());
             }
             watcher.cursor = watcher.cursor.saturating_add(1);

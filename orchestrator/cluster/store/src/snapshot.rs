@@ -24,7 +24,7 @@ use crate::encryption::file::OpenedFile;
 use crate::error::StoreError;
 use crate::format::{self, Frame, v1};
 use crate::member::{FeatureLevel, MemberId, Membership};
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::state::{Position, State, StoredOutcome};
 use crate::view::View;
 use read::{check, read};
@@ -75,7 +75,6 @@ pub(crate) struct Snapshots {
     corrupt: AtomicBool,
     /// The error of the last snapshot write, unless it succeeded or the error was transient.
     failure: Mutex<Option<String>>,
-    bugs: Bugs,
 }
 
 impl Snapshots {
@@ -84,7 +83,6 @@ impl Snapshots {
     pub(crate) async fn open(
         (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
         member: MemberId,
-        bugs: Bugs,
     ) -> Result<(Self, Option<State>), StoreError> {
         let failed = |error| StoreError::disk("opening the snapshot", error);
         let file = disk.open(NAME).await.map_err(failed)?;
@@ -97,18 +95,14 @@ impl Snapshots {
             }
         };
         let (current, corrupt) = (Mutex::new(current), AtomicBool::new(false));
-        Ok((Self { current, corrupt, ..Self::damaged((disk, keys), member, bugs) }, state))
+        Ok((Self { current, corrupt, ..Self::damaged((disk, keys), member) }, state))
     }
 
     /// Starts without the snapshot on disk, which is corrupt. It is replaced once the member has a state again.
-    pub(crate) fn damaged(
-        (disk, keys): (Arc<dyn Disk>, Arc<Keys>),
-        member: MemberId,
-        bugs: Bugs,
-    ) -> Self {
+    pub(crate) fn damaged((disk, keys): (Arc<dyn Disk>, Arc<Keys>), member: MemberId) -> Self {
         let (changing, corrupt) = (futures::lock::Mutex::new(()), AtomicBool::new(true));
         let (current, failure) = Default::default();
-        Self { disk, keys, member, current, changing, corrupt, failure, bugs }
+        Self { disk, keys, member, current, changing, corrupt, failure }
     }
 
     pub(crate) fn failure(&self) -> Option<String> {
@@ -175,7 +169,7 @@ impl Snapshots {
 
     async fn write_new(&self, state: &State) -> io::Result<(OpenedFile, u64)> {
         let file = self.keys.begin_file(self.disk.create(NEW).await?).await?;
-        let bytes = Output::new(&file.0, self.bugs).state(self.member, state).await?;
+        let bytes = Output::new(&file.0).state(self.member, state).await?;
         file.0.sync().await?;
         self.disk.rename(NEW, NAME).await?;
         self.disk.sync_directory().await?;
@@ -241,16 +235,15 @@ struct Output<'a> {
     offset: u64,
     checksum: u32,
     pending: Vec<u8>,
-    bugs: Bugs,
 }
 
 impl<'a> Output<'a> {
-    fn new(file: &'a Arc<dyn DiskFile>, bugs: Bugs) -> Self {
-        Self { file, offset: 0, checksum: 0, pending: Vec::new(), bugs }
+    fn new(file: &'a Arc<dyn DiskFile>) -> Self {
+        Self { file, offset: 0, checksum: 0, pending: Vec::new() }
     }
 
     async fn state(mut self, member: MemberId, state: &State) -> io::Result<u64> {
-        self.frame(&head(member, state, self.bugs)).await?;
+        self.frame(&head(member, state)).await?;
         self.records(state).await?;
         self.outcomes(state).await?;
         self.flush().await?;
@@ -263,7 +256,7 @@ impl<'a> Output<'a> {
     async fn records(&mut self, state: &State) -> io::Result<()> {
         let mut records = Vec::new();
         let mut bytes = 0;
-        for record in kept_records(state, self.bugs) {
+        for record in kept_records(state) {
             bytes += record.key.len() + record.value.len() + 32;
             records.push(v1::Record::from(&**record));
             if bytes >= BLOCK_BYTES {
@@ -316,13 +309,13 @@ impl<'a> Output<'a> {
     }
 }
 
-fn kept_records(state: &State, bugs: Bugs) -> impl Iterator<Item = &Arc<crate::record::Record>> {
-    let drops = bugs.has(Bug::SnapshotDropsKey);
+fn kept_records(state: &State) -> impl Iterator<Item = &Arc<crate::record::Record>> {
+    let drops = planted_bugs::active(Bug::SnapshotDropsKey);
     let numbered = state.view.records().enumerate();
     numbered.filter(move |(number, _)| !(drops && number % 16 == 15)).map(|(_, record)| record)
 }
 
-fn head(member: MemberId, state: &State, bugs: Bugs) -> v1::SnapshotHead {
+fn head(member: MemberId, state: &State) -> v1::SnapshotHead {
     v1::SnapshotHead {
         member: member.0,
         applied: state.applied.map(Into::into),
@@ -333,7 +326,7 @@ fn head(member: MemberId, state: &State, bugs: Bugs) -> v1::SnapshotHead {
         level: state.level.0,
         announced: state.announced.iter().map(|(id, knows)| (id.0, knows.0)).collect(),
         forgotten: state.outcomes.forgotten(),
-        records: kept_records(state, bugs).count() as u64,
+        records: kept_records(state).count() as u64,
         outcomes: state.outcomes.iter().count() as u64,
     }
 }

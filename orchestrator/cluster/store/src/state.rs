@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::epoch_fence::era;
 use crate::error::StoreError;
 use crate::member::{FeatureLevel, MemberId, Membership};
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::record::{Guard, Operation, Outcome, Record, Revision, Transaction};
 use crate::view::View;
 use crate::watch::{EventKind, WatchEvent};
@@ -138,16 +138,9 @@ impl State {
     }
 
     /// Applies the command at log `index`. The returned events share one revision and follow the order of the operations.
-    pub(crate) fn apply(
-        &mut self,
-        index: u64,
-        command: &Command,
-        bugs: Bugs,
-    ) -> (Reply, Vec<Arc<WatchEvent>>) {
+    pub(crate) fn apply(&mut self, index: u64, command: &Command) -> (Reply, Vec<Arc<WatchEvent>>) {
         match command {
-            Command::Transact { transaction, basis } => {
-                self.transact(index, transaction, *basis, bugs)
-            }
+            Command::Transact { transaction, basis } => self.transact(index, transaction, *basis),
             Command::Compact { before } => {
                 self.compacted = self.compacted.max((*before).min(self.view.revision));
                 (Reply::Done, Vec::new())
@@ -174,31 +167,30 @@ impl State {
         index: u64,
         transaction: &Transaction,
         basis: u64,
-        bugs: Bugs,
     ) -> (Reply, Vec<Arc<WatchEvent>>) {
         match self.outcomes.lookup(transaction.id, basis) {
             OutcomeLookup::Outcome(outcome) => return (Reply::Outcome(outcome), Vec::new()),
             OutcomeLookup::Forgotten => return (Reply::Expired, Vec::new()),
             OutcomeLookup::New => {}
         }
-        let (outcome, events) = match self.failed_guard(transaction, bugs) {
+        let (outcome, events) = match self.failed_guard(transaction) {
             Some(refused) => (refused, Vec::new()),
-            None => self.commit(&transaction.operations, bugs),
+            None => self.commit(&transaction.operations),
         };
-        if !bugs.has(Bug::ForgottenTransactionId) {
+        if !planted_bugs::active(Bug::ForgottenTransactionId) {
             self.outcomes.remember(index, transaction.id, &outcome);
         }
         (Reply::Outcome(outcome), events)
     }
 
-    fn failed_guard(&self, transaction: &Transaction, bugs: Bugs) -> Option<Outcome> {
+    fn failed_guard(&self, transaction: &Transaction) -> Option<Outcome> {
         transaction.guards.iter().enumerate().find_map(|(guard, condition)| {
             let current = condition.key().and_then(|key| self.view.get(key));
             let holds = match condition {
                 Guard::Absent(_) => current.is_none(),
                 Guard::Exists(_) => current.is_some(),
                 Guard::At(_, revision) => current.is_some_and(|record| {
-                    record.mod_revision == *revision || bugs.has(Bug::SkipGuard)
+                    record.mod_revision == *revision || planted_bugs::active(Bug::SkipGuard)
                 }),
                 Guard::Bytes(limit) => self.view.has_room_for(&transaction.operations, *limit),
             };
@@ -206,13 +198,13 @@ impl State {
         })
     }
 
-    fn commit(&mut self, operations: &[Operation], bugs: Bugs) -> (Outcome, Vec<Arc<WatchEvent>>) {
+    fn commit(&mut self, operations: &[Operation]) -> (Outcome, Vec<Arc<WatchEvent>>) {
         let mut revision = self.view.revision.next();
         if let Some(least) = operations.iter().find_map(Operation::leap) {
             revision = revision.max(least);
             self.compacted = revision;
         }
-        if bugs.has(Bug::ReusedRevision) && revision.0.is_multiple_of(5) {
+        if planted_bugs::active(Bug::ReusedRevision) && revision.0.is_multiple_of(5) {
             revision = self.view.revision;
         }
         let events = operations

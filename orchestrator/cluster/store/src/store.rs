@@ -44,7 +44,7 @@ use crate::format::v1;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::log::Log;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::snapshot::Snapshots;
@@ -479,7 +479,7 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Performs a linearizable read.
     async fn read(&self) -> Result<View, StoreError> {
-        if self.config.bugs.has(Bug::StaleRead) {
+        if planted_bugs::active(Bug::StaleRead) {
             return Ok(self.replica.view());
         }
         self.retry_on_leader(move || async move {

@@ -21,7 +21,6 @@ use crate::error::StoreError;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::history::HistoryLimits;
 use crate::member::{MemberId, Membership};
-use crate::planted_bugs::Bugs;
 use crate::record::{Outcome, Record, Revision, Transaction};
 use crate::replica::Replica;
 use crate::view::View;
@@ -51,7 +50,7 @@ impl WatchCache {
     /// Creates an empty cache with this member ID and these history limits.
     #[must_use]
     pub fn new(member: MemberId, limits: HistoryLimits) -> Self {
-        Self { member, replica: Replica::new(limits, Bugs::NONE), synced: Arc::default() }
+        Self { member, replica: Replica::new(limits), synced: Arc::default() }
     }
 
     /// Whether the cache has received a full list from a voter and is still receiving changes.

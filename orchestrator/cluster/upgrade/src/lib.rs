@@ -42,13 +42,14 @@ use podium_node_common::{init_client, readiness};
 use podium_node_images::peer_to_peer_protocol::{self, LocalBlob};
 use podium_peer::frame::FrameError;
 use podium_store::FeatureLevel;
+use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
 use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
 use podium_uplink::informer::{Informer, InformerEvent};
 use podium_uplink::worker::Session;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use last_attempt::BootAttempts;

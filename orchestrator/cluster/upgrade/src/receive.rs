@@ -141,7 +141,7 @@ fn unlinked_file(folder: &Path) -> io::Result<File> {
 }
 
 async fn examined(mut file: File) -> io::Result<(ImageInfo, File)> {
-    let examined = tokio::task::spawn_blocking(move || {
+    let examined = podium_tasks::spawn_blocking(move || {
         file.rewind()?;
         let examined = examine(&file)?;
         file.rewind()?;

@@ -18,7 +18,7 @@ impl KeyIndex {
     #[must_use]
     pub fn follow(mut directory: watch::Receiver<MachineDirectory>) -> Self {
         let (sender, receiver) = watch::channel(by_key(&directory.borrow_and_update()));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             while directory.changed().await.is_ok() {
                 let now = by_key(&directory.borrow_and_update());
                 sender.send_if_modified(|known| {

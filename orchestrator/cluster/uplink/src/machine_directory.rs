@@ -51,7 +51,7 @@ pub type MachineDirectory = BTreeMap<String, Entry>;
 pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<MachineDirectory> {
     let (sender, receiver) = watch::channel(MachineDirectory::new());
     let mut keys = voters.subscribe();
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         let mut machines = Informer::new(store, ObjectKey::prefix(&resources::MACHINES, None));
         while !sender.is_closed() {
             let first = tokio::select! {

@@ -78,7 +78,7 @@ impl MuxConnection {
             carrier.send(context)?;
             Poll::<io::Result<()>>::Pending
         });
-        Self { lanes, carrier: tokio::spawn(carry).abort_handle() }
+        Self { lanes, carrier: podium_tasks::spawn(carry).abort_handle() }
     }
 
     /// Opens a stream. Fails at the stream limit or if the connection is closed.

@@ -1,7 +1,7 @@
 //! Deliberate controller bugs that a test build can switch on, to check that the tests detect them (mutation testing). See
-//! [`podium_types::switched_bugs`].
+//! [`podium_planted_bugs`].
 
-podium_types::switched_bugs! {
+podium_planted_bugs::define! {
     /// The scheduler binds a pod that it has already bound.
     DoubleBind,
     /// A Deployment's new ReplicaSet is scaled up regardless of `maxSurge`.

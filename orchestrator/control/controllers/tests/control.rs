@@ -18,7 +18,6 @@ mod control {
     mod load_balancers;
     mod namespaces;
     mod node_lifecycle;
-    #[cfg(feature = "planted-bugs")]
     mod planted;
     mod pod_rosters;
     mod preemption;

@@ -64,7 +64,7 @@ pub async fn run_with_preamble(
         let slot = clients.enter(from.ip(), closer);
         let (voters, next_voter) = (Arc::clone(&voters), Arc::clone(&next_voter));
         let preamble = Arc::clone(&preamble);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let _place = slot;
             let first = next_voter.fetch_add(1, Ordering::Relaxed);
             let Some(mut voter) = connect(&voters(), first).await else {

@@ -40,8 +40,8 @@ pub fn start(
     observed: Arc<DnsStats>,
 ) {
     let names = DnsResolver::new(Zone::new(DOMAIN, &[address.into()]), observed);
-    tokio::spawn(sync_zone(store, names.clone(), pods, nameservers));
-    tokio::spawn(serve(SocketAddr::from((address, PORT)), names));
+    podium_tasks::spawn(sync_zone(store, names.clone(), pods, nameservers));
+    podium_tasks::spawn(serve(SocketAddr::from((address, PORT)), names));
 }
 
 /// Keeps the zone and the upstream servers in sync with the store and the machine's nameservers.

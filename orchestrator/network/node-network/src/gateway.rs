@@ -160,7 +160,7 @@ impl Gateway {
             }
             (served, table)
         };
-        match tokio::task::spawn_blocking(work).await {
+        match podium_tasks::spawn_blocking(work).await {
             Ok(translated) => translated,
             // The node process is shutting down.
             Err(_) => std::future::pending().await,

@@ -60,7 +60,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receive
     let mut ranges = Informer::new(Arc::clone(&store), prefix());
     let mut networks =
         Informer::new(Arc::clone(&store), ObjectKey::prefix(&resources::POD_NETWORKS, None));
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         while !sender.is_closed() {
             tokio::select! {
                 _ = ranges.next() => {}

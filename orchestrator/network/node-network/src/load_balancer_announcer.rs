@@ -216,7 +216,7 @@ impl Kernel {
         }
         self.applied = Some((announced.clone(), standing, now));
         let responder = self.responder.take();
-        let outcome = tokio::task::spawn_blocking(move || {
+        let outcome = podium_tasks::spawn_blocking(move || {
             let mut responder = responder.map_or_else(|| Responder::open(is_port), Ok)?;
             let networks = responder.reconcile(&announced, standing, now);
             Ok::<_, LinkError>((responder, networks))
@@ -249,7 +249,7 @@ impl Kernel {
 pub fn api_addresses(store: Arc<dyn StoreHandle>) -> watch::Receiver<BTreeSet<IpAddr>> {
     let (sender, receiver) = watch::channel(BTreeSet::new());
     let mut follower = Informer::new(store, ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         let mut given: BTreeMap<Id, Announcement> = BTreeMap::new();
         loop {
             take(&mut given, &follower.next().await, identity);

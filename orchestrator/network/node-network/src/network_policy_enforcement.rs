@@ -101,7 +101,7 @@ async fn run(
             // Take the snapshot last, so that it is no older than any attached pod.
             view: store.local(),
         };
-        let task = tokio::task::spawn_blocking(move || {
+        let task = podium_tasks::spawn_blocking(move || {
             let state = reconciler.reconcile_contained(&look);
             (reconciler, state)
         });

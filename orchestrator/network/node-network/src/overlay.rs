@@ -266,7 +266,7 @@ async fn program(
     table: Table,
 ) -> anyhow::Result<String> {
     let (overlay, dataplane) = (Arc::clone(overlay), Arc::clone(dataplane));
-    let done = tokio::task::spawn_blocking(move || {
+    let done = podium_tasks::spawn_blocking(move || {
         let mut problems = table.ignored;
         let mut overlay = overlay.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(ipv6) = ipv6 {

@@ -162,7 +162,7 @@ impl Network {
     ) -> Result<T, NetworkError> {
         let (dataplane, addresses) = (Arc::clone(&self.dataplane), Arc::clone(&self.addresses));
         let (range, file) = (self.range, self.file.clone());
-        let done = tokio::task::spawn_blocking(move || {
+        let done = podium_tasks::spawn_blocking(move || {
             // Lock poisoning is harmless: every call re-examines the state on disk and in the kernel.
             let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
             let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);

@@ -126,7 +126,7 @@ async fn program<T: Send + 'static>(
     work: impl FnOnce(&mut Dataplane) -> Result<T, DataplaneError> + Send + 'static,
 ) -> bool {
     let dataplane = Arc::clone(dataplane);
-    let done = tokio::task::spawn_blocking(move || {
+    let done = podium_tasks::spawn_blocking(move || {
         work(&mut dataplane.lock().unwrap_or_else(PoisonError::into_inner))
     });
     let error = match done.await {

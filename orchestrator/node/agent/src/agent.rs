@@ -96,9 +96,9 @@ impl Agent {
         })?;
         let pods = Pods::start(Arc::clone(&host));
         host.devices.serve(&host.config.kubelet_dir, Arc::downgrade(&pods));
-        tokio::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
-        tokio::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
-        tokio::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
+        podium_tasks::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        podium_tasks::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        podium_tasks::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
         let stats_collector = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
         Ok(Self { host, pods, stats_collector, found: Arc::new(Mutex::new(Some(found))) })
     }
@@ -284,7 +284,7 @@ impl Agent {
         let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
         let find =
             move || logs::deleted_pods::find(&archive_dir, (&namespace, &pod), &container, &wanted);
-        let found = tokio::task::spawn_blocking(find).await.map_err(|error| LogError::Io {
+        let found = podium_tasks::spawn_blocking(find).await.map_err(|error| LogError::Io {
             path: self.host.config.kept_log_dir(),
             source: error.into(),
         })?;

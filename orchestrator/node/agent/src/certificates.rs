@@ -81,7 +81,7 @@ impl Certificates {
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
             let (pod, refreshes) = (pod.clone(), self.refreshes.clone());
             let renewal = Renewal { pod, params, source, events, refreshes, latest };
-            tokio::spawn(async move {
+            podium_tasks::spawn(async move {
                 tokio::select! {
                     () = renewal.latest.closed() => {}
                     () = renewal.run() => {}

@@ -159,7 +159,7 @@ impl DeviceManager {
     async fn save(&self, uid: &str, is_ready: bool) -> Result<(), String> {
         let (records, devices, uid) =
             (self.records.clone(), self.update(uid, |it| it.clone()), uid.to_owned());
-        let written = tokio::task::spawn_blocking(move || records.write(&uid, devices, is_ready));
+        let written = podium_tasks::spawn_blocking(move || records.write(&uid, devices, is_ready));
         written.await.map_err(|error| error.to_string())?
     }
 

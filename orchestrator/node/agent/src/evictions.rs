@@ -31,7 +31,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
         let began = tokio::time::Instant::now();
         let known = pods.residents();
         let task_host = Arc::clone(&host);
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = podium_tasks::spawn_blocking(move || {
             let budget_bytes =
                 if task_host.has_disk_pressure() { 0 } else { deleted_pods::BUDGET_BYTES };
             symlinks::sweep(&task_host.config.log_dir);

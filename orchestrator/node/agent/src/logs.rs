@@ -110,7 +110,7 @@ pub(crate) fn open(
     ended: Arc<dyn Fn() -> bool + Send + Sync>,
 ) -> LogStream {
     let (sender, receiver) = mpsc::channel(16);
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         let mut reader =
             Reader { log, follow: options.follow, format: Format::new(&options), sender, ended };
         if let Err(error) = reader.run(options.tail_lines).await {
@@ -222,7 +222,7 @@ impl Reader {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    tokio::task::spawn_blocking(work)
+    podium_tasks::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(std::io::Error::other(error)))
 }

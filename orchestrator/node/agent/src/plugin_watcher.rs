@@ -46,7 +46,7 @@ pub(crate) fn start(host: &Arc<Host>) -> io::Result<()> {
     }
     let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     // An inotify descriptor can be read like a pipe.
-    tokio::spawn(follow(Arc::clone(host), Receiver::from_owned_fd_unchecked(changes)?));
+    podium_tasks::spawn(follow(Arc::clone(host), Receiver::from_owned_fd_unchecked(changes)?));
     Ok(())
 }
 
@@ -62,7 +62,7 @@ async fn follow(host: Arc<Host>, mut changes: Receiver) {
             host.devices.deregister_driver(&socket);
         }
         for socket in present {
-            let start = |it: &Socket| tokio::spawn(register(Arc::clone(&host), it.clone()));
+            let start = |it: &Socket| podium_tasks::spawn(register(Arc::clone(&host), it.clone()));
             known.entry(socket).or_insert_with_key(start);
         }
         // Events only trigger a rescan. The buffer is large enough for any single event.

@@ -84,7 +84,7 @@ impl PodEffects {
             }
             command => {
                 let (effects, dispatch) = (Arc::clone(self), command.dispatch());
-                tokio::spawn(async move {
+                podium_tasks::spawn(async move {
                     let work = std::pin::pin!(effects.carry_out(command.clone()));
                     match contain_future(COMPONENT, work).await {
                         Ok(Some(event)) => effects.results.event(event),
@@ -156,7 +156,7 @@ impl PodEffects {
     /// Forwards shim events until the shim exits.
     pub(crate) fn listen(&self, mut subscription: Subscription) {
         let (runtime, results) = (Arc::clone(&self.runtime), self.results.clone());
-        let listener = tokio::spawn(async move {
+        let listener = podium_tasks::spawn(async move {
             loop {
                 match subscription.next_event().await {
                     Ok(protocol::Event::Changed(status)) => {
@@ -184,7 +184,7 @@ impl PodEffects {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    let result = tokio::task::spawn_blocking(|| contain(COMPONENT, work)).await?;
+    let result = podium_tasks::spawn_blocking(|| contain(COMPONENT, work)).await?;
     Ok(result.unwrap_or_else(|panic| panic.resume()))
 }
 

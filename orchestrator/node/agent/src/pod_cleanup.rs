@@ -18,7 +18,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// Cleans up a deleted pod in the background, retrying until it succeeds.
 pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         let mut wait = BACKOFF_INITIAL;
         while let Err(error) = clear_once(&host, &pod).await {
             tracing::warn!(%pod, error, "cannot clean up a deleted pod; will retry");
@@ -32,7 +32,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
     host.claims.release(&pod.uid).await?;
     host.devices.release(&pod.uid).await?;
     let (host, pod) = (Arc::clone(host), pod.clone());
-    let removed = tokio::task::spawn_blocking(move || {
+    let removed = podium_tasks::spawn_blocking(move || {
         remove_data(&host, &pod.uid)?;
         remove_logs_and_record(&host, &pod)
     });

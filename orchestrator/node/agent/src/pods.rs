@@ -56,7 +56,7 @@ impl Pods {
         let table = Mutex::new(Table { node, effects: BTreeMap::new() });
         let (results, receiver) = mpsc::unbounded_channel();
         let pods = Arc::new(Self { host, table, results, decided: watch::Sender::new(()) });
-        tokio::spawn(run(Arc::clone(&pods), receiver));
+        podium_tasks::spawn(run(Arc::clone(&pods), receiver));
         pods
     }
 

@@ -88,7 +88,7 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
     }
     cgroup::remove(group).map_err(|error| describe(&error))?;
     let dir = dir.to_owned();
-    let cleared = tokio::task::spawn_blocking(move || {
+    let cleared = podium_tasks::spawn_blocking(move || {
         let ours = shims_mounts(&dir).map_err(|error| error.to_string())?;
         for folder in ["containers", "shm"] {
             remove_dir::remove(&dir.join(folder), &ours).map_err(|error| error.to_string())?;

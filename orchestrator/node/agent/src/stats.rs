@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use podium_pod_lifecycle::Instance;
+use podium_tasks::spawn_blocking;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kinds::metrics::summary::{
     ClaimReference, ContainerStats, Disk, Load, NodeStats, PodReference, PodStats, StatsDetail,
     Summary, VolumeStats,
 };
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 
 use crate::disk_usage;
 use crate::host::Host;
@@ -58,7 +59,7 @@ impl StatsCollector {
         let collector =
             Arc::new(Self { host, pods, samples: Mutex::default(), scan_lock: Arc::default() });
         let sampler = Arc::clone(&collector);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             while sampler.pods.strong_count() > 0 {
                 sampler.sample();
                 tokio::time::sleep(SAMPLE_INTERVAL).await;

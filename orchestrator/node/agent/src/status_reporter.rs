@@ -39,7 +39,7 @@ impl StatusReporter {
         gone: impl Fn() + Send + Sync + 'static,
     ) -> Self {
         let (sender, receiver) = watch::channel(PendingStatus::default());
-        tokio::spawn(run(host, pod, receiver, gone));
+        podium_tasks::spawn(run(host, pod, receiver, gone));
         Self { wanted: sender }
     }
 

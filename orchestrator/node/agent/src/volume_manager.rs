@@ -221,7 +221,7 @@ impl VolumeManager {
     ) -> &'a mut Entry {
         table.volumes.entry(record.id.clone()).or_insert_with_key(|id| {
             let wake = Arc::new(Notify::new());
-            tokio::spawn(
+            podium_tasks::spawn(
                 VolumeReconciler::new(Arc::clone(self), id.clone()).run(Arc::clone(&wake)),
             );
             let dependencies = BTreeSet::from([storage_api::driver_key(&id.driver)]);

@@ -124,5 +124,5 @@ fn replace<T: PartialEq>(known: &mut T, new: T) -> bool {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    podium_tasks::spawn_blocking(work).await?
 }

@@ -274,7 +274,7 @@ impl NodeContext {
         let images = self.open_images()?;
         let progress = DrainProgress::new(&self.name, self.directory.clone());
         if self.voter.is_some() {
-            tokio::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
+            podium_tasks::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
         }
         let agent = self.start_agent(images.clone(), Arc::clone(&progress)).await?;
         let os = self.start_upgrader(images.clone(), registered.subscribe());
@@ -285,17 +285,17 @@ impl NodeContext {
             clock: Arc::clone(&self.clock),
             name: self.name.clone(),
         };
-        tokio::spawn(collection.run());
+        podium_tasks::spawn(collection.run());
         let handle = Arc::clone(&self.state);
         self.start_gateway(&progress);
-        tokio::spawn(service_proxy::run(
+        podium_tasks::spawn(service_proxy::run(
             Arc::clone(&handle),
             ThisNode::new(self.name.clone(), API_PORT),
             (self.machine.addresses.clone(), self.families.clone()),
             Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
-        tokio::spawn(service_proxy::service_cidrs::run(
+        podium_tasks::spawn(service_proxy::service_cidrs::run(
             Arc::clone(&handle),
             Arc::clone(&self.dataplane),
         ));
@@ -328,8 +328,8 @@ impl NodeContext {
         };
         // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
-        tokio::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
-        tokio::spawn(self.registration(agent.clone(), &os).run(registered));
+        podium_tasks::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
+        podium_tasks::spawn(self.registration(agent.clone(), &os).run(registered));
         self.start_kubelet_port();
         let (close, closed) = watch::channel(false);
         let server = match &self.voter {
@@ -402,12 +402,12 @@ impl NodeContext {
             metrics,
         });
         self.lead(voter, leading, here);
-        tokio::spawn(manifests::run(manifests::ManifestInstaller {
+        podium_tasks::spawn(manifests::run(manifests::ManifestInstaller {
             manifests: self.config.cluster.manifests.clone(),
             pipeline: voter.pipeline.clone(),
             client: Arc::clone(&self.client),
         }));
-        tokio::spawn(csr_signer::run(Signer {
+        podium_tasks::spawn(csr_signer::run(Signer {
             pipeline: voter.pipeline.clone(),
             authority: Arc::clone(&voter.authority),
         }));
@@ -422,7 +422,7 @@ impl NodeContext {
         let listener = podium_peer::bind(address)
             .with_context(|| format!("cannot bind the API proxy to {address}"))?;
         let voters = self.voter_addresses();
-        Ok(tokio::spawn(async move {
+        Ok(podium_tasks::spawn(async move {
             tokio::select! {
                 never = api_proxy::run(listener, voters) => never,
                 _ = closed.wait_for(|closed| *closed) => {}
@@ -455,8 +455,8 @@ impl NodeContext {
             ready: registered.subscribe(),
             cut_off: self.cut_off.clone(),
         };
-        tokio::spawn(heart.run());
-        tokio::spawn(large_cluster::follow(
+        podium_tasks::spawn(heart.run());
+        podium_tasks::spawn(large_cluster::follow(
             Arc::downgrade(&self.cluster.peers),
             self.directory.clone(),
         ));
@@ -619,7 +619,7 @@ impl NodeContext {
         let shutdown = async move {
             let _ = closed.wait_for(|closed| *closed).await;
         };
-        Ok(tokio::spawn(serve_api(listener, acceptor, server, admin, Box::pin(shutdown))))
+        Ok(podium_tasks::spawn(serve_api(listener, acceptor, server, admin, Box::pin(shutdown))))
     }
 }
 
@@ -644,7 +644,7 @@ fn derived<T: PartialEq + Send + Sync + 'static>(
     let (mut directory, mut addresses) = (directory.clone(), addresses.clone());
     let (sender, receiver) =
         watch::channel(from(&directory.borrow_and_update(), &addresses.borrow_and_update()));
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         loop {
             tokio::select! {
                 Ok(()) = directory.changed() => {}

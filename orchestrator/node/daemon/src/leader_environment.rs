@@ -68,7 +68,7 @@ impl LeaderEnv for NodeLeaderEnv {
         let (machines, node) = (Arc::clone(&self.machines), node.to_owned());
         // Use a separate task, so that handshakes and responses do not delay heartbeat processing.
         let fetch = async move { machines.usage(&node, StatsDetail::Load).await.ok() };
-        async move { tokio::spawn(fetch).await.ok()? }.boxed()
+        async move { podium_tasks::spawn(fetch).await.ok()? }.boxed()
     }
 
     fn read_metric(
@@ -85,7 +85,7 @@ impl LeaderEnv for NodeLeaderEnv {
                 .await
                 .map_err(|panic| panic.to_string())?
         };
-        async move { tokio::spawn(fetch).await.map_err(|error| error.to_string())? }.boxed()
+        async move { podium_tasks::spawn(fetch).await.map_err(|error| error.to_string())? }.boxed()
     }
 
     fn scheduled(&self, attempts: SchedulingAttempts) {

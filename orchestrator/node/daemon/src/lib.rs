@@ -42,14 +42,9 @@ use std::process::ExitCode;
 
 use podium_init::stderr;
 
-// Release builds must never contain the simulator's injected bugs. Test builds enable them for all crates at once.
 const _: () = assert!(
-    cfg!(debug_assertions)
-        || !(podium_store::PLANTED_BUGS
-            || podium_api::planted_bugs::PLANTED_BUGS
-            || podium_controllers::planted_bugs::PLANTED_BUGS
-            || podium_bootstrap::planted_bugs::PLANTED_BUGS
-            || podium_leader::planted_bugs::PLANTED_BUGS)
+    cfg!(debug_assertions) || !podium_planted_bugs::ENABLED,
+    "a release build must not support bug injection"
 );
 
 /// Number of async worker threads. Two keep a slow peer from delaying a probe; more would only cost memory on small machines.

@@ -66,7 +66,7 @@ async fn provision(mut machine: InitEvents) -> anyhow::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
     let what = if is_locked { "unlock" } else { "setup" };
     let fingerprint = end.fingerprint();
-    tokio::spawn(serve(listener, end));
+    podium_tasks::spawn(serve(listener, end));
     // Once PID 1 has a config, it is installing.
     while query(Client::config).await?.is_none() || is_locked {
         let addresses = machine.addresses.borrow().clone();
@@ -195,7 +195,7 @@ async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
         let (closer, closed) = oneshot::channel::<()>();
         let (slot, end, session_lock) =
             (pool.enter(remote.ip(), closer), end.clone(), Arc::clone(&session_lock));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let waiting = async {
                 let mut session = end.accept(stream, remote).await?;
                 let client_request =

@@ -124,7 +124,7 @@ impl EventWriter {
     /// Starts the background task that writes the Events.
     pub(crate) fn start(client: SharedClient, clock: Arc<dyn Clock>) -> Self {
         let (queue, mut waiting) = mpsc::channel(EVENTS_WAITING_MAX);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             while let Some(notice) = waiting.recv().await {
                 record(&client, &*clock, &notice).await;
             }

@@ -95,7 +95,7 @@ impl ImageStore for LocalImages {
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>> {
         let images = self.images.clone();
         Box::pin(async move {
-            let listed = tokio::task::spawn_blocking(move || images.list()).await;
+            let listed = podium_tasks::spawn_blocking(move || images.list()).await;
             let images = match listed {
                 Ok(Ok(images)) => images,
                 Ok(Err(error)) => {

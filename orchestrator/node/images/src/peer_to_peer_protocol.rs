@@ -77,7 +77,7 @@ where
     };
     frame::send(&mut session, &BlobResponse::Here { bytes }, IO_TIMEOUT).await?;
     let (pieces, mut waiting) = mpsc::channel(PIECES_WAITING);
-    let reading = tokio::task::spawn_blocking(move || read(file.take(bytes), &pieces));
+    let reading = podium_tasks::spawn_blocking(move || read(file.take(bytes), &pieces));
     while let Some(piece) = waiting.recv().await {
         let sent = timeout(IO_TIMEOUT, session.write_all(&piece)).await;
         sent.map_err(|_| FrameError::Slow(IO_TIMEOUT))??;

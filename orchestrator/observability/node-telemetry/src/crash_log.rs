@@ -172,7 +172,7 @@ impl CrashLogReplicator {
 async fn this_boot(machine: MachineStatus) -> Boot {
     let MachineStatus { boot_id: id, version, kernel, .. } = machine;
     let this = id.clone();
-    let before = tokio::task::spawn_blocking(move || {
+    let before = podium_tasks::spawn_blocking(move || {
         let mut boots = flight_recorder::boots(Path::new(FOLDER)).into_iter();
         let before = boots.find(|boot| boot.about.boot != this);
         before.map(|boot| (boot.about.boot.clone(), boot.cause()))

@@ -19,10 +19,10 @@ use podium_dns::{DnsStats, Source};
 use podium_exporter::Exporter;
 use podium_gateway::control::ControlRequest;
 use podium_node_network::gateway;
+use podium_tasks::spawn_blocking;
 use podium_telemetry::{Exposition, containers, machine, process};
 use podium_types::panic_containment::contain;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 
 /// The data sources of a machine's metrics endpoints.
 pub struct MetricsEndpoints {

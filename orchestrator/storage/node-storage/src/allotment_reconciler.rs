@@ -18,6 +18,7 @@ use podium_controllers::volume_drivers::node_task::{self, Task};
 use podium_disks::{Disks, FileSpec};
 use podium_node_common::quarantine;
 use podium_store::StoreHandle;
+use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, AllotmentStatus};
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
@@ -25,7 +26,6 @@ use podium_types::time::InstantExt as _;
 use podium_types::{Machine, ObjectKey, Step};
 use podium_uplink::informer::{Id, Informer, with_deletions};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::{NfsDriver, capacity, driver_error};

@@ -47,7 +47,7 @@ impl NfsDriver {
         Box::pin(async move {
             loop {
                 let (state, pods) = (self.state.local(), agent.residents());
-                let scan = tokio::task::spawn_blocking(move || {
+                let scan = podium_tasks::spawn_blocking(move || {
                     let (mounts, now) = (MountedExport::all(), Timestamp::now());
                     for mount in &mounts {
                         let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);

@@ -86,7 +86,7 @@ impl Replicator {
         let mut tasks = self.tasks();
         let task = tasks.entry(handle.to_owned()).or_insert_with(|| {
             let (task, messages) = unbounded_channel();
-            tokio::spawn(Task::new(Arc::clone(self), handle).run(messages));
+            podium_tasks::spawn(Task::new(Arc::clone(self), handle).run(messages));
             task
         });
         // The send cannot fail: a task removes itself from the map before it exits.

@@ -1,7 +1,7 @@
 //! Bugs that test builds can switch on in volume replication, to check that the tests detect them (mutation testing); see
-//! [`podium_types::switched_bugs`].
+//! [`podium_planted_bugs`].
 
-podium_types::switched_bugs! {
+podium_planted_bugs::define! {
     /// A node with a stale replica takes over.
     StaleTakesOver,
     /// The new primary opens the volume without fencing the old one.

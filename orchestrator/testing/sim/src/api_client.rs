@@ -54,7 +54,7 @@ impl IdSource for SeededIds {
 
 /// Builds a node's API request pipeline on top of a store.
 pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>) -> Pipeline {
-    let mut config = Config { bugs: cluster.mistakes().api, ..Config::default() };
+    let mut config = Config::default();
     // Fully simulated nodes report their own addresses.
     if cluster.load() == WorkloadKind::Forming {
         let cidr = Cidr::new(Ipv4Addr::new(10, 244, 0, 0), 16);

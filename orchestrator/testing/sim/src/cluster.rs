@@ -26,7 +26,6 @@ use crate::invariants::Invariants;
 use crate::network::Network;
 use crate::network::adapter::{Serve, member_of, node_of};
 use crate::node_watch::Followers;
-use crate::planted_bugs::PlantedBugs;
 use crate::runtime::{SimRuntime, Sleep};
 use crate::upgrade::Fleet;
 use crate::versions::Versions;
@@ -59,8 +58,6 @@ pub struct Cluster {
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub load: WorkloadKind,
-    /// Injected bugs.
-    pub mistakes: PlantedBugs,
     /// Log compaction thresholds.
     pub log_limits: LogLimits,
     /// Whether members encrypt their disks, and change their keys often.
@@ -242,12 +239,6 @@ impl Cluster {
     /// Returns the controller processing time per work item.
     pub(crate) fn work(&self) -> Duration {
         self.setup.work
-    }
-
-    /// Returns the injected bugs.
-    #[must_use]
-    pub fn mistakes(&self) -> PlantedBugs {
-        self.setup.mistakes
     }
 
     /// Returns the API objects according to the canonical history.

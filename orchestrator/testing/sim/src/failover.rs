@@ -166,7 +166,6 @@ fn lose(
         mistakes.plant();
         let setup = Setup {
             load: WorkloadKind::Orchestrator,
-            mistakes,
             log_limits: LogLimits::default(),
             encrypts: false,
             work: guarantee.work(),

@@ -2,21 +2,22 @@
 
 use std::fmt;
 
+use podium_api::planted_bugs as api;
+use podium_bootstrap::planted_bugs as bootstrap;
+use podium_controllers::planted_bugs as controllers;
+use podium_leader::planted_bugs as leader;
+use podium_pod_lifecycle::planted_bugs as pod_lifecycle;
+use podium_store::planted_bugs as store;
+
 /// An injected bug, or none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlantedBugs {
-    /// Store bugs.
-    pub store: podium_store::Bugs,
-    /// API pipeline bugs.
-    pub api: podium_api::planted_bugs::Bugs,
-    #[cfg(feature = "planted-bugs")]
-    control: Option<podium_controllers::planted_bugs::Bug>,
-    #[cfg(feature = "planted-bugs")]
-    forming: Option<podium_bootstrap::planted_bugs::Bug>,
-    #[cfg(feature = "planted-bugs")]
-    lead: Option<podium_leader::planted_bugs::Bug>,
-    #[cfg(feature = "planted-bugs")]
-    pod: Option<podium_pod_lifecycle::planted_bugs::Bug>,
+    store: Option<store::Bug>,
+    api: Option<api::Bug>,
+    controllers: Option<controllers::Bug>,
+    bootstrap: Option<bootstrap::Bug>,
+    leader: Option<leader::Bug>,
+    pod_lifecycle: Option<pod_lifecycle::Bug>,
 }
 
 /// The error for an unknown bug name.
@@ -44,93 +45,65 @@ impl PlantedBugs {
 
     /// Returns the bug's name, if one is set.
     #[must_use]
-    #[cfg(not(feature = "planted-bugs"))]
     pub fn name(self) -> Option<String> {
-        None
-    }
-
-    /// Returns the bug's name, if one is set.
-    #[must_use]
-    #[cfg(feature = "planted-bugs")]
-    pub fn name(self) -> Option<String> {
-        all().into_iter().find(|(_, mistakes)| *mistakes == self).map(|(name, _)| name)
+        list_bugs().into_iter().find(|(_, bugs)| *bugs == self).map(|(name, _)| name)
     }
 
     /// Sets or clears the thread-local bug switches. Runs without a bug must call it too.
     pub(crate) fn plant(self) {
-        #[cfg(feature = "planted-bugs")]
-        {
-            podium_controllers::planted_bugs::plant(self.control);
-            podium_bootstrap::planted_bugs::plant(self.forming);
-            podium_leader::planted_bugs::plant(self.lead);
-            podium_pod_lifecycle::planted_bugs::plant(self.pod);
-        }
+        api::plant(self.api);
+        bootstrap::plant(self.bootstrap);
+        controllers::plant(self.controllers);
+        leader::plant(self.leader);
+        pod_lifecycle::plant(self.pod_lifecycle);
+        store::plant(self.store);
     }
 
     /// Returns the names of all bugs that this build can inject.
     #[must_use]
-    #[cfg(not(feature = "planted-bugs"))]
     pub fn names() -> Vec<String> {
-        Vec::new()
+        list_bugs().into_iter().map(|(name, _)| name).collect()
     }
 
     /// Looks up a bug by name.
-    #[cfg(not(feature = "planted-bugs"))]
     pub fn named(name: &str) -> Result<Self, UnknownBug> {
-        Err(UnknownBug { name: name.to_owned() })
-    }
-
-    /// Returns the names of all bugs that this build can inject.
-    #[must_use]
-    #[cfg(feature = "planted-bugs")]
-    pub fn names() -> Vec<String> {
-        all().into_iter().map(|(name, _)| name).collect()
-    }
-
-    /// Looks up a bug by name.
-    #[cfg(feature = "planted-bugs")]
-    pub fn named(name: &str) -> Result<Self, UnknownBug> {
-        let found = all().into_iter().find(|(known, _)| known == name);
-        found.map(|(_, mistakes)| mistakes).ok_or_else(|| UnknownBug { name: name.to_owned() })
+        let entry = list_bugs().into_iter().find(|(candidate, _)| candidate == name);
+        entry.map(|(_, bugs)| bugs).ok_or_else(|| UnknownBug { name: name.to_owned() })
     }
 }
 
-#[cfg(feature = "planted-bugs")]
-fn all() -> Vec<(String, PlantedBugs)> {
+fn list_bugs() -> Vec<(String, PlantedBugs)> {
+    if !podium_planted_bugs::ENABLED {
+        return Vec::new();
+    }
     let none = PlantedBugs::none();
-    let store = podium_store::Bug::ALL.iter().map(|bug| {
-        (bug.name().to_owned(), PlantedBugs { store: podium_store::Bugs::only(*bug), ..none })
-    });
-    let api = podium_api::planted_bugs::Bug::ALL.iter().map(|bug| {
-        (
-            bug.name().to_owned(),
-            PlantedBugs { api: podium_api::planted_bugs::Bugs::only(*bug), ..none },
-        )
-    });
-    let control = podium_controllers::planted_bugs::Bug::ALL.iter().map(|bug| {
-        // The API rejects a second binding, so binding twice needs two bugs.
-        let api = match bug {
-            podium_controllers::planted_bugs::Bug::DoubleBind => {
-                podium_api::planted_bugs::Bugs::only(podium_api::planted_bugs::Bug::BindOverwrites)
+    [
+        name_each(api::Bug::ALL, |api| PlantedBugs { api, ..none }),
+        name_each(bootstrap::Bug::ALL, |bootstrap| PlantedBugs { bootstrap, ..none }),
+        name_each(leader::Bug::ALL, |leader| PlantedBugs { leader, ..none }),
+        name_each(pod_lifecycle::Bug::ALL, |pod_lifecycle| PlantedBugs { pod_lifecycle, ..none }),
+        name_each(store::Bug::ALL, |store| PlantedBugs { store, ..none }),
+        name_each(controllers::Bug::ALL, |controllers| {
+            // The API rejects a second binding, so binding twice needs two bugs.
+            let binds_twice = controllers == Some(controllers::Bug::DoubleBind);
+            PlantedBugs {
+                controllers,
+                api: binds_twice.then_some(api::Bug::BindOverwrites),
+                ..none
             }
-            _ => none.api,
-        };
-        (snake_case(&format!("{bug:?}")), PlantedBugs { control: Some(*bug), api, ..none })
-    });
-    let forming = podium_bootstrap::planted_bugs::Bug::ALL
-        .iter()
-        .map(|bug| (snake_case(&format!("{bug:?}")), PlantedBugs { forming: Some(*bug), ..none }));
-    let lead = podium_leader::planted_bugs::Bug::ALL
-        .iter()
-        .map(|bug| (snake_case(&format!("{bug:?}")), PlantedBugs { lead: Some(*bug), ..none }));
-    let pod = podium_pod_lifecycle::planted_bugs::Bug::ALL
-        .iter()
-        .map(|bug| (snake_case(&format!("{bug:?}")), PlantedBugs { pod: Some(*bug), ..none }));
-    store.chain(api).chain(control).chain(forming).chain(lead).chain(pod).collect()
+        }),
+    ]
+    .concat()
+}
+
+fn name_each<B: Copy + fmt::Debug>(
+    bugs: &[B],
+    select: impl Fn(Option<B>) -> PlantedBugs,
+) -> Vec<(String, PlantedBugs)> {
+    bugs.iter().map(|bug| (snake_case(&format!("{bug:?}")), select(Some(*bug)))).collect()
 }
 
 /// Converts a name such as `DoubleBind` to `double_bind`.
-#[cfg(feature = "planted-bugs")]
 fn snake_case(name: &str) -> String {
     let mut snake = String::new();
     for (index, letter) in name.chars().enumerate() {

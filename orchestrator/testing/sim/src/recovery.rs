@@ -51,13 +51,8 @@ pub(crate) fn recover(seed: u64, nodes: u16, mistakes: PlantedBugs) -> Result<Du
         mistakes.plant();
         let log_limits =
             LogLimits { snapshot_records: 200, keep_records: 20, ..LogLimits::default() };
-        let setup = Setup {
-            load: WorkloadKind::Store,
-            mistakes,
-            log_limits,
-            encrypts: false,
-            work: Duration::ZERO,
-        };
+        let setup =
+            Setup { load: WorkloadKind::Store, log_limits, encrypts: false, work: Duration::ZERO };
         let cluster = Cluster::new(nodes, setup);
         let result = story(&cluster).await;
         (cluster, result)

@@ -183,12 +183,9 @@ fn found(options: Options) -> Cluster {
             | WorkloadKind::Claims
             | WorkloadKind::Upgrade => nodes,
         };
-        let (mistakes, log_limits) = (options.mistakes, draw_limits(core, load));
+        let log_limits = draw_limits(core, load);
         let work = if load.runs_pods() { draw_work(core) } else { Duration::ZERO };
-        (
-            nodes,
-            Setup { load, mistakes, log_limits, encrypts: options.seed >= ENCRYPTED_SEEDS, work },
-        )
+        (nodes, Setup { load, log_limits, encrypts: options.seed >= ENCRYPTED_SEEDS, work })
     });
     Cluster::new(nodes, setup)
 }

@@ -1,5 +1,4 @@
-//! Mutation tests: each injected bug must violate its expected invariant within a bounded number of seeds. Needs the feature `planted-bugs`
-//! (`make planted`).
+//! Mutation tests: each injected bug must violate its expected invariant within a bounded number of seeds.
 
 use podium_sim::cluster::WorkloadKind;
 use podium_sim::consistency::Violation;

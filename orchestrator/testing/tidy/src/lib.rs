@@ -16,7 +16,7 @@ pub fn project() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
-/// The sorted paths, relative to [`project`], that match a Git pathspec. Ignored files and `third_party/` are excluded.
+/// The sorted paths, relative to [`project`], that match a Git pathspec. Ignored files are excluded.
 ///
 /// # Errors
 /// `git ls-files` fails.
@@ -31,7 +31,7 @@ pub fn files(pathspec: &str) -> anyhow::Result<Vec<PathBuf>> {
     let mut paths: Vec<_> =
         str::from_utf8(&output.stdout)?.split('\0').map(PathBuf::from).collect();
     // Git lists nothing if an exclude pathspec is combined with a longer directory prefix.
-    paths.retain(|path| !path.starts_with("third_party") && project().join(path).is_file());
+    paths.retain(|path| project().join(path).is_file());
     paths.sort();
     Ok(paths)
 }

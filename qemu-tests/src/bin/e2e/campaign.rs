@@ -188,7 +188,7 @@ const CAMPAIGNS: [Suite; 35] = [
     },
     Suite {
         name: "tutorials",
-        case: "a guestbook, a replicated database, a log shipper and a Job, from manifests that others have written",
+        case: "a guestbook, a replicated database, a log shipper and a Job",
         round: 1,
         share: 1,
         program: Program::Suite("tutorials"),

@@ -1,11 +1,8 @@
-//! Runs the unmodified third-party manifests of `docs/internals/upstream-tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
+//! Runs the example applications of `docs/internals/tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
 
 mod images;
 
-use std::process::Command;
-
-use anyhow::{Context as _, ensure};
-use podium_local_cluster::debian;
+use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, project};
 
 const TUTORIALS: [Scenario; 4] = [
@@ -38,12 +35,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    let mut sums = Command::new("sha256sum");
-    sums.args(["--check", "SHA256SUMS"])
-        .current_dir(project().join("qemu-tests/fixtures/tutorials"));
-    debian::run(sums).context("a manifest differs from its upstream checksum")?;
     let mut options = blank("tutorials")?;
-    // The guestbook and the log shipper request 800 MiB, and the database has no requests.
     (options.machines, options.memory_mebibytes) = (nodes, 1536);
     options.application.image_archives = archives;
     let mut chosen = TUTORIALS.to_vec();
@@ -53,22 +45,21 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 fn followers_have_what_a_guest_wrote(rig: &mut Rig) -> anyhow::Result<()> {
     apply(rig, "guestbook")?;
-    for (name, replicas) in [("redis-master", 1), ("redis-slave", 2), ("frontend", 3)] {
+    for (name, replicas) in [("redis-primary", 1), ("redis-replica", 2), ("frontend", 3)] {
         wait_for_replicas(rig, &format!("rc/{name}"), replicas)?;
     }
-    let wget = "exec rc/redis-master -- wget -qO-";
+    let wget = "exec rc/redis-primary -- wget -qO-";
     // The manifests have no probes: a pod is ready before it listens.
     until_printed(rig, &format!("{wget} --post-data entry=Kilroy http://frontend"), "Guestbook")?;
-    for pod in pods(rig, "role=slave", 2)? {
+    for pod in pods(rig, "component=replica", 2)? {
         until_printed(rig, &format!("exec {pod} -- redis-cli lrange entries 0 -1"), "Kilroy")?;
     }
     until_printed(rig, &format!("{wget} http://frontend"), "<p>Kilroy</p>")
 }
 
 fn a_new_pods_line_reaches_the_collector(rig: &mut Rig) -> anyhow::Result<()> {
-    apply(rig, "ours")?;
     apply(rig, "logs")?;
-    kubectl(rig, &format!("-n kube-system rollout status ds/fluentd-es-v3.1.0 {POD_LIMIT}"))?;
+    kubectl(rig, &format!("-n kube-system rollout status ds/shipper-1.0 {POD_LIMIT}"))?;
     for node in rig.ready_nodes()? {
         let there = format!(r#"--restart=Never --overrides={{"spec":{{"nodeName":"{node}"}}}}"#);
         kubectl(rig, &format!("run on-{node} --image=busybox {there} -- echo ahoy"))?;
@@ -84,13 +75,13 @@ fn rows_outlive_the_leader_and_its_disk(rig: &mut Rig) -> anyhow::Result<()> {
     // The pods start in sequence, and each may take minutes on a busy host.
     for number in 0..3 {
         for state in ["Running", "1/1"] {
-            until_printed(rig, &format!("get pod patronidemo-{number}"), state)?;
+            until_printed(rig, &format!("get pod notes-{number}"), state)?;
         }
     }
     write(rig, "create table if not exists notes (number int primary key)")?;
     write(rig, "insert into notes values (1) on conflict do nothing")?;
     all_have(rig, "1\n")?;
-    let leader = |rig: &Rig| anyhow::Ok(pods(rig, "application=patroni,role=master", 1)?.concat());
+    let leader = |rig: &Rig| anyhow::Ok(pods(rig, "app=postgres,role=master", 1)?.concat());
     let first = leader(rig)?;
     kubectl(rig, &format!("delete {first}"))?;
     rig.until("another leader", |rig| Ok((leader(rig)? != first).then_some(())))?;
@@ -100,16 +91,16 @@ fn rows_outlive_the_leader_and_its_disk(rig: &mut Rig) -> anyhow::Result<()> {
 
 /// Runs a statement through the Service whose Endpoints Patroni manages. It may be run twice.
 fn write(rig: &mut Rig, statement: &str) -> anyhow::Result<()> {
-    rig.until(statement, |rig| sql(rig, "patronidemo", statement).map(Some)).map(drop)
+    rig.until(statement, |rig| sql(rig, "notes", statement).map(Some)).map(drop)
 }
 
 /// Checks the rows in each pod and through the replica Service.
 fn all_have(rig: &mut Rig, rows: &str) -> anyhow::Result<()> {
     rig.until("the rows on all servers", |rig| {
         let addresses =
-            kubectl(rig, "get pods -l application=patroni -o jsonpath={.items[*].status.podIP}")?;
+            kubectl(rig, "get pods -l app=postgres -o jsonpath={.items[*].status.podIP}")?;
         ensure!(addresses.split_whitespace().count() == 3, "there are only {addresses}");
-        for host in addresses.split_whitespace().chain(["patronidemo-repl"]) {
+        for host in addresses.split_whitespace().chain(["notes-replicas"]) {
             let has = sql(rig, host, "select number from notes order by number")?;
             ensure!(has == rows, "{host} has {has:?}");
         }
@@ -119,7 +110,7 @@ fn all_have(rig: &mut Rig, rows: &str) -> anyhow::Result<()> {
 
 fn sql(rig: &Rig, host: &str, statement: &str) -> anyhow::Result<String> {
     let server = format!("host={host} connect_timeout=10");
-    rig.kubectl.run(&["exec", "patronidemo-2", "--", "psql", "-d", &server, "-Atc", statement])
+    rig.kubectl.run(&["exec", "notes-2", "--", "psql", "-d", &server, "-Atc", statement])
 }
 
 fn the_job_computes_pi(rig: &mut Rig) -> anyhow::Result<()> {
@@ -132,9 +123,9 @@ fn the_job_computes_pi(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn apply(rig: &Rig, folder: &str) -> anyhow::Result<()> {
-    let folder = project().join("qemu-tests/fixtures/tutorials").join(folder);
-    rig.kubectl.run(&["apply", "-f", &folder.display().to_string()]).map(drop)
+fn apply(rig: &Rig, name: &str) -> anyhow::Result<()> {
+    let manifest = project().join(format!("qemu-tests/fixtures/tutorials/{name}.yaml"));
+    rig.kubectl.run(&["apply", "-f", &manifest.display().to_string()]).map(drop)
 }
 
 fn wait_for_replicas(rig: &Rig, workload: &str, replicas: u32) -> anyhow::Result<()> {

@@ -7,11 +7,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nix::sched::{CloneFlags, unshare};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount,
-    fsopen,
+    MountFlags, MountPropagationFlags, OpenTreeFlags, mount, mount_change, open_tree,
 };
 use serde_json::json;
 use tar::EntryType;
@@ -64,16 +64,28 @@ impl Fixture {
         stack.finish().unwrap()
     }
 
+    /// Uses mount(2), which also works before Linux 6.8. Short symbolic links make the options fit in a page.
     fn mount(&self, layers: &[Vec<u8>]) -> Overlay {
-        let overlay = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).unwrap();
-        for directory in self.store.lower_directories(&self.unpack(layers)) {
-            fsconfig_set_string(&overlay, "lowerdir+", directory).unwrap();
-        }
-        for option in ["upperdir", "workdir"] {
-            fsconfig_set_string(&overlay, option, self.store.unpacking().unwrap()).unwrap();
-        }
-        fsconfig_create(&overlay).unwrap();
-        Overlay(fsmount(&overlay, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty()).unwrap())
+        let directories = self.store.lower_directories(&self.unpack(layers));
+        let scratch = self.store.unpacking().unwrap();
+        let mount_privately = || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+            std::env::set_current_dir(&scratch).unwrap();
+            let names: Vec<_> = (0..directories.len()).map(|index| index.to_string()).collect();
+            for (directory, name) in directories.iter().zip(&names) {
+                std::os::unix::fs::symlink(directory, name).unwrap();
+            }
+            for name in ["upper", "work", "root"] {
+                fs::rename(self.store.unpacking().unwrap(), name).unwrap();
+            }
+            let options = format!("lowerdir={},upperdir=upper,workdir=work", names.join(":"));
+            let options = std::ffi::CString::new(options).unwrap();
+            mount("overlay", "root", "overlay", MountFlags::empty(), options.as_c_str()).unwrap();
+            let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+            Overlay(open_tree(rustix::fs::CWD, "root", flags).unwrap())
+        };
+        std::thread::scope(|scope| scope.spawn(mount_privately).join().unwrap())
     }
 
     fn umoci(&self, layers: &[Vec<u8>]) -> Result<BTreeMap<PathBuf, String>, String> {

@@ -64,7 +64,12 @@ fn start_registry(folder: &Path) -> (ProcessGuard, String) {
         root = folder.display()
     );
     fs::write(folder.join("config.yml"), config).unwrap();
-    let child = Command::new("docker-registry")
+    // Installing the package would start a service on the host.
+    let cache = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../.podium/cache");
+    let package =
+        podium_local_cluster::debian::unpack(&cache, "docker-registry", &["docker-registry"])
+            .unwrap();
+    let child = Command::new(package.join("usr/bin/docker-registry"))
         .args(["serve", "config.yml"])
         .current_dir(folder)
         .stdout(Stdio::null())

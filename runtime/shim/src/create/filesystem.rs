@@ -81,7 +81,9 @@ fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Res
         .map_err(|error| failure::of(staging_kind(&error), &error))?;
     rootfs::mount(&layers, Some(config), &root).map_err(|error| match error {
         RootError::Io { .. } => failure::of(FailureKind::System, &error),
-        RootError::NoLayers => failure::of(FailureKind::InvalidConfig, &error),
+        RootError::NoLayers | RootError::TooManyLayers(_) => {
+            failure::of(FailureKind::InvalidConfig, &error)
+        }
     })?;
     // libcontainer populates `/dev` by path before it changes the root, so a symlink there would lead it into the node's files.
     for name in KERNEL_MOUNTS {

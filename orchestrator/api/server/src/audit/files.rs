@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use podium_tasks::spawn_blocking;
 use tokio::io::{AsyncReadExt as _, Take};
-use tokio::task::spawn_blocking;
 
 /// Read chunk size.
 const CHUNK_BYTES: usize = 32 * 1024;

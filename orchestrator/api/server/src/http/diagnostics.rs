@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use http::Method;
+use podium_tasks::spawn_blocking;
 use podium_types::panic_containment::contain;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
 use super::resource::list_options;
 use super::response::{self, Reply};

@@ -18,7 +18,7 @@ use podium_store::{Revision, StoreError, StoreHandle, View, WatchError};
 use super::router::{FollowerId, ROOT, Router};
 use super::{NodeDetail, WatchBatch};
 use crate::Pipeline;
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 
 /// Interval for heartbeats on an idle stream, and for checking that this control-plane machine is still connected to the Raft quorum.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
@@ -78,7 +78,7 @@ impl NodeWatches {
             opening: futures::lock::Mutex::new(()),
             reader: AtomicWaker::new(),
             next_id: AtomicU64::new(0),
-            skipped: u64::from(pipeline.bugs().has(Bug::FeedSkipsRevision)),
+            skipped: u64::from(planted_bugs::active(Bug::FeedSkipsRevision)),
         }))
     }
 

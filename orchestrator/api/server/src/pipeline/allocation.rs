@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::cluster_ips::{self, Allocator};
 use super::write::PendingWrite;
 use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 /// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`] handles the
@@ -124,7 +124,7 @@ impl Pipeline {
         }
         for key in has.difference(&had) {
             let key: Arc<str> = key.as_str().into();
-            if !self.config.bugs.has(Bug::AddressReused) {
+            if !planted_bugs::active(Bug::AddressReused) {
                 write.guard(Guard::Absent(key.clone()));
             }
             write.put(key.clone(), owner.as_bytes().to_vec());

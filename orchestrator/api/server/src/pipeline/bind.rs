@@ -11,7 +11,7 @@ use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::User;
 use crate::host_traits;
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 impl Pipeline {
@@ -157,7 +157,7 @@ impl Pipeline {
         if object::deletion_timestamp(&pod).is_some() {
             return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
         }
-        let overwrites = self.config.bugs.has(Bug::BindOverwrites);
+        let overwrites = planted_bugs::active(Bug::BindOverwrites);
         if let Some(taken) =
             object::str_at(&pod, &["spec", "nodeName"]).filter(|taken| !taken.is_empty())
             && !overwrites

@@ -30,7 +30,7 @@ use super::served_object::parse;
 use super::write::PendingWrite;
 use super::{Config, Pipeline, ip_families};
 use crate::host_traits;
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 const CLAIMS: &str = "/claims/cluster-ip/";
@@ -147,7 +147,7 @@ impl<'a> Allocator<'a> {
     #[allow(clippy::arithmetic_side_effects, reason = "offsets have 32 bits, and `size` is not 0")]
     fn free_address(&self, ipv6: bool) -> Option<IpAddr> {
         let ranges = self.ranges_of(ipv6);
-        if self.config.bugs.has(Bug::AddressReused) {
+        if planted_bugs::active(Bug::AddressReused) {
             return ranges.first().map(|range| range.at(static_count(*range) + 1));
         }
         let dynamic = |range: Cidr| u128::from(range.last_offset() - static_count(range));

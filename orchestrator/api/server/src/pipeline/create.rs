@@ -24,7 +24,7 @@ use crate::host_traits;
 use crate::pipeline::admission_chain::{
     AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
 };
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 /// Maximum length of a `generateName` prefix that leaves room for the random suffix.
@@ -408,7 +408,7 @@ impl Pipeline {
         let Some(record) = view.get(&key) else {
             return Err(Status::not_found(&resources::NAMESPACES, target.namespace));
         };
-        if self.config.bugs.has(Bug::CreateInTerminatingNamespace) {
+        if planted_bugs::active(Bug::CreateInTerminatingNamespace) {
             return Ok(None);
         }
         // The search saves parsing almost every Namespace.

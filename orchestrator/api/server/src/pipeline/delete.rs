@@ -27,7 +27,7 @@ use crate::authentication::User;
 use crate::pipeline::admission_chain::{
     AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
 };
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::{self, Status};
 
 const ORPHAN: &str = "orphan";
@@ -255,7 +255,7 @@ impl Pipeline {
         let names = &target.resource.names;
         if let Some(uid) = &options.uid
             && uid != object::uid(stored)
-            && !self.config.bugs.has(Bug::DeleteIgnoresUid)
+            && !planted_bugs::active(Bug::DeleteIgnoresUid)
         {
             return Err(Status::uid_mismatch(names, target.name, uid, object::uid(stored)));
         }

@@ -21,7 +21,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::served_object::parse;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, Pipeline, Target};
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 /// Per-namespace locks that serialize writes in namespaces with a ResourceQuota, which would otherwise conflict. A lock is never held
@@ -85,7 +85,7 @@ impl Pipeline {
         if write.turn.is_none() {
             write.turn = self.turns.take(view, target.namespace).await;
         }
-        let careless = self.config.bugs.has(Bug::QuotaWithoutGuard);
+        let careless = planted_bugs::active(Bug::QuotaWithoutGuard);
         let newest =
             if write.turn.is_some() && !careless { self.view().await? } else { view.clone() };
         let itself =

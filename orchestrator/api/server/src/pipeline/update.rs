@@ -25,7 +25,7 @@ use crate::patch::{Managers, Patch, PatchError};
 use crate::pipeline::admission_chain::{
     AdmissionRequest, Operation as AdmissionOperation, Options, Warnings,
 };
-use crate::planted_bugs::Bug;
+use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
 /// The resources for which a PUT creates a missing object.
@@ -250,7 +250,7 @@ impl Pipeline {
                 )],
             )),
             version if version == object::resource_version(present) => Ok(()),
-            Some(_) if self.config.bugs.has(Bug::UpdateIgnoresResourceVersion) => Ok(()),
+            Some(_) if planted_bugs::active(Bug::UpdateIgnoresResourceVersion) => Ok(()),
             Some(_) => Err(Status::modified(names, target.name)),
         }
     }
@@ -341,7 +341,7 @@ impl Pipeline {
     ) {
         let stored_as = target.resource.stored_as();
         let key = record.key.clone();
-        if self.config.bugs.has(Bug::UpdateIgnoresResourceVersion) {
+        if planted_bugs::active(Bug::UpdateIgnoresResourceVersion) {
             write.guard(Guard::Exists(key.clone()));
         } else {
             write.guard_unchanged(record);

@@ -310,7 +310,7 @@ async fn start_http(
     let stream = TokioIo::new(tokio::io::join(connection.reader, connection.writer));
     let (sender, spoken) =
         hyper::client::conn::http1::handshake(stream).await.map_err(unreachable)?;
-    Ok(PooledConnection::new(door, sender, tokio::spawn(spoken).abort_handle(), place))
+    Ok(PooledConnection::new(door, sender, podium_tasks::spawn(spoken).abort_handle(), place))
 }
 
 async fn ask(

@@ -94,7 +94,7 @@ impl ConnectionPool {
         }
         idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIMEOUT)));
         if !std::mem::replace(&mut idle.is_swept, true) {
-            tokio::spawn(sweep(Arc::downgrade(&self.0)));
+            podium_tasks::spawn(sweep(Arc::downgrade(&self.0)));
         }
     }
 }

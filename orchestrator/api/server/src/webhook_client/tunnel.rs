@@ -47,7 +47,7 @@ pub(super) async fn through_proxy(
     let (mut sender, driver) =
         hyper::client::conn::http1::handshake(stream).await.map_err(unreachable)?;
     // The task ends with the upgrade, or when the request is dropped.
-    tokio::spawn(driver.with_upgrades());
+    podium_tasks::spawn(driver.with_upgrades());
     let response = sender.send_request(request).await.map_err(unreachable)?;
     if !response.status().is_success() {
         return Err(unreachable(format!("CONNECT {target} returned {}", response.status())));

@@ -84,16 +84,9 @@ fn executable() -> PathBuf {
         return "minio".into();
     }
     let mut parents = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let cache = parents.find(|it| it.join("Cargo.lock").exists()).unwrap().join(".podium/cache");
-    std::fs::create_dir_all(&cache).unwrap();
-    let lock = std::fs::File::create(cache.join("minio.lock")).unwrap();
-    lock.lock().unwrap();
-    let executable = cache.join("minio/bin/minio");
-    if !executable.exists() {
-        let install = ["create", "-qy", "-c", "conda-forge", "minio-server", "-p"];
-        run(Command::new("micromamba").args(install).arg(cache.join("minio")));
-    }
-    executable
+    let project = parents.find(|parent| parent.join("Cargo.lock").exists()).unwrap();
+    run(Command::new(project.join("scripts/fetch-tools.sh")).arg("minio"));
+    project.join(".podium/cache/tools/bin/minio")
 }
 
 fn run(command: &mut Command) -> String {

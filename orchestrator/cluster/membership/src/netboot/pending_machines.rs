@@ -94,7 +94,7 @@ impl ApprovalHandler {
             }
             let (desk, end, address) = (Arc::clone(&desk), end.clone(), (from.ip(), PORT).into());
             busy.entry(from.ip()).or_insert_with(|| {
-                tokio::spawn(async move {
+                podium_tasks::spawn(async move {
                     if let Err(error) = desk.answer(&end, address).await {
                         tracing::debug!(%address, "cannot handle a machine's config request: {error:#}");
                     }

@@ -9,7 +9,7 @@ use futures::future::{Either, select};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
@@ -28,7 +28,7 @@ const PART_BYTES: usize = 256 * 1024;
 /// twice before acknowledging.
 const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 
-type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
+type RaftSnapshot = openraft::Snapshot<Term, super::RaftMembership, Snapshot>;
 
 /// Creates connections to members.
 pub(crate) struct Network {
@@ -143,7 +143,7 @@ impl Connection {
             vote: ballot(&rpc.vote),
             last: rpc.last_log_id.as_ref().map(|id| position(id).into()),
             pre,
-            transfer: rpc.leadership_transfer,
+            transfer: rpc.leadership_transfer_from.is_some(),
         };
         match self.call::<R, _>(MessageKind::Vote, &request, time_limit).await? {
             v1::Reply::Vote { vote, granted, last } => {
@@ -221,7 +221,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig<R>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+    ) -> Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
         let entries = rpc
             .entries
             .iter()
@@ -241,13 +241,15 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         let message = Message::append(request);
         let reply = self.exchange::<R>(message, time_limit).await;
         match reply.map_err(|error| rpc_error(&error))? {
-            v1::Reply::Appended => Ok(AppendEntriesResponse::Success),
-            v1::Reply::AppendedUpTo(last) => {
-                let last = last.map(|last| super::log_id(last.into()));
-                Ok(AppendEntriesResponse::PartialSuccess(last))
+            v1::Reply::Appended => {
+                Ok(Ok(rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)))
             }
-            v1::Reply::Conflict => Ok(AppendEntriesResponse::Conflict),
-            v1::Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(super::vote(vote))),
+            v1::Reply::AppendedUpTo(last) => Ok(Ok(last.map(|last| super::log_id(last.into())))),
+            v1::Reply::Conflict => {
+                let log_id = rpc.prev_log_id.ok_or_else(|| rpc_error(&self.mismatch()))?;
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            v1::Reply::HigherVote(vote) => Ok(Err(AppendError::HigherVote(super::vote(vote)))),
             _ => Err(rpc_error(&self.mismatch())),
         }
     }

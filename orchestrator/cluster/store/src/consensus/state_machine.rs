@@ -16,12 +16,12 @@ use super::{
     raft_membership,
 };
 use crate::error::StoreError;
-use crate::member::{FeatureLevel, Member, MemberId};
+use crate::member::FeatureLevel;
 use crate::replica::Replica;
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::state::Reply;
 
-type RaftSnapshot = openraft::Snapshot<Term, MemberId, Member, Snapshot>;
+type RaftSnapshot = openraft::Snapshot<Term, super::RaftMembership, Snapshot>;
 
 #[derive(Clone)]
 pub(crate) struct StateMachine {

@@ -22,7 +22,7 @@ use crate::encryption::Keys;
 use crate::error::StoreError;
 use crate::format::{self, FormatError, Frame, StableFormat, v1, v2, v3};
 use crate::member::MemberId;
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::state::Position;
 
 const MARK: &str = "damaged";
@@ -78,12 +78,10 @@ pub(crate) async fn recover(
     disk: &dyn Disk,
     keys: &Keys,
     member: MemberId,
-    bugs: Bugs,
 ) -> Result<RecoveredLog, StoreError> {
     let names = disk.list().await.map_err(|error| StoreError::disk("listing the log", error))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
-    let mut reader =
-        Reader { keys, member, bugs, recovered: RecoveredLog::default(), unanchored: false };
+    let mut reader = Reader { keys, member, recovered: RecoveredLog::default(), unanchored: false };
     for (number, sequence) in sequences.iter().enumerate() {
         let later = &sequences[number + 1..];
         let gap = reader
@@ -97,7 +95,7 @@ pub(crate) async fn recover(
             reader.keep(*sequence, file, bytes.len());
             continue;
         };
-        if bad && (gap || is_damage(&bytes, offset, bugs) || any_record(disk, later).await?) {
+        if bad && (gap || is_damage(&bytes, offset) || any_record(disk, later).await?) {
             reader.recovered.damage = Some(Corruption {
                 from: reader.next_index(),
                 segment: *sequence,
@@ -147,8 +145,8 @@ async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreErr
 }
 
 /// Whether the invalid record at offset `bad` is corruption and not a torn write: a valid later record shows that it had been synced.
-fn is_damage(bytes: &[u8], bad: usize, bugs: Bugs) -> bool {
-    !bugs.has(Bug::TornTailKept)
+fn is_damage(bytes: &[u8], bad: usize) -> bool {
+    !planted_bugs::active(Bug::TornTailKept)
         && (bad + 1..bytes.len())
             .filter_map(|offset| record_at(bytes, offset))
             .any(|durable| durable > bad as u64)
@@ -167,7 +165,6 @@ fn record_at(bytes: &[u8], offset: usize) -> Option<u64> {
 struct Reader<'a> {
     keys: &'a Keys,
     member: MemberId,
-    bugs: Bugs,
     recovered: RecoveredLog,
     /// Set when a truncation reaches into a deleted segment, so only the index of the preceding entry is known. A snapshot covers that
     /// segment, so the next position read is used instead.
@@ -318,7 +315,7 @@ impl Reader<'_> {
             disk.remove(&segment_name(sequence)).await.map_err(failed)?;
             return disk.sync_directory().await.map_err(failed);
         }
-        if self.bugs.has(Bug::TornTailKept) {
+        if planted_bugs::active(Bug::TornTailKept) {
             let end = bytes.iter().rposition(|byte| *byte != 0).map_or(offset, |last| last + 1);
             self.keep_at(sequence, file.clone(), end, bytes.len());
             return Ok(());

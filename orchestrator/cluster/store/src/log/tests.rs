@@ -18,7 +18,6 @@ use crate::disk::memory::MemoryDisk;
 use crate::encryption::Keys;
 use crate::error::StoreError;
 use crate::member::MemberId;
-use crate::planted_bugs::Bugs;
 use crate::record::{Operation, Transaction, TransactionId};
 use crate::state::{Command, Position};
 
@@ -28,7 +27,7 @@ const SEGMENT_BYTES: u64 = 1024;
 type TestLog = Log<TokioRuntime>;
 
 async fn recovered(disk: &MemoryDisk) -> Result<RecoveredLog, StoreError> {
-    recover(disk, &*keys(disk).await, MEMBER, Bugs::NONE).await
+    recover(disk, &*keys(disk).await, MEMBER).await
 }
 
 /// Opens the disk's keys. If it has one, its log is encrypted.
@@ -40,14 +39,13 @@ async fn keys(disk: &MemoryDisk) -> Arc<Keys> {
 }
 
 async fn open(disk: &MemoryDisk) -> TestLog {
-    let (vote, _) = VoteFile::open(disk, MEMBER, Bugs::NONE).await.unwrap();
+    let (vote, _) = VoteFile::open(disk, MEMBER).await.unwrap();
     let mut recovered = recovered(disk).await.unwrap();
     assert_eq!(recovered.damage, None);
     let (log, queue) = TestLog::new(std::mem::take(&mut recovered.memory), vote);
     let shared = (log.shared.clone(), queue);
     let disk = (Arc::new(disk.clone()) as Arc<dyn Disk>, keys(disk).await);
-    let writer =
-        Writer::<TokioRuntime>::new(disk, MEMBER, SEGMENT_BYTES, shared, recovered, Bugs::NONE);
+    let writer = Writer::<TokioRuntime>::new(disk, MEMBER, SEGMENT_BYTES, shared, recovered);
     drop(TokioRuntime::spawn(writer.run()));
     log
 }

@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;
 use crate::format::{self, v1};
 use crate::member::MemberId;
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::two_slot_file::{self, SLOT_BYTES};
 
 const NAME: &str = "vote";
@@ -23,7 +23,6 @@ pub(crate) struct VoteFile {
     file: Arc<dyn DiskFile>,
     member: MemberId,
     sequence: u64,
-    bugs: Bugs,
 }
 
 impl VoteFile {
@@ -31,7 +30,6 @@ impl VoteFile {
     pub(crate) async fn open(
         disk: &dyn Disk,
         member: MemberId,
-        bugs: Bugs,
     ) -> Result<(Self, Option<Vote>), StoreError> {
         let (file, newest) =
             two_slot_file::open(disk, NAME, |vote: &v1::Vote| vote.sequence).await?;
@@ -39,7 +37,7 @@ impl VoteFile {
             let what = "the store on this disk belongs to another Raft member".into();
             return Err(StoreError::Damaged { what });
         }
-        let mut opened = Self { file, member, sequence: 0, bugs };
+        let mut opened = Self { file, member, sequence: 0 };
         let Some(newest) = newest else { return Ok((opened, None)) };
         opened.sequence = newest.sequence;
         let vote = crate::consensus::vote(v1::Ballot {
@@ -61,7 +59,7 @@ impl VoteFile {
         let (member, sequence) = (self.member.0, self.sequence);
         let bytes = format::to_vec(&v1::Vote { member, sequence, term, voted_for, committed });
         let bytes = Bytes::from(bytes);
-        if self.bugs.has(Bug::VoteNotSynced) {
+        if planted_bugs::active(Bug::VoteNotSynced) {
             self.file.write(0, bytes.clone()).await?;
             return self.file.write(SLOT_BYTES, bytes).await;
         }
@@ -78,14 +76,13 @@ mod tests {
     use crate::disk::memory::MemoryDisk;
     use crate::error::StoreError;
     use crate::member::MemberId;
-    use crate::planted_bugs::Bugs;
 
     fn vote(term: u64) -> Vote {
         Vote { leader_id: LeaderId { term, voted_for: MemberId(3) }, committed: false }
     }
 
     fn open(disk: &MemoryDisk) -> Result<(VoteFile, Option<Vote>), StoreError> {
-        block_on(VoteFile::open(disk, MemberId(1), Bugs::NONE))
+        block_on(VoteFile::open(disk, MemberId(1)))
     }
 
     fn voted() -> MemoryDisk {
@@ -137,7 +134,7 @@ mod tests {
     #[test]
     fn disk_of_another_member_is_rejected() {
         let disk = voted();
-        let opened = block_on(VoteFile::open(&disk, MemberId(2), Bugs::NONE));
+        let opened = block_on(VoteFile::open(&disk, MemberId(2)));
         assert!(matches!(opened, Err(StoreError::Damaged { .. })));
     }
 }

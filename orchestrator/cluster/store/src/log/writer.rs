@@ -26,7 +26,7 @@ use crate::disk::{Disk, passes};
 use crate::encryption::Keys;
 use crate::format::{self, v1, v2, v3};
 use crate::member::MemberId;
-use crate::planted_bugs::{Bug, Bugs};
+use crate::planted_bugs::{self, Bug};
 use crate::state::Position;
 
 /// Approximate batch size, which bounds the write buffer.
@@ -52,7 +52,6 @@ pub(crate) struct Writer<R: AsyncRuntime> {
     /// Encoded records for the next write.
     buffer: Vec<u8>,
     committed: Option<Position>,
-    bugs: Bugs,
 }
 
 impl<R: AsyncRuntime> Writer<R> {
@@ -62,7 +61,6 @@ impl<R: AsyncRuntime> Writer<R> {
         segment_bytes: u64,
         (shared, queue): (Arc<Shared>, mpsc::UnboundedReceiver<Job<R>>),
         recovered: RecoveredLog,
-        bugs: Bugs,
     ) -> Self {
         let last = shared.memory().last();
         let mut segments = VecDeque::from(recovered.segments);
@@ -84,7 +82,6 @@ impl<R: AsyncRuntime> Writer<R> {
             last,
             buffer: Vec::new(),
             committed: None,
-            bugs,
         }
     }
 
@@ -309,7 +306,7 @@ impl<R: AsyncRuntime> Writer<R> {
         };
         let bytes = Bytes::from(std::mem::take(&mut self.buffer));
         let (file, offset, length) = (tail.file.clone(), tail.offset, bytes.len() as u64);
-        let unsound = self.bugs.has(Bug::AcknowledgeBeforeSync);
+        let unsound = planted_bugs::active(Bug::AcknowledgeBeforeSync);
         loop {
             let written = match unsound {
                 false => file.write_synced(offset, bytes.clone()).await,

@@ -8,7 +8,6 @@ use super::Snapshots;
 use crate::disk::memory::MemoryDisk;
 use crate::error::StoreError;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
-use crate::planted_bugs::Bugs;
 use crate::record::{Guard, Operation, Revision, Transaction, TransactionId};
 use crate::state::{Command, Position, State};
 
@@ -25,7 +24,7 @@ fn state(keys: u64, value_bytes: usize) -> State {
     let mut index = 0;
     let mut apply = |state: &mut State, command: Command| {
         index += 1;
-        state.apply(index, &command, Bugs::NONE);
+        state.apply(index, &command);
         state.applied = Some(Position { term: 3, index });
     };
     for key in 0..keys {
@@ -48,7 +47,7 @@ fn state(keys: u64, value_bytes: usize) -> State {
 }
 
 fn open(disk: &MemoryDisk) -> Result<(Snapshots, Option<State>), StoreError> {
-    block_on(Snapshots::open((Arc::new(disk.clone()), Arc::default()), MEMBER, Bugs::NONE))
+    block_on(Snapshots::open((Arc::new(disk.clone()), Arc::default()), MEMBER))
 }
 
 fn assert_same(one: &State, other: &State) {
@@ -157,7 +156,7 @@ fn snapshot_received_during_key_rotation_is_reencrypted_and_reuses_known_records
     block_on(open(&sent).unwrap().0.write(&state)).unwrap();
     let with_keys = |disk: &MemoryDisk| {
         let files = (Arc::new(disk.clone()) as _, crate::encryption::tests::keys(disk));
-        block_on(Snapshots::open(files, MEMBER, Bugs::NONE)).unwrap()
+        block_on(Snapshots::open(files, MEMBER)).unwrap()
     };
     let (snapshots, _) = with_keys(&disk);
     let installed = block_on(async {

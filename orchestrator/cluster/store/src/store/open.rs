@@ -56,7 +56,7 @@ pub(super) async fn open<R: AsyncRuntime>(
         return Err(StoreError::TooNew { required: level, supported: config.supports });
     }
     create_first_key(&config, &keys, &loaded).await?;
-    let replica = Replica::new(config.history, config.bugs);
+    let replica = Replica::new(config.history);
     if let Some(state) = loaded.state {
         replica.install(state);
     }
@@ -66,7 +66,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     let (mut log, queue) = Log::<R>::new(memory, vote);
     let shared = (log.shared.clone(), queue);
     let (files, bytes) = ((disk.clone(), keys.clone()), config.log.segment_bytes);
-    let writer = Writer::<R>::new(files, config.member, bytes, shared, recovered, config.bugs);
+    let writer = Writer::<R>::new(files, config.member, bytes, shared, recovered);
     // Dropping the handle detaches the task.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
@@ -79,7 +79,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     let others = members.as_ref().map(|members| others(members, config.member));
     let others = others.unwrap_or_default();
     let last = log.last_term().max(applied.map(|applied| applied.term));
-    let fence = Arc::new(EpochFence::new(last, !others.is_empty(), config.bugs));
+    let fence = Arc::new(EpochFence::new(last, !others.is_empty()));
     if peer_probe::is_superseded(&*disk).await? {
         fence.supersede();
     }
@@ -180,11 +180,11 @@ async fn load(
     disk: &Arc<dyn Disk>,
     keys: &Arc<Keys>,
 ) -> Result<LoadedState, StoreError> {
-    let (member, bugs) = (config.member, config.bugs);
-    let (vote_file, vote) = VoteFile::open(&**disk, member, bugs).await?;
+    let member = config.member;
+    let (vote_file, vote) = VoteFile::open(&**disk, member).await?;
     let files = || (disk.clone(), keys.clone());
-    let opened = Snapshots::open(files(), member, bugs).await;
-    let mut recovered = recover(&**disk, keys, member, bugs).await?;
+    let opened = Snapshots::open(files(), member).await;
+    let mut recovered = recover(&**disk, keys, member).await?;
     let already = recover::is_marked(&**disk).await?;
     let voted = recovered.memory.last().is_none_or(|last| last.term == 0) || vote.is_some();
     if !voted {
@@ -194,7 +194,7 @@ async fn load(
     let (snapshots, state, lost) = match opened {
         Ok((snapshots, state)) => (snapshots, state, None),
         Err(StoreError::Damaged { what }) => {
-            (Snapshots::damaged(files(), member, bugs), None, Some(what))
+            (Snapshots::damaged(files(), member), None, Some(what))
         }
         Err(error) => return Err(error),
     };
@@ -229,7 +229,7 @@ async fn load(
         if hole || state.is_none() && recovered.memory.previous.is_some() {
             recover::discard(&**disk).await?;
         }
-        recovered = recover(&**disk, keys, member, bugs).await?;
+        recovered = recover(&**disk, keys, member).await?;
     }
     reconcile_log(&mut recovered, state.as_ref());
     recovered.memory.vote = vote;
@@ -288,7 +288,7 @@ fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> 
         // Entries are replicated before they are synced locally. A leader that resumed its term without them would reuse their indices for
         // different entries.
         enable_leader_restore: Some(false),
-        backoff: format!("{}ms", millis(timings.heartbeat).saturating_mul(2)),
+        backoff: Some(format!("{}ms", millis(timings.heartbeat).saturating_mul(2))),
         ..RaftConfig::default()
     }
     .validate()

@@ -2,9 +2,7 @@
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 
 use super::Core;
 use crate::consensus::{
@@ -124,21 +122,19 @@ impl<R: AsyncRuntime> Core<R> {
             leader_commit: request.commit.map(|commit| log_id(commit.into())),
         };
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let answer = self.raft.append_entries(rpc).await.map_err(failed)?;
-        if let (
-            AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_),
-            Some(last),
-        ) = (&answer, last)
-        {
-            self.log.reaches(last.index()).await.map_err(failed)?;
-        }
-        Ok(match answer {
-            AppendEntriesResponse::Success => v1::Reply::Appended,
-            AppendEntriesResponse::PartialSuccess(last) => {
-                v1::Reply::AppendedUpTo(last.as_ref().map(|last| position(last).into()))
+        let accepted = match self.raft.append_entries(rpc).await.map_err(failed)? {
+            Ok(accepted) => accepted,
+            Err(AppendError::Conflict { .. }) => return Ok(v1::Reply::Conflict),
+            Err(AppendError::HigherVote(higher)) => {
+                return Ok(v1::Reply::HigherVote(ballot(&higher)));
             }
-            AppendEntriesResponse::Conflict => v1::Reply::Conflict,
-            AppendEntriesResponse::HigherVote(higher) => v1::Reply::HigherVote(ballot(&higher)),
+        };
+        if let Some(accepted) = accepted {
+            self.log.reaches(accepted.index()).await.map_err(failed)?;
+        }
+        Ok(match accepted == last {
+            true => v1::Reply::Appended,
+            false => v1::Reply::AppendedUpTo(accepted.as_ref().map(|last| position(last).into())),
         })
     }
 
@@ -154,10 +150,13 @@ impl<R: AsyncRuntime> Core<R> {
         if self.is_damaged() {
             return Err(failed("this member lost a part of its log and may not vote yet"));
         }
+        // The message does not name the leader that authorized a transfer. It is the leader of the term before the candidate's.
+        let current = self.ballot();
+        let is_authorized = request.transfer && current.term.saturating_add(1) == request.vote.term;
         let rpc = VoteRequest::<TypeConfig<R>> {
             vote: vote(request.vote),
             last_log_id: request.last.map(|last| log_id(last.into())),
-            leadership_transfer: request.transfer,
+            leadership_transfer_from: is_authorized.then(|| vote(current)),
         };
         let answer = match request.pre {
             true => self.raft.pre_vote(rpc).await,

@@ -74,7 +74,7 @@ impl NodeService {
         authority: Arc<dyn NodeCertifier>,
     ) -> Self {
         let feeds = NodeWatches::new(&pipeline);
-        tokio::spawn(feeds.clone().run(tokio::time::sleep));
+        podium_tasks::spawn(feeds.clone().run(tokio::time::sleep));
         let (calls, transfers) = (ConcurrencyLimit::new(CALLS), ConcurrencyLimit::new(TRANSFERS));
         Self { pipeline, members, authority, feeds, calls, transfers }
     }

@@ -145,7 +145,7 @@ impl Process {
             tracing::warn!("{message}");
             let event = events::node_event(&self.node, Severity::Warning, "GatewayFailed", message);
             let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
-            tokio::spawn(async move { events::record(&client, &*clock, &event).await });
+            podium_tasks::spawn(async move { events::record(&client, &*clock, &event).await });
         }
     }
 }

@@ -29,8 +29,8 @@ impl Leader {
         let failed = Arc::<Notify>::default();
         let acme =
             AcmeController { pipeline: pipeline.clone(), client: Arc::clone(&client), extra_cas };
-        tokio::spawn(acme.run(planned.clone()));
-        tokio::spawn(write(pipeline, client, planned, Arc::clone(&failed)));
+        podium_tasks::spawn(acme.run(planned.clone()));
+        podium_tasks::spawn(write(pipeline, client, planned, Arc::clone(&failed)));
         Self { plans, failed }
     }
 

@@ -103,7 +103,7 @@ fn start(peer: Peer, routes: watch::Receiver<Routes>, notify: Arc<Notify>) -> Sp
             notify.notify_one();
         }
     };
-    Speaker { peer, failure, task: tokio::spawn(speak(peer, routes, report)) }
+    Speaker { peer, failure, task: podium_tasks::spawn(speak(peer, routes, report)) }
 }
 
 /// Derives the BGP identifier, which only has to be unique (RFC 6286).

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 /// Returns the packets dropped in the last few minutes, newest first, and the number dropped per reason since boot.
 pub async fn show() -> Result<Value, Status> {
     let read =
-        tokio::task::spawn_blocking(network_policy::drops).await.map_err(Status::internal)?;
+        podium_tasks::spawn_blocking(network_policy::drops).await.map_err(Status::internal)?;
     let drops = read.map_err(|error| Status::internal(format!("{:#}", anyhow::anyhow!(error))))?;
     let totals = drops.totals.map(|(reason, packets)| (reason.as_str().to_owned(), packets.into()));
     let recent: Vec<Value> = drops.recent.iter().map(entry).collect();

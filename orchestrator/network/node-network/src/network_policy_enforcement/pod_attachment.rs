@@ -36,7 +36,7 @@ impl<N> PolicyPodNetwork<N> {
             .map(|(link, addresses)| (link, AttachedPod { key: None, addresses }));
         let (links, links_receiver) = watch::channel(found.collect::<Links>());
         let (state_sender, state) = watch::channel(EnforcementState::new());
-        tokio::spawn(super::run(context, links_receiver, state_sender));
+        podium_tasks::spawn(super::run(context, links_receiver, state_sender));
         Self { network, links, state }
     }
 

@@ -57,7 +57,7 @@ impl HealthPorts {
             let Some(check) = check else { continue };
             let open = open.filter(|open| open.borrow().port == check.port).unwrap_or_else(|| {
                 let (open, updates) = watch::channel(check);
-                tokio::spawn(keep_open(id.clone(), updates, self.clients.clone()));
+                podium_tasks::spawn(keep_open(id.clone(), updates, self.clients.clone()));
                 open
             });
             open.send_replace(check);

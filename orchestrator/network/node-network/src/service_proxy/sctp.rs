@@ -32,7 +32,7 @@ impl Sctp {
 
     fn load(&mut self) {
         self.is_requested = true;
-        tokio::spawn(async {
+        podium_tasks::spawn(async {
             if let Err(error) =
                 query(|init| init.call(&Request::LoadModule("sctp".to_owned()))).await
             {

@@ -97,7 +97,8 @@ impl DeviceManager {
         }
         let service = Service { socket, name: "v1beta1.DevicePlugin", timeout: CALL_TIMEOUT };
         let mut state = self.state();
-        let task = tokio::spawn(Arc::clone(self).follow(name.to_owned(), service)).abort_handle();
+        let task =
+            podium_tasks::spawn(Arc::clone(self).follow(name.to_owned(), service)).abort_handle();
         if let Some(earlier) =
             state.resources.entry(name.to_owned()).or_default().task.replace(task)
         {
@@ -127,7 +128,7 @@ impl DeviceManager {
         let options = service.call("GetDevicePluginOptions", Empty::new()).await?;
         let plugin = Plugin { service: service.clone(), options };
         let (records, resource) = (self.records.clone(), name.to_owned());
-        tokio::task::spawn_blocking(move || records.add_resource(&resource))
+        podium_tasks::spawn_blocking(move || records.add_resource(&resource))
             .await
             .map_err(|it| it.to_string())??;
         let mut lists = service.open("ListAndWatch", encode(&Empty::new())).await?;

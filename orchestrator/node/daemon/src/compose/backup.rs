@@ -45,6 +45,6 @@ impl NodeContext {
             beginning: tokio::sync::Mutex::default(),
         });
         server.set_backups(Arc::new(BackupHandler(Arc::clone(&backups))));
-        tokio::spawn(backups.run());
+        podium_tasks::spawn(backups.run());
     }
 }

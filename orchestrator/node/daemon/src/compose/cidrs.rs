@@ -83,6 +83,5 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
             Some(PodSecurity::Restricted) => Level::Restricted,
         },
         issuer: config.cluster.issuer.clone().unwrap_or_else(|| ISSUER.to_owned()),
-        ..PipelineConfig::default()
     })
 }

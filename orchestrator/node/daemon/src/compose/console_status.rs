@@ -32,7 +32,7 @@ impl ReportedState {
     pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
         let (health_check, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
         let (health_tx, health) = watch::channel(Health::default());
-        tokio::spawn(self_check::run(Arc::clone(&health_check), slots, factor, health_tx));
+        podium_tasks::spawn(self_check::run(Arc::clone(&health_check), slots, factor, health_tx));
         let (name, named) = watch::channel(name);
         let (join_problem, without_place) = watch::channel(None);
         let (cluster_problem, problems) = watch::channel(None);
@@ -47,7 +47,7 @@ impl ReportedState {
             health_check: Arc::clone(&health_check),
             started,
         };
-        tokio::spawn(reporter.run());
+        podium_tasks::spawn(reporter.run());
         Self { name, join_problem, cluster_problem, cut_off, registered, health_check }
     }
 }

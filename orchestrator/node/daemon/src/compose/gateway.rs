@@ -17,7 +17,7 @@ impl NodeContext {
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
         if let Some(pipeline) = &pipeline {
-            tokio::spawn(builtin_objects::run(pipeline.clone()));
+            podium_tasks::spawn(builtin_objects::run(pipeline.clone()));
         }
         let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
         let extra_cas = self.config.machine.certificates.clone().unwrap_or_default();
@@ -29,6 +29,6 @@ impl NodeContext {
             process: Process::new(self.name.clone(), client, Arc::clone(&clock)),
             clock,
         };
-        tokio::spawn(gateway.run());
+        podium_tasks::spawn(gateway.run());
     }
 }

@@ -17,7 +17,7 @@ impl NodeContext {
         let local = SocketAddr::from((Ipv4Addr::LOCALHOST, API_PORT));
         let servers = move || if is_voter { vec![local] } else { voters() };
         let preamble = kubelet::preamble(&self.name);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, kubelet::PORT));
             let listener = loop {
                 match podium_peer::bind(address) {

@@ -27,7 +27,7 @@ impl NodeContext {
             shutdown: self.machine.shutdown.clone(),
             chosen,
         };
-        tokio::spawn(announcer.run());
+        podium_tasks::spawn(announcer.run());
         async move {
             // After a timeout, other nodes take over once they detect that this machine is down.
             let _ =
@@ -53,7 +53,7 @@ impl NodeContext {
             names
         };
         let (sender, receiver) = watch::channel(with(own.borrow().clone(), Vec::new()));
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             loop {
                 tokio::select! {
                     Ok(()) = own.changed() => {}

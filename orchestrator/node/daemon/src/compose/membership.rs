@@ -60,7 +60,7 @@ impl VoterParts {
     pub(super) fn aggregate(&self, server: &Server) {
         server.set_aggregator(Arc::clone(&self.aggregator));
         let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
-        tokio::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
+        podium_tasks::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
     }
 }
 
@@ -98,12 +98,12 @@ pub(super) async fn voter(
     let enrolment =
         JoinRequest { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
     let authority = Arc::new(CertificateAuthority::obtain(&*state).await?);
-    tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
+    podium_tasks::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
     service_account_tokens::prepare(Arc::clone(&state)).await;
     let node_pods = join_client::enrol(&enrolment, &client, || state.local(), join_problem).await;
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
-    tokio::spawn(join_server::found_token(pipeline.clone()));
-    tokio::spawn(address_verification::prove(
+    podium_tasks::spawn(join_server::found_token(pipeline.clone()));
+    podium_tasks::spawn(address_verification::prove(
         Arc::clone(&state),
         Arc::clone(&client),
         Arc::clone(&cluster.peers),
@@ -126,7 +126,7 @@ pub(super) async fn voter(
     let (seating, member, others) =
         (Arc::clone(&cluster.seating), Arc::clone(&store), any_voter(cluster));
     let held = restart.clone();
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         held.send_replace(Some(seating.await_demotion(&member, &others, join_response).await));
     });
     let published = PublishedKeys::initial(&authority.pem()).follow(Arc::clone(&state));
@@ -151,7 +151,12 @@ pub(super) fn worker(
     let client: SharedClient = Arc::new(RemoteClient::new(dial.clone()));
     let at_first = PublishedKeys::initial(&joined.authority_pem);
     let published = at_first.clone().follow(Arc::clone(&state));
-    tokio::spawn(renew_credential(name.to_owned(), at_first, Arc::clone(&state), dial.clone()));
+    podium_tasks::spawn(renew_credential(
+        name.to_owned(),
+        at_first,
+        Arc::clone(&state),
+        dial.clone(),
+    ));
     let mut hearsay =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
     let (members, told) = watch::channel(MemberList::default());
@@ -162,9 +167,9 @@ pub(super) fn worker(
         members.send_replace(list);
     };
     let followed = watch_cache.clone();
-    tokio::spawn(async move { worker::follow(dial, followed, hear).await });
+    podium_tasks::spawn(async move { worker::follow(dial, followed, hear).await });
     let seating = Arc::clone(&cluster.seating);
-    tokio::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
+    podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
     let pods: Cidr = joined.pods.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(Membership {
         state,

@@ -17,7 +17,7 @@ impl NodeContext {
             state: Arc::clone(&self.state),
             addresses: self.machine.addresses.clone(),
         };
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             if let Err(error) = netboot.run().await {
                 tracing::error!("the network boot server failed: {error:#}");
             }

@@ -22,10 +22,10 @@ impl NodeContext {
         here: Arc<NodeLeaderEnv>,
     ) {
         let by_itself = self.config.cluster.issuer.is_none();
-        tokio::spawn(RotationController::new(voter.pipeline.clone(), by_itself).run());
+        podium_tasks::spawn(RotationController::new(voter.pipeline.clone(), by_itself).run());
         let authority = Arc::clone(&voter.authority);
         let state = Arc::clone(&self.state);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             loop {
                 // Controllers restart when the CA changes, as they do when the API server addresses change.
                 let changed = authority.changed();

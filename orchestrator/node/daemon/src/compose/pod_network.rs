@@ -35,7 +35,7 @@ impl NodeContext {
     /// Starts the overlay and keeps the pods' host IPs current. The receiver reports whether the overlay is set up in the kernel.
     pub(super) fn start_overlay(&self, agent: Agent) -> watch::Receiver<bool> {
         let mut addresses = self.machine.addresses.clone();
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             loop {
                 let now = host_ips(&addresses.borrow_and_update());
                 // Keep the last address between DHCP leases.
@@ -48,7 +48,7 @@ impl NodeContext {
             }
         });
         let (works, working) = watch::channel(false);
-        tokio::spawn(overlay::run(OverlayContext {
+        podium_tasks::spawn(overlay::run(OverlayContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
             config: OverlayConfig {

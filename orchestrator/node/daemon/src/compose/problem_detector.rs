@@ -45,7 +45,7 @@ impl NodeContext {
         let (found, findings) = watch::channel(Vec::from_iter(noted));
         let limit = detector.neighbours.limit();
         self.step_down_on_disk_failure(findings.clone());
-        tokio::spawn(detector.run(found));
+        podium_tasks::spawn(detector.run(found));
         (findings, limit)
     }
 }

@@ -50,10 +50,10 @@ impl NodeContext {
             nfs: Arc::clone(&nfs),
         });
         (drivers, move |agent: &Agent| {
-            tokio::spawn(reconciler.run());
-            tokio::spawn(nfs.release_overdue(agent.clone()));
+            podium_tasks::spawn(reconciler.run());
+            podium_tasks::spawn(nfs.release_overdue(agent.clone()));
             replicator.agent.get_or_init(|| agent.clone());
-            tokio::spawn(replicator.run());
+            podium_tasks::spawn(replicator.run());
         })
     }
 

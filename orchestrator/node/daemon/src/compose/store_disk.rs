@@ -35,7 +35,7 @@ impl NodeContext {
             ),
         };
         let (report, told) = watch::channel(rotator.status());
-        tokio::spawn(rotator.run(report));
+        podium_tasks::spawn(rotator.run(report));
         told
     }
 
@@ -67,7 +67,7 @@ impl NodeContext {
             })
         }));
         let store = Arc::clone(&voter.store);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             let mut was_failing = false;
             // Also handle a failure that an earlier process recorded.
             findings.mark_changed();

@@ -34,9 +34,17 @@ impl NodeContext {
             spans: Arc::clone(&self.spans),
             stats: StatsByReceiver::default(),
         });
-        tokio::spawn(export::run(Arc::clone(&shipper), ClusterView(Arc::clone(&self.state))));
+        podium_tasks::spawn(export::run(
+            Arc::clone(&shipper),
+            ClusterView(Arc::clone(&self.state)),
+        ));
         let (state, client) = (Arc::clone(&self.state), Arc::clone(&self.client));
-        tokio::spawn(quarantine::report(self.name.clone(), state, client, Arc::clone(&self.clock)));
+        podium_tasks::spawn(quarantine::report(
+            self.name.clone(),
+            state,
+            client,
+            Arc::clone(&self.clock),
+        ));
         let census = Box::new(move || agent.census());
         let programmed = Box::new(move || progress.own());
         Arc::new(MetricsEndpoints {

@@ -47,7 +47,7 @@ impl NodeContext {
                 keys: keys.clone(),
                 running: self.machine_status.version.clone(),
             };
-            tokio::spawn(channel.run());
+            podium_tasks::spawn(channel.run());
         }
         let os = OsUpgrader::new(podium_upgrade::UpgradeContext {
             sources: podium_upgrade::Sources {
@@ -65,7 +65,7 @@ impl NodeContext {
             member: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
             attempt_file: Path::new(STATE).join("os").join("tried"),
         });
-        tokio::spawn(Arc::clone(&os).run(registered));
+        podium_tasks::spawn(Arc::clone(&os).run(registered));
         os
     }
 }

@@ -3,8 +3,8 @@
 use podium_api::Status;
 use podium_api::machines::{ImageArchive, ImageBody, LoadedImage};
 use podium_images::{ArchiveUpload, ContainerImage, Images, LoadError, Platform, Reference};
+use podium_tasks::spawn_blocking;
 use serde_json::{Value, json};
-use tokio::task::spawn_blocking;
 
 pub(super) async fn load(
     images: &Images,

@@ -20,10 +20,10 @@ use podium_init::flight_recorder::kmsg::Line;
 use podium_init::flight_recorder::{self, COPIES, RecordedBoot};
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
 use podium_node_telemetry::crash_log::KernelLog;
+use podium_tasks::spawn_blocking;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
-use tokio::task::spawn_blocking;
 
 use super::{commands, image_import};
 

@@ -113,7 +113,7 @@ fn options(request: &ExecRequest) -> ExecOptions {
 fn to_api_session(session: podium_agent::ExecSession) -> ExecSession {
     let resize = session.resizer.map(|resizer| {
         let (sizes, mut wanted) = mpsc::unbounded_channel::<TerminalSize>();
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             while let Some(size) = wanted.recv().await {
                 let size = podium_agent::TerminalSize { columns: size.columns, rows: size.rows };
                 resizer.resize(size).await;

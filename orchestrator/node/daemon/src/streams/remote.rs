@@ -334,7 +334,7 @@ fn exec_session(session: impl Session, request: &ExecRequest) -> ExecSession {
     let (stderr, errors) = pipe(request.stderr && !request.tty);
     let (resize, sizes) = mpsc::unbounded_channel();
     let (exit, exited) = oneshot::channel();
-    tokio::spawn(relay(session, StreamPipes { input, output, errors, sizes, exit }));
+    podium_tasks::spawn(relay(session, StreamPipes { input, output, errors, sizes, exit }));
     ExecSession {
         stdin: stdin.map(|stdin| Box::pin(stdin) as _),
         stdout: stdout.map(|stdout| Box::pin(stdout) as _),

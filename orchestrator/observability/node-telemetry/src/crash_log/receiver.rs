@@ -9,11 +9,11 @@ use std::time::{Duration, SystemTime};
 use podium_init::flight_recorder::kmsg::Line;
 use podium_init::flight_recorder::{BootInfo, Writer, record_shutdown};
 use podium_peer::frame::{self, FrameError};
+use podium_tasks::spawn_blocking;
 use podium_types::time::InstantExt as _;
 use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::worker::Session;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Boot, FRAME_BYTES, FRAME_TIMEOUT, LogAck, LogMessage, REPLICAS, replica_candidates};

@@ -36,7 +36,7 @@ impl VoterMetrics {
     pub fn start(store: Arc<dyn StoreHandle>) -> Arc<Self> {
         let metrics = Arc::new(Self { store, counts: Mutex::default() });
         let counting = Arc::clone(&metrics);
-        tokio::spawn(async move {
+        podium_tasks::spawn(async move {
             loop {
                 let standing = counting.store.standing();
                 if counting.observe_leader() {

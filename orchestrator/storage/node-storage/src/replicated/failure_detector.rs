@@ -79,7 +79,7 @@ impl Reachability {
         let not_ready_at = others.get(node).and_then(|other| other.not_ready_at);
         if others.get(node).is_none_or(|other| other.polled_at.elapsed() >= POLL_INTERVAL) {
             others.insert(node.to_owned(), PeerState { polled_at: Instant::now(), not_ready_at });
-            tokio::spawn(Arc::clone(self).poll_node(node.to_owned()));
+            podium_tasks::spawn(Arc::clone(self).poll_node(node.to_owned()));
         }
         not_ready_at.is_some_and(|at| at.elapsed() < RESULT_TTL)
     }

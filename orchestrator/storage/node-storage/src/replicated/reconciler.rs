@@ -14,6 +14,7 @@ use podium_replicated_volumes::{
     ClusterView, DiskOperation, IoHoldOperation, MountRequest, Plan, Record, StoreCall,
     VolumeReconciler,
 };
+use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::time::InstantExt as _;
@@ -21,7 +22,6 @@ use podium_types::{Now, ObjectKey, Step};
 use serde_json::json;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::Replicator;

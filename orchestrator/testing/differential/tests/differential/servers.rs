@@ -22,6 +22,7 @@ use crate::client::{Client, DEADLINE, POLL_INTERVAL};
 use crate::pki::Pki;
 
 /// The version of the reference, which `make kube-apiserver` installs.
+/// As in `scripts/tools.txt`.
 pub(crate) const VERSION: &str = "1.34.3";
 
 /// Starts Podium's API server in this process, on an in-memory store.
@@ -97,12 +98,8 @@ struct Process(Child);
 
 impl Process {
     fn spawn(directory: &Path, name: &str, flags: &str) -> Self {
-        let binary =
-            crate::repository(&format!(".podium/cache/kube-apiserver-{VERSION}/bin/{name}"));
-        assert!(
-            binary.exists(),
-            "{name} is missing: install micromamba and run `make kube-apiserver`"
-        );
+        let binary = crate::repository(&format!(".podium/cache/tools/bin/{name}"));
+        assert!(binary.exists(), "{name} is missing: run `make kube-apiserver`");
         let log = File::options().create(true).append(true).open(directory.join("log"));
         let flags = flags.lines().filter(|it| !it.starts_with('#')).flat_map(str::split_whitespace);
         let mut command = Command::new(binary);

@@ -130,7 +130,6 @@ fn random(bytes: &mut [u8]) -> std::io::Result<()> {
 async fn open(cluster: &Cluster, life: Incarnation) -> Option<SimStore> {
     let disk = cluster.disk(life.node)?;
     let mut config = Config::new(cluster.member(life.node));
-    config.bugs = cluster.setup.mistakes.store;
     config.log = cluster.setup.log_limits;
     let begins_seconds = life.node.is_multiple_of(2).then_some(0);
     config.encryption = cluster.setup.encrypts.then_some(Encryption { random, begins_seconds });

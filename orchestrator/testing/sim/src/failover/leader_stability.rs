@@ -42,13 +42,8 @@ pub(super) fn prove(
     let (cluster, result) = executor.block_on(async move {
         mistakes.plant();
         let log_limits = LogLimits::default();
-        let setup = Setup {
-            load: WorkloadKind::Store,
-            mistakes,
-            log_limits,
-            encrypts: false,
-            work: Duration::ZERO,
-        };
+        let setup =
+            Setup { load: WorkloadKind::Store, log_limits, encrypts: false, work: Duration::ZERO };
         let cluster = Cluster::new(nodes, setup);
         let result = story(&cluster, guarantee).await;
         (cluster, result)

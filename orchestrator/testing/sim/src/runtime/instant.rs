@@ -16,6 +16,14 @@ impl openraft::rt::Instant for SimInstant {
             Self(core.clock(core.current().node, |clock| clock.monotonic(now)))
         })
     }
+
+    fn checked_add(&self, span: Duration) -> Option<Self> {
+        self.0.checked_add(span).map(Self)
+    }
+
+    fn checked_sub(&self, span: Duration) -> Option<Self> {
+        self.0.checked_sub(span).map(Self)
+    }
 }
 
 impl Add<Duration> for SimInstant {

@@ -124,7 +124,7 @@ fn archive_state(disk: &Path, archive: &Path) -> anyhow::Result<()> {
 }
 
 fn archive_directory(directory: &Path, archive: &Path) -> anyhow::Result<()> {
-    let mut excluded = Vec::new();
+    let mut excluded = vec!["--exclude=./modules.pack".to_owned()];
     for layer in fs::read_dir(directory.join("images/layers"))? {
         let layer = layer?;
         let usage = output("du", &["-sk", &text(&layer.path())])?;

@@ -1,4 +1,4 @@
-//! Stand-ins for the images in the tutorial manifests, built from Debian packages and `fixtures/tutorial-images`.
+//! The images of the tutorial manifests, built from Debian packages and `fixtures/tutorial-images`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,7 +28,7 @@ const LIBRARIES: &str = "libc6 libcap2 libgcc-s1 libgcrypt20 libgpg-error0 liblz
 const RECIPES: [Recipe; 5] = [
     Recipe {
         name: "redis",
-        reference: "docker.io/library/redis:5.0.5-alpine",
+        reference: "docker.io/podium-tutorial/redis:1",
         packages: "redis-server redis-tools libatomic1 libjemalloc2 liblzf1 libssl3 libstdc++6",
         paths: "usr/bin/redis-server usr/bin/redis-check-rdb usr/bin/redis-cli",
         ours: "usr",
@@ -36,7 +36,7 @@ const RECIPES: [Recipe; 5] = [
     },
     Recipe {
         name: "frontend",
-        reference: "gcr.io/google_samples/gb-frontend:v4",
+        reference: "gcr.io/podium-tutorial/frontend:1",
         packages: "php8.2-cli php8.2-igbinary php8.2-redis libargon2-1 libicu72 libpcre2-8-0 libsodium23 libssl3 libstdc++6 \
             libxml2 tzdata",
         paths: "usr/bin/php8.2 usr/lib/php usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
@@ -45,7 +45,7 @@ const RECIPES: [Recipe; 5] = [
     },
     Recipe {
         name: "patroni",
-        reference: "docker.io/library/patroni:latest",
+        reference: "docker.io/podium-tutorial/patroni:1",
         packages: "patroni postgresql-15 postgresql-client-15 python3.11-minimal libpython3.11-minimal libpython3.11-stdlib \
             python3-dateutil python3-psutil python3-psycopg2 python3-six python3-urllib3 python3-yaml libaudit1 libcap-ng0 \
             libcom-err2 libexpat1 libffi8 libgmp10 libgnutls30 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 \
@@ -59,18 +59,18 @@ const RECIPES: [Recipe; 5] = [
     },
     Recipe {
         name: "shipper",
-        reference: "quay.io/fluentd_elasticsearch/fluentd:v3.1.0",
+        reference: "quay.io/podium-tutorial/rsyslog:1",
         packages: "rsyslog libestr0 libfastjson4 libuuid1",
         paths: "usr/sbin/rsyslogd usr/lib/x86_64-linux-gnu/rsyslog",
-        ours: "rig",
-        command: "rsyslogd -n -iNONE -f /rig/shipper.conf",
+        ours: "",
+        command: "rsyslogd -n -iNONE -f /config/shipper.conf",
     },
     Recipe {
         name: "perl",
-        reference: "docker.io/library/perl:latest",
+        reference: "docker.io/podium-tutorial/perl:latest",
         packages: "perl-base perl-modules-5.36 libperl5.36 libmath-bigint-gmp-perl libcrypt1 libgmp10",
         paths: "usr/bin/perl usr/share/perl usr/lib/x86_64-linux-gnu/perl usr/lib/x86_64-linux-gnu/perl5",
-        ours: "rig usr",
+        ours: "",
         command: "perl",
     },
 ];

@@ -73,7 +73,7 @@ pub(super) struct RequestExecutor {
 impl<Work: Future<Output = ()> + Send + 'static> Executor<Work> for RequestExecutor {
     fn execute(&self, work: Work) {
         let is_known = *self.authenticated.borrow();
-        drop(if is_known { self.main_runtime.spawn(work) } else { tokio::spawn(work) });
+        drop(if is_known { self.main_runtime.spawn(work) } else { podium_tasks::spawn(work) });
     }
 }
 

@@ -71,7 +71,7 @@ impl EncodingCache {
             WhenFull::Keep | WhenFull::Clear => {}
         }
         if is_first {
-            tokio::spawn(self.clone().expire());
+            podium_tasks::spawn(self.clone().expire());
         }
         state.bytes += bytes;
         let addresses = (Arc::downgrade(record), Arc::downgrade(resource));

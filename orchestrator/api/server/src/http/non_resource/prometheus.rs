@@ -8,10 +8,10 @@ use futures::stream;
 use http::HeaderValue;
 use http::header::CONTENT_TYPE;
 use podium_store::{Role, View};
+use podium_tasks::spawn_blocking;
 use podium_telemetry::{Exposition, process};
 use podium_types::ObjectKey;
 use podium_types::panic_containment::contain;
-use tokio::task::spawn_blocking;
 
 use super::health::GIT_VERSION;
 use crate::http::Server;

@@ -152,7 +152,7 @@ pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
 /// Adapts a socket's binary messages to a byte stream. Skips empty messages, which kubectl sends.
 pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
     let (ours, theirs) = duplex(2 * CHUNK_BYTES);
-    tokio::spawn(async move {
+    podium_tasks::spawn(async move {
         let (mut sink, mut messages) = socket.split();
         let (mut reader, mut writer) = split(ours);
         let take = async {

@@ -69,7 +69,7 @@ impl VolumeManager {
         if let Some(name) = self.plugins.remove(socket) {
             tracing::info!(driver = name, "CSI driver deregistered");
             let manager = Arc::clone(self);
-            tokio::spawn(async move { publish_driver(&manager, &name).await });
+            podium_tasks::spawn(async move { publish_driver(&manager, &name).await });
         }
     }
 }

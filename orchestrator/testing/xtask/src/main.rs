@@ -1,0 +1,31 @@
+//! Build and test steps that are too complex for the Makefile, which runs this program in the repository's root.
+//!
+//! It has few dependencies, because it compiles before every other step.
+
+mod nextest;
+mod process;
+mod root;
+mod scripts;
+mod stage;
+mod workspace;
+
+use anyhow::bail;
+
+const USAGE: &str = "usage: podium-xtask COMMAND
+  nextest ARGUMENT...           build all tests, and run nextest as root
+  test-crate CRATE ARGUMENT...  the same, for one crate
+  lint-scripts                  lint the Python, JavaScript and shell files
+  stage NAME COMMAND...         run a command, and record its times";
+
+fn main() -> anyhow::Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    match arguments.as_slice() {
+        ["nextest", rest @ ..] => nextest::run(None, rest),
+        ["test-crate", name, rest @ ..] => nextest::run(Some(name), rest),
+        ["lint-scripts"] => scripts::lint(),
+        ["stage", name, program, rest @ ..] => stage::run(name, program, rest),
+        [root::RESUME, file, program, rest @ ..] => root::resume(file, program, rest),
+        _ => bail!(USAGE),
+    }
+}

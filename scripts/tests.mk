@@ -1,0 +1,184 @@
+# The Makefile's targets for `make test` and `make test-full`: docs/internals/testing.md.
+
+.PHONY: test test-deps xtask lint lint-scripts deny test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
+.PHONY: test-full long simulator sim-all loss-all planted differential update-snapshots update-schemas
+
+TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
+TEST_IMAGE = .podium/test-image
+WITH_CLIPPY = RUSTC_WORKSPACE_WRAPPER=$(abspath scripts/test-compiler.sh)
+TEST_BUILD = $(WITH_CLIPPY) cargo build --locked --workspace --bins --tests --examples
+# It has its own target directory, because the test build would replace it while it runs.
+XTASK = $(CARGO_TARGET_DIR)/xtask/$(TARGET)/debug/podium-xtask
+NEXTEST = $(WITH_CLIPPY) $(XTASK) nextest
+STAGES = .podium/stages
+
+# Sets of tests, as nextest filters. The RAID 1 tests run inside a QEMU test.
+END_TO_END = binary(=vm)
+EXTENDED = test(extended::)
+PLANTED = (binary(planted) + test(planted::))
+SLOW = (binary_id(podium-sim::planted) + binary_id(podium-image::reproducible))
+UNIT = not ($(END_TO_END) + $(EXTENDED) + $(SLOW) + binary_id(podium-disks::mirror))
+NATIVE = ($(END_TO_END) & test(native::) - $(EXTENDED))
+QEMU = ($(END_TO_END) - test(native::) - $(EXTENDED))
+SMOKE = ($(QEMU) & test(/^smoke::/))
+BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_validation|extended::disks)::/)
+FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
+
+# e2e: a filter, and optionally a number of threads (.config/nextest.toml).
+e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
+
+test-deps: run-deps
+	$(call install,$(TEST_PACKAGES))
+	@scripts/check-host.sh tests
+	@scripts/fetch-tools.sh cargo-deny cargo-nextest etcd kube-apiserver
+
+kube-apiserver: test-deps
+
+xtask: test-deps
+	@cargo build --quiet --locked -p podium-xtask --target-dir $(CARGO_TARGET_DIR)/xtask
+
+# stage: a target, and options for make. Runs it and records its times.
+stage = $(XTASK) stage $(1) $(MAKE) --jobs=1 $(addprefix --assume-old=,build-deps test-deps xtask $(2)) $(1)
+
+test: xtask
+	@rm -f $(STAGES)
+	@$(call stage,lint)
+	@$(MAKE) --jobs=2 --keep-going e2e-stage sim-stage; code=$$?; cat $(STAGES); exit $$code
+
+# The end-to-end tests spend much of their time waiting. The simulators have no deadlines, so they run alongside at the lowest priority.
+.PHONY: unit-stage e2e-stage sim-stage
+unit-stage:
+	@$(call stage,unit,test-build)
+
+e2e-stage: unit-stage
+	@$(call stage,e2e,test-build)
+
+sim-stage:
+	@nice -n 19 $(call stage,sim-sample,test-build)
+
+lint: lint-scripts deny
+	cargo fmt --all --check
+	@# A macro declares these modules, so `cargo fmt` does not find them.
+	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
+	$(TEST_BUILD) --timings
+
+lint-scripts: xtask
+	$(XTASK) lint-scripts
+
+# Checks the licences, sources and security advisories of dependencies.
+deny: test-deps
+	@# cargo-deny reads the crates of all platforms, but a build fetches only those of the target.
+	cargo fetch --locked --quiet
+	cargo deny --offline --locked --log-level error check bans licenses sources
+	@# Advisories are checked only if there is a local copy of the database.
+	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
+
+test-build: xtask
+	$(TEST_BUILD)
+
+test-image: test-build
+	$(TESTING)/podium image build --programs $(TESTING) --fast --allow-newer --out $(TEST_IMAGE)
+
+test-crate: xtask
+	$(WITH_CLIPPY) $(XTASK) test-crate '$(CRATE)' --no-tests=fail $(ONLY)
+
+unit: test-build
+	$(NEXTEST) -E '$(UNIT)' $(ONLY)
+
+e2e native: PODIUM = $(TESTING)/podium
+e2e native: IMAGE = $(TEST_IMAGE)
+e2e: test-image
+	$(call e2e,$(NATIVE) + $(SMOKE))
+
+native: test-image
+	$(call e2e,$(NATIVE))
+
+sim-sample: test-build
+	$(TESTING)/podium-sim run --load store --seeds 3
+	for load in forming voters upgrade; do $(TESTING)/podium-sim run --load $$load --seeds 2 --steps 600 || exit; done
+	for load in orchestrator workloads tenants claims; do $(TESTING)/podium-sim run --load $$load --nodes 3 --seeds 2 --steps 300 || exit; done
+	$(TESTING)/podium-sim volumes --seeds 100
+	$(TESTING)/podium-sim loss --seeds 2
+
+# Records additions to the public surface, and generates cli.md and api-differences.md in docs/reference.
+update-snapshots: xtask
+	PODIUM_UPDATE_SNAPSHOTS=1 $(NEXTEST) -E 'package(=podium) & test(/^(surface|help)::/) + test(=differences::documentation_lists_the_differences)'
+
+# Run this after adding a Kubernetes kind or updating k8s-openapi.
+SCHEMAS = orchestrator/api/types/build/kubernetes.json
+EXPORT_SCHEMAS = $(WITH_CLIPPY) cargo run --locked -p podium-types --features export-schemas --example export_schemas > .podium/kubernetes.json
+update-schemas: test-deps
+	$(EXPORT_SCHEMAS)
+	cp .podium/kubernetes.json $(SCHEMAS)
+
+# The parts of `make test-full`. Each builds what it needs.
+LONG_PARTS = long-boot long-faults long-other long-traffic long-seeds planted differential
+ALL_PARTS = build boot workloads native seeds $(LONG_PARTS)
+COMMA = ,
+SELECTED_PARTS = $(or $(subst $(COMMA), ,$(PARTS)),$(ALL_PARTS))
+.PHONY: $(ALL_PARTS:%=full-%)
+
+long: PARTS = $(LONG_PARTS)
+test-full long: xtask
+	$(if $(filter-out $(ALL_PARTS),$(SELECTED_PARTS)),$(error PARTS=$(PARTS): the parts are $(ALL_PARTS)))
+	@rm -f $(STAGES)
+	@code=0; for part in $(SELECTED_PARTS); do $(call stage,full-$$part) || code=1; done; cat $(STAGES); exit $$code
+
+full-build: test-build image
+	$(NEXTEST) -E '$(SLOW) - $(PLANTED)'
+	$(EXPORT_SCHEMAS)
+	@cmp .podium/kubernetes.json $(SCHEMAS) || { echo "Run make update-schemas." >&2; exit 1; }
+
+full-boot: test-build image
+	$(call e2e,$(QEMU) & $(BOOT))
+
+full-workloads: test-build image
+	$(call e2e,$(QEMU) - $(BOOT))
+
+full-native: test-build image
+	$(call e2e,$(NATIVE))
+
+vm: full-boot full-workloads full-native
+
+full-seeds full-long-seeds: sim-all loss-all
+full-long-seeds: SEEDS = 300
+full-long-seeds: FRESH = 50
+
+# With the shipped binaries in the same command, the simulator reuses their libraries.
+simulator: build-deps
+	cargo build $(PROGRAMS) -p podium-sim
+
+sim-all: simulator
+	$(RELEASE)/podium-sim run --seeds $(SEEDS) --fresh $(FRESH)
+	$(RELEASE)/podium-sim run --load tenants --nodes 3 --seeds 2
+	$(RELEASE)/podium-sim run --load claims --nodes 3 --seeds 3
+	$(RELEASE)/podium-sim volumes --seeds 1200 --fresh $$((30 * $(FRESH)))
+
+# Runs every seed against every node-loss guarantee.
+loss-all: simulator
+	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
+
+# Checks that the tests detect every injected bug.
+full-planted planted: test-build
+	$(NEXTEST) -E '$(PLANTED)' $(ONLY)
+
+full-long-boot: test-build image
+	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(BOOT))
+
+full-long-faults: test-build image
+	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(EXTENDED) & $(FAULTS) + test(/^process_restart::/)))
+
+full-long-other: test-build image
+	$(call install,buildah mmdebstrap)
+	@scripts/fetch-tools.sh crane minio
+	$(call e2e,$(EXTENDED) - $(PLANTED) - package(podium-differential) - ($(END_TO_END) & ($(BOOT) + $(FAULTS))))
+
+# The traffic tests in QEMU cover the image's kernel and WireGuard.
+full-long-traffic: test-build image
+	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
+
+# Runs every case of docs/internals/differential-test.md.
+full-differential differential: xtask
+	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
+	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
+	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(EXTENDED)'
