@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// Number of leading bytes needed to read an image's [`Manifest`].
 pub const HEAD_BYTES: usize = 256 * 1024;
 /// The store's feature level; a test of the node keeps it equal to `podium_store::FeatureLevel::SUPPORTED`.
-pub const STORE_LEVEL: u32 = 3;
+pub const STORE_LEVEL: u32 = 4;
 /// The section with the manifest.
 pub const SECTION: &str = ".podium";
 /// The file in which an image's root file system records its version and build ID.

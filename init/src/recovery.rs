@@ -28,12 +28,15 @@ pub struct QuorumReport {
     pub ahead: Option<String>,
     /// This voter's latest store revision.
     pub revision: u64,
+    /// Reachable voters whose store has lost data, and which therefore cannot vote. Omitted if empty, because earlier CLIs reject it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
 }
 
 impl QuorumReport {
     /// Returns the reason this machine must not continue without the unreachable voters, or `None` if it may.
     pub fn obstacle(&self) -> Option<String> {
-        let Self { node, leader, since, here, missing, ahead, .. } = self;
+        let Self { node, leader, since, here, missing, ahead, damaged, .. } = self;
         if let Some(leader) = leader {
             return Some(format!("{leader} leads the cluster: there is nothing to recover"));
         }
@@ -42,7 +45,7 @@ impl QuorumReport {
                 "{node} has not yet determined whether any voter leads the cluster; try again"
             ));
         }
-        if here.len() > missing.len() {
+        if here.len().saturating_sub(damaged.len()) > missing.len() + damaged.len() {
             let here = here.join(", ");
             return Some(format!(
                 "{here} are reachable and can elect a leader; check their consoles to see what they are waiting for"
@@ -78,12 +81,17 @@ mod tests {
         assert!(but(|it| it.since = None).contains("try again"));
         assert!(but(|it| it.here.push(it.missing.remove(0))).starts_with("n1, n2 are reachable"));
         assert!(but(|it| it.ahead = Some("n3".to_owned())).starts_with("n3 has a later state"));
+        let one_damaged = |report: &mut QuorumReport| {
+            report.here.push(report.missing.remove(0));
+            report.damaged.push("n2".to_owned());
+        };
+        assert_eq!(but(one_damaged), "");
         // Two of four is not a majority.
         assert_eq!(but(|it| it.here.push("n4".to_owned())), "");
     }
 
     #[test]
     fn recovery_survey_format_matches_its_fixtures() {
-        podium_formats::Format::new("recovery-survey", 1).json::<QuorumReport>("survey").check();
+        podium_formats::Format::new("recovery-survey", 2).json::<QuorumReport>("survey").check();
     }
 }

@@ -113,6 +113,7 @@ pub struct Clients {
 struct Shared {
     started: Instant,
     stop: AtomicBool,
+    is_paced: AtomicBool,
     /// The last value that was written; each is written once.
     value: AtomicU64,
     acknowledged: AtomicU64,
@@ -137,6 +138,7 @@ impl Clients {
         let shared = Arc::new(Shared {
             started: Instant::now(),
             stop: AtomicBool::new(false),
+            is_paced: AtomicBool::new(false),
             value: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             history: Mutex::new(Vec::new()),
@@ -164,6 +166,11 @@ impl Clients {
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
         self.shared.acknowledged.load(Ordering::Relaxed)
+    }
+
+    /// Makes each client pause between requests.
+    pub fn pace(&self) {
+        self.shared.is_paced.store(true, Ordering::Relaxed);
     }
 
     /// Waits up to `limit` for `count` more acknowledged writes.
@@ -210,6 +217,9 @@ impl Client {
     fn run(mut self) {
         let mut turn = self.number;
         while !self.shared.stop.load(Ordering::Relaxed) {
+            if self.shared.is_paced.load(Ordering::Relaxed) {
+                std::thread::park_timeout(PAUSE);
+            }
             let register = turn % self.registers.max(1);
             turn += 1;
             let called = self.shared.started.elapsed();

@@ -173,6 +173,12 @@ impl Gateway {
         Ok(address)
     }
 
+    pub(crate) fn try_last(&mut self, address: std::net::Ipv4Addr) {
+        for forward in &mut self.forwards {
+            forward.guests.sort_by_key(|guest| *guest.ip() == address);
+        }
+    }
+
     /// Replaces the leases. Port forwards follow their machines.
     pub(crate) fn lease_anew(&mut self, leases: Vec<dhcp::Lease>) {
         for guest in self.forwards.iter_mut().flat_map(|forward| &mut forward.guests) {

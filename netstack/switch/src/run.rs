@@ -53,6 +53,7 @@ enum Command {
     Condition(PortId, PortId, LinkCondition),
     ForwardDelay(PortId, Duration),
     Lease(Vec<Lease>),
+    TryLast(std::net::Ipv4Addr),
     Time(Option<i64>),
     Skew(MacAddress, i64),
     Names(bool),
@@ -147,6 +148,11 @@ impl Switch {
     /// Drops a VM's frames in both directions until `delay` after its next frame, as a port with spanning tree does after link-up.
     pub fn set_forward_delay(&self, port: PortId, delay: Duration) -> Result<(), SwitchError> {
         self.send_command(Command::ForwardDelay(port, delay))
+    }
+
+    /// Makes the port forwards that have several guests try this one last.
+    pub fn try_last(&self, guest: std::net::Ipv4Addr) -> Result<(), SwitchError> {
+        self.send_command(Command::TryLast(guest))
     }
 
     /// Replaces the DHCP leases. A machine gets its new lease at its next boot, and port forwards follow it.
@@ -250,6 +256,7 @@ impl Worker {
                     }
                 }
                 Ok(Command::Lease(leases)) => self.gateway.lease_anew(leases),
+                Ok(Command::TryLast(guest)) => self.gateway.try_last(guest),
                 Ok(Command::Time(offset)) => self.gateway.set_time(offset),
                 Ok(Command::Skew(machine, by)) => self.gateway.set_skew(machine, by),
                 Ok(Command::Names(answers)) => self.gateway.set_dns_enabled(answers),

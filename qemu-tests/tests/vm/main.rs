@@ -9,6 +9,7 @@ mod boot;
 mod boot_slots;
 mod bootstrap;
 mod clients;
+mod consistency;
 mod crash_logs;
 mod endpoint_draining;
 mod error_reporting;

@@ -17,6 +17,8 @@ pub struct Session {
     host: String,
     /// Size limit for one response or one line.
     bytes_max: usize,
+    /// The server's warning, if the last response has the last known state instead of the current one.
+    pub stale_warning: Option<String>,
 }
 
 /// Handle that closes a [`Session`] from another thread. Pending reads then fail.
@@ -36,7 +38,12 @@ impl HttpsClient {
         socket.set_nodelay(true)?;
         let connection = ClientConnection::new(Arc::clone(&self.config), self.name.clone())?;
         let stream = BufReader::new(StreamOwned::new(connection, socket));
-        Ok(Session { stream, host: self.address.to_string(), bytes_max: usize::MAX })
+        Ok(Session {
+            stream,
+            host: self.address.to_string(),
+            bytes_max: usize::MAX,
+            stale_warning: None,
+        })
     }
 
     /// Opens a connection with `limit` as its read and write timeout, and completes the TLS handshake. On failure, no request has been
@@ -151,12 +158,16 @@ impl Session {
         let first = self.line()?;
         let status = first.split(' ').nth(1).context("no status line")?.parse()?;
         let mut framing = Some(0);
+        self.stale_warning = None;
         loop {
-            let line = self.line()?.to_ascii_lowercase();
+            let line = self.line()?;
             let Some((name, value)) = line.split_once(':') else { return Ok((status, framing)) };
-            match (name, value.trim()) {
+            match (name.to_ascii_lowercase().as_str(), value.trim()) {
                 ("content-length", length) => framing = Some(length.parse()?),
-                ("transfer-encoding", "chunked") => framing = None,
+                ("transfer-encoding", coding) if coding.eq_ignore_ascii_case("chunked") => {
+                    framing = None;
+                }
+                ("podium-stale", warning) => self.stale_warning = Some(warning.to_owned()),
                 _ => {}
             }
         }

@@ -27,6 +27,9 @@ pub(crate) struct Options {
     /// Comma-separated names of all unreachable voters. If omitted, they are only listed.
     #[arg(long, value_delimiter = ',')]
     lost: Vec<String>,
+    /// Recover even from a voter whose store is damaged, which loses acknowledged writes.
+    #[arg(long, requires = "lost")]
+    accept_data_loss: bool,
 }
 
 /// Reports the quorum status, or performs the recovery.
@@ -40,6 +43,12 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         return output::print_result(&json!(found), known(&found) + &advice(&found));
     }
     progress::note(known(&found));
+    if found.damaged.contains(&found.node) && !options.accept_data_loss {
+        bail!(
+            "nothing was changed: recovering from the damaged store of {} needs --accept-data-loss",
+            found.node
+        );
+    }
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
     // One address may front several machines.
     let survivor = survey(api.send("POST", &path, &Value::Null)?)?.node;
@@ -67,17 +76,33 @@ fn survey(said: Value) -> anyhow::Result<QuorumReport> {
 }
 
 fn known(survey: &QuorumReport) -> String {
-    let QuorumReport { here, missing, since, revision, node, .. } = survey;
+    let QuorumReport { here, missing, since, revision, node, damaged, .. } = survey;
     let since = since.as_deref().unwrap_or("a moment ago");
-    format!(
-        "reachable  {}\nmissing    {}\nno leader  since {since}, or longer if {node} booted then; writes are unavailable\n\n{node} has all data up to revision {revision}. Recovery discards later writes: those in flight when the other voters\nfailed, or all that they committed while {node} was down or partitioned.\n",
-        here.join(", "),
-        missing.join(", "),
-    )
+    let mut report = format!("reachable  {}\nmissing    {}\n", here.join(", "), missing.join(", "));
+    if !damaged.is_empty() {
+        report += &format!("damaged    {}\n", damaged.join(", "));
+    }
+    report += &format!(
+        "no leader  since {since}, or longer if {node} booted then; writes are unavailable\n\n"
+    );
+    report
+        + &match damaged.contains(node) {
+            true => format!(
+                "The store of {node} is damaged, and has data only up to revision {revision}. Recovery discards all later writes, including\nacknowledged ones, and reverts the cluster to that state. Another voter or a backup may have more.\n"
+            ),
+            false => format!(
+                "{node} has all data up to revision {revision}. Recovery discards later writes: those in flight when the other voters\nfailed, or all that they committed while {node} was down or partitioned.\n"
+            ),
+        }
 }
 
 fn advice(survey: &QuorumReport) -> String {
-    let missing = survey.missing.join(",");
+    let damaged_peers = survey.damaged.iter().filter(|name| **name != survey.node);
+    let mut missing =
+        survey.missing.iter().chain(damaged_peers).cloned().collect::<Vec<_>>().join(",");
+    if survey.damaged.contains(&survey.node) {
+        missing.push_str(" --accept-data-loss");
+    }
     format!(
         "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
         node = survey.node,
@@ -107,5 +132,9 @@ mod tests {
         ] {
             assert!(said.contains(words), "{words:?} in {said}");
         }
+        let survey = QuorumReport { damaged: vec!["n1".to_owned()], ..survey };
+        let report = known(&survey) + &advice(&survey);
+        assert!(report.contains("n1 is damaged") && !report.contains("has all data"), "{report}");
+        assert!(report.contains("--lost n2,n3 --accept-data-loss"), "{report}");
     }
 }

@@ -6,12 +6,13 @@
 use std::path::Path;
 
 use podium_client::conditions::is_ready;
+use podium_init::recovery::{self, QuorumReport};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::machine::MachineArgs;
 use super::objects::{MACHINES, NODES, leader, text, votes};
-use crate::connect::ClusterArgs;
+use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 /// A change of a machine's voter eligibility.
@@ -70,8 +71,22 @@ struct VoterRow<'a> {
 pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
-    let seats = seats(&machines, &nodes, &leader(&api).unwrap_or_default());
+    let quorum = read_quorum(&api)?;
+    let leader = quorum.as_ref().map_or_else(|| leader(&api), |quorum| quorum.leader.clone());
+    let mut seats = seats(&machines, &nodes, &leader.unwrap_or_default(), quorum.as_ref());
+    if api.is_stale() {
+        seats.may_fail = None;
+    }
     output::print_result(&json!(seats), draw(&seats))
+}
+
+/// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines' own reports.
+fn read_quorum(api: &Api) -> anyhow::Result<Option<QuorumReport>> {
+    let response = api.get(recovery::PATH)?;
+    match response.status {
+        403 | 404 => Ok(None),
+        _ => Ok(Some(serde_json::from_value(response.json()?)?)),
+    }
 }
 
 /// Sets a machine's `spec.voting`.
@@ -88,22 +103,35 @@ pub(crate) fn set_voting(
     output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 
-fn seats<'a>(machines: &'a [Value], nodes: &'a [Value], leader: &str) -> VoterReport<'a> {
+fn seats<'a>(
+    machines: &'a [Value],
+    nodes: &'a [Value],
+    leader: &str,
+    quorum: Option<&QuorumReport>,
+) -> VoterReport<'a> {
     let seat = |machine: &'a Value| {
         let name = text(machine, "/metadata/name");
         let node = nodes.iter().find(|node| text(node, "/metadata/name") == name);
-        let role = match votes(machine) {
+        let is_in = |names: &[String]| names.iter().any(|listed| listed == name);
+        let is_voter =
+            quorum.map_or(votes(machine), |quorum| is_in(&quorum.here) || is_in(&quorum.missing));
+        let has_failed =
+            quorum.is_some_and(|quorum| is_in(&quorum.missing) || is_in(&quorum.damaged));
+        let role = match is_voter {
             true if name == leader => "leader",
             true => "voter",
             false => "worker",
         };
         let zone = node.map(|node| text(node, "/metadata/labels/topology.kubernetes.io~1zone"));
-        let (ready, voting) = (node.is_some_and(is_ready), text(machine, "/spec/voting"));
+        let (ready, voting) =
+            (node.is_some_and(is_ready) && !has_failed, text(machine, "/spec/voting"));
         VoterRow { name, role, ready, voting, zone: zone.unwrap_or_default() }
     };
     let machines: Vec<VoterRow<'a>> = machines.iter().map(seat).collect();
     let voting = machines.iter().filter(|seat| seat.role != "worker");
-    let (voters, ready_voters) = (voting.clone().count(), voting.filter(|it| it.ready).count());
+    let voters =
+        quorum.map_or(voting.clone().count(), |quorum| quorum.here.len() + quorum.missing.len());
+    let ready_voters = voting.filter(|row| row.ready).count();
     VoterReport {
         machines,
         voters,
@@ -162,6 +190,14 @@ mod tests {
             node("n4", "True", "b"),
         ];
         let expected = "n1       leader  Ready     eligible, zone a\nn2       voter   Ready     eligibility not set\nn3       voter   NotReady  reserve\nn4       worker  Ready     ineligible, zone b\n\n2 of 3 voters are Ready: 0 more can fail without losing quorum\n";
-        assert_eq!(draw(&seats(&machines, &nodes, "n1")), expected);
+        assert_eq!(draw(&seats(&machines, &nodes, "n1", None)), expected);
+
+        let recovered = QuorumReport { here: vec!["n1".to_owned()], ..QuorumReport::default() };
+        let lost =
+            QuorumReport { missing: vec!["n2".to_owned(), "n3".to_owned()], ..recovered.clone() };
+        for (quorum, expected) in [(lost, (1, 3, None)), (recovered, (1, 1, Some(0)))] {
+            let report = seats(&machines, &nodes, "n1", Some(&quorum));
+            assert_eq!((report.ready_voters, report.voters, report.may_fail), expected);
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! API client with failover between a cluster's servers.
 //!
 //! The last responsive server is tried first. An interrupted read is retried once on the next server. A write is resent only after a
-//! rejection for an expired token.
+//! rejection for an expired token. A read prefers a server that has a leader.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -37,6 +37,7 @@ pub(crate) struct Api {
     /// Index of the server to try first.
     current: AtomicUsize,
     login: Mutex<ClientAuth>,
+    is_stale: AtomicBool,
 }
 
 impl Api {
@@ -45,11 +46,22 @@ impl Api {
         let servers =
             servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
         let login = Mutex::new(ClientAuth::of(&context)?);
-        Ok(Self { context, servers, current: AtomicUsize::new(0), login })
+        Ok(Self {
+            context,
+            servers,
+            current: AtomicUsize::new(0),
+            login,
+            is_stale: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn context(&self) -> &Context {
         &self.context
+    }
+
+    /// Whether any response had the last known state, because no server that was tried has a leader.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale.load(Ordering::Relaxed)
     }
 
     /// Returns the URL of the last responsive server.
@@ -167,10 +179,24 @@ impl Api {
         let reads = method == "GET";
         let limit = if reads { READ_LIMIT } else { WRITE_LIMIT };
         let mut may_repeat = reads && self.servers.len() > 1;
+        let mut other_servers = if reads && !self.is_stale() { self.servers.len() - 1 } else { 0 };
         loop {
             let mut session = self.begin(method, path, headers, Some(limit))?;
             match session.send_raw(body).and_then(|()| session.answer()) {
-                Ok(answer) => return Ok(answer),
+                Ok(answer)
+                    if other_servers > 0
+                        && (answer.status == 503 || session.stale_warning.is_some()) =>
+                {
+                    other_servers -= 1;
+                }
+                Ok(answer) => {
+                    if let Some(warning) = session.stale_warning
+                        && !self.is_stale.swap(true, Ordering::Relaxed)
+                    {
+                        progress::note(format!("podium: warning: {warning}"));
+                    }
+                    return Ok(answer);
+                }
                 Err(error) if !may_repeat => return Err(self.broken(method, &error)),
                 Err(_) => may_repeat = false,
             }

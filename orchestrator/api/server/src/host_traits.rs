@@ -26,6 +26,9 @@ pub trait HeartbeatSource: Send + Sync {
 
 /// Reports when the cluster has no Raft leader. Peer heartbeats reveal this long before a request would time out.
 pub trait LeaderMonitor: Send + Sync {
+    /// Returns the current period without a leader, if there is one.
+    fn leaderless(&self) -> Option<Leaderless>;
+
     /// Completes when a request should stop waiting because there is no leader.
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless>;
 }

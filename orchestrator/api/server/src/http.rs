@@ -34,6 +34,7 @@ mod resource;
 mod resource_metrics;
 mod response;
 mod route;
+mod stale_reads;
 mod streams;
 mod watch_memory;
 mod watch_stream;

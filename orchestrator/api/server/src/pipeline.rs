@@ -463,6 +463,19 @@ impl Pipeline {
         self.authorize_selection(Attributes { user, verb, subject, fields }).await
     }
 
+    /// Returns the current period in which this server has no leader, if there is one.
+    pub(crate) fn leaderless(&self) -> Option<crate::host_traits::Leaderless> {
+        self.leaders.as_ref()?.leaderless()
+    }
+
+    /// Completes when this server has no leader.
+    pub(crate) fn until_leaderless(&self) -> futures::future::BoxFuture<'static, ()> {
+        match self.leaders.clone() {
+            Some(leaders) => Box::pin(async move { drop(leaders.leader_lost().await) }),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     /// Returns a linearizable view, or a [`Status::is_leaderless`] error if there is no leader.
     async fn view(&self) -> Result<View, Status> {
         let read = self.store.read();

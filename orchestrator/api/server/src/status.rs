@@ -413,6 +413,17 @@ impl Status {
         status
     }
 
+    /// Rewords [`Status::leaderless`] for a read. The retry delay is short, because the next connection may reach another server.
+    pub(crate) fn for_read(mut self) -> Self {
+        if let Some(since) = self.leaderless_since() {
+            self.message = format!(
+                "the current state cannot be read, {since}; resourceVersion=0 returns the last known state"
+            );
+            self.details.retry_after_seconds = Some(1);
+        }
+        self
+    }
+
     /// Whether this is [`Status::leaderless`].
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
@@ -466,7 +477,15 @@ impl Status {
             StoreError::NotLeader { .. } | StoreError::Stopped { .. } | StoreError::Superseded => {
                 Self::service_unavailable(error.to_string())
             }
-            StoreError::DiskFull { .. } => {
+            StoreError::DiskFull { outcome_unknown: true } => {
+                // Clients repeat a request that has a retry delay, which could apply it twice.
+                Self::new(
+                    507,
+                    "InsufficientStorage",
+                    format!("{error}; the request may have been applied"),
+                )
+            }
+            StoreError::DiskFull { outcome_unknown: false } => {
                 let mut status = Self::new(507, "InsufficientStorage", error.to_string());
                 status.details.retry_after_seconds = Some(10);
                 status

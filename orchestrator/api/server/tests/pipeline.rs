@@ -44,6 +44,8 @@ mod pod_network;
 mod pod_subresources;
 #[path = "pipeline/policy.rs"]
 mod policy;
+#[path = "pipeline/resource_versions.rs"]
+mod resource_versions;
 #[path = "pipeline/restore_hold.rs"]
 mod restore_hold;
 #[path = "pipeline/roles.rs"]

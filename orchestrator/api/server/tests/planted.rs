@@ -89,7 +89,7 @@ async fn holds(bug: Bug, world: &Fixture) -> bool {
             let mut feed = feeds.open("n1", NodeDetail::Digests).await.expect("a feed");
             feed.next(ready(())).await.expect("the whole");
             let mut service = named("s");
-            service["spec"] = json!({"ports": [{"port": 80}]});
+            service["spec"] = json!({"clusterIP": "None", "ports": [{"port": 80}]});
             world.create(resources::SERVICES, service).await.expect("created");
             !feed.next(ready(())).await.expect("news").pieces.is_empty()
         }

@@ -127,8 +127,18 @@ impl StateFiles {
         self.write_joined(joined).await
     }
 
-    /// Returns the initial members of the cluster that this machine has bootstrapped or is bootstrapping.
+    /// Returns the initial members of the cluster that this machine has bootstrapped, or the members at the time of its promotion.
     pub async fn first_members(&self) -> Result<Vec<Member>, FormError> {
+        let seat = self.read_seat().await?;
+        if seat.member.is_some() && !seat.list.members.is_empty() {
+            let members = seat.list.members.into_iter();
+            return Ok(members
+                .map(|(id, member)| Member {
+                    id: podium_store::MemberId(id),
+                    public_key: member.key,
+                })
+                .collect());
+        }
         Ok(self.read_accepted().await?.as_ref().map(crate::members).unwrap_or_default())
     }
 

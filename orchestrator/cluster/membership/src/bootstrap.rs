@@ -18,13 +18,16 @@ use podium_bootstrap::{
 };
 use podium_control_plane::RaftStore;
 use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Services, Session};
-use podium_store::{Member, MemberId, Message, Status, StoreError, StoreHandle as _};
+use podium_store::{Member, MemberId, Message, Role, Status, StoreError, StoreHandle as _};
 use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
 
 /// How long a read keeps trying without a known leader, because an election may just have finished.
 const GRACE: Duration = Duration::from_millis(500);
+
+/// If the leader and a quorum are reachable, reads must fail for this many peer timeouts before the leader counts as lost.
+const SLOW_READ_TIMEOUTS: u32 = 3;
 
 /// Handlers for the machine-to-machine protocols other than Raft; see `podium_peer::Services`.
 pub trait NodeSessions: Send + Sync {
@@ -231,7 +234,8 @@ impl NodeBootstrap {
         first: &[Member],
     ) -> ! {
         let FormationConfig { host: ground, peer_timeout: patience, .. } = self.former.config();
-        let mut led = ground.now();
+        let last_read = watch::Sender::new(ground.now());
+        podium_tasks::spawn(Arc::clone(&self).probe_leader(last_read.clone()));
         loop {
             let news = self.former.news();
             let status = self.store.status();
@@ -239,23 +243,36 @@ impl NodeBootstrap {
             self.voters.replace(voters::pinned(&status.membership));
             self.count();
             let now = ground.now();
-            if self.has_leader(&status, now) {
-                led = now;
-            }
+            let timeouts = if self.has_leader(&status, now) { SLOW_READ_TIMEOUTS } else { 1 };
             match self.former.reconcile().await {
                 Ok(look) => {
                     let seen = look.hello.sees.clone();
                     others.publish_hello(look.hello);
-                    let silent = now.saturating_sub(led) > *patience;
+                    let led = *last_read.borrow();
+                    let silent = now.saturating_sub(led) > patience.saturating_mul(timeouts);
                     let voters = status.membership.members.values();
                     let members = voters.filter(|it| status.membership.is_voter(it.id));
-                    let lost = silent.then(|| self.missing(cluster, members, &seen));
+                    let lost = silent.then(|| {
+                        self.missing(cluster, members, &seen) + &describe_own_store(&status)
+                    });
                     self.record_leaderless(lost.as_ref(), now.saturating_sub(led));
                     others.report_problem(lost.or(look.conflict));
                 }
                 Err(error) => tracing::error!("{:#}", anyhow::Error::new(error)),
             }
             self.former.pause(news).await;
+        }
+    }
+
+    /// Publishes the time of the last linearizable read. Only such a read proves that this member follows a leader with a quorum.
+    async fn probe_leader(self: Arc<Self>, last_read: watch::Sender<Duration>) {
+        let FormationConfig { host, interval, .. } = self.former.config();
+        loop {
+            if self.store.read().await.is_ok() {
+                last_read.send_replace(host.now());
+                self.record_leaderless(None, Duration::ZERO);
+            }
+            host.sleep(*interval).await;
         }
     }
 
@@ -288,7 +305,7 @@ impl NodeBootstrap {
         let voters: Vec<_> = members.values().filter(is_voter).collect();
         let count = voters.iter().filter(|voter| is_reachable(voter)).count();
         let leader = status.leader.and_then(|leader| members.get(&leader));
-        leader.is_some_and(is_reachable) && count * 2 > voters.len()
+        status.role != Role::Damaged && leader.is_some_and(is_reachable) && count * 2 > voters.len()
     }
 
     /// Returns member names by key fingerprint.
@@ -321,6 +338,20 @@ impl NodeBootstrap {
     }
 }
 
+/// Returns a clause about a problem of this member's own store, or nothing.
+fn describe_own_store(status: &Status) -> String {
+    if let Some(percent) = status.snapshot_percent {
+        format!("; this voter is catching up, and has {percent}% of the leader's snapshot")
+    } else if status.role == Role::Damaged {
+        "; this voter's store is damaged and has lost data, which only a leader can repair"
+            .to_owned()
+    } else if status.disk_full {
+        "; this voter's disk is full".to_owned()
+    } else {
+        String::new()
+    }
+}
+
 /// Returns the member keys from which the transport accepts Raft connections.
 fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> PinnedKeys {
     let keys = members.map(|member| (member.id, member.public_key.clone())).collect();
@@ -328,6 +359,10 @@ fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> 
 }
 
 impl LeaderMonitor for NodeBootstrap {
+    fn leaderless(&self) -> Option<Leaderless> {
+        self.silence()
+    }
+
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless> {
         let mut silence = self.silence.subscribe();
         Box::pin(async move {

@@ -43,7 +43,8 @@ pub struct QuorumRecovery {
 
 impl QuorumRecovery {
     async fn survey_voters(&self) -> QuorumReport {
-        let answers = self.store.ask_around().await;
+        let (answers, damaged) =
+            tokio::join!(self.store.ask_around(), self.store.find_damaged_voters());
         let (status, silence) = (self.store.status(), self.former.silence());
         let members = status.membership.members.values();
         let voters: Vec<&Member> =
@@ -52,7 +53,9 @@ impl QuorumRecovery {
         let name = |member: &Member| {
             names.get(&Fingerprint::of(&member.public_key)).cloned().unwrap_or_default()
         };
-        let is_here = |id: MemberId| id == status.member || answers.contains_key(&id);
+        let is_here = |id: MemberId| {
+            id == status.member || answers.contains_key(&id) || damaged.contains(&id)
+        };
         let named = |here: bool| -> Vec<String> {
             let these = voters.iter().filter(|member| is_here(member.id) == here);
             let names: BTreeSet<String> = these.map(|member| name(member)).collect();
@@ -61,7 +64,9 @@ impl QuorumRecovery {
         let end = |member: &Member| answers.get(&member.id).copied().unwrap_or_default();
         let latest = voters.iter().max_by_key(|member| end(member));
         let ahead = latest.filter(|member| end(member) > self.store.last_position());
-        let leader = voters.iter().find(|member| Some(member.id) == status.leader);
+        let leader = voters
+            .iter()
+            .find(|member| Some(member.id) == status.leader && !damaged.contains(&member.id));
         QuorumReport {
             node: self.name.clone(),
             leader: leader.filter(|_| silence.is_none()).map(|member| name(member)),
@@ -70,6 +75,11 @@ impl QuorumRecovery {
             missing: named(false),
             ahead: ahead.map(|member| name(member)),
             revision: status.applied.0,
+            damaged: voters
+                .iter()
+                .filter(|member| damaged.contains(&member.id))
+                .map(|member| name(member))
+                .collect(),
         }
     }
 
@@ -78,7 +88,10 @@ impl QuorumRecovery {
         if let Some(obstacle) = survey.obstacle() {
             return Err(Status::bad_request(obstacle));
         }
-        let named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
+        let mut named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
+        named.retain(|name| {
+            *name == survey.node || !survey.damaged.iter().any(|damaged| damaged == name)
+        });
         let missing: BTreeSet<&str> = survey.missing.iter().map(String::as_str).collect();
         if named != missing {
             let missing = survey.missing.join(",");

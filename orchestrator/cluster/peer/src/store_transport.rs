@@ -1,7 +1,7 @@
 //! Raft transport (`podium-store/1`): store messages between members, pipelined on one connection.
 //!
 //! The client's first frame holds the cluster ID. Each later frame holds a request number and a message, and the server replies with the
-//! same number when ready. There are two connections per member, so that snapshots do not delay heartbeats.
+//! same number when ready. There are two connections per member, so that large messages do not delay heartbeats.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -34,6 +34,8 @@ const QUEUE: usize = 256;
 const SERVED_MAX: usize = 64;
 /// Maximum size of one write batch, which bounds how long a heartbeat waits behind it.
 const BATCH_BYTES: usize = 64 * 1024;
+/// The connection for large messages counts as stalled after this many peer timeouts.
+const BULK_TIMEOUTS: u32 = 4;
 
 /// Selects one of the two connections to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,8 +45,9 @@ pub(crate) enum TrafficClass {
 }
 
 impl TrafficClass {
-    fn of(kind: MessageKind) -> Self {
-        match kind {
+    fn of(message: &Message) -> Self {
+        match message.kind {
+            _ if message.bytes.len() > BATCH_BYTES => Self::Bulk,
             MessageKind::Snapshot => Self::Bulk,
             MessageKind::Append
             | MessageKind::Vote
@@ -73,7 +76,7 @@ impl Transport for PeerTransport {
         to: MemberId,
         message: Message,
     ) -> BoxFuture<'static, Result<Message, TransportError>> {
-        let queue = self.0.link(to, TrafficClass::of(message.kind));
+        let queue = self.0.link(to, TrafficClass::of(&message));
         Box::pin(async move {
             let (answer, answered) = oneshot::channel();
             if queue.try_send(Call { message, answer }).is_err() {
@@ -173,7 +176,10 @@ async fn run_connection(
     (cluster, first): (ClusterId, Call),
     calls: &mut mpsc::Receiver<Call>,
 ) -> FrameError {
-    let time_limit = shared.pace.peer_timeout;
+    let time_limit = match TrafficClass::of(&first.message) {
+        TrafficClass::Usual => shared.pace.peer_timeout,
+        TrafficClass::Bulk => shared.pace.peer_timeout.saturating_mul(BULK_TIMEOUTS),
+    };
     let (mut incoming, mut outgoing) = split(secured.stream);
     let pending = Mutex::new(Pending::default());
     if let Err(error) = frame::send(&mut outgoing, &cluster, time_limit).await {

@@ -55,7 +55,7 @@ pub struct Timings {
     pub snapshot_part: Duration,
     /// Timeout after which a read or write reports an unknown outcome.
     pub request: Duration,
-    /// Minimum time for which the watch history is retained.
+    /// Time for which the watch history is retained, within [`Config::history`].
     pub history: Duration,
     /// Interval at which the leader proposes compaction. This interval plus the history retention is under 10 minutes.
     pub compaction: Duration,

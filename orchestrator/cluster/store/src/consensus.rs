@@ -3,6 +3,7 @@
 //! See also the log ([`crate::log`]), the state machine ([`state_machine`]) and the network ([`network`]).
 
 pub(crate) mod network;
+pub(crate) mod pre_votes;
 pub(crate) mod state_machine;
 
 use std::cmp::Ordering;

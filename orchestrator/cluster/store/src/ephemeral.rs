@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, pending, ready};
 use crate::error::StoreError;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::history::HistoryLimits;
-use crate::member::{MemberId, Membership};
+use crate::member::{FeatureLevel, MemberId, Membership};
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::state::{Command, Position, State};
@@ -35,14 +35,22 @@ impl EphemeralStore {
     /// Creates an empty store with these history limits.
     #[must_use]
     pub fn new(limits: HistoryLimits) -> Self {
-        Self { replica: Replica::new(limits), index: Arc::new(AtomicU64::new(0)) }
+        Self::at_level(limits, FeatureLevel::SUPPORTED)
+    }
+
+    /// Creates an empty store that behaves like a cluster at this feature level.
+    #[must_use]
+    pub fn at_level(limits: HistoryLimits, level: FeatureLevel) -> Self {
+        let replica = Replica::new(limits);
+        replica.update(|state| state.level = level);
+        Self { replica, index: Arc::new(AtomicU64::new(0)) }
     }
 
     /// Creates a store that starts with the records of `view`, which it shares instead of copying.
     #[must_use]
     pub fn from_view(view: View) -> Self {
         let store = Self::default();
-        store.replica.install(State { view, ..State::new() });
+        store.replica.install(State { view, ..store.replica.state() });
         store
     }
 
@@ -87,8 +95,8 @@ impl StoreHandle for EphemeralStore {
         self.replica.view()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.replica.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.replica.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
@@ -113,6 +121,7 @@ impl StoreHandle for EphemeralStore {
             state_bytes: state.view.bytes(),
             log_bytes: 0,
             disk_full: false,
+            snapshot_percent: None,
             stopped: None,
         }
     }

@@ -37,11 +37,11 @@ pub trait StoreHandle: Send + Sync {
     /// Returns the locally applied state without waiting. It may be stale, but is monotonic within a process.
     fn local(&self) -> View;
 
-    /// The state as it was at a revision that is still in the history.
+    /// The keys that start with `prefix`, as they were at a revision that is still in the history. Other keys may be newer.
     ///
     /// # Errors
     /// [`StoreError::TooOld`] or [`StoreError::Future`].
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError>;
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError>;
 
     /// Watches every event with a revision above `after` and a key that starts with `prefix`, in order and without a gap. `after` may be
     /// ahead of the locally applied revision.
@@ -111,7 +111,7 @@ pub struct Status {
     pub applied: Revision,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// The oldest revision available to `view_at`.
+    /// The oldest revision available to `view_at` for all keys.
     pub oldest: Revision,
     /// Index of the last local log entry.
     pub last_index: u64,
@@ -129,6 +129,8 @@ pub struct Status {
     pub log_bytes: u64,
     /// Whether writes are rejected because the log cannot grow.
     pub disk_full: bool,
+    /// How much of a snapshot from the leader has arrived, while one is being received or installed.
+    pub snapshot_percent: Option<u64>,
     /// Why the member stopped, if it did.
     pub stopped: Option<String>,
 }

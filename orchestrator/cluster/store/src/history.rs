@@ -1,26 +1,20 @@
-//! Recent event history of one member (the counterpart of etcd's MVCC history): every event since the revision `oldest`, in order.
+//! Recent event history of one member (the counterpart of etcd's MVCC history).
 //!
 //! It serves watches and views at past revisions. It is bounded by size here, and by age through the leader's `Compact`. It is not
 //! replicated: a member restored from a snapshot has a shorter history and returns `TooOld` sooner.
 //!
-//! A past view is built by undoing later events. Periodic checkpoints bound the number to undo.
+//! Events are accounted by *partition*: the first three directories of the key, which name an API resource. At the size limit, the largest
+//! partition loses its oldest event, so churn in one resource does not expire the watches and continue tokens of a quieter one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::record::Revision;
 use crate::view::View;
 use crate::watch::WatchEvent;
 
-/// Number of events between checkpoints (saved views of the state). Undoing this many takes under a millisecond, and a checkpoint retains
-/// at most the map's inner nodes.
-const CHECKPOINT_EVENTS: u64 = 1024;
 /// Memory overhead of an event, excluding the value that it retains.
-const EVENT_BYTES: usize = 160;
-/// Memory per record in the map's inner nodes.
-const SLOT_BYTES: usize = 32;
-/// Upper bound on the size of the map nodes copied between two checkpoints. Each event copies a leaf and some of its ancestors.
-const CHECKPOINT_BYTES_MAX: usize = 1024 * 1024;
+const EVENT_BYTES: usize = 224;
 /// The history may use up to the state's size divided by this number, because write rate and relist cost both grow with the cluster size.
 const PART_OF_STATE: usize = 4;
 
@@ -40,131 +34,154 @@ impl Default for HistoryLimits {
     }
 }
 
+impl HistoryLimits {
+    /// Allows a 32nd of the machine's memory, and at least the default. Only the last minutes' writes use it.
+    #[must_use]
+    pub fn for_memory(memory_bytes: u64) -> Self {
+        let default = Self::default();
+        let share = usize::try_from(memory_bytes / 32).unwrap_or(usize::MAX);
+        Self { bytes: share.max(default.bytes), ..default }
+    }
+}
+
+/// A position in the sequence of events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Cursor {
+    revision: Revision,
+    /// Counts events from process start, and so orders those that share a revision.
+    pub(crate) number: u64,
+}
+
+impl Cursor {
+    /// The position before all events of a revision.
+    pub(crate) fn before(revision: Revision) -> Self {
+        Self { revision, number: 0 }
+    }
+
+    pub(crate) fn next(self) -> Self {
+        Self { number: self.number.saturating_add(1), ..self }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Partition {
+    events: VecDeque<Cursor>,
+    bytes: usize,
+    /// The revision of the last evicted event.
+    oldest: Revision,
+}
+
 #[derive(Debug)]
 pub(crate) struct History {
     limits: HistoryLimits,
-    events: VecDeque<Arc<WatchEvent>>,
-    /// The sequence number of `events[0]`, counted from process start.
-    first: u64,
+    events: BTreeMap<Cursor, Arc<WatchEvent>>,
+    partitions: BTreeMap<String, Partition>,
+    /// The position after the last event.
+    end: Cursor,
     bytes: usize,
-    /// The revision just before `events[0]`, which is the oldest available.
-    oldest: Revision,
-    /// Checkpoint views, each with the event sequence number at which it was taken.
-    checkpoints: VecDeque<(u64, View)>,
+    /// No partition has events up to this revision.
+    start: Revision,
 }
 
 impl History {
-    pub(crate) fn new(limits: HistoryLimits, at: Revision) -> Self {
+    pub(crate) fn new(limits: HistoryLimits, start: Revision) -> Self {
         Self {
             limits,
-            events: VecDeque::new(),
-            first: 0,
+            events: BTreeMap::new(),
+            partitions: BTreeMap::new(),
+            end: Cursor::before(start),
             bytes: 0,
-            oldest: at,
-            checkpoints: VecDeque::new(),
+            start,
         }
     }
 
     /// Clears the history and restarts it at a revision.
-    pub(crate) fn restart(&mut self, at: Revision) {
-        self.first = self.end();
-        self.events.clear();
-        self.checkpoints.clear();
-        self.bytes = 0;
-        self.oldest = at;
+    pub(crate) fn restart(&mut self, start: Revision) {
+        *self = Self::new(self.limits, start);
     }
 
-    pub(crate) fn oldest(&self) -> Revision {
-        self.oldest
+    /// Returns the revision after which the history has every event of the keys with this prefix.
+    pub(crate) fn oldest(&self, prefix: &str) -> Revision {
+        let own = partition_name(prefix);
+        let overlapping =
+            self.partitions.iter().filter(|(name, _)| *name == own || name.starts_with(prefix));
+        overlapping.map(|(_, partition)| partition.oldest).fold(self.start, Ord::max)
     }
 
-    /// Returns the next event's sequence number.
-    pub(crate) fn end(&self) -> u64 {
-        self.first.saturating_add(self.events.len() as u64)
+    pub(crate) fn end(&self) -> Cursor {
+        self.end
     }
 
-    pub(crate) fn get(&self, number: u64) -> Option<&Arc<WatchEvent>> {
-        let offset = usize::try_from(number.checked_sub(self.first)?).ok()?;
-        self.events.get(offset)
+    /// Iterates over the events from a position on.
+    pub(crate) fn events_from(
+        &self,
+        cursor: Cursor,
+    ) -> impl Iterator<Item = (Cursor, &Arc<WatchEvent>)> {
+        self.events.range(cursor..).map(|(cursor, event)| (*cursor, event))
     }
 
-    /// Returns the sequence number of the first event after a revision.
-    pub(crate) fn after(&self, revision: Revision) -> u64 {
-        self.first
-            .saturating_add(self.events.partition_point(|event| event.revision <= revision) as u64)
-    }
-
-    /// Adds the events of one transaction, after which the state is `view`.
-    pub(crate) fn push(&mut self, events: &[Arc<WatchEvent>], view: &View) {
-        for event in events {
-            self.bytes += cost(event);
-            self.events.push_back(event.clone());
-        }
-        let last = self.checkpoints.back().map_or(self.first, |(number, _)| *number);
-        if self.end() >= last.saturating_add(CHECKPOINT_EVENTS) {
-            self.bytes += checkpoint_cost(view);
-            self.checkpoints.push_back((self.end(), view.clone()));
-        }
-    }
-
-    /// Whether the history exceeds its limits for this state.
-    pub(crate) fn exceeds_limits(&self, state: &View) -> bool {
-        let bytes_max = self.limits.bytes.max(state.bytes() / PART_OF_STATE);
-        self.events.len() > self.limits.events || self.bytes > bytes_max
-    }
-
-    /// The revision of the oldest event.
-    pub(crate) fn front(&self) -> Option<Revision> {
-        self.events.front().map(|event| event.revision)
-    }
-
-    /// Evicts the oldest event and advances `oldest` to its revision. All events of a revision must be evicted together.
-    pub(crate) fn pop(&mut self) -> Option<(u64, Arc<WatchEvent>)> {
-        let event = self.events.pop_front()?;
-        let number = self.first;
-        self.first = self.first.saturating_add(1);
-        self.bytes -= cost(&event);
-        self.oldest = self.oldest.max(event.revision);
-        while let Some((_, view)) =
-            self.checkpoints.pop_front_if(|(end, _)| *end <= number.saturating_add(1))
-        {
-            self.bytes -= checkpoint_cost(&view);
-        }
-        Some((number, event))
-    }
-
-    /// Advances `oldest` to this revision if no event at or before it remains.
-    pub(crate) fn skip_to(&mut self, revision: Revision) {
-        if self.front().is_none_or(|front| front > revision) {
-            self.oldest = self.oldest.max(revision);
-        }
-    }
-
-    /// The state at a revision between `oldest` and `present`.
-    pub(crate) fn view_at(&self, revision: Revision, present: &View) -> View {
-        let next = self.checkpoints.partition_point(|(_, view)| view.revision < revision);
-        let (end, mut view) = match self.checkpoints.get(next) {
-            Some((number, view)) => (*number, view.clone()),
-            None => (self.end(), present.clone()),
+    pub(crate) fn push(&mut self, event: &Arc<WatchEvent>) {
+        assert!(
+            event.revision >= self.end.revision,
+            "revision {} follows {}",
+            event.revision,
+            self.end.revision
+        );
+        let cursor = Cursor { revision: event.revision, ..self.end };
+        let name = partition_name(&event.key);
+        let partition = match self.partitions.get_mut(name) {
+            Some(partition) => partition,
+            None => self.partitions.entry(name.to_owned()).or_default(),
         };
-        let begin = self.after(revision);
-        for event in (begin..end).rev().filter_map(|number| self.get(number)) {
-            match &event.previous {
-                Some(previous) => view.insert(previous.clone()),
-                None => view.remove(&event.key),
-            };
-        }
-        view.revision = revision;
-        view
+        partition.events.push_back(cursor);
+        partition.bytes += cost(event);
+        self.bytes += cost(event);
+        self.events.insert(cursor, event.clone());
+        self.end = cursor.next();
     }
+
+    /// Evicts and returns one event that is compacted, or that exceeds the limits for this state.
+    pub(crate) fn evict(
+        &mut self,
+        compacted: Revision,
+        state: &View,
+    ) -> Option<(Cursor, Arc<WatchEvent>)> {
+        let (_, first) = self.events.first_key_value()?;
+        let bytes_max = self.limits.bytes.max(state.bytes() / PART_OF_STATE);
+        let partition = if first.revision <= compacted {
+            self.partitions.get_mut(partition_name(&first.key))
+        } else if self.events.len() > self.limits.events || self.bytes > bytes_max {
+            self.partitions.values_mut().max_by_key(|partition| partition.bytes)
+        } else {
+            return None;
+        };
+        let partition = partition.expect("every event is in a partition");
+        let cursor = partition.events.pop_front().expect("the partition has an event");
+        let event = self.events.remove(&cursor).expect("partitions list only retained events");
+        partition.oldest = event.revision;
+        partition.bytes -= cost(&event);
+        self.bytes -= cost(&event);
+        Some((cursor, event))
+    }
+
+    /// Moves the start to a revision up to which all events have been evicted.
+    pub(crate) fn skip_to(&mut self, revision: Revision) {
+        if revision > self.start {
+            assert!(self.events.keys().next().is_none_or(|first| first.revision > revision));
+            self.start = revision;
+            self.partitions
+                .retain(|_, partition| partition.bytes > 0 || partition.oldest > revision);
+        }
+    }
+}
+
+/// Returns a prefix such as `/registry/apps/deployments/`. Keys with fewer directories share the partition with the empty name.
+fn partition_name(key: &str) -> &str {
+    key.match_indices('/').nth(3).map_or("", |(index, _)| &key[..=index])
 }
 
 fn cost(event: &WatchEvent) -> usize {
     EVENT_BYTES + event.previous.as_ref().map_or(0, |record| record.value.len())
-}
-
-fn checkpoint_cost(view: &View) -> usize {
-    (view.len() * SLOT_BYTES).min(CHECKPOINT_BYTES_MAX)
 }
 
 #[cfg(test)]

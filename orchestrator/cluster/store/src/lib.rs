@@ -46,6 +46,7 @@ mod member;
 mod membership_admin;
 mod message;
 pub mod planted_bugs;
+mod quarantine;
 mod record;
 mod replica;
 mod snapshot;

@@ -63,9 +63,12 @@ impl FeatureLevel {
     pub const ENCRYPTED: Self = Self(3);
     /// Adds [revision bumps](crate::Store::leap), in the same release as encryption.
     pub const LEAP: Self = Self(3);
+    /// Gives each event of a transaction its own revision, and keeps large records out of the cache of outcomes. No encoding changes, but
+    /// an earlier release would compute a different state from the same log.
+    pub const EVENT_REVISIONS: Self = Self(4);
     /// The highest level that this release understands.
-    pub const SUPPORTED: Self = Self::ENCRYPTED;
-    /// The level that this release announces: `SUPPORTED` from two releases earlier.
+    pub const SUPPORTED: Self = Self::EVENT_REVISIONS;
+    /// The level that this release announces, unless it is told that [no rollback needs it](crate::Store::offer).
     pub const OFFERED: Self = Self::BYTE_LIMIT;
 }
 

@@ -9,6 +9,8 @@ podium_planted_bugs::define! {
     LostWatchEvent,
     /// Two transactions of one batch share a revision.
     ReusedRevision,
+    /// The events of a transaction share a revision at every feature level.
+    SharedRevision,
     /// Outcomes are not recorded, so a retried transaction is applied twice.
     ForgottenTransactionId,
     /// `Guard::At` passes whenever the key exists.

@@ -22,7 +22,8 @@ pub(crate) const LEAP_KEY: &str = "/store/leap";
 
 /// The cluster-wide revision, exposed by the API as `resourceVersion`.
 ///
-/// It is 0 for the empty store and increases by one per committed transaction, except for a [revision bump](crate::Store::leap).
+/// It is 0 for the empty store and increases by one per event, or by one for a transaction without events. Below
+/// [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel), the events of a transaction share one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision(pub u64);
 
@@ -30,7 +31,7 @@ impl Revision {
     /// The revision of the empty store, before any transaction.
     pub const ZERO: Self = Self(0);
 
-    /// The revision that the next committed transaction gets.
+    /// The revision after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -209,14 +210,14 @@ impl Transaction {
 pub enum Outcome {
     /// All preconditions held and all operations were applied.
     Committed {
-        /// The revision of the transaction, unique to it.
+        /// The store's revision after the transaction, which is that of its last event.
         revision: Revision,
     },
     /// A precondition failed, and nothing was changed.
     Refused {
         /// Index of the first failed precondition in the transaction's `guards`.
         guard: usize,
-        /// The current record of the key that the failed precondition checks, if any.
+        /// The current record of the key that the failed precondition checks, if any. The outcome of a retry omits a large record.
         current: Option<Arc<Record>>,
     },
 }

@@ -3,8 +3,10 @@
 //!
 //! Each applied entry takes one short, non-blocking critical section.
 //!
-//! Invariants: a watcher's `cursor` is within the history, or `lost` is set. No matching event between a watcher's start and its cursor was
-//! skipped. `history.oldest()` ≤ the state's revision.
+//! Invariants: the history has every matching event from a watcher's `cursor` on, or `lost` is set. No matching event between a watcher's
+//! start and its cursor was skipped. `history.oldest()` ≤ the state's revision.
+
+mod decided;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,30 +16,29 @@ use std::task::{Context, Poll, Waker};
 use futures::channel::oneshot;
 
 use crate::error::{StoreError, WatchError};
-use crate::history::{History, HistoryLimits};
+use crate::history::{Cursor, History, HistoryLimits};
 use crate::member::{FeatureLevel, MemberId};
 use crate::planted_bugs::{self, Bug};
-use crate::record::Revision;
+use crate::record::{Revision, TransactionId};
 use crate::state::{Command, Position, Reply, State};
 use crate::view::View;
 use crate::watch::{Watch, WatchEvent};
 use crate::watch_cache::CacheChange;
+use decided::DecidedTransactions;
 
 #[derive(Debug)]
 struct Watcher {
     prefix: String,
     after: Revision,
-    cursor: u64,
+    cursor: Cursor,
     /// Whether an event for this watcher was evicted from the history before it was delivered.
     lost: bool,
     waker: Option<Waker>,
 }
 
 impl Watcher {
-    fn wants(&self, number: u64, event: &WatchEvent) -> bool {
-        event.revision > self.after
-            && event.key.starts_with(&self.prefix)
-            && !(planted_bugs::active(Bug::LostWatchEvent) && number % 7 == 6)
+    fn wants(&self, event: &WatchEvent) -> bool {
+        event.revision > self.after && event.key.starts_with(&self.prefix)
     }
 
     fn wake(&mut self) {
@@ -50,6 +51,9 @@ impl Watcher {
 struct Inner {
     state: State,
     history: History,
+    /// The last revision that several events may share.
+    last_shared: Revision,
+    decided: DecidedTransactions,
     watchers: BTreeMap<u64, Watcher>,
     next_watcher: u64,
     waiting: Vec<(u64, oneshot::Sender<()>)>,
@@ -71,6 +75,8 @@ impl Replica {
         let inner = Inner {
             state: State::new(),
             history: History::new(limits, Revision::ZERO),
+            last_shared: Revision::ZERO,
+            decided: DecidedTransactions::default(),
             watchers: BTreeMap::new(),
             next_watcher: 0,
             waiting: Vec::new(),
@@ -114,9 +120,9 @@ impl Replica {
         self.lock().state.announced.get(&member).copied()
     }
 
-    /// The oldest revision of the history.
+    /// The oldest revision at which the history has all keys.
     pub(crate) fn oldest(&self) -> Revision {
-        self.lock().history.oldest()
+        self.lock().history.oldest("")
     }
 
     /// Applies the entry at a log position. An entry without a command only advances the position.
@@ -127,11 +133,23 @@ impl Replica {
         if let Some(command) = command {
             let (answer, events) = inner.state.apply(position.index, command);
             reply = answer;
+            if let (Command::Transact { transaction, .. }, Reply::Outcome(_)) = (command, &reply) {
+                inner.decided.record(position.index, transaction.id);
+            }
+            if inner.state.level < FeatureLevel::EVENT_REVISIONS && events.len() > 1 {
+                inner.last_shared = inner.state.view.revision;
+            }
             inner.publish(&events);
             inner.trim();
         }
         inner.wake_waiting();
         reply
+    }
+
+    /// Returns a new basis for an expired transaction, if it has certainly not been decided.
+    pub(crate) fn renew_basis(&self, id: TransactionId, basis: u64) -> Option<u64> {
+        let inner = self.lock();
+        inner.decided.excludes(id, basis).then(|| inner.state.applied_index())
     }
 
     /// Modifies the state directly, without a logged command.
@@ -155,22 +173,38 @@ impl Replica {
     pub(crate) fn install(&self, state: State) {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
+        if state.level < FeatureLevel::EVENT_REVISIONS {
+            inner.last_shared = state.view.revision;
+        }
+        inner.decided = DecidedTransactions::after(state.applied_index());
         inner.state = state;
         inner.restart_history(before);
         inner.wake_waiting();
     }
 
-    /// Returns the state at a past revision that is still in the history.
-    pub(crate) fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
+    /// Returns the keys with this prefix as they were at a past revision, by undoing later events.
+    pub(crate) fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
         let inner = self.lock();
         let current = inner.state.view.revision;
         if revision > current {
             return Err(StoreError::Future { asked: revision, current });
         }
-        if revision < inner.history.oldest() {
-            return Err(StoreError::TooOld { oldest: inner.history.oldest() });
+        if revision < inner.history.oldest(prefix) {
+            return Err(StoreError::TooOld { oldest: inner.history.oldest(prefix) });
         }
-        Ok(inner.history.view_at(revision, &inner.state.view))
+        let later =
+            inner.history.events_from(Cursor::before(revision.next())).map(|(_, event)| event);
+        let later: Vec<_> = later.filter(|event| event.key.starts_with(prefix)).cloned().collect();
+        let mut view = inner.state.view.clone();
+        drop(inner);
+        for event in later.iter().rev() {
+            match &event.previous {
+                Some(previous) => view.insert(previous.clone()),
+                None => view.remove(&event.key),
+            };
+        }
+        view.revision = revision;
+        Ok(view)
     }
 
     /// Starts a watch after a revision.
@@ -180,16 +214,31 @@ impl Replica {
         after: Revision,
     ) -> Result<Watch, StoreError> {
         let mut inner = self.lock();
-        if after < inner.history.oldest() {
-            return Err(StoreError::TooOld { oldest: inner.history.oldest() });
+        if after < inner.history.oldest(prefix) {
+            return Err(StoreError::TooOld { oldest: inner.history.oldest(prefix) });
         }
         let id = inner.next_watcher;
         inner.next_watcher = inner.next_watcher.saturating_add(1);
-        let cursor = inner.history.after(after);
+        let cursor = Cursor::before(after.next());
         let watcher =
             Watcher { prefix: prefix.to_owned(), after, cursor, lost: false, waker: None };
         inner.watchers.insert(id, watcher);
         Ok(Watch::new(self.clone(), id))
+    }
+
+    pub(crate) fn is_start_ambiguous(&self, id: u64) -> bool {
+        let inner = self.lock();
+        let Some(Watcher { prefix, after, .. }) = inner.watchers.get(&id) else { return false };
+        if *after > inner.state.view.revision {
+            return inner.state.level < FeatureLevel::EVENT_REVISIONS;
+        }
+        if *after == Revision::ZERO || *after > inner.last_shared {
+            return false;
+        }
+        let events = inner.history.events_from(Cursor::before(*after)).map(|(_, event)| event);
+        let sharing = events.take_while(|event| event.revision == *after);
+        *after <= inner.history.oldest(prefix)
+            || sharing.filter(|event| event.key.starts_with(prefix)).count() > 1
     }
 
     pub(crate) fn unwatch(&self, id: u64) {
@@ -204,7 +253,7 @@ impl Replica {
         let mut inner = self.lock();
         if let Some(event) = inner.advance(id) {
             if let Some(watcher) = inner.watchers.get_mut(&id) {
-                watcher.cursor = watcher.cursor.saturating_add(1);
+                watcher.cursor = watcher.cursor.next();
             }
             return Poll::Ready(Ok(event));
         }
@@ -273,67 +322,53 @@ impl Inner {
             return;
         }
         self.history.restart(revision);
-        let end = self.history.end();
         for watcher in self.watchers.values_mut() {
             watcher.lost |= watcher.after < revision;
-            watcher.cursor = end;
+            watcher.cursor = Cursor::before(watcher.after.max(revision).next());
             watcher.wake();
         }
     }
 
-    /// Appends events to the history and wakes matching watchers. A caught-up watcher skips non-matching events, so that an idle watch does
-    /// not expire.
+    /// Appends events to the history and wakes matching watchers. A caught-up watcher skips other events at once, so that it has no backlog
+    /// to scan.
     fn publish(&mut self, events: &[Arc<WatchEvent>]) {
-        let end = self.history.end();
-        self.history.push(events, &self.state.view);
-        for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == end) {
-            for (number, event) in (end..).zip(events) {
-                if watcher.wants(number, event) {
-                    watcher.wake();
-                    break;
-                }
-                watcher.cursor = number.saturating_add(1);
+        let previous_end = self.history.end();
+        for event in events {
+            self.history.push(event);
+        }
+        for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor >= previous_end) {
+            match events.iter().any(|event| watcher.wants(event)) {
+                true => watcher.wake(),
+                false => watcher.cursor = watcher.cursor.max(self.history.end()),
             }
         }
     }
 
     /// Evicts history according to the size limits and the last `Compact` command.
     fn trim(&mut self) {
-        let compacted = self.state.compacted;
-        while self.history.front().is_some_and(|front| front <= compacted)
-            || self.history.exceeds_limits(&self.state.view)
+        while let Some((cursor, event)) = self.history.evict(self.state.compacted, &self.state.view)
         {
-            let Some(revision) = self.history.front() else { break };
-            while self.history.front() == Some(revision) {
-                self.evict_oldest();
+            for watcher in self.watchers.values_mut() {
+                if watcher.cursor <= cursor && watcher.wants(&event) {
+                    watcher.lost = true;
+                    watcher.wake();
+                }
             }
         }
-        self.history.skip_to(compacted);
-    }
-
-    fn evict_oldest(&mut self) {
-        let Some((number, event)) = self.history.pop() else { return };
-        for watcher in self.watchers.values_mut().filter(|watcher| watcher.cursor == number) {
-            watcher.cursor = watcher.cursor.saturating_add(1);
-            if watcher.wants(number, &event) {
-                watcher.lost = true;
-                watcher.wake();
-            }
-        }
+        self.history.skip_to(self.state.compacted);
     }
 
     /// Moves a watcher's cursor to its next matching event and returns it. Returns `None` if the watcher has lost an event.
     fn advance(&mut self, id: u64) -> Option<Arc<WatchEvent>> {
-        let watcher = self.watchers.get_mut(&id)?;
-        if watcher.lost {
-            return None;
-        }
-        while let Some(event) = self.history.get(watcher.cursor) {
-            if watcher.wants(watcher.cursor, event) {
+        let watcher = self.watchers.get_mut(&id).filter(|watcher| !watcher.lost)?;
+        for (cursor, event) in self.history.events_from(watcher.cursor) {
+            let is_dropped = planted_bugs::active(Bug::LostWatchEvent) && cursor.number % 7 == 6;
+            if watcher.wants(event) && !is_dropped {
+                watcher.cursor = cursor;
                 return Some(event.clone());
             }
-            watcher.cursor = watcher.cursor.saturating_add(1);
         }
+        watcher.cursor = watcher.cursor.max(self.history.end());
         None
     }
 

@@ -30,7 +30,7 @@ use crate::view::View;
 use read::{check, read};
 
 /// File name of the current snapshot.
-const NAME: &str = "snapshot";
+pub(crate) const NAME: &str = "snapshot";
 /// Temporary name of a locally written snapshot.
 const NEW: &str = "snapshot-new";
 /// Temporary name of a snapshot being received from a leader.
@@ -119,13 +119,12 @@ impl Snapshots {
     }
 
     /// Reads the membership from the header of an otherwise corrupt snapshot.
-    pub(crate) async fn peek_membership(&self) -> Result<Option<Membership>, StoreError> {
+    pub(crate) async fn peek_membership(&self) -> Result<Option<MembershipAt>, StoreError> {
         let failed = |error| StoreError::disk("opening the snapshot", error);
         let Some(file) = self.disk.open(NAME).await.map_err(failed)? else { return Ok(None) };
         let (file, _) = self.keys.open_file(file).await.map_err(failed)?;
         let bytes = file.read(0, BLOCK_BYTES).await.map_err(failed)?;
-        let head = Frame::read(&bytes).and_then(|frame| frame.decode::<v1::SnapshotHead>());
-        Ok(head.ok().map(|head| head.membership.into()))
+        Ok(decode_membership(&bytes))
     }
 
     pub(crate) fn current(&self) -> Option<Snapshot> {
@@ -214,6 +213,28 @@ impl Snapshots {
     fn set_current(&self, snapshot: Snapshot) {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
     }
+}
+
+/// A membership, and the log position at which it took effect.
+#[derive(Debug, Clone)]
+pub(crate) struct MembershipAt {
+    pub(crate) position: Option<Position>,
+    pub(crate) membership: Membership,
+}
+
+/// Encodes a snapshot header that has only the state's membership.
+pub(crate) fn encode_membership(member: MemberId, state: &State) -> Bytes {
+    let State { membership, membership_position, .. } = state.clone();
+    format::to_vec(&head(member, &State { membership, membership_position, ..State::new() })).into()
+}
+
+/// Decodes the membership in a snapshot header. Returns `None` if the header is corrupt.
+pub(crate) fn decode_membership(bytes: &[u8]) -> Option<MembershipAt> {
+    let head: v1::SnapshotHead = Frame::read(bytes).and_then(|frame| frame.decode()).ok()?;
+    Some(MembershipAt {
+        position: head.membership_position.map(Into::into),
+        membership: head.membership.into(),
+    })
 }
 
 fn describe(state: &State, (file, key): OpenedFile, bytes: u64, incoming: bool) -> Snapshot {

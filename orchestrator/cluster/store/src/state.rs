@@ -22,7 +22,7 @@ use crate::view::View;
 use crate::watch::{EventKind, WatchEvent};
 use crate::watch_cache::CacheChange;
 
-pub(crate) use outcomes::{OutcomeLookup, Outcomes, StoredOutcome};
+pub(crate) use outcomes::{CAPACITY as OUTCOMES_MAX, OutcomeLookup, Outcomes, StoredOutcome};
 
 /// Number of revisions skipped on quorum recovery: eleven days' worth at 1,000 writes per second.
 const RECOVERY_GAP: u64 = 1_000_000_000;
@@ -137,7 +137,7 @@ impl State {
         self.applied = Some(at);
     }
 
-    /// Applies the command at log `index`. The returned events share one revision and follow the order of the operations.
+    /// Applies the command at log `index`. The returned events follow the order of the operations.
     pub(crate) fn apply(&mut self, index: u64, command: &Command) -> (Reply, Vec<Arc<WatchEvent>>) {
         match command {
             Command::Transact { transaction, basis } => self.transact(index, transaction, *basis),
@@ -157,6 +157,10 @@ impl State {
         let behind = |id: &&MemberId| self.announced.get(id).is_none_or(|knows| *knows < to);
         if let Some(member) = self.membership.members.keys().find(behind) {
             return Reply::NotKnownBy(*member);
+        }
+        if self.level < FeatureLevel::EVENT_REVISIONS && to >= FeatureLevel::EVENT_REVISIONS {
+            // A snapshot of this level is therefore never at a revision that several events share.
+            self.view.revision = self.view.revision.next();
         }
         self.level = self.level.max(to);
         Reply::Done
@@ -178,7 +182,7 @@ impl State {
             None => self.commit(&transaction.operations),
         };
         if !planted_bugs::active(Bug::ForgottenTransactionId) {
-            self.outcomes.remember(index, transaction.id, &outcome);
+            self.outcomes.remember(index, transaction.id, &outcome, self.level);
         }
         (Reply::Outcome(outcome), events)
     }
@@ -207,16 +211,23 @@ impl State {
         if planted_bugs::active(Bug::ReusedRevision) && revision.0.is_multiple_of(5) {
             revision = self.view.revision;
         }
-        let events = operations
-            .iter()
-            .filter_map(|operation| match operation {
+        let is_per_event = self.level >= FeatureLevel::EVENT_REVISIONS
+            && !planted_bugs::active(Bug::SharedRevision);
+        let mut events = Vec::with_capacity(operations.len());
+        self.view.revision = revision;
+        for operation in operations {
+            let event = match operation {
                 Operation::Put { key, value } => Some(self.put(revision, key, value)),
                 Operation::Delete { key } => self.delete(revision, key),
-            })
-            .map(Arc::new)
-            .collect();
-        self.view.revision = revision;
-        (Outcome::Committed { revision }, events)
+            };
+            let Some(event) = event else { continue };
+            events.push(event);
+            self.view.revision = revision;
+            if is_per_event {
+                revision = revision.next();
+            }
+        }
+        (Outcome::Committed { revision: self.view.revision }, finish_transaction(events))
     }
 
     /// Stores these records with their revisions unchanged, and advances the state to `revision`.
@@ -229,7 +240,7 @@ impl State {
             CacheChange::Put(record) => Some(self.insert_record(revision, record)),
             CacheChange::Delete(key) => self.delete(revision, &key),
         });
-        let events = events.map(Arc::new).collect();
+        let events = finish_transaction(events.collect());
         self.view.revision = revision;
         events
     }
@@ -250,7 +261,14 @@ impl State {
     fn insert_record(&mut self, revision: Revision, record: Arc<Record>) -> WatchEvent {
         let key = record.key.clone();
         let previous = self.view.insert(record.clone());
-        WatchEvent { revision, key, kind: EventKind::Put, record: Some(record), previous }
+        WatchEvent {
+            revision,
+            ends_transaction: false,
+            key,
+            kind: EventKind::Put,
+            record: Some(record),
+            previous,
+        }
     }
 
     fn delete(&mut self, revision: Revision, key: &Arc<str>) -> Option<WatchEvent> {
@@ -258,10 +276,18 @@ impl State {
         let key = previous.key.clone();
         Some(WatchEvent {
             revision,
+            ends_transaction: false,
             key,
             kind: EventKind::Delete,
             record: None,
             previous: Some(previous),
         })
     }
+}
+
+fn finish_transaction(mut events: Vec<WatchEvent>) -> Vec<Arc<WatchEvent>> {
+    if let Some(last) = events.last_mut() {
+        last.ends_transaction = true;
+    }
+    events.into_iter().map(Arc::new).collect()
 }

@@ -1,62 +1,59 @@
-//! A running Raft store member and its client operations.
+//! A running Raft store member and its interface. Reads and writes are in [`requests`].
 //!
-//! Submodules cover startup ([`open`]), RPC handlers ([`serve`]), membership changes ([`membership_admin`]), peer probes ([`peer_probe`]),
+//! Submodules cover startup ([`open`], [`load`]), RPC handlers ([`serve`]), membership changes ([`membership_admin`]), probes ([`peer_probe`]),
 //! quorum recovery ([`force_new_cluster`]), election order ([`election_order`]) and background work ([`maintenance`], [`repair`],
 //! [`key_rotation`]).
 
 mod election_order;
 mod force_new_cluster;
 mod key_rotation;
+mod load;
 mod maintenance;
 mod membership_admin;
 mod open;
 mod peer_probe;
 mod repair;
+mod requests;
 mod revision_bump;
+mod saved_membership;
 mod serve;
+mod snapshot_receiver;
 mod ticks;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either, select};
-use openraft::async_runtime::{Instant as _, WatchReceiver};
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use openraft::impls::ProgressResponder;
-use openraft::metrics::{RaftMetrics, RaftServerMetrics};
-use openraft::{AsyncRuntime, Raft, ReadPolicy, ServerState};
+use futures::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, RaftError};
+use openraft::metrics::RaftServerMetrics;
+use openraft::{AsyncRuntime, Raft, ServerState};
 
 use crate::config::Config;
-use crate::consensus::network::{CallError, call};
+use crate::consensus::pre_votes::PreVotes;
 use crate::consensus::state_machine::StateMachine;
-use crate::consensus::{LeaderId, Term, TypeConfig, membership};
+use crate::consensus::{LeaderId, TypeConfig, membership, position};
 use crate::disk::Disk;
 use crate::encryption::Keys;
 use crate::epoch_fence::EpochFence;
 use crate::error::StoreError;
 use crate::fatal;
-use crate::format::v1;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::log::Log;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
-use crate::planted_bugs::{self, Bug};
 use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::snapshot::Snapshots;
 use crate::state::{Command, Position, Reply};
-use crate::transport::{Message, MessageKind, Transport};
+use crate::transport::{Message, Transport};
 use crate::view::View;
 use crate::watch::Watch;
 use repair::Repair;
-use serve::IncomingSnapshot;
-
-/// Timeout for calls to the leader, as a multiple of the leader lease. After that, the leader is gone or the reply was lost.
-const REPLY_TIMEOUT_LEASES: u32 = 3;
+use snapshot_receiver::SnapshotReceiver;
 
 /// A store member on runtime `R`. Clones refer to the same member.
 ///
@@ -76,8 +73,11 @@ struct Core<R: AsyncRuntime> {
     snapshots: Arc<Snapshots>,
     raft: Raft<TypeConfig<R>, StateMachine>,
     fence: Arc<EpochFence>,
+    pre_votes: Arc<PreVotes>,
     repair: Mutex<Repair>,
-    incoming: futures::lock::Mutex<Option<IncomingSnapshot>>,
+    receiver: SnapshotReceiver,
+    /// The feature level given to [`Store::offer`].
+    offer: Mutex<Option<FeatureLevel>>,
     /// Time of the last message from the leader.
     last_contact: Mutex<R::Instant>,
     /// Whether shutdown was requested.
@@ -171,6 +171,11 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.led().await
     }
 
+    /// Returns the reachable voters that have lost acknowledged data, including this one.
+    pub async fn find_damaged_voters(&self) -> Vec<MemberId> {
+        self.core.find_damaged_voters().await
+    }
+
     /// Returns this member's last log position.
     #[must_use]
     pub fn last_position(&self) -> Position {
@@ -192,6 +197,11 @@ impl<R: AsyncRuntime> Store<R> {
     pub fn applied_membership(&self) -> (Position, Arc<Membership>) {
         let state = self.core.replica.state();
         (state.membership_position.unwrap_or_default(), state.membership)
+    }
+
+    /// Sets the feature level that this member announces. Call it once no rollback needs a lower one: the cluster's level never falls.
+    pub fn offer(&self, level: FeatureLevel) {
+        *self.core.offer.lock().unwrap_or_else(PoisonError::into_inner) = Some(level);
     }
 
     /// Raises the cluster's store format version (feature level) if every member has announced support for it. Call it on the leader.
@@ -274,8 +284,8 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
         fatal::call(|| self.core.replica.view())
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        fatal::call(|| self.core.replica.view_at(revision))
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        fatal::call(|| self.core.replica.view_at(prefix, revision))
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
@@ -355,186 +365,6 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Builds a transaction command, dropping the byte limit if some member may not support it yet.
-    fn command(&self, mut transaction: Transaction) -> Result<Command, StoreError> {
-        transaction.validate()?;
-        if transaction.byte_limit().is_some() && self.replica.level() < FeatureLevel::BYTE_LIMIT {
-            transaction.guards.pop();
-        }
-        Ok(Command::Transact { transaction, basis: self.replica.applied_index() })
-    }
-
-    /// Proposes a command on this member, without forwarding it. If `term` is given, this member must be the leader in that term.
-    async fn propose(&self, command: Command, term: Option<u64>) -> Result<Reply, StoreError> {
-        self.check_serving()?;
-        if self.log.shared.space.is_full() {
-            return Err(StoreError::DiskFull { outcome_unknown: false });
-        }
-        let (required, supported) = (command.level(), self.replica.level());
-        if required > supported {
-            return Err(StoreError::TooNew { required, supported });
-        }
-        let write = self.write(Arc::new(command), term);
-        let write = pin!(R::timeout(self.config.timings.request, write));
-        match select(write, pin!(self.log.shared.space.until_full())).await {
-            // The entry may have committed before the recovery, or only in the superseded log, so the outcome is unknown.
-            Either::Left((Ok(_), _)) if self.fence.is_superseded() => Err(StoreError::Timeout),
-            Either::Left((Ok(answer), _)) => answer,
-            Either::Left((Err(_), _)) => Err(StoreError::Timeout),
-            Either::Right(((), _)) => Err(StoreError::DiskFull { outcome_unknown: true }),
-        }
-    }
-
-    /// Writes a command to the log. A leader without a recent quorum acknowledgement rejects writes but names no other leader, so this
-    /// retries until it regains a quorum or is replaced.
-    async fn write(&self, command: Arc<Command>, term: Option<u64>) -> Result<Reply, StoreError> {
-        loop {
-            let (responder, answer) = ProgressResponder::complete_only();
-            let mut request = self.raft.write(command.clone()).responder(responder);
-            if let Some(term) = term {
-                request = request.with_leader(Term::new(term));
-            }
-            request.await.map_err(|fatal| stopped(&fatal))?;
-            let answer = answer.await.map_err(|error| stopped(&error))?;
-            match answer {
-                Ok(written) => return Ok(written.data),
-                Err(error) => match write_error::<R>(&RaftError::APIError(error)) {
-                    StoreError::NotLeader { leader: None }
-                        if self.leader() == Some(self.member()) => {}
-                    error => return Err(error),
-                },
-            }
-            self.until_quorum_acked().await?;
-        }
-    }
-
-    /// Resolves when this leader has a recent quorum acknowledgement or is no longer the leader.
-    async fn until_quorum_acked(&self) -> Result<(), StoreError> {
-        let (me, lease) = (self.member(), self.config.timings.election_max);
-        let is_heard = move |metrics: &RaftMetrics<TypeConfig<R>>| {
-            let last_contact = metrics.last_quorum_acked;
-            metrics.current_leader != Some(me)
-                || last_contact.is_some_and(|at| at.elapsed() < lease)
-        };
-        let last_contact =
-            self.raft.wait(None).metrics(is_heard, "a quorum has acknowledged the leader").await;
-        last_contact.map(drop).map_err(|error| stopped(&error))
-    }
-
-    /// Submits a command through the current leader. The command must be idempotent.
-    async fn submit(&self, command: &Command) -> Result<Reply, StoreError> {
-        self.retry_on_leader(move || self.attempt(command)).await
-    }
-
-    /// Retries until there is a result or the request times out. On a leader change it abandons the attempt, since the old leader may be
-    /// dead, and tries the new one immediately.
-    async fn retry_on_leader<T: Send, F>(
-        &self,
-        attempt: impl Fn() -> F + Sync,
-    ) -> Result<T, StoreError>
-    where
-        F: Future<Output = Result<T, StoreError>> + Send,
-    {
-        let attempts = async {
-            loop {
-                self.check_serving()?;
-                let deposed = pin!(self.leader_other_than(self.leader()));
-                match select(pin!(attempt()), deposed).await {
-                    Either::Left((
-                        Err(StoreError::NotLeader { .. } | StoreError::Timeout),
-                        deposed,
-                    )) => {
-                        // Retry after a leader change or one heartbeat, whichever comes first.
-                        let _ = R::timeout(self.config.timings.heartbeat, deposed).await;
-                    }
-                    Either::Left((answer, _)) => return answer,
-                    Either::Right(((), _)) => {}
-                }
-            }
-        };
-        R::timeout(self.config.timings.request, attempts).await.map_err(|_| StoreError::Timeout)?
-    }
-
-    async fn attempt(&self, command: &Command) -> Result<Reply, StoreError> {
-        let leader = match self.leader() {
-            None => return Err(StoreError::NotLeader { leader: None }),
-            Some(leader) if leader == self.member() => {
-                return self.propose(command.clone(), None).await;
-            }
-            Some(leader) => leader,
-        };
-        let message = Message::forward(command);
-        let time_limit = self.config.timings.election_max.saturating_mul(REPLY_TIMEOUT_LEASES);
-        match call::<R>(&*self.transport, leader, message, time_limit).await {
-            Ok(reply) => serve::command_reply(reply),
-            Err(
-                CallError::Timeout { .. }
-                | CallError::Transport(_)
-                | CallError::Failed { .. }
-                | CallError::Superseded,
-            ) => Err(StoreError::Timeout),
-            Err(CallError::Mismatch { .. }) => Err(StoreError::NotLeader { leader: Some(leader) }),
-        }
-    }
-
-    /// Performs a linearizable read.
-    async fn read(&self) -> Result<View, StoreError> {
-        if planted_bugs::active(Bug::StaleRead) {
-            return Ok(self.replica.view());
-        }
-        self.retry_on_leader(move || async move {
-            let index = self.read_index().await?;
-            self.replica.applied(index).await
-        })
-        .await?;
-        self.check_serving()?;
-        Ok(self.replica.view())
-    }
-
-    /// Returns the index that must be applied before serving a read that starts now.
-    async fn read_index(&self) -> Result<u64, StoreError> {
-        match self.leader() {
-            None => Err(StoreError::NotLeader { leader: None }),
-            Some(leader) if leader == self.member() => self.read_index_as_leader().await,
-            Some(leader) => self.ask_read_index(leader).await.map(|(index, _)| index),
-        }
-    }
-
-    /// Confirms leadership with a quorum and returns the read index.
-    async fn read_index_as_leader(&self) -> Result<u64, StoreError> {
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => Ok(linearizer.read_log_id().index()),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
-                Err(StoreError::NotLeader { leader: forward.leader_id })
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(StoreError::Timeout)
-            }
-            Err(RaftError::Fatal(fatal)) => Err(stopped(&fatal)),
-        }
-    }
-
-    /// Requests a member's read index. Only a leader confirmed by a quorum returns one.
-    async fn call_for_read_index(&self, member: MemberId) -> Result<v1::Reply, CallError> {
-        let message = Message::encode(MessageKind::ReadIndex, &v1::ReadIndexRequest {});
-        let time_limit = self.config.timings.election_max.saturating_mul(REPLY_TIMEOUT_LEASES);
-        call::<R>(&*self.transport, member, message, time_limit).await
-    }
-
-    /// Requests the leader's read index, and the last entry of its log at that time.
-    async fn ask_read_index(
-        &self,
-        leader: MemberId,
-    ) -> Result<(u64, Option<v1::Position>), StoreError> {
-        match self.call_for_read_index(leader).await {
-            Ok(v1::Reply::ReadIndex { index, last }) => Ok((index, last)),
-            Ok(v1::Reply::NotLeader(leader)) => {
-                Err(StoreError::NotLeader { leader: leader.map(MemberId) })
-            }
-            Ok(_) | Err(_) => Err(StoreError::Timeout),
-        }
-    }
-
     fn status(&self) -> Status {
         let state = self.replica.state();
         let metrics = self.raft.metrics();
@@ -543,7 +373,9 @@ impl<R: AsyncRuntime> Core<R> {
             .replica
             .closed()
             .or_else(|| metrics.running_state.as_ref().err().map(ToString::to_string));
-        let members = membership(metrics.membership_config.membership());
+        let stored = &metrics.membership_config;
+        let lost_membership = self.membership_lost_after(stored.log_id().as_ref().map(position));
+        let members = lost_membership.unwrap_or_else(|| membership(stored.membership()));
         let role = match metrics.state {
             _ if stopped.is_some() => Role::Stopped,
             _ if self.fence.is_superseded() => Role::Superseded,
@@ -576,6 +408,7 @@ impl<R: AsyncRuntime> Core<R> {
             state_bytes: state.view.bytes(),
             log_bytes: self.log.bytes(),
             disk_full: self.log.shared.space.is_full(),
+            snapshot_percent: self.receiver.percent(),
             stopped,
         }
     }

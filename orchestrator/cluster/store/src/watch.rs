@@ -26,8 +26,10 @@ pub enum EventKind {
 /// A change to one key, shared by all watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchEvent {
-    /// The revision of the transaction. Events of one transaction share it and follow each other.
+    /// Unique to the event, unless [the transaction's events share it](Watch::is_start_ambiguous).
     pub revision: Revision,
+    /// Whether this is the last event of its transaction. The events of a transaction follow each other.
+    pub ends_transaction: bool,
     pub key: Arc<str>,
     pub kind: EventKind,
     /// The new record, or `None` after a deletion.
@@ -59,6 +61,13 @@ impl Watch {
         context: &mut Context<'_>,
     ) -> Poll<Result<Arc<WatchEvent>, WatchError>> {
         self.replica.poll_watch(self.id, context)
+    }
+
+    /// Whether several matching events may have the start revision, because they were written below
+    /// [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel). A client that resumes after one of them would miss the others.
+    #[must_use]
+    pub fn is_start_ambiguous(&self) -> bool {
+        self.replica.is_start_ambiguous(self.id)
     }
 
     /// Returns the revision up to which all events have been delivered. It advances even without events, and is what a bookmark reports.

@@ -117,8 +117,8 @@ impl StoreHandle for WatchCache {
         self.replica.view()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.replica.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.replica.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
@@ -143,6 +143,7 @@ impl StoreHandle for WatchCache {
             state_bytes: state.view.bytes(),
             log_bytes: 0,
             disk_full: false,
+            snapshot_percent: None,
             stopped: self.replica.closed(),
         }
     }

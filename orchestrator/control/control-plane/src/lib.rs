@@ -19,7 +19,8 @@ use podium_api::{Pipeline, pipeline};
 use podium_leader::{ControllerManager, LeaderEnv};
 use podium_store::disk::os::OsDisk;
 use podium_store::{
-    Config, Encryption, MemberId, Message, Store, StoreError, TokioRuntime, Transport,
+    Config, Encryption, FeatureLevel, HistoryLimits, MemberId, Message, Role, Store, StoreError,
+    StoreHandle as _, TokioRuntime, Transport,
 };
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -49,6 +50,9 @@ impl StoreOptions {
             begins_seconds: self.first_key_seconds,
         };
         let mut config = Config { encryption: Some(encryption), ..Config::new(self.member) };
+        let system = rustix::system::sysinfo();
+        config.history =
+            HistoryLimits::for_memory(system.totalram.saturating_mul(system.mem_unit.into()));
         let (timings, factor) = (&mut config.timings, self.factor.max(1));
         timings.heartbeat = timings.heartbeat.saturating_mul(factor);
         timings.election_min = timings.election_min.saturating_mul(factor);
@@ -64,7 +68,14 @@ pub fn open_store(
     disk: OsDisk,
     transport: Arc<dyn Transport>,
 ) -> BoxFuture<'static, Result<RaftStore, StoreError>> {
-    Box::pin(Store::open(options.config(), Arc::new(disk), transport))
+    Box::pin(async move {
+        let store = Store::open(options.config(), Arc::new(disk), transport).await?;
+        // A new store is encrypted only if no other installed version may have to read it.
+        if options.first_key_seconds.is_some() && store.status().role == Role::Blank {
+            store.offer(FeatureLevel::SUPPORTED);
+        }
+        Ok(store)
+    })
 }
 
 /// Handles a store message from another member, which the transport has authenticated.

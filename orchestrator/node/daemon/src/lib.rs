@@ -36,6 +36,7 @@ mod pod_watch;
 mod registration;
 mod status_writer;
 mod store_key_rotation;
+mod store_level;
 mod streams;
 
 use std::process::ExitCode;

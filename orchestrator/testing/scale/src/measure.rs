@@ -27,7 +27,7 @@ pub(crate) struct Measurement {
     /// CPU time of the busiest member.
     pub(crate) busiest_milliseconds: f64,
     pub(crate) hollow_milliseconds: f64,
-    /// The number of committed transactions, excluding those of the latency probe.
+    /// The number of store revisions, which is one per written object, excluding those of the latency probe.
     pub(crate) writes: f64,
     /// ConfigMap creation latency during the operation.
     pub(crate) latency: Option<Latency>,

@@ -103,8 +103,8 @@ impl StoreHandle for CountingStore {
         self.store.local()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.store.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.store.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {

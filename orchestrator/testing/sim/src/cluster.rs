@@ -141,7 +141,9 @@ impl Cluster {
     #[must_use]
     pub fn new(count: u16, setup: Setup) -> Self {
         let coverage = Coverage::default();
-        let changing = (1..=count).filter(|_| setup.load == WorkloadKind::Store);
+        // The other clusters use the newest feature level.
+        let has_skew = setup.load == WorkloadKind::Store && executor::with(|core| core.one_in(2));
+        let changing = (1..=count).filter(|_| has_skew);
         let cluster = Self {
             nodes: Arc::default(),
             network: Network::new(coverage.clone()),
@@ -302,9 +304,11 @@ impl Cluster {
         }
         let at = executor::with(|core| core.now());
         let mut rules = self.rules();
-        let verdict = (before + 1..=ledger.history().end()).try_for_each(|revision| {
-            rules.deliver(revision, ledger.history().changes(revision), at)
-        });
+        let history = ledger.history();
+        let mut ends =
+            (before + 1..=history.end()).filter(|revision| history.ends_transaction(*revision));
+        let verdict = ends
+            .try_for_each(|revision| rules.deliver(revision, &history.transaction(revision).1, at));
         drop(rules);
         if let Err(violation) = verdict {
             ledger.accuse(violation);

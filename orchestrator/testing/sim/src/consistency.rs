@@ -362,11 +362,19 @@ mod tests {
         let mut ledger = ConsistencyChecker::default();
         let put = Operation::Put { key: key.into(), value: value.clone() };
         let asked = ledger.ask();
-        ledger.delivered("node 1", 1, vec![KeyChange { key: key.into(), value: Some(value) }]);
+        ledger.delivered(
+            "node 1",
+            1,
+            vec![KeyChange { key: key.into(), value: Some(value), ends_transaction: true }],
+        );
         let outcome = Outcome::Committed { revision: Revision(1) };
         ledger.answered("node 1", asked, &transaction(1, Vec::new(), vec![put]), &outcome, 1);
         let asked = ledger.ask();
-        ledger.delivered("node 1", 2, vec![KeyChange { key: key.into(), value: None }]);
+        ledger.delivered(
+            "node 1",
+            2,
+            vec![KeyChange { key: key.into(), value: None, ends_transaction: true }],
+        );
         let refused = Outcome::Refused { guard: 0, current: None };
         let needs = transaction(2, vec![Guard::Exists(key.into())], Vec::new());
         ledger.answered("node 1", asked, &needs, &refused, 1);
@@ -379,7 +387,7 @@ mod tests {
         let id = u128::from(value[value.len() - 1]);
         (
             transaction(id, Vec::new(), vec![put]),
-            vec![KeyChange { key: "/a/1".into(), value: Some(value) }],
+            vec![KeyChange { key: "/a/1".into(), value: Some(value), ends_transaction: true }],
         )
     }
 
@@ -436,7 +444,7 @@ mod tests {
         ledger.delivered(
             "node 1",
             1,
-            vec![KeyChange { key: key.into(), value: Some(value.clone()) }],
+            vec![KeyChange { key: key.into(), value: Some(value.clone()), ends_transaction: true }],
         );
         let put = Operation::Put { key: key.into(), value };
         let asked = ledger.ask();

@@ -107,6 +107,7 @@ impl Nemesis {
             duplicate_one_in: 4 * core.below(4),
             delay_one_in: 2 * core.below(6),
             late_by: core.between(Duration::from_millis(20), Duration::from_secs(3)),
+            latency: Duration::from_millis(50 * core.below(4)),
         });
         let network = self.cluster.network().clone();
         network.set_weather(weather);

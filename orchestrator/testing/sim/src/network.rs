@@ -54,6 +54,8 @@ pub struct NetworkFaults {
     pub delay_one_in: u64,
     /// How late a delayed message may be.
     pub late_by: Duration,
+    /// One-way latency that is added to every message.
+    pub latency: Duration,
 }
 
 #[derive(Default)]
@@ -196,7 +198,7 @@ impl Network {
             (state.weather, *state.sent.get(&link).unwrap_or(&0))
         };
         let (delay, lost) = executor::with(|core| {
-            let mut delay = core.between(USUAL_DELAY.0, USUAL_DELAY.1);
+            let mut delay = weather.latency + core.between(USUAL_DELAY.0, USUAL_DELAY.1);
             if core.one_in(weather.delay_one_in) {
                 delay += core.between(Duration::ZERO, weather.late_by);
             }

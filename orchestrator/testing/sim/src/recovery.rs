@@ -84,7 +84,13 @@ async fn story(cluster: &Cluster) -> Result<Duration, Violation> {
     pause(0, 10).await;
 
     let late_by = Duration::from_secs(1);
-    let weather = NetworkFaults { lose_one_in: 10, duplicate_one_in: 10, delay_one_in: 5, late_by };
+    let weather = NetworkFaults {
+        lose_one_in: 10,
+        duplicate_one_in: 10,
+        delay_one_in: 5,
+        late_by,
+        latency: Duration::ZERO,
+    };
     cluster.network().set_weather(weather);
     for node in &lost {
         Sleep::after(executor::with(|core| core.between(Duration::ZERO, LOOK * 200))).await;

@@ -199,7 +199,7 @@ impl Clients {
         }
         let end = store.local().revision().0;
         let revision = executor::with(|core| core.below(end + 3));
-        if let Ok(view) = store.view_at(Revision(revision)) {
+        if let Ok(view) = store.view_at("", Revision(revision)) {
             let who = format!("the past on node {node}");
             let mut ledger = self.cluster.ledger();
             if view.revision().0 != revision {

@@ -123,6 +123,7 @@ planted! {
     };
     // A reused revision shows as a watch going backward or as conflicting observations.
     reused_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
+    shared_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. });
     forgotten_transaction_id: Store 1, |violation| matches!(violation, Violation::Repeated { .. });
     skip_guard: Store 1, contradiction;
     vote_not_synced: Store 3, |violation| {

@@ -31,7 +31,7 @@ fn what_is_known_is_read(rig: &mut Rig) -> anyhow::Result<()> {
         rig.cluster.inject(&Fault::PowerOff(machine))?;
     }
     let warning = rig.until("the last known state", |rig| {
-        let get = ["get", "configmap", "before", "-o", "name"];
+        let get = ["get", "configmap", "before"];
         let output = rig.kubectl_of(SURVIVOR)?.try_run(&get, "")?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         let warned = said.contains("Warning: this is the last known state, no leader since");

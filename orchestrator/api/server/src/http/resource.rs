@@ -23,7 +23,7 @@ use super::response::{self, Reply};
 use super::route::{ResourcePath, Route};
 use super::streams::websocket;
 use super::watch_memory::WatchMemory;
-use super::{RequestContext, Server, watch_stream};
+use super::{RequestContext, Server, stale_reads, watch_stream};
 
 /// Maximum length of a field manager name.
 const MANAGER_BYTES: usize = 128;
@@ -50,21 +50,41 @@ impl Server {
         }
     }
 
-    /// Serves a read without a resourceVersion from the latest state. Without a leader, serves the last known state with a warning.
+    /// Serves a read without a resourceVersion from the latest state. Without a leader it fails, except for [`stale_reads`] and Tables.
     async fn read_newest(
         &self,
         context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
     ) -> Result<Reply, Status> {
-        let asked = version(context)?;
-        let leaderless = match self.read(context, target.clone(), view.clone(), asked).await {
-            Err(status) if asked.is_none() && status.is_leaderless() => status,
-            answer => return answer,
+        let requested = version(context)?;
+        let accepts_stale = view.form.shape == negotiate::Representation::Table
+            || stale_reads::are_accepted(context.headers);
+        if let Some(period) = self.pipeline.leaderless()
+            && context.query.flag("watch")
+            && requested > Some(0)
+            && !accepts_stale
+        {
+            return Err(Status::leaderless(&period).for_read());
+        }
+        let leaderless = match self.read(context, target.clone(), view.clone(), requested).await {
+            Err(status) if status.is_leaderless() => status.for_read(),
+            result => return result,
         };
-        let mut reply = self.read(context, target, view, Some(0)).await?;
-        let known = leaderless.leaderless_since().unwrap_or_default();
-        response::warn(&mut reply, &[format!("this is the last known state, {known}")]);
+        if requested.is_some() || !accepts_stale {
+            return Err(leaderless);
+        }
+        // An object that is missing from the last known state may exist.
+        let Ok(mut reply) = self.read(context, target, view, Some(0)).await else {
+            return Err(leaderless);
+        };
+        let warning = format!(
+            "this is the last known state, {}",
+            leaderless.leaderless_since().unwrap_or_default()
+        );
+        let reason = warning.parse().map_err(Status::internal)?;
+        reply.headers_mut().insert(stale_reads::HEADER, reason);
+        response::warn(&mut reply, &[warning]);
         Ok(reply)
     }
 
@@ -248,6 +268,7 @@ impl Server {
             memory: WatchMemory::new(context.memory, &self.clients.watches, selector_bytes),
             view,
             bookmarks: options.allow_bookmarks,
+            leaderless: self.pipeline.until_leaderless(),
             timeout: timeout.map_or(watch_stream::DEFAULT_TIMEOUT, Duration::from_secs),
         };
         let clock = self.pipeline.clock().clone();

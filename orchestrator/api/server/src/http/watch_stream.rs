@@ -67,6 +67,7 @@ struct WatchStream {
     /// Fires at the next bookmark or at the deadline. It is not set again for each event.
     timer: Pin<Box<Sleep>>,
     closing: watch::Receiver<bool>,
+    leaderless: futures::future::BoxFuture<'static, ()>,
     pacer: Pacer,
     paused_until: Option<Instant>,
     has_ended: bool,
@@ -78,6 +79,8 @@ pub(super) struct WatchParams {
     pub(super) view: View,
     pub(super) bookmarks: bool,
     pub(super) timeout: Duration,
+    /// Ends the watch, so that the client resumes on a server that still receives events.
+    pub(super) leaderless: futures::future::BoxFuture<'static, ()>,
 }
 
 /// Builds the streaming response.
@@ -102,6 +105,7 @@ pub(super) fn reply(
         deadline,
         timer: Box::pin(sleep_until(next_wakeup(wanted.bookmarks, deadline))),
         closing,
+        leaderless: wanted.leaderless,
         pacer: Pacer::default(),
         paused_until: None,
         has_ended: false,
@@ -165,6 +169,7 @@ impl WatchStream {
                     return self.batch(event).await;
                 },
                 () = closed(&mut self.closing) => break,
+                () = &mut self.leaderless => break,
                 () = &mut self.timer => if Instant::now() < self.deadline {
                     self.timer.as_mut().reset(next_wakeup(self.allows_bookmarks, self.deadline));
                     if let Some(bookmark) = self.bookmark() {

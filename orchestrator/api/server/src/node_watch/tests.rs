@@ -144,8 +144,8 @@ impl StoreHandle for Voter {
         self.0.local()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.0.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.0.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {

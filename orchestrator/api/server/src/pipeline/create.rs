@@ -117,6 +117,15 @@ impl Pipeline {
                 warnings.extend(said);
                 return Ok(self.written(target, object, None, warnings));
             }
+            if write.operations.len() > 1 {
+                let resource = target.resource.stored_as().clone();
+                let key = podium_types::ObjectKey::new(
+                    resource,
+                    object::namespace(&object),
+                    object::name(&object),
+                );
+                write.finish_with(&key.storage_key());
+            }
             if let Outcome::Committed { revision } = self.commit(write).await? {
                 warnings.extend(said);
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
@@ -128,8 +137,10 @@ impl Pipeline {
         Err(busy)
     }
 
-    /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns a revision or an error
-    /// per object. A rejection does not affect the others, but a webhook that fails for several objects aborts the rest, since each call
+    /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns, per object, an error or
+    /// the last revision of its transaction.
+    ///
+    /// A rejection does not affect the others, but a webhook that fails for several objects aborts the rest, since each call
     /// may time out.
     pub async fn create_all(
         &self,

@@ -202,6 +202,7 @@ impl Pipeline {
             if options.dry_run {
                 return Ok(deleted(stored, present, gone));
             }
+            write.finish_with(&record.key);
             if let Outcome::Committed { revision } = self.commit(write).await? {
                 let shown = if gone { present } else { revision.0 };
                 let deleted = deleted(stored, shown, gone);

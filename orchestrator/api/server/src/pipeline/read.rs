@@ -138,7 +138,7 @@ impl Pipeline {
     ) -> Result<ServedObject, Status> {
         self.authorize_target(user, "get", target).await?;
         check_verb(target, Verb::Get)?;
-        let view = self.view_for(options.resource_version, None).await?;
+        let view = self.view_for("", options.resource_version, None).await?;
         let Some(record) = view.get(&target.key()) else {
             return Err(Status::not_found(&target.resource.names, target.name));
         };
@@ -206,7 +206,7 @@ impl Pipeline {
         let prefix = selection.prefix(target.namespace);
         let continuation = options.continue_token.as_deref().filter(|token| !token.is_empty());
         let continuation = continuation.map(ContinueToken::parse).transpose()?;
-        let view = self.view_of_list(options, continuation.as_ref()).await?;
+        let view = self.view_of_list(&prefix, options, continuation.as_ref()).await?;
         let after = continuation.map(|continuation| format!("{prefix}{}", continuation.after));
         let Page { mut records, continue_token, remaining } =
             page(&view, &selection, &prefix, after.as_deref(), options.limit);
@@ -223,11 +223,23 @@ impl Pipeline {
 
     async fn view_of_list(
         &self,
+        prefix: &str,
         options: &ListOptions,
         continuation: Option<&ContinueToken>,
     ) -> Result<View, Status> {
         let Some(continuation) = continuation else {
-            return self.view_for(options.resource_version, options.resource_version_match).await;
+            let ListOptions { resource_version, resource_version_match, .. } = *options;
+            let view = self.view_for(prefix, resource_version, resource_version_match).await?;
+            // A client watches from the list's revision, which must therefore not be one that a watch refuses.
+            let is_ambiguous = resource_version.is_none()
+                && self
+                    .store
+                    .watch(prefix, view.revision())
+                    .is_ok_and(|watch| watch.is_start_ambiguous());
+            if is_ambiguous && self.barrier().await.is_ok() {
+                return self.view().await;
+            }
+            return Ok(view);
         };
         if options.resource_version.is_some_and(|version| version != 0) {
             return Err(Status::bad_request(
@@ -236,16 +248,17 @@ impl Pipeline {
         }
         match continuation.revision {
             None => self.view().await,
-            Some(revision) => match self.view_of_revision(revision).await {
+            Some(revision) => match self.view_of_revision(prefix, revision).await {
                 Err(status) if status.reason == "Expired" => Err(expired_page(continuation)),
                 answer => answer,
             },
         }
     }
 
-    /// Returns a view that satisfies the resourceVersion options.
+    /// Returns a view in which the keys with this prefix satisfy the resourceVersion options.
     pub(super) async fn view_for(
         &self,
+        prefix: &str,
         version: Option<u64>,
         meant: Option<ResourceVersionMatch>,
     ) -> Result<View, Status> {
@@ -256,7 +269,7 @@ impl Pipeline {
             }
             (None, None) => self.view().await,
             (Some(version), Some(ResourceVersionMatch::Exact)) => {
-                self.view_of_revision(version).await
+                self.view_of_revision(prefix, version).await
             }
             (Some(version), Some(ResourceVersionMatch::NotOlderThan) | None) => {
                 let local = self.store.local();
@@ -274,11 +287,11 @@ impl Pipeline {
     }
 
     /// Returns the store's state at exactly this revision. This server may have to catch up first.
-    async fn view_of_revision(&self, revision: u64) -> Result<View, Status> {
-        let answer = match self.store.view_at(Revision(revision)) {
+    async fn view_of_revision(&self, prefix: &str, revision: u64) -> Result<View, Status> {
+        let answer = match self.store.view_at(prefix, Revision(revision)) {
             Err(StoreError::Future { .. }) => {
                 self.view().await?;
-                self.store.view_at(Revision(revision))
+                self.store.view_at(prefix, Revision(revision))
             }
             answer => answer,
         };

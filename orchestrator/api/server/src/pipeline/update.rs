@@ -206,6 +206,7 @@ impl Pipeline {
             if options.dry_run {
                 return Ok(answer(self, draft, record.mod_revision.0));
             }
+            write.finish_with(&record.key);
             if let Outcome::Committed { revision } = self.commit(write).await? {
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;

@@ -99,8 +99,9 @@ impl Pipeline {
         let (mut initial, mut announce) = (VecDeque::new(), None);
         let mut start = Revision(options.resource_version.unwrap_or_default());
         let is_watch_list = options.send_initial_events == Some(true);
-        if is_watch_list || start == Revision(0) {
-            let view = self.view_for(options.resource_version, None).await?;
+        let resumes = !is_watch_list && start != Revision(0);
+        if !resumes {
+            let view = self.view_for(&prefix, options.resource_version, None).await?;
             if options.send_initial_events != Some(false) {
                 initial =
                     view.range(&prefix).filter(|it| selection.may_match(it)).cloned().collect();
@@ -109,6 +110,9 @@ impl Pipeline {
             announce = (is_watch_list && options.allow_bookmarks).then_some(start);
         }
         let watch = match self.store.watch(&prefix, start) {
+            Ok(watch) if resumes && self.may_skip_events(&watch, start).await? => {
+                Err(Status::too_old(start.0, start.next().0))
+            }
             Ok(watch) => Ok(watch),
             Err(StoreError::TooOld { oldest }) => Err(Status::too_old(start.0, oldest.0)),
             Err(error) => return Err(Status::from_store(&error)),
@@ -119,6 +123,22 @@ impl Pipeline {
             .transpose()?;
         let changes = Changes { selection, initial, announce, start, watch };
         Ok(Watcher { changes, following, is_over: false })
+    }
+
+    /// Whether the client may have seen only some of the events at `start`, in a store whose transactions share a revision.
+    async fn may_skip_events(&self, watch: &Watch, start: Revision) -> Result<bool, Status> {
+        if !watch.is_start_ambiguous() {
+            return Ok(false);
+        }
+        let current = self.view().await?.revision();
+        if current < start || !watch.is_start_ambiguous() {
+            return Ok(false);
+        }
+        if current == start {
+            // The client's next list must not return this revision again.
+            self.barrier().await?;
+        }
+        Ok(true)
     }
 }
 

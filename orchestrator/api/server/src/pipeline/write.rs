@@ -59,6 +59,14 @@ impl PendingWrite {
         self.operations.push(Operation::Delete { key });
     }
 
+    /// Moves the operation on a key to the end, so that the transaction's revision is that key's resourceVersion.
+    pub(super) fn finish_with(&mut self, key: &str) {
+        if let Some(index) = self.operations.iter().position(|operation| **operation.key() == *key)
+        {
+            self.operations[index..].rotate_left(1);
+        }
+    }
+
     /// Returns the pending value of a key.
     pub(super) fn value(&self, key: &str) -> Option<&Bytes> {
         self.operations.iter().find_map(|operation| match operation {

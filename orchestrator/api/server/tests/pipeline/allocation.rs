@@ -121,9 +121,11 @@ fn a_batch_of_pods_is_bound_in_one_transaction() {
         let scheduler = User::system("kube-scheduler");
         pods[1].1 = "another".to_owned();
         let before = world.store.local().revision();
+        let log_index = world.store.status().applied_index;
         let bound = world.pipeline.bind(&scheduler, "n1", &pods).await.expect("decided");
-        assert_eq!(world.store.local().revision(), Revision(before.0 + 1));
-        assert_eq!(bound[0], Ok(before.0 + 1));
+        assert_eq!(world.store.status().applied_index, log_index + 1);
+        assert_eq!(world.store.local().revision(), Revision(before.0 + 2));
+        assert_eq!(bound[0], Ok(before.0 + 2));
         assert_eq!(bound[1].as_ref().map_err(|status| status.reason), Err("Conflict"));
         let a = world.get(&pods[0].0).await.expect("found");
         assert_eq!(a["spec"]["nodeName"], "n1");

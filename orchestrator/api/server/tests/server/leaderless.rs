@@ -49,8 +49,8 @@ impl StoreHandle for Voter {
         self.store.local()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.store.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.store.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
@@ -70,15 +70,25 @@ impl StoreHandle for Voter {
     }
 }
 
+fn period() -> Leaderless {
+    Leaderless {
+        since: "2026-11-21T10:34:26Z".parse().expect("a time"),
+        why: "n2, n3 missing".to_owned(),
+    }
+}
+
 impl LeaderMonitor for Voter {
+    fn leaderless(&self) -> Option<Leaderless> {
+        self.alone.borrow().then(period)
+    }
+
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless> {
         let mut alone = self.alone.clone();
         Box::pin(async move {
             if alone.wait_for(|alone| *alone).await.is_err() {
                 pending::<()>().await;
             }
-            let since = "2026-11-21T10:34:26Z".parse().expect("a time");
-            Leaderless { since, why: "n2, n3 missing".to_owned() }
+            period()
         })
     }
 }
@@ -106,9 +116,11 @@ async fn leaderless_server_serves_stale_reads_and_rejects_writes() {
     let warning = "299 - \"this is the last known state, no leader since 2026-11-21T10:34:26Z: n2, n3 missing\"";
     let watch = format!("{CONFIG_MAPS}?watch=1&timeoutSeconds=1");
     for path in [one.as_str(), CONFIG_MAPS, &watch] {
-        let (code, headers, text) = server.get(path, &[]).await;
-        assert_eq!((code, headers["warning"].to_str().ok()), (200, Some(warning)), "{path}");
-        assert!(text.contains("\"name\":\"a\""), "{path}: {text}");
+        for header in INTERACTIVE {
+            let (code, headers, text) = server.get(path, &[header]).await;
+            assert_eq!((code, headers["warning"].to_str().ok()), (200, Some(warning)), "{path}");
+            assert!(text.contains("\"name\":\"a\""), "{path}: {text}");
+        }
     }
     let (_, _, troubles) = server.get("/apis/podium.dev/v1/troubles", &[]).await;
     let first = &parsed(&troubles)["items"][0];
@@ -130,6 +142,51 @@ async fn leaderless_server_serves_stale_reads_and_rejects_writes() {
     alone.send_replace(false);
     let (code, headers, _) = server.call("DELETE", &one, &[], "").await;
     assert_eq!((code, headers.get("warning")), (200, None));
+    server.stop().await;
+}
+
+const INTERACTIVE: [(&str, &str); 4] = [
+    ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io"),
+    ("user-agent", "podium/0.2.0"),
+    ("kubectl-command", "kubectl logs"),
+    ("podium-stale", "accept"),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leaderless_server_fails_consistent_reads_and_readiness_and_ends_watches() {
+    use http_body_util::BodyExt as _;
+
+    let alone = watch::Sender::new(false);
+    let server = led_by(&alone).await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}})).await;
+    let resume = format!(
+        "{CONFIG_MAPS}?watch=1&resourceVersion={}",
+        server.pipeline.store().local().revision()
+    );
+    let identity = server.pki.identity("admin", &["system:masters"]);
+    let open_watch =
+        server.send(Some(identity), request("GET", &resume, &[], "")).await.expect("a watch");
+    assert_eq!(open_watch.status(), 200);
+
+    alone.send_replace(true);
+    let ended =
+        tokio::time::timeout(std::time::Duration::from_secs(60), open_watch.into_body().collect());
+    ended.await.expect("the watch ends").expect("without an error");
+    let missing = format!("{CONFIG_MAPS}/missing");
+    for path in [CONFIG_MAPS, &format!("{CONFIG_MAPS}/a"), &missing, &resume] {
+        assert_eq!(
+            server.get(path, &[("kubectl-command", "kubectl apply")]).await.0,
+            503,
+            "{path}"
+        );
+    }
+    assert_eq!(server.get(&missing, &INTERACTIVE).await.0, 503);
+    assert_eq!(server.get("/readyz", &[]).await.0, 500);
+    assert_eq!(server.get("/livez", &[]).await.0, 200);
+
+    alone.send_replace(false);
+    assert_eq!(server.get("/readyz", &[]).await.0, 200);
+    assert_eq!(server.get(&missing, &[]).await.0, 404);
     server.stop().await;
 }
 

@@ -70,7 +70,10 @@ impl Fixture {
     }
 
     pub async fn with(config: Config) -> Self {
-        let store = EphemeralStore::default();
+        Self::on(EphemeralStore::default(), config).await
+    }
+
+    pub async fn on(store: EphemeralStore, config: Config) -> Self {
         let clock = Arc::new(TestClock::default());
         let ids = Arc::new(TestIds(AtomicU64::new(7)));
         let pipeline = Pipeline::new(Arc::new(store.clone()), clock.clone(), ids, config)

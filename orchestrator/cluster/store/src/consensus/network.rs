@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use futures::future::{Either, select};
+use futures::stream::FuturesUnordered;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -14,6 +16,7 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
+use super::pre_votes::PreVotes;
 use super::{Term, TypeConfig, Vote, ballot, payload_to_v2, position};
 use crate::config::Timings;
 use crate::epoch_fence::EpochFence;
@@ -24,9 +27,11 @@ use crate::transport::{Message, MessageKind, Transport, TransportError};
 
 /// Chunk size for snapshot transfers.
 const PART_BYTES: usize = 256 * 1024;
-/// The timeout for a snapshot's last chunk grows by one chunk timeout per this many bytes, because the receiver reads the whole snapshot
-/// twice before acknowledging.
+/// The timeout for a snapshot's last chunk grows by one chunk timeout per this many bytes, because a receiver of release 0.2.0 reads
+/// the whole snapshot twice before it replies.
 const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
+/// Timeouts grow with the size of a message, so that a link of this speed still makes progress.
+const BYTES_PER_MILLISECOND_MIN: u64 = 256;
 
 type RaftSnapshot = openraft::Snapshot<Term, super::RaftMembership, Snapshot>;
 
@@ -36,6 +41,7 @@ pub(crate) struct Network {
     pub(crate) timings: Timings,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) fence: Arc<EpochFence>,
+    pub(crate) pre_votes: Arc<PreVotes>,
 }
 
 /// A connection to one member.
@@ -45,6 +51,7 @@ pub(crate) struct Connection {
     timings: Timings,
     snapshots: Arc<Snapshots>,
     fence: Arc<EpochFence>,
+    pre_votes: Arc<PreVotes>,
 }
 
 impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for Network {
@@ -57,6 +64,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<TypeConfig<R>> for Network {
             timings: self.timings,
             snapshots: self.snapshots.clone(),
             fence: self.fence.clone(),
+            pre_votes: self.pre_votes.clone(),
         }
     }
 }
@@ -68,7 +76,8 @@ pub(crate) async fn call<R: AsyncRuntime>(
     message: Message,
     time_limit: Duration,
 ) -> Result<v1::Reply, CallError> {
-    let reply = R::timeout(time_limit, transport.call(to, message))
+    let sending = Duration::from_millis(message.bytes.len() as u64 / BYTES_PER_MILLISECOND_MIN);
+    let reply = R::timeout(time_limit.saturating_add(sending), transport.call(to, message))
         .await
         .map_err(|_| CallError::Timeout { to })??;
     match reply.decode::<v1::Reply>() {
@@ -129,6 +138,22 @@ impl Connection {
         Ok(reply)
     }
 
+    /// Sends a heartbeat, and a copy after each heartbeat interval until one is answered. openraft has one heartbeat in flight, so waiting
+    /// for a distant member must not make a lost message stop the heartbeats.
+    async fn send_heartbeat<R: AsyncRuntime>(
+        &self,
+        message: Message,
+        time_limit: Duration,
+    ) -> Result<v1::Reply, CallError> {
+        let mut copies = FuturesUnordered::new();
+        loop {
+            copies.push(self.exchange::<R>(message.clone(), time_limit));
+            if let Ok(Some(reply)) = R::timeout(self.timings.heartbeat, copies.next()).await {
+                return reply;
+            }
+        }
+    }
+
     fn mismatch(&self) -> CallError {
         CallError::Mismatch { to: self.to }
     }
@@ -181,7 +206,12 @@ impl Connection {
                     return Ok(SnapshotResponse::new(super::vote(vote)));
                 }
                 v1::Reply::SnapshotNext(next) => {
-                    stuck = if next > offset { 0 } else { stuck.saturating_add(1) };
+                    // A receiver that has all bytes repeats this reply until it has installed them.
+                    stuck = if next > offset || next == snapshot.bytes {
+                        0
+                    } else {
+                        stuck.saturating_add(1)
+                    };
                     offset = next;
                 }
                 v1::Reply::SnapshotCorrupt => {
@@ -227,11 +257,8 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
             .iter()
             .map(|entry| (position(&entry.log_id).into(), payload_to_v2(&entry.payload)))
             .collect::<Vec<_>>();
-        // Allow extra time, so that a slow disk does not cause endless retries of a large append.
-        let time_limit = match entries.is_empty() {
-            true => option.hard_ttl(),
-            false => option.hard_ttl().max(self.timings.election_max.saturating_mul(2)),
-        };
+        // openraft suggests one heartbeat interval, which a distant member or a slow disk would always exceed.
+        let time_limit = option.hard_ttl().max(self.timings.election_max.saturating_mul(2));
         let request = v2::AppendRequest {
             vote: ballot(&rpc.vote),
             previous: rpc.prev_log_id.as_ref().map(|id| position(id).into()),
@@ -239,7 +266,10 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
             commit: rpc.leader_commit.as_ref().map(|id| position(id).into()),
         };
         let message = Message::append(request);
-        let reply = self.exchange::<R>(message, time_limit).await;
+        let reply = match rpc.entries.is_empty() {
+            true => self.send_heartbeat::<R>(message, time_limit).await,
+            false => self.exchange::<R>(message, time_limit).await,
+        };
         match reply.map_err(|error| rpc_error(&error))? {
             v1::Reply::Appended => {
                 Ok(Ok(rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)))
@@ -267,6 +297,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         rpc: VoteRequest<TypeConfig<R>>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
+        let _in_flight = self.pre_votes.begin(self.to);
         self.request_vote(rpc, true, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
     }
 
@@ -279,7 +310,12 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
     ) -> Result<SnapshotResponse<TypeConfig<R>>, StreamingError<TypeConfig<R>>> {
         let send = pin!(self.send_snapshot::<R>(vote, &snapshot.snapshot));
         match select(send, pin!(cancel)).await {
-            Either::Left((sent, _)) => sent.map_err(|error| rpc_error(&error).into()),
+            Either::Left((sent, _)) => sent.map_err(|error| {
+                if !matches!(error, CallError::Transport(TransportError::Unreachable { .. })) {
+                    tracing::warn!(%error, "a snapshot transfer was interrupted");
+                }
+                rpc_error(&error).into()
+            }),
             Either::Right((closed, _)) => Err(closed.into()),
         }
     }

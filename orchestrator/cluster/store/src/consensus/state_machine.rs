@@ -47,6 +47,12 @@ impl StateMachine {
 
     fn apply_entry(&self, log: &LogId, payload: &super::Payload) -> Reply {
         let at = position(log);
+        let applied = self.replica.applied_index();
+        assert!(
+            at.index == applied.saturating_add(1) || (at.index == 0 && applied == 0),
+            "entry {} is applied after entry {applied}",
+            at.index
+        );
         tracing::trace!(?at, %payload, "apply");
         match payload {
             EntryPayload::Blank => self.replica.apply(at, None),
@@ -117,6 +123,11 @@ impl<R: AsyncRuntime> RaftStateMachine<TypeConfig<R>> for StateMachine {
         let known = self.replica.view();
         let state = self.snapshots.install(snapshot, &known).await.map_err(io::Error::other)?;
         self.check_level(state.level)?;
+        assert!(
+            state.view.revision >= known.revision,
+            "a snapshot reverts revision {}",
+            known.revision
+        );
         self.replica.install(state);
         Ok(())
     }

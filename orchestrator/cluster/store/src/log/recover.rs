@@ -7,8 +7,10 @@
 //! record has a higher synced offset, or if there is a later segment. The writer appends a commit marker, so that an idle member's last
 //! write is covered too.
 //!
-//! On corruption, a marker file is written first and the log is then truncated at the bad record. A member that starts with the marker must
-//! not vote until a leader has repaired its log (`store::repair`).
+//! Corruption in entries that the snapshot covers is skipped ([`anchor`]). Otherwise a marker file is written first, and the log is then set
+//! aside from the bad record on. A member that starts with the marker must not vote until a leader has repaired its log (`store::repair`).
+
+mod anchor;
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +25,9 @@ use crate::error::StoreError;
 use crate::format::{self, FormatError, Frame, StableFormat, v1, v2, v3};
 use crate::member::MemberId;
 use crate::planted_bugs::{self, Bug};
+use crate::quarantine::Quarantine;
 use crate::state::Position;
+use anchor::Anchor;
 
 const MARK: &str = "damaged";
 
@@ -73,24 +77,74 @@ pub(crate) struct Corruption {
     offset: u64,
 }
 
-/// Reads the whole log. Modifies only unacknowledged data on disk.
+impl std::fmt::Display for Corruption {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let name = segment_name(self.segment);
+        write!(
+            formatter,
+            "the log is unreadable from entry {} on ({name}, byte {})",
+            self.from, self.offset
+        )
+    }
+}
+
+/// Reads the whole log, and syncs it. `covered` is the last entry of the snapshot. Modifies only unacknowledged data on disk.
 pub(crate) async fn recover(
     disk: &dyn Disk,
     keys: &Keys,
     member: MemberId,
+    covered: Option<Position>,
 ) -> Result<RecoveredLog, StoreError> {
     let names = disk.list().await.map_err(|error| StoreError::disk("listing the log", error))?;
     let sequences: Vec<u64> = names.iter().filter_map(|name| sequence_of(name)).collect();
+    let mut recovered = replay(disk, keys, member, &sequences, None).await?;
+    if let (Some(damage), Some(covered)) = (recovered.damage, covered)
+        && let Some(anchor) = anchor::find(disk, keys, &sequences, damage, covered).await?
+    {
+        tracing::warn!("skipping corruption that the snapshot covers: {damage}");
+        recovered = replay(disk, keys, member, &sequences, Some(anchor)).await?;
+    }
+    // The previous process may have ended between a write and its sync.
+    let failed = |error| StoreError::disk("syncing the recovered log", error);
+    if let Some(tail) = &recovered.tail {
+        tail.file.sync().await.map_err(failed)?;
+        disk.sync_directory().await.map_err(failed)?;
+    }
+    Ok(recovered)
+}
+
+/// Replays the log from its start, or from an anchor.
+async fn replay(
+    disk: &dyn Disk,
+    keys: &Keys,
+    member: MemberId,
+    sequences: &[u64],
+    anchor: Option<Anchor>,
+) -> Result<RecoveredLog, StoreError> {
     let mut reader = Reader { keys, member, recovered: RecoveredLog::default(), unanchored: false };
+    reader.recovered.memory.previous = anchor.map(|anchor| anchor.previous);
     for (number, sequence) in sequences.iter().enumerate() {
+        if let Some(anchor) = anchor.filter(|anchor| *sequence < anchor.segment) {
+            reader
+                .recovered
+                .segments
+                .push(Segment { sequence: *sequence, last: Some(anchor.previous) });
+            continue;
+        }
+        let start = anchor.filter(|anchor| anchor.segment == *sequence).map(|anchor| anchor.offset);
         let later = &sequences[number + 1..];
-        let gap = reader
-            .recovered
-            .segments
-            .last()
-            .is_some_and(|last| last.sequence.saturating_add(1) != *sequence);
+        let gap = start.is_none()
+            && reader
+                .recovered
+                .segments
+                .last()
+                .is_some_and(|last| last.sequence.saturating_add(1) != *sequence);
         let (file, bytes) = read_segment(disk, *sequence).await?;
-        let end = if gap { Some((0, true)) } else { reader.replay(*sequence, &bytes)? };
+        let end = if gap {
+            Some((0, true))
+        } else {
+            reader.replay(*sequence, &bytes, start.unwrap_or(0))?
+        };
         let Some((offset, bad)) = end else {
             reader.keep(*sequence, file, bytes.len());
             continue;
@@ -176,13 +230,13 @@ impl Reader<'_> {
         self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
-    /// Replays one segment. Returns the end of its valid data and whether invalid data follows, or `None` if valid data fills the segment.
+    /// Replays a segment from an offset. Returns the end of its valid data and whether invalid data follows, or `None` if it is all valid.
     fn replay(
         &mut self,
         sequence: u64,
         bytes: &Bytes,
+        mut offset: usize,
     ) -> Result<Option<(usize, bool)>, StoreError> {
-        let mut offset = 0;
         while offset < bytes.len() {
             let frame = match Frame::read(&bytes[offset..]) {
                 Ok(frame) => frame,
@@ -361,31 +415,22 @@ pub(crate) async fn unmark(disk: &dyn Disk) -> Result<(), StoreError> {
     disk.sync_directory().await.map_err(failed)
 }
 
-/// Truncates the log at the first corrupt record. The corruption marker must already be written.
-pub(crate) async fn cut(disk: &dyn Disk, recovered: &RecoveredLog) -> Result<(), StoreError> {
+/// Sets the log aside from the first corrupt record on. The corruption marker must already be written.
+pub(crate) async fn cut(quarantine: &Quarantine<'_>, recovered: &RecoveredLog) -> io::Result<()> {
     let Some(damage) = recovered.damage else { return Ok(()) };
-    let failed = |error| StoreError::disk("truncating the damaged log", error);
-    let names = disk.list().await.map_err(failed)?;
-    let from = if damage.offset == 0 { damage.segment } else { damage.segment.saturating_add(1) };
-    for sequence in names.iter().filter_map(|name| sequence_of(name)).rev() {
-        if sequence >= from {
-            disk.remove(&segment_name(sequence)).await.map_err(failed)?;
-        }
-    }
-    if let Some(tail) = recovered.tail.as_ref().filter(|tail| tail.sequence == damage.segment) {
-        zero_fill(&tail.file, tail.offset as usize, tail.reserved as usize)
-            .await
-            .map_err(failed)?;
-    }
-    disk.sync_directory().await.map_err(failed)
+    let tail = recovered.tail.as_ref().filter(|tail| tail.sequence == damage.segment);
+    let Some(tail) = tail else { return set_aside(quarantine, damage.segment).await };
+    let contents = tail.file.read(0, tail.reserved as usize).await?;
+    quarantine.save_copy(&segment_name(tail.sequence), contents).await?;
+    set_aside(quarantine, damage.segment.saturating_add(1)).await?;
+    zero_fill(&tail.file, tail.offset as usize, tail.reserved as usize).await
 }
 
-/// Removes the whole log, because the snapshot that it extends is lost.
-pub(crate) async fn discard(disk: &dyn Disk) -> Result<(), StoreError> {
-    let failed = |error| StoreError::disk("discarding the log", error);
-    let names = disk.list().await.map_err(failed)?;
-    for name in names.iter().rev().filter(|name| sequence_of(name).is_some()) {
-        disk.remove(name).await.map_err(failed)?;
+/// Durably sets aside the segments with sequence numbers from `first` on.
+pub(crate) async fn set_aside(quarantine: &Quarantine<'_>, first: u64) -> io::Result<()> {
+    let names = quarantine.disk.list().await?;
+    for name in names.iter().rev().filter(|name| sequence_of(name) >= Some(first)) {
+        quarantine.move_file(name).await?;
     }
-    disk.sync_directory().await.map_err(failed)
+    quarantine.disk.sync_directory().await
 }

@@ -27,7 +27,7 @@ const SEGMENT_BYTES: u64 = 1024;
 type TestLog = Log<TokioRuntime>;
 
 async fn recovered(disk: &MemoryDisk) -> Result<RecoveredLog, StoreError> {
-    recover(disk, &*keys(disk).await, MEMBER).await
+    recover(disk, &*keys(disk).await, MEMBER, None).await
 }
 
 /// Opens the disk's keys. If it has one, its log is encrypted.
@@ -257,7 +257,8 @@ async fn corruption_in_older_segment_is_detected_and_truncated() {
     assert!((10..40).contains(&from), "{from}");
     assert_eq!(positions(&damaged), term_one(from));
     super::recover::mark(&disk, from).await.unwrap();
-    super::recover::cut(&disk, &damaged).await.unwrap();
+    let quarantine = crate::quarantine::Quarantine::begin(&disk).await.unwrap();
+    super::recover::cut(&quarantine, &damaged).await.unwrap();
     let disk = disk.after_power_cut();
     assert!(super::recover::is_marked(&disk).await.unwrap());
     let mut log = open(&disk).await;
@@ -448,4 +449,16 @@ async fn segment_rolls_over_only_after_commit_marker_is_synced() {
         let recovered = recovered(&disk.after_power_cut()).await.unwrap();
         assert_eq!((recovered.damage, positions(&recovered)), (None, term_one(index + 1)));
     }
+}
+
+#[tokio::test]
+async fn recovered_log_is_durable_even_if_its_writer_never_synced_it() {
+    let disk = MemoryDisk::new();
+    let header =
+        crate::format::v1::Segment { durable: 0, member: MEMBER.0, sequence: 1, previous: None };
+    let name = super::recover::segment_name(1);
+    let bytes = crate::format::to_vec(&header);
+    disk.create(&name).await.unwrap().write(0, bytes.clone().into()).await.unwrap();
+    recovered(&disk).await.unwrap();
+    assert_eq!(disk.after_power_cut().contents(&name), Some(bytes));
 }

@@ -9,11 +9,12 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, Vector};
 
+use crate::member::FeatureLevel;
 use crate::record::{Outcome, Record, Revision, TransactionId};
 
 /// Number of cached transaction outcomes, which take about 0.5 MiB. They cover half a second at peak throughput, or hours in a quiet
 /// cluster. A leader change evicts none, because the log does not grow meanwhile.
-const CAPACITY: usize = 8192;
+pub(crate) const CAPACITY: usize = 8192;
 /// Maximum total size of the records held by the cached outcomes of transactions whose preconditions failed.
 const REFUSED_BYTES: usize = 2 * 1024 * 1024;
 
@@ -67,11 +68,22 @@ impl Outcomes {
         }
     }
 
-    pub(crate) fn remember(&mut self, index: u64, id: TransactionId, outcome: &Outcome) {
+    pub(crate) fn remember(
+        &mut self,
+        index: u64,
+        id: TransactionId,
+        outcome: &Outcome,
+        level: FeatureLevel,
+    ) {
         let kept = match outcome {
             Outcome::Committed { revision } => StoredOutcome::Committed(*revision),
             Outcome::Refused { guard, current } => {
-                StoredOutcome::Refused(Arc::new((*guard, current.clone())))
+                // A few large records would evict the outcomes of all other transactions.
+                let keeps_large = level < FeatureLevel::EVENT_REVISIONS;
+                let current = current
+                    .clone()
+                    .filter(|record| keeps_large || record.value.len() <= REFUSED_BYTES / CAPACITY);
+                StoredOutcome::Refused(Arc::new((*guard, current)))
             }
         };
         self.restore(index, id, kept);
@@ -120,7 +132,12 @@ mod tests {
         let mut outcomes = Outcomes::default();
         for index in 1..=count {
             let outcome = Outcome::Committed { revision: Revision(index) };
-            outcomes.remember(index, TransactionId(u128::from(index)), &outcome);
+            outcomes.remember(
+                index,
+                TransactionId(u128::from(index)),
+                &outcome,
+                crate::FeatureLevel::SUPPORTED,
+            );
         }
         outcomes
     }

@@ -74,7 +74,8 @@ impl<R: AsyncRuntime> Core<R> {
     /// Starts an election, once per leader timeout. If no leader is known, an election is already running and is left to openraft.
     async fn campaign(&self) {
         self.record_leader_contact();
-        let may_lead = !self.is_damaged() && !self.fence.is_probing();
+        let may_lead =
+            !self.is_damaged() && !self.fence.is_probing() && !self.log.shared.space.is_full();
         let follows = self.leader().is_some_and(|leader| leader != self.member());
         if may_lead
             && follows

@@ -34,6 +34,12 @@ impl<R: AsyncRuntime> Core<R> {
         if !self.status().membership.is_voter(me) {
             return Err(StoreError::Membership { reason: "this member is not a voter".into() });
         }
+        if self.is_damaged() && self.replica.view().is_empty() {
+            let what =
+                "this member has no readable data; recover with another voter, or restore a backup"
+                    .into();
+            return Err(StoreError::Damaged { what });
+        }
         // Stop first, because any further vote or acknowledgement would be a promise to the old cluster.
         self.shut_down().await;
         let last = self.log.shared.memory().last().map_or(0, |last| last.term);

@@ -58,6 +58,7 @@ impl<R: AsyncRuntime> Core<R> {
         }
         if let Rotation::Cut(index) = *rotation
             && applied.index >= index
+            && !self.is_damaged()
         {
             match self.retire(index).await {
                 Ok(()) => *rotation = Rotation::NotBegun,
@@ -80,6 +81,7 @@ impl<R: AsyncRuntime> Core<R> {
             StoreError::disk("removing files encrypted with the previous key", error)
         };
         removed.map_err(|_| StoreError::Timeout)?.map_err(failed)?;
+        crate::quarantine::clear(&*self.disk).await.map_err(failed)?;
         self.keys.erase_previous().await.map_err(failed)
     }
 }

@@ -1,23 +1,25 @@
 //! Periodic store maintenance: snapshots, erasing old encryption keys, history compaction, agreeing on the store format version (feature
 //! level), and detecting that Raft has stopped.
 
-use std::sync::Weak;
+use std::sync::{PoisonError, Weak};
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::{Instant, WatchReceiver};
 
 use super::key_rotation::Rotation;
-use super::{Core, stopped};
-use crate::config::LogLimits;
+use super::{Core, saved_membership, stopped};
+use crate::config::{LogLimits, Timings};
 use crate::disk::passes;
 use crate::error::StoreError;
 use crate::member::FeatureLevel;
 use crate::record::Revision;
-use crate::state::Command;
+use crate::state::{Command, Position};
 
 /// Runs for as long as the member does.
-pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, interval: std::time::Duration) {
+pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, timings: Timings) {
     let mut marks = MaintenanceState::<R>::new();
+    let short_interval = timings.heartbeat.min(timings.maintenance);
+    let mut interval = short_interval;
     loop {
         R::sleep(interval).await;
         let Some(core) = core.upgrade() else { return };
@@ -30,6 +32,10 @@ pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, interval: std
             return core.replica.close(&fatal.to_string());
         }
         core.maintain_once(&mut marks).await;
+        // A new cluster should reach its feature level before clients arrive.
+        let is_new = core.replica.level() == FeatureLevel::FIRST
+            && core.offered_level() >= FeatureLevel::EVENT_REVISIONS;
+        interval = if is_new { short_interval } else { timings.maintenance };
     }
 }
 
@@ -41,18 +47,28 @@ struct MaintenanceState<R: AsyncRuntime> {
     /// The last purge index requested from openraft. Requesting a lower one would undo it.
     purged: u64,
     rotation: Rotation,
+    /// The log position of the saved copy of the membership.
+    saved_membership: Option<Position>,
 }
 
 impl<R: AsyncRuntime> MaintenanceState<R> {
     fn new() -> Self {
         let samples = std::collections::VecDeque::new();
-        Self { samples, announced: false, purged: 0, rotation: Rotation::default() }
+        Self {
+            samples,
+            announced: false,
+            purged: 0,
+            rotation: Rotation::default(),
+            saved_membership: None,
+        }
     }
 }
 
 impl<R: AsyncRuntime> Core<R> {
     async fn maintain_once(&self, marks: &mut MaintenanceState<R>) {
+        self.hand_over_if_full().await;
         self.repair().await;
+        self.save_membership(marks).await;
         if self.wants_snapshot()
             && let Err(error) = self.snapshot().await
         {
@@ -63,6 +79,28 @@ impl<R: AsyncRuntime> Core<R> {
         self.compact(marks).await;
         self.announce(marks).await;
         self.raise().await;
+    }
+
+    async fn save_membership(&self, marks: &mut MaintenanceState<R>) {
+        let state = self.replica.state();
+        if state.membership_position == marks.saved_membership || self.is_damaged() {
+            return;
+        }
+        match saved_membership::write(&*self.disk, self.member(), &state).await {
+            Ok(()) => marks.saved_membership = state.membership_position,
+            Err(error) => tracing::warn!(%error, "cannot save a copy of the membership"),
+        }
+    }
+
+    /// Returns the feature level to announce. An offer of the newest level survives a restart, until another offer replaces it.
+    fn offered_level(&self) -> FeatureLevel {
+        let offer = *self.offer.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = self
+            .replica
+            .announced(self.member())
+            .filter(|level| *level >= FeatureLevel::EVENT_REVISIONS);
+        let level = offer.or(earlier).unwrap_or(self.config.offers);
+        level.max(self.replica.level()).min(self.config.supports)
     }
 
     fn limits(&self) -> LogLimits {
@@ -145,7 +183,7 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Announces this member's feature level if the replicated state does not have it.
     async fn announce(&self, marks: &mut MaintenanceState<R>) {
-        let (member, knows) = (self.member(), self.config.offers);
+        let (member, knows) = (self.member(), self.offered_level());
         marks.announced = self.replica.announced(member) == Some(knows);
         let belongs = self.replica.state().membership.members.contains_key(&member);
         if marks.announced || !belongs || self.leader().is_none() {
@@ -168,6 +206,7 @@ impl<R: AsyncRuntime> Core<R> {
         let knows = |id| state.announced.get(id).copied().unwrap_or(FeatureLevel::FIRST);
         let common = state.membership.members.keys().map(knows).min();
         let Some(to) = common.filter(|common| *common > state.level) else { return };
+        tracing::info!(level = %to, "raising the store's feature level");
         if let Err(error) = self.propose(Command::Raise { to }, None).await {
             tracing::debug!(%error, "cannot raise the cluster's store format (feature level)");
         }

@@ -11,7 +11,7 @@ use openraft::{AsyncRuntime, ChangeMembers, Precondition, ServerState};
 use super::{Core, Store, stopped, write_error};
 use crate::consensus::{Term, TypeConfig, log_id, membership, position};
 use crate::error::StoreError;
-use crate::member::MemberId;
+use crate::member::{FeatureLevel, MemberId};
 use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot};
 
 /// Maximum number of log entries that a member may lag and still count as caught up. Some batches are always in flight.
@@ -53,6 +53,35 @@ impl<R: AsyncRuntime> Core<R> {
         })
     }
 
+    /// On a leader whose log cannot grow, transfers leadership if a quorum has stored the entries that it cannot.
+    pub(super) async fn hand_over_if_full(&self) {
+        if self.log.shared.space.is_full()
+            && let Some(successor) = self.choose_successor()
+        {
+            tracing::warn!(%successor, "transferring leadership, because the log cannot grow");
+            if let Err(fatal) = self.raft.trigger().transfer_leader(successor).await {
+                tracing::debug!(%fatal, "cannot transfer leadership");
+            }
+        }
+    }
+
+    fn choose_successor(&self) -> Option<MemberId> {
+        let mut roll = self.roll()?;
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = metrics.replication.as_ref()?;
+        roll.caught_up.retain(|id| {
+            let last = matched.get(id).and_then(Option::as_ref).map(|last| last.index);
+            *id != self.member() && last == metrics.last_log_index
+        });
+        let is_quorum = roll
+            .membership
+            .voters
+            .iter()
+            .all(|voters| voters.intersection(&roll.caught_up).count() > voters.len() / 2);
+        if is_quorum { roll.successor() } else { None }
+    }
+
     fn following(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> BTreeSet<MemberId> {
         let (now, time_limit) =
             (R::Instant::now(), self.config.timings.election_max.saturating_mul(5));
@@ -64,6 +93,11 @@ impl<R: AsyncRuntime> Core<R> {
         let follows = answers
             .map(|(id, _)| *id)
             .filter(|id| held(id).is_some_and(|held| held.index().saturating_add(LAG_MAX) >= last));
+        // An earlier release acknowledges entries of this level, and then stops when it applies them. It must not become a voter.
+        let level = self.replica.level();
+        let follows = follows.filter(|id| {
+            level < FeatureLevel::EVENT_REVISIONS || self.replica.announced(*id) >= Some(level)
+        });
         follows.chain([self.member()]).collect()
     }
 

@@ -1,47 +1,35 @@
-//! Store startup: loads the vote, snapshot and log, and checks that they are consistent.
+//! Store startup: starts Raft and the background tasks on the state that [`super::load`] has read.
 //!
-//! If acknowledged data is missing, the member starts as damaged when peers can restore it ([`super::repair`]), and fails otherwise. A
-//! requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed a quorum recovery probes its
+//! A requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed a quorum recovery probes its
 //! peers first ([`super::peer_probe`]).
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use openraft::async_runtime::Instant as _;
-use openraft::{AsyncRuntime, Config as RaftConfig, EntryPayload, Raft, SnapshotPolicy};
+use openraft::{AsyncRuntime, Config as RaftConfig, Raft, SnapshotPolicy};
 
 use super::election_order::campaign_in_order;
 use super::force_new_cluster::{self, SurvivingState};
+use super::load::{LoadedState, load};
 use super::maintenance::maintain;
 use super::repair::Repair;
+use super::snapshot_receiver::SnapshotReceiver;
 use super::ticks::tick_when_needed;
 use super::{Core, Store, peer_probe};
 use crate::config::Config;
+use crate::consensus::TypeConfig;
 use crate::consensus::network::Network;
 use crate::consensus::state_machine::StateMachine;
-use crate::consensus::{TypeConfig, membership, position};
 use crate::disk::Disk;
 use crate::encryption::Keys;
 use crate::epoch_fence::EpochFence;
 use crate::error::StoreError;
 use crate::log::Log;
-use crate::log::recover::{self, RecoveredLog, recover};
-use crate::log::vote::VoteFile;
 use crate::log::writer::Writer;
 use crate::member::{MemberId, Membership};
 use crate::replica::Replica;
-use crate::snapshot::Snapshots;
-use crate::state::State;
 use crate::transport::Transport;
-
-/// The state loaded from disk, with the log and the snapshot made consistent.
-struct LoadedState {
-    vote: VoteFile,
-    snapshots: Snapshots,
-    state: Option<State>,
-    recovered: RecoveredLog,
-    damaged: bool,
-}
 
 pub(super) async fn open<R: AsyncRuntime>(
     config: Config,
@@ -60,7 +48,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     if let Some(state) = loaded.state {
         replica.install(state);
     }
-    let mut members = last_membership(Some(&replica.state()), &loaded.recovered);
+    let mut members = loaded.members.clone().map(|members| members.membership);
     let LoadedState { vote, snapshots, mut recovered, mut damaged, .. } = loaded;
     let memory = std::mem::take(&mut recovered.memory);
     let (mut log, queue) = Log::<R>::new(memory, vote);
@@ -89,17 +77,18 @@ pub(super) async fn open<R: AsyncRuntime>(
         timings: config.timings,
         snapshots: snapshots.clone(),
         fence: fence.clone(),
+        pre_votes: Arc::default(),
     };
+    let pre_votes = network.pre_votes.clone();
     let machine = StateMachine::new(replica.clone(), snapshots.clone(), config.supports);
     let raft_config = Arc::new(raft_config(&config, !damaged && others.is_empty())?);
     let raft = Raft::new(config.member, raft_config, network, log.clone(), machine)
         .await
         .map_err(|fatal| StoreError::Damaged { what: format!("cannot start Raft: {fatal}") })?;
-    if let Some(members) = members {
-        settle(&raft, &config, &members, damaged).await;
+    if let Some(members) = members.filter(|_| !damaged) {
+        settle(&raft, &config, &members).await;
     }
-    let repair = Mutex::new(Repair::new(damaged));
-    let incoming = futures::lock::Mutex::new(None);
+    let repair = Mutex::new(Repair::new(damaged, loaded.members));
     let core = Arc::new(Core {
         config,
         disk,
@@ -110,12 +99,14 @@ pub(super) async fn open<R: AsyncRuntime>(
         snapshots,
         raft,
         fence,
+        pre_votes,
         repair,
-        incoming,
+        receiver: SnapshotReceiver::default(),
+        offer: Mutex::default(),
         last_contact: Mutex::new(R::Instant::now()),
         shutting_down: AtomicBool::new(false),
     });
-    drop(R::spawn(maintain(Arc::downgrade(&core), core.config.timings.maintenance)));
+    drop(R::spawn(maintain(Arc::downgrade(&core), core.config.timings)));
     drop(R::spawn(tick_when_needed(Arc::downgrade(&core))));
     drop(R::spawn(campaign_in_order(Arc::downgrade(&core))));
     drop(R::spawn(peer_probe::persist_superseded(
@@ -155,10 +146,8 @@ async fn settle<R: AsyncRuntime>(
     raft: &Raft<TypeConfig<R>, StateMachine>,
     config: &Config,
     members: &Membership,
-    damaged: bool,
 ) {
     if members.is_alone(config.member)
-        && !damaged
         && let Err(fatal) = raft.trigger().elect(false).await
     {
         tracing::error!(%fatal, "Raft stopped during startup");
@@ -173,95 +162,6 @@ async fn settle<R: AsyncRuntime>(
     if let Err(error) = knows {
         tracing::warn!(%error, "Raft is slow to start");
     }
-}
-
-async fn load(
-    config: &Config,
-    disk: &Arc<dyn Disk>,
-    keys: &Arc<Keys>,
-) -> Result<LoadedState, StoreError> {
-    let member = config.member;
-    let (vote_file, vote) = VoteFile::open(&**disk, member).await?;
-    let files = || (disk.clone(), keys.clone());
-    let opened = Snapshots::open(files(), member).await;
-    let mut recovered = recover(&**disk, keys, member).await?;
-    let already = recover::is_marked(&**disk).await?;
-    let voted = recovered.memory.last().is_none_or(|last| last.term == 0) || vote.is_some();
-    if !voted {
-        let what = "the log exists but the vote is missing; remove this member from the cluster and wipe its disk";
-        return Err(StoreError::Damaged { what: what.into() });
-    }
-    let (snapshots, state, lost) = match opened {
-        Ok((snapshots, state)) => (snapshots, state, None),
-        Err(StoreError::Damaged { what }) => {
-            (Snapshots::damaged(files(), member), None, Some(what))
-        }
-        Err(error) => return Err(error),
-    };
-    let base = state
-        .as_ref()
-        .and_then(|state| state.applied)
-        .map_or(0, |applied| applied.index.saturating_add(1));
-    let hole = recovered.memory.previous.is_some_and(|previous| previous.index >= base);
-    let damage = lost
-        .or_else(|| hole.then(|| "there is a gap between the snapshot and the log".to_owned()))
-        .or_else(|| {
-            recovered.damage.map(|damage| format!("the log from entry {} on", damage.from))
-        });
-    if let Some(what) = &damage {
-        let mut members = last_membership(state.as_ref(), &recovered);
-        if members.is_none() {
-            members = snapshots.peek_membership().await?;
-        }
-        // If the membership is lost too, a leader will supply it. Without a leader this member stays damaged, as its status shows.
-        if members.is_some_and(|members| members.is_alone(member)) {
-            return Err(StoreError::Damaged {
-                what: format!("{what}, and no other member has a copy"),
-            });
-        }
-        tracing::error!(
-            what,
-            "the store is damaged; replicating without voting until a leader has repaired it"
-        );
-        let from = recovered.damage.map_or(0, |damage| damage.from);
-        recover::mark(&**disk, from).await?;
-        recover::cut(&**disk, &recovered).await?;
-        if hole || state.is_none() && recovered.memory.previous.is_some() {
-            recover::discard(&**disk).await?;
-        }
-        recovered = recover(&**disk, keys, member).await?;
-    }
-    reconcile_log(&mut recovered, state.as_ref());
-    recovered.memory.vote = vote;
-    let damaged = already || damage.is_some();
-    Ok(LoadedState { vote: vote_file, snapshots, state, recovered, damaged })
-}
-
-/// Drops entries that conflict with a snapshot installed just before a power loss, and clears a commit position that is not in the log.
-fn reconcile_log(recovered: &mut RecoveredLog, state: Option<&State>) {
-    let memory = &mut recovered.memory;
-    if let Some(applied) = state.and_then(|state| state.applied)
-        && memory.contradicts(applied)
-    {
-        memory.truncate(applied.index);
-    }
-    memory.committed = memory.committed.filter(|committed| memory.holds(*committed));
-}
-
-/// Returns the latest membership on disk.
-fn last_membership(state: Option<&State>, recovered: &RecoveredLog) -> Option<Membership> {
-    let entries = recovered.memory.entries.iter().rev();
-    let in_log = entries.filter_map(|entry| match &entry.payload {
-        EntryPayload::Membership(members) => Some((position(&entry.log_id), membership(members))),
-        EntryPayload::Blank | EntryPayload::Normal(_) => None,
-    });
-    let in_state = state.map(|state| (state.membership_position, (*state.membership).clone()));
-    in_log
-        .map(|(position, members)| (Some(position), members))
-        .chain(in_state)
-        .max_by_key(|(position, _)| *position)
-        .map(|(_, members)| members)
-        .filter(|members| !members.voters.is_empty())
 }
 
 fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> {

@@ -140,6 +140,22 @@ impl<R: AsyncRuntime> Core<R> {
         asked.filter_map(|(voter, leads)| async move { Some((voter, leads?)) }).collect().await
     }
 
+    pub(super) async fn find_damaged_voters(&self) -> Vec<MemberId> {
+        let members = self.status().membership;
+        let voters = members.members.keys().copied().filter(|id| members.is_voter(*id));
+        let probes = voters.map(|voter| async move {
+            let is_damaged = match voter == self.member() {
+                true => self.is_damaged(),
+                false => self
+                    .call_for_read_index(voter)
+                    .await
+                    .is_ok_and(|reply| reply == super::serve::DAMAGED),
+            };
+            is_damaged.then_some(voter)
+        });
+        futures::future::join_all(probes).await.into_iter().flatten().collect()
+    }
+
     /// Returns `None` if the member is unreachable.
     async fn leads(&self, member: MemberId) -> Option<bool> {
         match self.call_for_read_index(member).await {
@@ -157,7 +173,7 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Returns the last log position of each reachable peer.
     pub(super) async fn probe_peers(&self) -> BTreeMap<MemberId, Position> {
-        let members = self.replica.state().membership;
+        let members = self.status().membership;
         let others = members.members.keys().copied().filter(|id| *id != self.member());
         let asked: FuturesUnordered<_> = others
             .map(|other| {

@@ -13,6 +13,8 @@ use openraft::AsyncRuntime;
 
 use super::Core;
 use crate::log::recover;
+use crate::member::Membership;
+use crate::snapshot::MembershipAt;
 use crate::state::Position;
 
 /// Number of failed checks before querying the leader again, because a later leader may have overwritten the target entry.
@@ -22,19 +24,28 @@ const CHECKS_MAX: u32 = 10;
 #[derive(Debug)]
 pub(super) struct Repair {
     damaged: bool,
+    /// The latest membership that was known at startup.
+    members: Option<MembershipAt>,
     /// The entry that completes the repair, and the number of checks so far.
     target: Option<(Position, u32)>,
 }
 
 impl Repair {
-    pub(super) fn new(damaged: bool) -> Self {
-        Self { damaged, target: None }
+    pub(super) fn new(damaged: bool, members: Option<MembershipAt>) -> Self {
+        Self { damaged, members, target: None }
     }
 }
 
 impl<R: AsyncRuntime> Core<R> {
     pub(super) fn is_damaged(&self) -> bool {
         self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged
+    }
+
+    /// On a damaged member, returns a membership later than `position`, which is the last that remains in the log.
+    pub(super) fn membership_lost_after(&self, position: Option<Position>) -> Option<Membership> {
+        let repair = self.repair.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = repair.members.as_ref()?;
+        (repair.damaged && members.position > position).then(|| members.membership.clone())
     }
 
     /// Checks once whether the repair is complete.

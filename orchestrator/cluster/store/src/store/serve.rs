@@ -1,44 +1,24 @@
 //! Raft RPC handlers for messages from other members.
 
+use std::sync::Arc;
+
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 
 use super::Core;
-use crate::consensus::{
-    Entry, SnapshotMeta, StoredMembership, TypeConfig, ballot, log_id, payload_from_v2, position,
-    raft_membership, vote,
-};
-use crate::disk::passes;
-use crate::encryption::file::OpenedFile;
+use crate::consensus::{Entry, TypeConfig, ballot, log_id, payload_from_v2, position, vote};
 use crate::epoch_fence::SenderEpoch;
 use crate::error::StoreError;
 use crate::format::{FormatError, v1};
 use crate::member::MemberId;
-use crate::snapshot::{self, Snapshot};
 use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 
-/// A snapshot that is being received from the leader, identified by its metadata.
-pub(super) struct IncomingSnapshot {
-    from: MemberId,
-    vote: v1::Ballot,
-    applied: Option<v1::Position>,
-    total: u64,
-    file: OpenedFile,
-    offset: u64,
-}
+/// The reply of a damaged member to a request for its read index. Earlier releases take it as a refusal.
+pub(super) const DAMAGED: v1::Reply = v1::Reply::SnapshotCorrupt;
 
-impl IncomingSnapshot {
-    fn is_of(&self, from: MemberId, part: &v1::SnapshotPart) -> bool {
-        self.from == from
-            && self.vote == part.vote
-            && self.applied == part.applied
-            && self.total == part.total
-    }
-}
-
-fn failed(reason: impl ToString) -> v1::Reply {
+pub(super) fn failed(reason: impl ToString) -> v1::Reply {
     v1::Reply::Failed(reason.to_string())
 }
 
@@ -49,7 +29,7 @@ impl From<FormatError> for v1::Reply {
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    pub(super) async fn serve(&self, from: MemberId, message: Message) -> v1::Reply {
+    pub(super) async fn serve(self: &Arc<Self>, from: MemberId, message: Message) -> v1::Reply {
         // Lets tests emulate an older version that cannot decode the message.
         if message.level() > self.config.supports {
             return failed("this member does not support the message version");
@@ -122,6 +102,7 @@ impl<R: AsyncRuntime> Core<R> {
             leader_commit: request.commit.map(|commit| log_id(commit.into())),
         };
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let has_entries = !rpc.entries.is_empty();
         let accepted = match self.raft.append_entries(rpc).await.map_err(failed)? {
             Ok(accepted) => accepted,
             Err(AppendError::Conflict { .. }) => return Ok(v1::Reply::Conflict),
@@ -129,6 +110,9 @@ impl<R: AsyncRuntime> Core<R> {
                 return Ok(v1::Reply::HigherVote(ballot(&higher)));
             }
         };
+        if has_entries {
+            self.receiver.clear_progress();
+        }
         if let Some(accepted) = accepted {
             self.log.reaches(accepted.index()).await.map_err(failed)?;
         }
@@ -138,10 +122,18 @@ impl<R: AsyncRuntime> Core<R> {
         })
     }
 
+    /// Whether this member's own pre-vote takes precedence over a rival's.
+    fn wins_tie(&self, rival: MemberId, request: &v1::VoteRequest) -> bool {
+        let has_same_log = self.log.shared.memory().last() == request.last.map(Into::into);
+        has_same_log && self.member() < rival && self.pre_votes.refuse(rival, request.vote.term)
+    }
+
     async fn serve_vote(&self, from: MemberId, message: &Message) -> Result<v1::Reply, v1::Reply> {
         let request: v1::VoteRequest = message.decode()?;
         self.check_epoch(from, request.vote)?;
-        if request.pre && (self.is_damaged() || self.fence.is_probing()) {
+        if request.pre
+            && (self.is_damaged() || self.fence.is_probing() || self.wins_tie(from, &request))
+        {
             // Report the log position in a pre-vote reply, even when this member may not vote.
             let last = self.log.shared.memory().last().map(Into::into);
             return Ok(v1::Reply::Vote { vote: self.ballot(), granted: false, last });
@@ -171,6 +163,9 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     async fn serve_read_index(&self, from: MemberId) -> Result<v1::Reply, v1::Reply> {
+        if self.is_damaged() {
+            return Ok(DAMAGED);
+        }
         self.check_member(from)?;
         match self.read_index_as_leader().await {
             Ok(index) => {
@@ -233,79 +228,14 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     async fn serve_snapshot(
-        &self,
+        self: &Arc<Self>,
         from: MemberId,
         message: &Message,
     ) -> Result<v1::Reply, v1::Reply> {
         let part: v1::SnapshotPart = message.decode()?;
         self.check_epoch(from, part.vote)?;
         self.check_probed()?;
-        let mut incoming = self.incoming.lock().await;
-        if part.offset == 0 {
-            *incoming = Some(self.begin_incoming(from, &part).await?);
-        }
-        let expected = match incoming.as_mut().filter(|incoming| incoming.is_of(from, &part)) {
-            Some(incoming) if incoming.offset == part.offset => incoming,
-            Some(incoming) => return Ok(v1::Reply::SnapshotNext(incoming.offset)),
-            None => return Ok(v1::Reply::SnapshotNext(0)),
-        };
-        let length = part.bytes.len() as u64;
-        let written = snapshot::append(&*expected.file.0, part.offset, part.bytes.clone()).await;
-        if let Err(error) = written {
-            // The file's contents are unknown after a failed sync.
-            incoming.take_if(|_| !passes(&error));
-            return Err(disk_error_reply(&error));
-        }
-        expected.offset = expected.offset.saturating_add(length);
-        if expected.offset < part.total && length > 0 {
-            return Ok(v1::Reply::SnapshotNext(expected.offset));
-        }
-        let file = expected.file.clone();
-        *incoming = None;
-        match self.snapshots.finish_incoming(file).await {
-            Ok(snapshot) => self.install(&part, snapshot).await,
-            Err(StoreError::Damaged { .. }) => Ok(v1::Reply::SnapshotCorrupt),
-            Err(error) => Err(failed(error)),
-        }
-    }
-
-    async fn begin_incoming(
-        &self,
-        from: MemberId,
-        part: &v1::SnapshotPart,
-    ) -> Result<IncomingSnapshot, v1::Reply> {
-        let file =
-            self.snapshots.begin_incoming().await.map_err(|error| disk_error_reply(&error))?;
-        let (vote, applied, total) = (part.vote, part.applied, part.total);
-        Ok(IncomingSnapshot { from, vote, applied, total, file, offset: 0 })
-    }
-
-    async fn install(
-        &self,
-        part: &v1::SnapshotPart,
-        snapshot: Snapshot,
-    ) -> Result<v1::Reply, v1::Reply> {
-        if snapshot.level > self.config.supports {
-            let (required, supported) = (snapshot.level, self.config.supports);
-            return Err(failed(StoreError::TooNew { required, supported }));
-        }
-        let meta = SnapshotMeta {
-            last_log_id: snapshot.applied.map(log_id),
-            last_membership: StoredMembership::new(
-                snapshot.membership_position.map(log_id),
-                raft_membership(&snapshot.membership),
-            ),
-        };
-        let snapshot = openraft::Snapshot { meta, snapshot };
-        let answer = self.raft.install_full_snapshot(vote(part.vote), snapshot).await;
-        Ok(v1::Reply::SnapshotInstalled(ballot(&answer.map_err(failed)?.vote)))
-    }
-}
-
-fn disk_error_reply(error: &std::io::Error) -> v1::Reply {
-    match passes(error) {
-        true => v1::Reply::DiskFull { outcome_unknown: false },
-        false => failed(error),
+        self.receive_snapshot(part).await
     }
 }
 

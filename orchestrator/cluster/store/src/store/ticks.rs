@@ -1,6 +1,6 @@
 //! Stops Raft's periodic timer (ticks) while the cluster has only one member.
 //!
-//! openraft ticks five times per heartbeat, to send heartbeats and detect a silent leader. A sole member that leads needs neither, because
+//! On a leader, openraft runs a timer that sends the heartbeats. A sole member that leads does not need it, because
 //! it is always a quorum. Its ticks are stopped, so an idle single-machine cluster stays idle. They resume as soon as the effective
 //! membership includes another member, before that member can learn of it.
 

@@ -24,6 +24,8 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Network {
     stores: Mutex<BTreeMap<MemberId, TokioStore>>,
     cut: Mutex<BTreeSet<MemberId>>,
+    /// In each direction.
+    pub(crate) latency: Mutex<Duration>,
 }
 
 impl Network {
@@ -42,6 +44,13 @@ impl Network {
 
     pub(crate) fn heal(&self) {
         self.cut.lock().unwrap().clear();
+    }
+
+    async fn delay(&self) {
+        let latency = *self.latency.lock().unwrap();
+        if !latency.is_zero() {
+            tokio::time::sleep(latency).await;
+        }
     }
 
     fn target(&self, from: MemberId, to: MemberId) -> Option<TokioStore> {
@@ -70,7 +79,9 @@ impl Transport for Link {
             let unreachable = || TransportError::Unreachable { to, reason: "cut".into() };
             let store = network.target(from, to).ok_or_else(unreachable)?;
             let message = Message::from_bytes(message.bytes).expect("a message of this program");
+            network.delay().await;
             let reply = store.serve(from, message).await;
+            network.delay().await;
             network.target(from, to).ok_or_else(unreachable)?;
             Ok(Message::from_bytes(reply.bytes).expect("a message of this program"))
         }

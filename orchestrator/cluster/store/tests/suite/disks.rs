@@ -10,19 +10,22 @@ use podium_store::{
 };
 use std::sync::Arc;
 
-async fn open_alone(disk: &MemoryDisk, log: LogLimits) -> Result<TokioStore, StoreError> {
+pub(crate) async fn open_alone(
+    disk: &MemoryDisk,
+    log: LogLimits,
+) -> Result<TokioStore, StoreError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     TokioStore::open(Config { log, ..config(MemberId(1)) }, disk, Arc::new(NoTransport)).await
 }
 
 /// Lists the log segments, oldest first.
-async fn log_files(disk: &MemoryDisk) -> Vec<String> {
+pub(crate) async fn log_files(disk: &MemoryDisk) -> Vec<String> {
     let names = disk.list().await.unwrap();
     names.into_iter().filter(|name| name.starts_with("log-")).collect()
 }
 
 /// Flips a byte of the first value that is found in a file.
-fn flip(disk: &MemoryDisk, name: &str, value: &[u8]) {
+pub(crate) fn flip(disk: &MemoryDisk, name: &str, value: &[u8]) {
     let mut bytes = disk.contents(name).unwrap();
     let at =
         bytes.windows(value.len()).position(|window| window == value).expect("the value is there");
@@ -76,10 +79,13 @@ async fn sole_member_with_corrupt_log_fails_to_open() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sole_member_with_corrupt_snapshot_fails_to_open() {
     let disk = MemoryDisk::new();
-    let store = open_alone(&disk, LogLimits::default()).await.unwrap();
+    let store = open_alone(&disk, small_log()).await.unwrap();
     store.initialise(vec![member(1)]).await.unwrap();
     write(&store, "/a", "value-1").await;
-    store.snapshot().await.unwrap();
+    let first_segment = log_files(&disk).await.remove(0);
+    while disk.contents(&first_segment).is_some() {
+        write(&store, "/b", &"x".repeat(1000)).await;
+    }
     store.shutdown().await;
     flip(&disk, "snapshot", b"value-1");
     let refused = open_alone(&disk, LogLimits::default()).await.unwrap_err();

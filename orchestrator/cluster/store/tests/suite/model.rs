@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::FutureExt;
 use podium_store::{
-    EphemeralStore, EventKind, Guard, HistoryLimits, Operation, Outcome, Revision, StoreError,
-    StoreHandle, Transaction, TransactionId, Watch, WatchError,
+    EphemeralStore, EventKind, FeatureLevel, Guard, HistoryLimits, Operation, Outcome, Revision,
+    StoreError, StoreHandle, Transaction, TransactionId, Watch, WatchError,
 };
 use proptest::prelude::*;
 
@@ -72,7 +72,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// Generates keys under three prefixes, one nested in another.
 fn key(number: u8) -> String {
-    format!("{}{number}", ["/a/", "/b/", "/a/b/"][number as usize % 3])
+    format!("{}{number}", ["/a/", "/b/c/d/", "/a/b/c/"][number as usize % 3])
 }
 
 fn prefix(number: u8) -> &'static str {
@@ -177,8 +177,8 @@ impl Test {
                 assert_eq!(seen, held.map(|held| (held.0, held.2)));
             }
             (Outcome::Committed { revision }, None) => {
-                assert_eq!(revision.0, self.revision() + 1);
                 self.commit(changes);
+                assert_eq!(revision.0, self.revision());
             }
             _ => panic!("{outcome:?} where the model says {failing:?}"),
         }
@@ -187,6 +187,14 @@ impl Test {
 
     fn commit(&mut self, changes: &BTreeMap<u8, Option<u8>>) {
         let (next, names) = changed(self.now(), changes, self.revision() + 1);
+        if names.len() > 1 && self.store.status().feature_level >= FeatureLevel::EVENT_REVISIONS {
+            for (number, value) in
+                changes.iter().filter(|(number, _)| names.contains(&key(**number)))
+            {
+                self.commit(&BTreeMap::from([(*number, *value)]));
+            }
+            return;
+        }
         self.past.push(next);
         self.changes.push(names);
     }
@@ -244,7 +252,7 @@ impl Test {
 
     fn view(&self, back: u64) {
         let revision = self.back(back);
-        match self.store.view_at(Revision(revision)) {
+        match self.store.view_at("", Revision(revision)) {
             Ok(view) => {
                 assert_eq!(view.revision().0, revision);
                 let seen = view.range("").map(|record| {
@@ -301,8 +309,13 @@ impl Test {
 }
 
 fn run(steps: &[Step], limits: HistoryLimits) {
+    run_at_level(steps, limits, FeatureLevel::BYTE_LIMIT);
+    run_at_level(steps, limits, FeatureLevel::EVENT_REVISIONS);
+}
+
+fn run_at_level(steps: &[Step], limits: HistoryLimits, level: FeatureLevel) {
     let mut test = Test {
-        store: EphemeralStore::new(limits),
+        store: EphemeralStore::at_level(limits, level),
         past: vec![Model::new()],
         changes: vec![Vec::new()],
         sent: Vec::new(),
@@ -330,7 +343,6 @@ proptest! {
     }
 }
 
-/// Spans more events than one checkpoint interval.
 #[test]
 fn old_view_matches_past_state_across_checkpoints() {
     let store = EphemeralStore::default();
@@ -345,7 +357,7 @@ fn old_view_matches_past_state_across_checkpoints() {
         send(number);
     }
     for revision in [1, 99, 1023, 1024, 1025, 2500, 4999, 5000] {
-        let view = store.view_at(Revision(revision)).unwrap();
+        let view = store.view_at("", Revision(revision)).unwrap();
         assert_eq!(view.len() as u64, revision.min(100));
         let newest = view.get(&format!("/{}", revision % 100)).unwrap();
         assert_eq!(newest.mod_revision, Revision(revision));

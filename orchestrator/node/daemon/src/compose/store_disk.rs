@@ -22,9 +22,14 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(250);
 
 impl NodeContext {
-    /// Starts store key rotation if this machine has a store. The receiver reports the key status for the Machine.
+    /// Starts key rotation and feature level offers on a voter. The receiver reports the key status for the Machine.
     pub(super) fn start_rotator(&self, os: &OsUpgrader) -> watch::Receiver<Option<StoreKey>> {
         let Some(voter) = &self.voter else { return watch::channel(None).1 };
+        podium_tasks::spawn(crate::store_level::run(
+            self.name.clone(),
+            Arc::clone(&voter.store),
+            os.inventory(),
+        ));
         let rotator = StoreKeyRotator {
             name: self.name.clone(),
             store: Arc::clone(&voter.store),

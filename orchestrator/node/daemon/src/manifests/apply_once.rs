@@ -26,7 +26,7 @@ impl CreateOnceStore {
         if !self.created.load(Ordering::Relaxed) {
             // The size limit must remain the last guard.
             transaction.guards.insert(0, Guard::Exists(Arc::clone(&self.key)));
-            transaction.operations.push(Operation::Delete { key: Arc::clone(&self.key) });
+            transaction.operations.insert(0, Operation::Delete { key: Arc::clone(&self.key) });
         }
         transaction
     }
@@ -69,8 +69,8 @@ impl StoreHandle for CreateOnceStore {
         self.store.local()
     }
 
-    fn view_at(&self, revision: Revision) -> Result<View, StoreError> {
-        self.store.view_at(revision)
+    fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError> {
+        self.store.view_at(prefix, revision)
     }
 
     fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {

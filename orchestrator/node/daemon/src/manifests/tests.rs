@@ -108,10 +108,11 @@ async fn object_creation_and_dequeue_are_atomic() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
     assert_eq!(rounds(&first, 2).await, 0);
-    let last = store.local().revision();
+    let mut watch = store.watch("", Revision::ZERO).expect("the history");
+    let events = std::iter::from_fn(|| futures::FutureExt::now_or_never(watch.next())?.ok());
     let mut seen = 0;
-    for revision in (1..=last.0).map(Revision) {
-        let view = store.view_at(revision).expect("the history");
+    for revision in events.filter(|event| event.ends_transaction).map(|event| event.revision) {
+        let view = store.view_at("", revision).expect("the history");
         if view.get(MARKER).is_none() {
             continue;
         }

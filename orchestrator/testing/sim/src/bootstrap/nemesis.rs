@@ -50,6 +50,7 @@ impl Nemesis {
             }
             7 => {
                 network.set_weather(executor::with(|core| network::NetworkFaults {
+                    latency: Duration::ZERO,
                     lose_one_in: 2 + core.below(6),
                     duplicate_one_in: core.below(4),
                     delay_one_in: core.below(4),

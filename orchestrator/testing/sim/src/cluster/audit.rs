@@ -23,7 +23,7 @@ pub(super) async fn audit(cluster: Cluster, node: u16, store: SimStore) {
             continue;
         }
         let start = store.status().oldest;
-        if let (Ok(view), Ok(watch)) = (store.view_at(start), store.watch("", start)) {
+        if let (Ok(view), Ok(watch)) = (store.view_at("", start), store.watch("", start)) {
             if start > Revision::ZERO {
                 cluster.begun(&who, &view);
             }
@@ -56,6 +56,7 @@ async fn follow(cluster: &Cluster, who: &str, start: Revision, mut watch: Watch)
         }
         facts.push(KeyChange {
             key: event.key.clone(),
+            ends_transaction: event.ends_transaction,
             value: event.record.as_ref().map(|record| record.value.clone()),
         });
         check_event(cluster, who, &event);

@@ -133,6 +133,7 @@ async fn open(cluster: &Cluster, life: Incarnation) -> Option<SimStore> {
     config.log = cluster.setup.log_limits;
     let begins_seconds = life.node.is_multiple_of(2).then_some(0);
     config.encryption = cluster.setup.encrypts.then_some(Encryption { random, begins_seconds });
+    config.offers = config.supports;
     cluster.versions().apply(life.node, &mut config);
     let serving = cluster.clone();
     let stores = Arc::new(move |member| serving.serve(member));

@@ -16,6 +16,7 @@ pub struct KeyChange {
     pub key: Arc<str>,
     /// The new value; `None` for a deletion.
     pub value: Option<Bytes>,
+    pub ends_transaction: bool,
 }
 
 /// What a key held at some revision.
@@ -65,6 +66,19 @@ impl History {
     pub fn changes(&self, revision: u64) -> &[KeyChange] {
         let index = revision.checked_sub(self.start + 1).map(|index| index as usize);
         index.and_then(|index| self.revisions.get(index)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether no later revision belongs to the same transaction.
+    #[must_use]
+    pub fn ends_transaction(&self, revision: u64) -> bool {
+        self.changes(revision).last().is_none_or(|change| change.ends_transaction)
+    }
+
+    /// Returns the revision before the transaction that ends at `last`, and that transaction's changes.
+    #[must_use]
+    pub fn transaction(&self, last: u64) -> (u64, Vec<KeyChange>) {
+        let before = (0..last).rfind(|revision| self.ends_transaction(*revision)).unwrap_or(0);
+        (before, (before + 1..=last).flat_map(|revision| self.changes(revision)).cloned().collect())
     }
 
     pub(super) fn deliver(
@@ -166,7 +180,7 @@ impl History {
             self.keys.entry(fact.key.clone()).or_default().insert(revision, known);
         }
         self.revisions.push(facts);
-        self.transactions += 1;
+        self.transactions += u64::from(self.ends_transaction(revision));
         verdict
     }
 

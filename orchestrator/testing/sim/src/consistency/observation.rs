@@ -78,31 +78,37 @@ fn committed(
     revision: u64,
     history: &History,
 ) -> Result<(), Violation> {
+    let (before, changes) = history.transaction(revision);
     let contradiction = |claimed: String| {
-        let known = describe(history.changes(revision));
+        let known = describe(&changes);
         Err(Violation::Contradiction { revision, who: who.to_owned(), claimed, known })
     };
     if revision == 0 {
         return contradiction("a transaction happened at it".to_owned());
     }
-    if let Some(guard) =
-        transaction.guards.iter().find(|guard| !holds(guard, revision - 1, history))
-    {
+    if let Some(guard) = transaction.guards.iter().find(|guard| !holds(guard, before, history)) {
         return contradiction(format!("{guard:?} held in front of it"));
     }
-    let expected: Vec<KeyChange> = transaction
+    let mut expected: Vec<KeyChange> = transaction
         .operations
         .iter()
         .filter_map(|operation| match operation {
-            Operation::Put { key, value } => {
-                Some(KeyChange { key: key.clone(), value: Some(value.clone()) })
-            }
-            Operation::Delete { key } => {
-                history.at(key, revision - 1).map(|_| KeyChange { key: key.clone(), value: None })
-            }
+            Operation::Put { key, value } => Some(KeyChange {
+                key: key.clone(),
+                value: Some(value.clone()),
+                ends_transaction: false,
+            }),
+            Operation::Delete { key } => history.at(key, before).map(|_| KeyChange {
+                key: key.clone(),
+                value: None,
+                ends_transaction: false,
+            }),
         })
         .collect();
-    if expected == history.changes(revision) {
+    if let Some(last) = expected.last_mut() {
+        last.ends_transaction = true;
+    }
+    if expected == changes {
         return Ok(());
     }
     contradiction(format!("it is transaction {}: {}", transaction.id, describe(&expected)))
@@ -123,7 +129,9 @@ fn is_record(key: &str, record: Option<&Record>, at: u64, history: &History) -> 
     match (record, history.at(key, at)) {
         (None, None) => true,
         (Some(record), Some(known)) => same_record(record, known),
-        (None, Some(_)) | (Some(_), None) => false,
+        // The outcome of a retry omits a large record.
+        (None, Some(known)) => known.value.len() > 256,
+        (Some(_), None) => false,
     }
 }
 

@@ -1,4 +1,6 @@
 //! Simulated client that watches a key prefix from a past revision, and checks each event against the store's history.
+//!
+//! The watch breaks between any two events, and resumes as client-go's reflector does: after the revision of the last event.
 
 use std::time::Duration;
 
@@ -32,7 +34,7 @@ pub(super) async fn watch(cluster: Cluster) {
             cluster,
             seen: after,
         };
-        drop(SimRuntime::timeout(lasts, watcher.follow(watch)).await);
+        drop(SimRuntime::timeout(lasts, watcher.follow(&*store, watch)).await);
     };
     join_in(life, follow).await;
 }
@@ -46,12 +48,21 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn follow(mut self, mut watch: Watch) {
+    async fn follow(mut self, store: &dyn StoreHandle, mut watch: Watch) {
         let mut batch: Vec<std::sync::Arc<WatchEvent>> = Vec::new();
         loop {
             match watch.next().await {
                 Ok(event) => batch.push(event),
                 Err(WatchError::TooOld | WatchError::Closed) => return,
+            }
+            if let Some(last) = batch.last()
+                && executor::with(|core| core.one_in(4))
+            {
+                match store.watch(self.prefix, last.revision) {
+                    Ok(resumed) if !resumed.is_start_ambiguous() => watch = resumed,
+                    // The API server responds with 410, and the client lists again.
+                    Ok(_) | Err(_) => return,
+                }
             }
             let progress = watch.progress().0;
             let complete = batch.last().is_none_or(|event| event.revision.0 <= progress);

@@ -277,6 +277,7 @@ async fn connection(
         http(&if is_unauthenticated { limits.pre_auth() } else { client.allowance }, beginner);
     let held = Arc::new(Mutex::new(ConnectionGuards::from(held)));
     let guest = Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven));
+    let refused = Arc::new(tokio::sync::Notify::new());
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
         let under_way = activity.begin();
@@ -302,11 +303,24 @@ async fn connection(
         // The client address is forwarded to proxy backends.
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&warrant));
-        let answering = async move {
-            let answering = std::pin::pin!(answer(&server, &guest, sender, request));
-            let (reply, memory) = or_internal_error(answering).await;
-            Ok(reply.map(|body| ResponseBody::new(body, under_way, memory)))
-        };
+        let is_multiplexed = request.version() == http::Version::HTTP_2;
+        let refused = Arc::clone(&refused);
+        let answering =
+            async move {
+                let answering = std::pin::pin!(answer(&server, &guest, sender, request));
+                let (mut reply, memory) = or_internal_error(answering).await;
+                if reply.status() == 503 && server.pipeline.leaderless().is_some() {
+                    // The client's next connection may reach a voter that has a leader.
+                    match is_multiplexed {
+                        true => refused.notify_one(),
+                        false => drop(reply.headers_mut().insert(
+                            http::header::CONNECTION,
+                            http::HeaderValue::from_static("close"),
+                        )),
+                    }
+                }
+                Ok(reply.map(|body| ResponseBody::new(body, under_way, memory)))
+            };
         Either::Right(Box::pin(answering))
     });
     let socket = TokioIo::new(Socket::new(stream, held, dismissal.clone()));
@@ -321,6 +335,7 @@ async fn connection(
             CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
         },
         () = kubelet_idle(&activity), if kubelet_node.is_some() => close(connection, &guest, &mut displaced).await,
+        () = refused.notified() => close(connection, &guest, &mut displaced).await,
         () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
     };
     if let Err(error) = ended {

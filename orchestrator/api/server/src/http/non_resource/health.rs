@@ -47,7 +47,10 @@ fn checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
     if !alive_only {
         let status = server.pipeline.store().status();
         let serving = matches!(status.role, Role::Leader | Role::Follower | Role::Learner);
-        checks.push(("store", serving && status.leader.is_some()));
+        checks.push((
+            "store",
+            serving && status.leader.is_some() && server.pipeline.leaderless().is_none(),
+        ));
         checks.push(("shutdown", !*server.closing.borrow()));
         checks.push((QUOTA_CHECK, server.pipeline.is_within_quota()));
     }

@@ -19,7 +19,7 @@ export const now = () => Date.now() + skew;
 // An answer that is a success. Others are thrown, with their `code`; what has none was not answered.
 export async function ask(path, { signal, accept = 'application/json', body } = {}) {
   const { token } = session;
-  const headers = { accept, ...(token && { authorization: `Bearer ${token}` }), ...(body && { 'content-type': 'application/json' }) };
+  const headers = { accept, 'podium-stale': 'accept', ...(token && { authorization: `Bearer ${token}` }), ...(body && { 'content-type': 'application/json' }) };
   const own = new AbortController();
   const stop = () => own.abort();
   // One signal has one request at a time.
