@@ -100,9 +100,9 @@ sim-sample: test-build
 	$(TESTING)/podium-sim volumes --seeds 100
 	$(TESTING)/podium-sim loss --seeds 2
 
-# Records additions to the public surface, and generates cli.md and api-differences.md in docs/reference.
+# Records additions to the public surface, and generates cli.md, api-differences.md and capacity.md in docs/reference.
 update-snapshots: xtask
-	PODIUM_UPDATE_SNAPSHOTS=1 $(NEXTEST) -E 'package(=podium) & test(/^(surface|help)::/) + test(=differences::documentation_lists_the_differences)'
+	PODIUM_UPDATE_SNAPSHOTS=1 $(NEXTEST) -E 'package(=podium) & test(/^(surface|help)::/) + test(::documentation_lists_the_)'
 
 # Run this after adding a Kubernetes kind or updating k8s-openapi.
 SCHEMAS = orchestrator/api/types/build/kubernetes.json

@@ -12,7 +12,9 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-pub use machine::{DriveMatch, Encryption, Install, Machine, Proxy, Storage, Taint};
+pub use machine::{
+    DriveMatch, Encryption, Install, Machine, Proxy, Storage, SystemReserved, Taint,
+};
 pub use manifests::Manifests;
 pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
@@ -36,7 +38,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Config schema level that this build supports. Increment it for any addition that older releases reject.
-pub const LEVEL: u32 = 7;
+pub const LEVEL: u32 = 8;
 /// Maximum config file size: a few pages of settings plus the cluster's initial manifests.
 pub const BYTES_MAX: usize = 1 << 20;
 /// Length of an Ed25519 public key.

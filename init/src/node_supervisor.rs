@@ -16,8 +16,8 @@ use crate::supervisor::{Event, Supervisor};
 
 /// Makes the node the OOM killer's last choice, apart from PID 1.
 const OOM_SCORE: &str = "-997";
-/// File descriptor limit of the node, inherited by pods. The kernel's default of 1,024 is exhausted by that many clients.
-const DESCRIPTORS: u64 = 65_536;
+/// File descriptor limit of the node and the gateway. The kernel's default of 1,024 is exhausted by that many clients.
+const DESCRIPTORS: u64 = 1 << 20;
 
 /// Mode in which the node binary runs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -189,7 +189,12 @@ pub(super) fn set_hostname(init: &mut Init) -> Outcome {
 
 pub(super) fn finish_data_modules(init: &mut Init) -> Outcome {
     let before = init.modules.loader.count();
-    let failed = init.modules.finish(ModuleList::Data);
+    let mut failed = init.modules.finish(ModuleList::Data);
+    failed.extend(
+        sysctl::size_conntrack()
+            .err()
+            .map(|error| format!("cannot size the conntrack table: {error}")),
+    );
     let loaded = init.modules.loader.count().saturating_sub(before);
     if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(failed.join("; ")) }
 }

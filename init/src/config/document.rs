@@ -11,7 +11,9 @@ use super::source_map::SourceMap;
 mod machine;
 mod network;
 
-pub use machine::{Disk, Encryption, Install, Machine, Proxy, State, Storage, Taint, Time};
+pub use machine::{
+    Disk, Encryption, Install, Machine, Proxy, State, Storage, SystemReserved, Taint, Time,
+};
 pub use network::{Bond, Link, Network, Port, Route, Vlan};
 
 /// Podium machine config.

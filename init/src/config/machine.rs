@@ -37,6 +37,18 @@ pub struct Machine {
     pub labels: BTreeMap<String, String>,
     /// Node taints.
     pub taints: Vec<Taint>,
+    /// Maximum number of pods. `None` selects the default.
+    pub max_pods: Option<u32>,
+    /// Maximum number of processes and threads in one pod. `None` selects the default.
+    pub pod_pids_limit: Option<u32>,
+    pub system_reserved: SystemReserved,
+}
+
+/// Resources that pods cannot request. `None` selects the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SystemReserved {
+    pub cpu_millicores: Option<u32>,
+    pub memory_mib: Option<u32>,
 }
 
 /// Installation settings.

@@ -134,6 +134,9 @@ pub(super) fn check(
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
     let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    if document.machine.iter().chain(newcomers).any(machine::needs_level_8) {
+        return 8;
+    }
     let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
     if disks.clone().any(|disk| disk.wipe.is_some()) {
         return 7;

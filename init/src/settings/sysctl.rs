@@ -1,8 +1,11 @@
 //! Kernel parameters, as sysctl(8) sets them.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
+
+use podium_limits::MachineSize;
+use podium_limits::sizing::CONNTRACK_ENTRIES;
 
 const FOLDER: &str = "/proc/sys";
 
@@ -63,6 +66,21 @@ pub(crate) fn apply() -> ApplyResult {
         .map(|Sysctl(name, _)| *name)
         .collect();
     ApplyResult { set: own.count().saturating_sub(missing.len()), missing }
+}
+
+/// Gives connection tracking kube-proxy's size and timeouts. Its module must be loaded.
+pub(crate) fn size_conntrack() -> io::Result<()> {
+    let path = |name: &str| format!("{FOLDER}/net/netfilter/nf_conntrack_{name}");
+    let entries = CONNTRACK_ENTRIES.on(MachineSize::detect()?);
+    for (name, wanted) in [("max", entries), ("buckets", entries / 4)] {
+        let default: usize =
+            fs::read_to_string(path(name))?.trim().parse().map_err(io::Error::other)?;
+        if default < wanted {
+            fs::write(path(name), wanted.to_string())?;
+        }
+    }
+    fs::write(path("tcp_timeout_established"), "86400")?;
+    fs::write(path("tcp_timeout_close_wait"), "3600")
 }
 
 /// Returns true if the kernel has the parameter at this relative path.

@@ -24,7 +24,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RecordType};
-use podium_limits::{Quota, QuotaLimits, QuotaPermit, source};
+use podium_limits::{Quota, QuotaPermit, sizing, source};
 use tokio::sync::watch;
 
 use self::cache::{Cache, CachedResponse};
@@ -33,9 +33,6 @@ use crate::stats::Source;
 use crate::wire::Reply;
 use crate::zone::normalize;
 
-/// Limits on forwarded queries in flight. A busy node forwards a few hundred per second, each taking milliseconds, or seconds if the
-/// upstream is down. It takes eight flooding pods to fill the total.
-const IN_FLIGHT_LIMITS: QuotaLimits = QuotaLimits { all: 512, each: 64 };
 /// The delay before the next upstream is also queried. Most lookups finish sooner, even recursive ones.
 const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// The timeout per attempt. The last attempt ends before a pod's resolver retries after 5 s (resolv.conf(5)).
@@ -94,7 +91,7 @@ struct QueryCache {
 
 impl Default for Forwarder {
     fn default() -> Self {
-        Self { routes: Mutex::default(), in_flight: Quota::new(IN_FLIGHT_LIMITS) }
+        Self { routes: Mutex::default(), in_flight: Quota::new(&sizing::DNS_FORWARDED_QUERIES) }
     }
 }
 
@@ -134,7 +131,7 @@ impl Forwarder {
         if let Some((response, age)) = queries.cache.get(&key, Instant::now()) {
             return ForwardResult::Now(Source::Cache, response.reply(age));
         }
-        let Some(permit) = self.in_flight.take(source(client), 1).map(Arc::new) else {
+        let Ok(permit) = self.in_flight.require(source(client), 1).map(Arc::new) else {
             return failure();
         };
         if let Some(response) = queries.pending.get(&key) {

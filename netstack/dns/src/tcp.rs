@@ -13,7 +13,7 @@ use hickory_resolver::proto::op::SerialMessage;
 use hickory_server::net::DnsStreamHandle as _;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
 use hickory_server::server::TimeoutStream;
-use podium_limits::{QuotaLimits, UnauthenticatedPool};
+use podium_limits::{UnauthenticatedPool, sizing};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -21,8 +21,6 @@ use tokio::task::JoinSet;
 use crate::resolver::{DnsResolver, QueryBuffers, Resolution};
 use crate::wire::Transport;
 
-/// The connection limits. Each connection may hold 64 KiB. A resolver needs one (RFC 7766, 6.2.2), and a node runs about 100 pods.
-const CONNECTIONS: QuotaLimits = QuotaLimits { all: 128, each: 8 };
 /// An idle client keeps its connection for this long (RFC 7766, 6.2.3: "a few seconds").
 const IDLE: Duration = Duration::from_secs(10);
 /// The response queue length. Queries are handled sequentially, so it rarely exceeds one.
@@ -32,7 +30,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Serves until the future is dropped, which closes all connections.
 pub(crate) async fn serve(listener: TcpListener, resolver: DnsResolver) -> io::Result<()> {
-    let clients = UnauthenticatedPool::new(CONNECTIONS);
+    let clients = UnauthenticatedPool::new(&sizing::DNS_CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;

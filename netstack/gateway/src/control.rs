@@ -39,6 +39,8 @@ pub enum ControlRequest {
     Metrics,
     /// Requests the text of [`Proxy::log`].
     Log,
+    /// Requests how often the connection limit was reached, as a decimal number.
+    LimitCount,
 }
 
 /// A connection to the gateway process. Dropping it leaves the process running.
@@ -103,6 +105,11 @@ pub(crate) async fn serve_control(proxy: Arc<Proxy>, mut node: UnixStream) -> io
                 ControlRequest::Place(endpoints) => proxy.update_endpoints(&endpoints),
                 ControlRequest::Metrics => return Ok(proxy.metrics()),
                 ControlRequest::Log => return Ok(proxy.log()),
+                ControlRequest::LimitCount => {
+                    return Ok(podium_limits::sizing::GATEWAY_CONNECTIONS
+                        .times_reached()
+                        .to_string());
+                }
             }
             io::Result::Ok(proxy.listener_errors())
         };

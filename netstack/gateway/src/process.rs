@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use podium_limits::{MachineSize, sizing};
 use rustix::process::{self, DumpableBehavior, Gid, Resource, Rlimit, Uid};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
@@ -21,15 +22,6 @@ use crate::{Options, Proxy, backend_tls, control};
 /// The first argument, which selects gateway mode.
 pub const ROLE: &str = "gateway";
 
-/// The gateway's memory limit is the machine's memory divided by this number.
-const MEMORY_PART: u64 = 4;
-const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// The memory of a busy client connection and its backend connection, including TLS.
-const CONNECTION_BYTES: u64 = 128 << 10;
-/// The connection limit. Each client needs a second descriptor for the backend, and the process has 65,536.
-const CONNECTIONS_MAX: u64 = 24_000;
-/// The worker thread limit. More threads would mostly contend, and take CPU from pods.
-const WORKERS_MAX: usize = 8;
 /// Threads for control requests.
 const BLOCKING_THREADS_MAX: usize = 2;
 /// The interval between calls of [`Proxy::maintain`].
@@ -46,10 +38,10 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     fs::set_permissions(socket, Permissions::from_mode(0o600))?;
     listener.set_nonblocking(true)?;
-    let workers = std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX);
-    let machine = rustix::system::sysinfo();
-    let machine_bytes = machine.totalram.saturating_mul(u64::from(machine.mem_unit));
-    let memory_bytes = (machine_bytes / MEMORY_PART).max(MEMORY_BYTES_MIN);
+    MachineSize::detect()?;
+    let workers = sizing::GATEWAY_THREADS.get();
+    let memory_bytes = sizing::GATEWAY_BYTES.get() as u64;
+    let descriptors = process::getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) as usize;
     LazyLock::force(&backend_tls::SYSTEM_CAS);
     confine(&socket.with_extension("root"), user, memory_bytes)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -60,7 +52,8 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
         .build()?;
     let proxy = Proxy::new(Options {
         address: Ipv6Addr::UNSPECIFIED.into(),
-        connections: (memory_bytes / CONNECTION_BYTES).min(CONNECTIONS_MAX) as usize,
+        // A client needs a second descriptor for its backend, and UDP sessions need some too.
+        connections: sizing::GATEWAY_CONNECTIONS.get().min(descriptors / 3),
         second: Duration::from_secs(1),
     });
     // Signal readiness to the parent.

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use podium_limits::sizing::GATEWAY_CONNECTIONS;
 use podium_limits::{Quota, QuotaLimits, UnauthenticatedPool};
 use podium_telemetry::Exposition;
 use rustls::server::{ServerSessionMemoryCache, StoresServerSessions};
@@ -105,11 +106,23 @@ impl Proxy {
             options,
             routing: Mutex::default(),
             // Behind a load balancer, all clients may share one address.
-            connections: UnauthenticatedPool::new(QuotaLimits { all, each: all }),
+            connections: UnauthenticatedPool::with_size(
+                &GATEWAY_CONNECTIONS,
+                QuotaLimits { all, each: all },
+            ),
             // A stalled stream holds more memory than a connection.
-            streams: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
-            udp_sessions: UnauthenticatedPool::new(QuotaLimits { all: all / 2, each: all / 2 }),
-            mirror_quota: Quota::new(QuotaLimits { all: all / 4, each: all / 8 }),
+            streams: UnauthenticatedPool::with_size(
+                &GATEWAY_CONNECTIONS,
+                QuotaLimits { all: all / 2, each: all / 2 },
+            ),
+            udp_sessions: UnauthenticatedPool::with_size(
+                &GATEWAY_CONNECTIONS,
+                QuotaLimits { all: all / 2, each: all / 2 },
+            ),
+            mirror_quota: Quota::with_size(
+                &GATEWAY_CONNECTIONS,
+                QuotaLimits { all: all / 4, each: all / 8 },
+            ),
             access_log: AccessLog::default(),
         };
         let sessions = ServerSessionMemoryCache::new(SESSIONS);

@@ -1,26 +1,31 @@
-//! Connection and memory limits that keep one client from exhausting a server. The API, peer, DNS and gateway servers use them.
+//! Capacity limits: their sizes on a machine ([`sizing`]), and the pools that share them between clients.
 //!
 //! ```text
-//!  connection ──► UnauthenticatedPool: per address; a new one evicts the oldest of the address with the most
+//!  connection ──► UnauthenticatedPool: per address; a burst queues, and stalled connections are evicted
 //!                    │ authenticates
 //!                    ▼
-//!                 Quota: per identity; anything above the limit is rejected
+//!                 Quota and ConnectionPool: per identity; anything above its share is rejected
 //! ```
 //!
 //! New connections are never rejected, because a legitimate client is indistinguishable from an attacker until it authenticates.
 //! Authenticated clients are rejected at their limit instead, because their older connections carry work.
 //!
-//! The crate has no clock or I/O. Each server sets its own limits and closes evicted connections.
+//! The pools have no clock or I/O. Each server closes its evicted connections.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod limit;
+mod machine_size;
+mod pool;
 mod quota;
-mod unauthenticated;
+pub mod sizing;
 
 use std::net::{IpAddr, Ipv6Addr};
 
+pub use limit::{Limit, LimitReached};
+pub use machine_size::MachineSize;
+pub use pool::{ConnectionPool, ConnectionSlot, UnauthenticatedPool};
 pub use quota::{Quota, QuotaPermit};
-pub use unauthenticated::{ConnectionSlot, UnauthenticatedPool};
 
 /// The total and per-client limits of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::QuotaLimits;
+use crate::{Limit, LimitReached, QuotaLimits};
+
+/// A group may hold this many times the free amount. Busy groups thus converge to equal shares, and leave room for another.
+const GROUP_FACTOR: usize = 3;
 
 /// A resource quota. Clones share the same usage counters.
 #[derive(Debug)]
 pub struct Quota<Who: Ord> {
+    limit: &'static Limit,
+    find_group: fn(&Who) -> Option<&str>,
     limits: QuotaLimits,
     taken: Arc<Mutex<QuotaUsage<Who>>>,
 }
@@ -18,6 +23,7 @@ pub struct Quota<Who: Ord> {
 struct QuotaUsage<Who> {
     all: usize,
     each: BTreeMap<Who, usize>,
+    groups: BTreeMap<String, usize>,
 }
 
 /// A client's reserved amount, released on drop.
@@ -30,15 +36,27 @@ pub struct QuotaPermit<Who: Ord + Clone> {
 
 impl<Who: Ord> Clone for Quota<Who> {
     fn clone(&self) -> Self {
-        Self { limits: self.limits, taken: Arc::clone(&self.taken) }
+        Self { taken: Arc::clone(&self.taken), ..*self }
     }
 }
 
 impl<Who: Ord + Clone> Quota<Who> {
     #[must_use]
-    pub fn new(limits: QuotaLimits) -> Self {
-        let taken = QuotaUsage { all: 0, each: BTreeMap::new() };
-        Self { limits, taken: Arc::new(Mutex::new(taken)) }
+    pub fn new(limit: &'static Limit) -> Self {
+        Self::with_size(limit, limit.quota())
+    }
+
+    /// Creates a quota that reports to `limit`, but has another size.
+    #[must_use]
+    pub fn with_size(limit: &'static Limit, limits: QuotaLimits) -> Self {
+        let taken = QuotaUsage { all: 0, each: BTreeMap::new(), groups: BTreeMap::new() };
+        Self { limit, find_group: |_| None, limits, taken: Arc::new(Mutex::new(taken)) }
+    }
+
+    /// Also limits groups of clients, so that nobody can take everything under many names.
+    #[must_use]
+    pub fn grouped_by(self, find_group: fn(&Who) -> Option<&str>) -> Self {
+        Self { find_group, ..self }
     }
 
     /// Reserves `amount`. Returns `None` if that would exceed either limit.
@@ -46,6 +64,14 @@ impl<Who: Ord + Clone> Quota<Who> {
     pub fn take(&self, owner: Who, amount: usize) -> Option<QuotaPermit<Who>> {
         let permit = QuotaPermit { quota: self.clone(), owner, amount: AtomicUsize::new(0) };
         permit.grow(amount).then_some(permit)
+    }
+
+    /// Like [`Self::take`], for work that cannot continue without the amount.
+    ///
+    /// # Errors
+    /// A limit would be exceeded, which is reported.
+    pub fn require(&self, owner: Who, amount: usize) -> Result<QuotaPermit<Who>, LimitReached> {
+        self.take(owner, amount).ok_or_else(|| self.limit.report())
     }
 
     /// The total reserved amount.
@@ -69,10 +95,25 @@ impl<Who: Ord + Clone> QuotaPermit<Who> {
         if more > all.saturating_sub(taken.all) || more > each.saturating_sub(own) {
             return false;
         }
+        if let Some(group) = (self.quota.find_group)(&self.owner).filter(|_| more > 0) {
+            let of_group = taken.groups.get(group).copied().unwrap_or_default() + more;
+            if of_group > (all - taken.all - more) * GROUP_FACTOR {
+                return false;
+            }
+            taken.groups.insert(group.to_owned(), of_group);
+        }
         taken.all += more;
         taken.each.insert(self.owner.clone(), own + more);
         self.amount.fetch_add(more, Ordering::Relaxed);
         true
+    }
+
+    /// Like [`Self::grow`], for work that cannot continue without the amount.
+    ///
+    /// # Errors
+    /// A limit would be exceeded, which is reported.
+    pub fn require(&self, more: usize) -> Result<(), LimitReached> {
+        if self.grow(more) { Ok(()) } else { Err(self.quota.limit.report()) }
     }
 
     /// The permit's owner.
@@ -99,6 +140,14 @@ impl<Who: Ord + Clone> Drop for QuotaPermit<Who> {
         let amount = *self.amount.get_mut();
         let mut taken = self.quota.lock();
         taken.all = taken.all.saturating_sub(amount);
+        if let Some(group) = (self.quota.find_group)(&self.owner)
+            && let Some(of_group) = taken.groups.get_mut(group)
+        {
+            *of_group = of_group.saturating_sub(amount);
+            if *of_group == 0 {
+                taken.groups.remove(group);
+            }
+        }
         if let Some(own) = taken.each.get_mut(&self.owner) {
             *own = own.saturating_sub(amount);
             if *own == 0 {
@@ -113,10 +162,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::sizing::API_CONNECTIONS;
 
     #[test]
     fn per_client_limit_is_enforced_and_released_on_drop() {
-        let quota = Quota::new(QuotaLimits { all: 10, each: 6 });
+        let quota = Quota::with_size(&API_CONNECTIONS, QuotaLimits { all: 10, each: 6 });
         let first = quota.take("a", 4).expect("there is room");
         assert!(!first.grow(3) && first.grow(2));
         assert!(quota.take("a", 1).is_none());
@@ -132,7 +182,7 @@ mod tests {
     proptest! {
         #[test]
         fn usage_never_exceeds_the_limits(steps in prop::collection::vec((0u8..4, 0usize..40, any::<bool>()), 0..60)) {
-            let shares = Quota::new(QuotaLimits { all: 100, each: 50 });
+            let shares = Quota::with_size(&API_CONNECTIONS, QuotaLimits { all: 100, each: 50 });
             let mut held: Vec<QuotaPermit<u8>> = Vec::new();
             for (who, amount, gives_back) in steps {
                 if gives_back && !held.is_empty() {
@@ -148,5 +198,17 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn group_with_many_clients_leaves_room_for_others() {
+        let quota = Quota::with_size(&API_CONNECTIONS, QuotaLimits { all: 64, each: 8 })
+            .grouped_by(|name: &String| name.get(..1));
+        let fill = |group| {
+            (0..).map_while(|number| quota.take(format!("{group}{number}"), 1)).collect::<Vec<_>>()
+        };
+        let permits = ["a", "b", "c"].map(fill);
+        assert_eq!(permits.map(|of_group| of_group.len()), [48, 12, 3]);
+        assert_eq!(fill("c").len(), 48);
     }
 }

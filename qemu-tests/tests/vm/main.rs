@@ -8,6 +8,7 @@ mod binary_size;
 mod boot;
 mod boot_slots;
 mod bootstrap;
+mod capacity;
 mod clients;
 mod consistency;
 mod crash_logs;

@@ -1,19 +1,23 @@
-//! Tokio's `spawn` and `spawn_blocking`, with the task's type erased.
+//! Tokio's `spawn` and `spawn_blocking` with the task's type erased, and the threads that keep one kind of work from delaying another.
 //!
 //! Tokio compiles its task machinery again for each type of future or closure. Boxing them costs an allocation per task, and saves that
 //! compile time and code.
 
+mod computation;
+mod thread_pool;
+
 use std::any::Any;
-use std::pin::Pin;
 
 use tokio::task::{JoinError, JoinHandle};
 
+pub use computation::{compute, compute_in_turns};
+pub use thread_pool::{ThreadPool, start_thread_pools};
+
 type AnyOutput = Box<dyn Any + Send>;
 
-/// Like [`tokio::spawn`].
+/// Like [`tokio::spawn`], on [`ThreadPool::General`].
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    let future: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(future);
-    tokio::spawn(future)
+    ThreadPool::General.spawn(future)
 }
 
 /// Like [`tokio::task::spawn_blocking`]: the work starts at once, and continues if the result is dropped.
@@ -24,7 +28,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 }
 
 fn spawn_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOutput> {
-    tokio::task::spawn_blocking(work)
+    ThreadPool::General.handle().spawn_blocking(work)
 }
 
 async fn downcast_output<T: 'static>(task: JoinHandle<AnyOutput>) -> Result<T, JoinError> {

@@ -47,6 +47,28 @@ pub struct Machine {
     /// Taints of the Node. Removing a taint here later does not remove it from the Node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
+    /// Maximum number of pods, from 1 to 250. By default 110 to 250, depending on the memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_pods: Option<u32>,
+    /// Maximum number of processes and threads in one pod. By default half of what all pods may have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod_pids_limit: Option<u32>,
+    /// Resources that pods cannot request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system_reserved: Option<SystemReserved>,
+}
+
+/// The difference between a Node's capacity and its allocatable resources.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct SystemReserved {
+    /// CPU, in thousandths of a core. By default 100.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_millicores: Option<u32>,
+    /// Memory, at least 96 MiB. By default it depends on the machine's memory and role.
+    #[serde(default, rename = "memoryMiB", skip_serializing_if = "Option::is_none")]
+    pub memory_mib: Option<u32>,
 }
 
 /// Installation settings.

@@ -182,3 +182,15 @@ fn structural_errors_name_field_line_and_expected_form() {
     assert_eq!(problems("# nothing\n"), ["the document: is empty"]);
     assert_eq!(problems(&GOOD.replace("kind: MachineConfig\n", "")), ["kind (line 1): is missing"]);
 }
+
+#[test]
+fn capacity_settings_need_level_8() {
+    for rest in
+        ["maxPods: 250", "podPidsLimit: 100", "systemReserved: {cpuMillicores: 0, memoryMiB: 512}"]
+    {
+        assert_eq!(config(&format!("machine: {{{rest}}}")).level, 8, "{rest}");
+    }
+    assert_refused("machine: {maxPods: 251}", "machine.maxPods");
+    assert_refused("machine: {podPidsLimit: 0}", "machine.podPidsLimit");
+    assert_refused("machine: {systemReserved: {memoryMiB: 1}}", "machine.systemReserved.memoryMiB");
+}

@@ -6,7 +6,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::Validator;
-use crate::config::{Encryption, Install, Machine, Proxy, Storage, Taint, document};
+use crate::config::{
+    Encryption, Install, Machine, Proxy, Storage, SystemReserved, Taint, document,
+};
 use crate::sealing;
 
 /// Maximum length of a GPT partition name.
@@ -29,6 +31,12 @@ pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
         || machine.proxy.is_some()
         || !(machine.disks.is_empty() && machine.sysctls.is_empty() && machine.modules.is_empty())
         || !(machine.labels.is_empty() && machine.taints.is_empty())
+}
+
+pub(super) fn needs_level_8(machine: &document::Machine) -> bool {
+    machine.max_pods.is_some()
+        || machine.pod_pids_limit.is_some()
+        || machine.system_reserved.is_some()
 }
 
 impl Validator<'_> {
@@ -54,6 +62,17 @@ impl Validator<'_> {
             self.certificates(&format!("{at}.certificates"), pem);
         }
         self.node_labels(&format!("{at}.labels"), &machine.labels);
+        let document::SystemReserved { cpu_millicores, memory_mib } =
+            machine.system_reserved.unwrap_or_default();
+        for (field, value, range) in [
+            // A node's pod range is a /24.
+            ("maxPods", machine.max_pods, [1, 250]),
+            ("podPidsLimit", machine.pod_pids_limit, [16, 1 << 22]),
+            ("systemReserved.cpuMillicores", cpu_millicores, [0, 1_000_000]),
+            ("systemReserved.memoryMiB", memory_mib, [96, 1 << 20]),
+        ] {
+            self.optional_within(&format!("{at}.{field}"), value, range);
+        }
         Machine {
             hostname: machine.hostname,
             install,
@@ -68,6 +87,9 @@ impl Validator<'_> {
             proxy: machine.proxy.map(|proxy| self.proxy(&format!("{at}.proxy"), proxy)),
             labels: machine.labels,
             taints: self.taints(&format!("{at}.taints"), machine.taints),
+            max_pods: machine.max_pods,
+            pod_pids_limit: machine.pod_pids_limit,
+            system_reserved: SystemReserved { cpu_millicores, memory_mib },
         }
     }
 

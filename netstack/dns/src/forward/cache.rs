@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::op::{Message, ResponseCode};
 use hickory_resolver::proto::rr::RData;
+use podium_limits::sizing;
 
 use super::CacheKey;
 use crate::wire::Reply;
 
-/// The capacity of each of the cache's two generations (young and old): about 1,300 typical responses.
-const GENERATION_BYTES: usize = 512 * 1024;
 /// The overhead per entry beyond its response and name, including spare map capacity.
 const ENTRY_BYTES: usize = 256;
 /// The largest cached response. A few very large ones would evict all others.
@@ -24,6 +23,11 @@ const ANSWER_BYTES_MAX: usize = 8192;
 const TTL_MAX_SECONDS: u32 = 30;
 /// The caching time for failures, the minimum of RFC 9520. It shields a failing server from immediate retries.
 const FAILURE_SECONDS: u32 = 1;
+
+/// The capacity of each of the cache's two generations (young and old).
+fn generation_bytes() -> usize {
+    sizing::DNS_CACHE_BYTES.get() / 2
+}
 
 /// An upstream's response. The default value means that none arrived.
 #[derive(Clone, Debug)]
@@ -113,7 +117,7 @@ impl Cache {
         let weight = |response: &CachedResponse| ENTRY_BYTES + name_bytes + response.bytes();
         self.old.remove(&key);
         self.young_bytes -= self.young.remove(&key).map_or(0, |(before, _)| weight(&before));
-        if self.young_bytes + weight(&response) > GENERATION_BYTES {
+        if self.young_bytes + weight(&response) > generation_bytes() {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }
@@ -181,7 +185,7 @@ mod tests {
             cache.put(key(number), said.clone(), now);
             assert!(cache.get(&key(0), now).is_some());
         }
-        assert!((cache.young.len() + cache.old.len()) * ENTRY_BYTES <= 2 * GENERATION_BYTES);
+        assert!((cache.young.len() + cache.old.len()) * ENTRY_BYTES <= 2 * generation_bytes());
         assert!(cache.get(&key(1), now).is_none());
     }
 }

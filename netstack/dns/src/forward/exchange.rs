@@ -5,9 +5,11 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::LazyLock;
 
 use hickory_resolver::proto::op::{Header, Message, MessageType, Query, ResponseCode};
 use hickory_resolver::proto::serialize::binary::{BinDecodable as _, BinDecoder};
+use podium_limits::sizing;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
@@ -19,7 +21,8 @@ use crate::wire;
 /// The receive buffer size. It is generous because some servers exceed the advertised UDP payload size.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 /// Limits concurrent TCP exchanges, which are rare and may need 64 KiB each.
-static STREAMS: Semaphore = Semaphore::const_new(16);
+static STREAMS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(sizing::DNS_UPSTREAM_CONNECTIONS.get()));
 
 /// Sends one query. `recursive` sets the RD flag.
 pub(super) async fn send_query(

@@ -26,7 +26,7 @@ const BUDGETS_MAX: usize = 64;
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
 
 /// Node problem conditions and their remedies. NODE is replaced with the node's name.
-const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 10] = [
+const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 11] = [
     (
         "DiskPressure",
         Reason::DiskFull,
@@ -93,6 +93,12 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 10] = [
         Reason::ConfigRefused,
         Warning,
         "Correct the machine config and reapply it with `podium machine apply NODE`; see `podium logs NODE` for details",
+    ),
+    (
+        "LimitReached",
+        Reason::LimitReached,
+        Warning,
+        "Find the client or pod that causes the load, or give NODE more memory and CPUs, from which its limits are derived",
     ),
 ];
 

@@ -58,6 +58,8 @@ reasons! {
     DriverMissing,
     /// A machine has rejected a machine config.
     ConfigRefused,
+    /// A machine has refused work because of a capacity limit.
+    LimitReached,
     /// An unprovisioned machine is waiting for approval.
     NotApproved,
     /// A new version has failed, and the machines are rolling back.

@@ -26,6 +26,7 @@ mod diagnostics;
 pub mod fuzz;
 mod impersonation;
 pub mod kubelet;
+mod long_requests;
 mod non_resource;
 mod priority_and_fairness;
 mod request_body;
@@ -45,7 +46,7 @@ use std::sync::{Arc, OnceLock};
 
 use http::request::Parts;
 use http::{HeaderMap, Method, Request};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use podium_telemetry::spans::Spans;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -103,6 +104,7 @@ pub struct Server {
     meter: Arc<RequestMetrics>,
     clients: Clients,
     encodings: EncodingCache,
+    openapi: openapi::DocumentCache,
     turns: FlowController,
     /// Set to true to close all watches and log streams.
     closing: watch::Sender<bool>,
@@ -182,6 +184,7 @@ impl Server {
             meter: Arc::default(),
             clients,
             encodings: EncodingCache::default(),
+            openapi: openapi::DocumentCache::default(),
             turns: FlowController::new(limits.seating),
             closing,
         })
@@ -303,7 +306,17 @@ impl Server {
             request_body::discard(incoming, &user, self.clients.limits.refused_body).await;
             return turn.end(response::status(&status));
         }
-        let reply = turn.work(pin!(self.answer(&context, &route, &parts, incoming))).await;
+        let is_long = long_requests::is_long(
+            &context,
+            &route,
+            incoming.size_hint().upper(),
+            &**self.pipeline.store(),
+        );
+        let reply = {
+            let answer = pin!(self.answer(&context, &route, &parts, incoming));
+            let work = pin!(turn.work(answer));
+            if is_long { podium_tasks::compute_in_turns(work).await } else { work.await }
+        };
         turn.end(reply)
     }
 
@@ -374,8 +387,12 @@ impl Server {
     /// Resolves a path to its route. If the resource is unknown, retries on the latest store state, because its CRD may just have been
     /// created through another API server.
     async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
+        // A health check does not wait while changed CRDs are compiled.
+        let is_health_check =
+            ["/livez", "/readyz", "/healthz"].iter().any(|prefix| path.starts_with(prefix));
         let by_now = || {
-            let resources = self.pipeline.resources();
+            let resources =
+                if is_health_check { Arc::default() } else { self.pipeline.resources() };
             let route = Route::parse(&resources, path);
             (resources, route)
         };
@@ -410,8 +427,10 @@ impl Server {
                 discovery::answer(route, context, &remote())
             }
             Route::OpenApi => Ok(openapi::index(context.resources, &remote())),
-            Route::OpenApiV2 => openapi::v2::document(context),
-            Route::OpenApiDocument { group, version } => openapi::document(group, version, context),
+            Route::OpenApiV2 => openapi::v2::document(&self.openapi, context).await,
+            Route::OpenApiDocument { group, version } => {
+                openapi::document(&self.openapi, group, version, context).await
+            }
             Route::Issuer => Ok(openid::configuration(&self.pipeline)),
             Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
             Route::Version => Ok(response::json(&version())),

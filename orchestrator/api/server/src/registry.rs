@@ -7,7 +7,7 @@ mod crd;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use podium_store::{Record, Revision, StoreHandle};
 use podium_types::crd::priority;
@@ -133,35 +133,58 @@ pub(crate) fn definition_key(names: &GroupResource) -> String {
 
 /// Cache of the latest [`Resources`] and its revision, shared between clones.
 #[derive(Debug, Clone)]
-pub struct Registry(Arc<Mutex<(Arc<Resources>, Revision)>>);
+pub struct Registry {
+    latest: Arc<Mutex<(Arc<Resources>, Revision)>>,
+    /// Held while changed CRDs are compiled, so that it happens once.
+    compiling: Arc<Mutex<()>>,
+}
 
 impl Default for Registry {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new((Arc::new(Resources::built_in()), Revision(0)))))
+        Self::starting_from(Arc::new(Resources::built_in()))
     }
 }
 
 impl Registry {
     /// Returns an independent registry that reuses the CRDs already compiled in `resources`.
     pub(crate) fn starting_from(resources: Arc<Resources>) -> Self {
-        Self(Arc::new(Mutex::new((resources, Revision(0)))))
+        Self { latest: Arc::new(Mutex::new((resources, Revision(0)))), compiling: Arc::default() }
     }
 
     /// Returns the snapshot for the store's applied state.
     #[must_use]
     pub fn of(&self, store: &dyn StoreHandle) -> Arc<Resources> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Take the view under the lock, or a later caller could install an older one.
+        self.find_current(store).unwrap_or_else(|| podium_tasks::compute(|| self.compile(store)))
+    }
+
+    fn find_current(&self, store: &dyn StoreHandle) -> Option<Arc<Resources>> {
+        let (resources, revision) = &mut *self.lock_latest();
         let view = store.local();
-        let (resources, revision) = &mut *known;
         if *revision != view.revision() {
             let records = resources.custom.values().map(|kind| Arc::as_ptr(&kind.record));
             if !view.range(&DEFINITIONS).map(Arc::as_ptr).eq(records) {
-                *resources = Arc::new(resources.defined_by(view.range(&DEFINITIONS)));
+                return None;
             }
             *revision = view.revision();
         }
-        Arc::clone(resources)
+        Some(Arc::clone(resources))
+    }
+
+    fn compile(&self, store: &dyn StoreHandle) -> Arc<Resources> {
+        let _compiling = self.compiling.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(resources) = self.find_current(store) {
+            return resources;
+        }
+        // Take the view under the lock, or a later caller could install an older one.
+        let view = store.local();
+        let previous = Arc::clone(&self.lock_latest().0);
+        let resources = Arc::new(previous.defined_by(view.range(&DEFINITIONS)));
+        *self.lock_latest() = (Arc::clone(&resources), view.revision());
+        resources
+    }
+
+    fn lock_latest(&self) -> MutexGuard<'_, (Arc<Resources>, Revision)> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

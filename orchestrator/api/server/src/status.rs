@@ -95,6 +95,14 @@ impl Details {
     }
 }
 
+impl From<podium_limits::LimitReached> for Status {
+    fn from(limit: podium_limits::LimitReached) -> Self {
+        let mut status = Self::busy();
+        status.message = format!("{}: {limit}", status.message);
+        status
+    }
+}
+
 impl Status {
     fn new(code: u16, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
@@ -378,7 +386,7 @@ impl Status {
         Self::new(429, "TooManyRequests", message)
     }
 
-    /// 429: the client or its class has too many requests in flight.
+    /// 429: the client has too many requests in flight.
     #[must_use]
     pub(crate) fn busy() -> Self {
         let message = "too many requests are in flight, please try again later";

@@ -67,6 +67,8 @@ mod leaderless;
 mod lifecycle;
 #[path = "server/limits.rs"]
 mod limits;
+#[path = "server/long_requests.rs"]
+mod long_requests;
 #[path = "server/machines.rs"]
 mod machines;
 #[path = "server/namespace_isolation.rs"]

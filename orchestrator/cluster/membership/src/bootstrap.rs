@@ -235,7 +235,7 @@ impl NodeBootstrap {
     ) -> ! {
         let FormationConfig { host: ground, peer_timeout: patience, .. } = self.former.config();
         let last_read = watch::Sender::new(ground.now());
-        podium_tasks::spawn(Arc::clone(&self).probe_leader(last_read.clone()));
+        podium_tasks::ThreadPool::Raft.spawn(Arc::clone(&self).probe_leader(last_read.clone()));
         loop {
             let news = self.former.news();
             let status = self.store.status();
@@ -343,7 +343,8 @@ fn describe_own_store(status: &Status) -> String {
     if let Some(percent) = status.snapshot_percent {
         format!("; this voter is catching up, and has {percent}% of the leader's snapshot")
     } else if status.role == Role::Damaged {
-        "; this voter's store is damaged and has lost data, which only a leader can repair"
+        "; this voter's store is damaged and has lost data, which only a leader can repair; if it was the only voter, wipe it and \
+         restore a backup with `podium restore`"
             .to_owned()
     } else if status.disk_full {
         "; this voter's disk is full".to_owned()

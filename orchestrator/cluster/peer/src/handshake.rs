@@ -377,7 +377,13 @@ async fn admit(
     }
     let name = printable(&machine.name);
     let joined = match ticket {
-        Ok(ticket) => shared.services.join(JoiningMachine { machine, address, ticket }).await,
+        Ok(ticket) => {
+            let (services, applicant) =
+                (Arc::clone(&shared.services), JoiningMachine { machine, address, ticket });
+            podium_tasks::ThreadPool::General
+                .run(async move { services.join(applicant).await })
+                .await
+        }
         Err(reason) => Err(reason.to_owned()),
     };
     Ok(match joined {

@@ -11,7 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use podium_bootstrap::Fingerprint;
-use podium_limits::{ConnectionSlot, Quota, QuotaLimits, UnauthenticatedPool};
+use podium_limits::{ConnectionSlot, Quota, UnauthenticatedPool, sizing};
+use podium_tasks::ThreadPool;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -22,27 +23,15 @@ use crate::peers::Shared;
 use crate::tls::{AuthenticatedStream, Protocol};
 use crate::{handshake, store_transport};
 
-/// Limits on unauthenticated connections. Each costs about 40 kB for the TLS handshake.
-const UNAUTHENTICATED: QuotaLimits = QuotaLimits { all: 64, each: 16 };
-/// Limits on unauthenticated connections from known cluster addresses. A starting machine opens about five at once.
-const EXPECTED: QuotaLimits = QuotaLimits { all: 256, each: 16 };
-/// Limits on connections from cluster machines, so that a compromised one cannot starve the rest. They allow a voter to stream the logs of
-/// all pods on this node.
-const KNOWN: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// Limits on connections from Raft members. They have a separate pool, which workers cannot exhaust.
-const MEMBERS: QuotaLimits = QuotaLimits { all: 1024, each: 256 };
-/// Limits on multiplexed worker connections, which have a separate pool of half the node's file descriptors. Each worker has one
-/// connection, but a replaced one may linger.
-const TRUNKS: QuotaLimits = QuotaLimits { all: 32_768, each: 8 };
 /// Maximum concurrent handshakes from known addresses. Otherwise thousands of simultaneous connections would evict each other and none
 /// would finish. The rest wait in the kernel backlog.
-const HANDSHAKES: usize = EXPECTED.all / 2;
+const HANDSHAKES: usize = 128;
 /// Maximum wait for a handshake slot, so that stalled handshakes cannot block others.
 const HANDSHAKE_WAIT: Duration = Duration::from_millis(20);
 /// Delay after an accept error, to let an evicted connection close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Listen backlog. The kernel caps it at `somaxconn`.
-const BACKLOG: i32 = 1024;
+const BACKLOG: i32 = 4096;
 /// TCP MSS between machines, sized for the minimum IPv6 MTU. Control traffic thus survives an MTU black hole, so that the node can report
 /// it.
 pub(crate) const SEGMENT_BYTES: u32 = 1220;
@@ -67,6 +56,9 @@ struct ConnectionLimits {
 /// Connection pools for clients that have presented a key.
 #[derive(Clone)]
 struct AuthenticatedSlots {
+    /// Raft, heartbeats and discovery between members, which no number of log or exec streams may lock out.
+    raft: Quota<Fingerprint>,
+    /// The members' other connections, which workers cannot exhaust.
     members: Quota<Fingerprint>,
     trunks: Quota<Fingerprint>,
     others: Quota<Fingerprint>,
@@ -75,6 +67,14 @@ struct AuthenticatedSlots {
 impl AuthenticatedSlots {
     fn pool(&self, shared: &Shared, secured: &AuthenticatedStream) -> &Quota<Fingerprint> {
         match shared.pinned.borrow().member_of(&secured.key) {
+            Some(_)
+                if matches!(
+                    secured.protocol,
+                    Protocol::Store | Protocol::Beat | Protocol::Meet
+                ) =>
+            {
+                &self.raft
+            }
             Some(_) => &self.members,
             None if secured.protocol == Protocol::Trunk => &self.trunks,
             None => &self.others,
@@ -85,12 +85,13 @@ impl AuthenticatedSlots {
 impl ConnectionLimits {
     fn new() -> Self {
         Self {
-            unauthenticated: UnauthenticatedPool::new(UNAUTHENTICATED),
-            expected: UnauthenticatedPool::new(EXPECTED),
+            unauthenticated: UnauthenticatedPool::new(&sizing::PEER_UNKNOWN_HANDSHAKES),
+            expected: UnauthenticatedPool::new(&sizing::PEER_HANDSHAKES),
             known: AuthenticatedSlots {
-                members: Quota::new(MEMBERS),
-                trunks: Quota::new(TRUNKS),
-                others: Quota::new(KNOWN),
+                raft: Quota::new(&sizing::PEER_CONNECTIONS),
+                members: Quota::new(&sizing::PEER_CONNECTIONS),
+                trunks: Quota::new(&sizing::WORKER_CONNECTIONS),
+                others: Quota::new(&sizing::PEER_CONNECTIONS),
             },
             handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
         }
@@ -104,8 +105,11 @@ impl ConnectionLimits {
     /// Admits a new unauthenticated connection.
     fn enter(&self, address: IpAddr, expected: bool) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
-        let those = if expected { &self.expected } else { &self.unauthenticated };
-        PendingConnection { place: those.enter(address, closer), displaced }
+        let place = match expected {
+            true => self.expected.enqueue(address, closer),
+            false => self.unauthenticated.enter(address, closer),
+        };
+        PendingConnection { place, displaced }
     }
 
     /// Evicts an unauthenticated connection, if there is one, to free a file descriptor.
@@ -169,6 +173,7 @@ async fn connection(
     ),
     known: &AuthenticatedSlots,
 ) {
+    place.wait_for_admission(tokio::time::sleep).await;
     let kept = OnceLock::new();
     // An authenticated connection is no longer evictable.
     let identified = || {
@@ -201,10 +206,14 @@ async fn serve(
             return tracing::debug!(%remote, "the handshake of an inbound peer connection timed out");
         }
     };
-    let Some(_share) = known.pool(shared, &secured).take(secured.fingerprint, 1) else {
-        let (ip, key) = (remote.ip(), secured.fingerprint);
-        let text = format!("{ip} (key {key}): too many peer connections, rejecting new ones");
-        return shared.warnings.record(text);
+    let _share = match known.pool(shared, &secured).require(secured.fingerprint, 1) {
+        Ok(share) => share,
+        Err(limit) => {
+            let (ip, key) = (remote.ip(), secured.fingerprint);
+            return shared
+                .warnings
+                .record(format!("{ip} (key {key}): too many peer connections: {limit}"));
+        }
     };
     // Box the rarely used futures, because a voter holds this future once per worker.
     match secured.protocol {
@@ -219,7 +228,14 @@ async fn serve(
         | Protocol::Record) => {
             if shared.services.knows(&secured.key) {
                 identified();
-                shared.services.session(protocol, secured.into()).await;
+                let services = Arc::clone(&shared.services);
+                if protocol.carries_heartbeats() {
+                    services.session(protocol, secured.into()).await;
+                } else {
+                    ThreadPool::General
+                        .run(async move { services.session(protocol, secured.into()).await })
+                        .await;
+                }
             } else {
                 let (ip, key) = (secured.remote.ip(), secured.fingerprint);
                 shared.warnings.record(format!("{ip} (key {key}): is not a node of this cluster"));
@@ -250,12 +266,12 @@ mod tests {
         assert!(open(&mut machine));
         assert_eq!(
             unauthenticated.iter_mut().map(open).filter(|open| *open).count(),
-            UNAUTHENTICATED.all
+            sizing::PEER_UNKNOWN_HANDSHAKES.get()
         );
         assert!(limits.evict_one());
         assert_eq!(
             unauthenticated.iter_mut().map(open).filter(|open| *open).count(),
-            UNAUTHENTICATED.all - 1
+            sizing::PEER_UNKNOWN_HANDSHAKES.get() - 1
         );
     }
 

@@ -15,6 +15,7 @@ use podium_bootstrap::{
     ReceivedHello,
 };
 use podium_store::{MemberId, Message, Transport};
+use podium_tasks::ThreadPool;
 use socket2::SockRef;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -187,6 +188,8 @@ pub struct Peers {
 impl Peers {
     /// Starts listening, discovering peers and sending status messages (hellos). Fails if the port cannot be bound.
     pub async fn start(config: Config, services: Arc<dyn Services>) -> Result<Self, StartError> {
+        let runtime = ThreadPool::Raft.handle();
+        let _context = runtime.enter();
         let listener = listen::bind(config.listen)
             // Accepted connections inherit the MSS and advertise it.
             .and_then(|it| SockRef::from(&it).set_tcp_mss(listen::SEGMENT_BYTES).map(|()| it))
@@ -289,7 +292,15 @@ impl Peers {
             .get(&key)
             .copied();
         addresses.extend(detour.map(|address| SocketAddr::new(address, self.shared.port)));
-        self.shared.reach(to, &addresses, protocol).await.map(Session::from)
+        let (shared, to) = (Arc::clone(&self.shared), to.to_vec());
+        let connecting =
+            async move { shared.reach(&to, &addresses, protocol).await.map(Session::from) };
+        // The pool that creates a socket polls it for readiness.
+        if protocol.carries_heartbeats() {
+            ThreadPool::Raft.run(connecting).await
+        } else {
+            connecting.await
+        }
     }
 
     /// Whether the machine with this key answers at this address.

@@ -93,7 +93,7 @@ impl Transport for PeerTransport {
 pub(crate) fn start(shared: Arc<Shared>, to: MemberId) -> mpsc::Sender<Call> {
     let (queue, calls) = mpsc::channel(QUEUE);
     // The task exits when the last sender is dropped at transport shutdown.
-    tokio::spawn(run(shared, to, calls));
+    podium_tasks::ThreadPool::Raft.spawn(run(shared, to, calls));
     queue
 }
 

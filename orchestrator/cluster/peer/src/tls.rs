@@ -49,6 +49,10 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    pub(crate) fn carries_heartbeats(self) -> bool {
+        matches!(self, Self::Beat | Self::Trunk)
+    }
+
     /// In the server's order of preference.
     const ALL: [Self; 9] = [
         Self::Trunk,

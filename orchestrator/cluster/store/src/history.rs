@@ -34,16 +34,6 @@ impl Default for HistoryLimits {
     }
 }
 
-impl HistoryLimits {
-    /// Allows a 32nd of the machine's memory, and at least the default. Only the last minutes' writes use it.
-    #[must_use]
-    pub fn for_memory(memory_bytes: u64) -> Self {
-        let default = Self::default();
-        let share = usize::try_from(memory_bytes / 32).unwrap_or(usize::MAX);
-        Self { bytes: share.max(default.bytes), ..default }
-    }
-}
-
 /// A position in the sequence of events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Cursor {

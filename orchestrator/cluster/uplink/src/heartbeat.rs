@@ -159,6 +159,11 @@ impl HeartbeatTable {
         self.hearing().last(node).map_or(Duration::MAX, |last| now.saturating_sub(last))
     }
 
+    /// Whether this process has had any contact with a node.
+    pub fn has_ever_heard(&self, node: &str) -> bool {
+        node == self.name || self.hearing().has_ever_heard(node)
+    }
+
     fn hearing(&self) -> MutexGuard<'_, PeerTracker> {
         self.hearing.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -29,6 +29,7 @@ use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
 use podium_api::node_watch::NodeDetail;
 use podium_peer::Protocol;
+use podium_tasks::ThreadPool;
 use tokio::io::ReadBuf;
 use tokio::task::AbortHandle;
 
@@ -78,7 +79,7 @@ impl MuxConnection {
             carrier.send(context)?;
             Poll::<io::Result<()>>::Pending
         });
-        Self { lanes, carrier: podium_tasks::spawn(carry).abort_handle() }
+        Self { lanes, carrier: ThreadPool::Raft.spawn(carry).abort_handle() }
     }
 
     /// Opens a stream. Fails at the stream limit or if the connection is closed.
@@ -128,7 +129,10 @@ pub async fn serve(
                 served.await.map_err(|error| error.to_string())
             }
             (SessionKind::Calls, Some(desk)) => {
-                let served = Box::pin(worker::serve_in(NodeDetail::Digests, lane, desk, peer));
+                let (desk, peer) = (desk.clone(), peer.clone());
+                let served = ThreadPool::General.run(async move {
+                    worker::serve_in(NodeDetail::Digests, lane, &desk, &peer).await
+                });
                 served.await.map_err(|error| error.to_string())
             }
             (SessionKind::Calls, None) => {
@@ -142,7 +146,7 @@ pub async fn serve(
     .await
 }
 
-/// Serves all streams in the connection's task, so that their output from one poll goes out in one write.
+/// Polls the streams' futures in the connection's task, so that a heartbeat and its acknowledgement cost one poll.
 async fn carry<F: Future<Output = ()>>(
     session: impl Session,
     serve: impl Fn(SessionKind, MuxStream) -> F,

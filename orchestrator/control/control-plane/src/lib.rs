@@ -19,9 +19,10 @@ use podium_api::{Pipeline, pipeline};
 use podium_leader::{ControllerManager, LeaderEnv};
 use podium_store::disk::os::OsDisk;
 use podium_store::{
-    Config, Encryption, FeatureLevel, HistoryLimits, MemberId, Message, Role, Store, StoreError,
-    StoreHandle as _, TokioRuntime, Transport,
+    Config, Encryption, FeatureLevel, MemberId, Message, Role, Store, StoreError, StoreHandle as _,
+    TokioRuntime, Transport,
 };
+use podium_tasks::ThreadPool;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -50,9 +51,7 @@ impl StoreOptions {
             begins_seconds: self.first_key_seconds,
         };
         let mut config = Config { encryption: Some(encryption), ..Config::new(self.member) };
-        let system = rustix::system::sysinfo();
-        config.history =
-            HistoryLimits::for_memory(system.totalram.saturating_mul(system.mem_unit.into()));
+        config.history.bytes = podium_limits::sizing::WATCH_HISTORY_BYTES.get();
         let (timings, factor) = (&mut config.timings, self.factor.max(1));
         timings.heartbeat = timings.heartbeat.saturating_mul(factor);
         timings.election_min = timings.election_min.saturating_mul(factor);
@@ -62,20 +61,21 @@ impl StoreOptions {
     }
 }
 
-/// Opens the store and starts Raft on the runtime that polls the future.
+/// Opens the store and starts Raft in its thread pool.
 pub fn open_store(
     options: StoreOptions,
     disk: OsDisk,
     transport: Arc<dyn Transport>,
 ) -> BoxFuture<'static, Result<RaftStore, StoreError>> {
-    Box::pin(async move {
+    let opening = async move {
         let store = Store::open(options.config(), Arc::new(disk), transport).await?;
         // A new store is encrypted only if no other installed version may have to read it.
         if options.first_key_seconds.is_some() && store.status().role == Role::Blank {
             store.offer(FeatureLevel::SUPPORTED);
         }
         Ok(store)
-    })
+    };
+    Box::pin(async move { ThreadPool::Raft.run(opening).await })
 }
 
 /// Handles a store message from another member, which the transport has authenticated.
@@ -108,5 +108,6 @@ pub fn run_controllers(
     leading: ControllerManager,
     surroundings: Arc<dyn LeaderEnv>,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(async move { podium_leader::run(leading, surroundings).await })
+    let running = async move { podium_leader::run(leading, surroundings).await };
+    Box::pin(async move { ThreadPool::Controllers.run(running).await })
 }

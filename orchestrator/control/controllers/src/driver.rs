@@ -61,7 +61,7 @@ use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use crate::autoscaler::{MetricsPoller, Summaries};
 use crate::cache::{Cache, Change, ObjectEvent};
 use crate::controller::Controller;
-use crate::node_health::{Heartbeat, NodeHealth, eviction_delay};
+use crate::node_health::{Heartbeat, NodeHealth, eviction_delays};
 use crate::object::{Event, Typed};
 use crate::plan::{Report, StepRef, Verb};
 use crate::scheduler::device_selectors::{self, SelectorRequest, SelectorResponse};
@@ -292,7 +292,7 @@ impl Driver {
     /// Enables node health monitoring.
     #[must_use]
     pub fn with_health_monitor(mut self, mut health: NodeHealth, now: Now) -> Self {
-        health.set_eviction_delay(eviction_delay(&self.world));
+        health.set_eviction_delays(eviction_delays(&self.world));
         self.health = Some(health);
         let nodes: Vec<_> = self.world.all::<Node>().map(|(_, node)| Arc::clone(node)).collect();
         for node in nodes {
@@ -401,7 +401,7 @@ impl Driver {
         if health.next_check().is_none_or(|at| now < at) {
             return;
         }
-        health.set_eviction_delay(eviction_delay(&self.world));
+        health.set_eviction_delays(eviction_delays(&self.world));
         for name in health.look(now) {
             self.health_changed(&name);
         }

@@ -26,14 +26,16 @@
 //!   [`Liveness::Doubted`] instead of dead. Afterwards it waits a full timeout again.
 //! - While many live nodes' heartbeats arrive late, the leader or network is congested, and the timeout becomes [`Timings::jam`]: moving
 //!   pods would only add load. Dead nodes send nothing, so a rack failure does not count as congestion.
-//! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delay`] has passed.
+//! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delays`] have passed.
+//! - A node that no voter has heard from since the voters started is *late*: it is probably still booting after a cold start, and keeps
+//!   all its pods for longer.
 //! - A previous leader's assessment is read from the Node, and holds until the node is heard from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::{Namespace, Node};
-use podium_types::kinds::core::namespace::{NODE_EVICTION_SECONDS, parse_eviction_delay};
+use podium_types::kinds::core::namespace::EvictionDelays;
 use podium_types::namespace::SYSTEM;
 
 use crate::cache::Cache;
@@ -56,12 +58,25 @@ use assessment::{AssessmentPass, PeerObserver};
 const CONGESTION_MIN_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
 
-/// The time from a node's last heartbeat until its pods are evicted; zero if the cluster sets none.
+/// Reads the cluster's eviction delays.
+#[must_use]
+pub fn eviction_delays(world: &Cache) -> EvictionDelays {
+    let system = world.named::<Namespace>("", SYSTEM);
+    EvictionDelays::read(|key| annotation(&system?.metadata, key))
+}
+
+/// The time from a node's last heartbeat until its pods with volumes are evicted; zero if the cluster sets none.
 #[must_use]
 pub fn eviction_delay(world: &Cache) -> Duration {
-    let system = world.named::<Namespace>("", SYSTEM);
-    let seconds = system.and_then(|it| annotation(&it.metadata, NODE_EVICTION_SECONDS));
-    seconds.and_then(parse_eviction_delay).unwrap_or_default()
+    eviction_delays(world).stateful
+}
+
+/// Selects a pod's delay in [`EvictionDelays`]. Ordered by rising delay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EvictionClass {
+    Stateless,
+    Stateful,
+    Unmanaged,
 }
 
 /// A node's liveness, as assessed by the leader.
@@ -86,8 +101,8 @@ pub struct NodeAssessment {
     pub ready: bool,
     /// Whether the node is alive but has reported NotReady for [`Timings::unready`].
     pub long_unready: bool,
-    /// Whether the node's pods stay even if it is dead: the cluster has an [`eviction_delay`], and the node has not exceeded it.
-    pub keeps_pods: bool,
+    /// The highest class of pods that the node loses if it is dead: those whose delay is zero or has passed.
+    pub evicts: Option<EvictionClass>,
     /// Whether the node has been dead for [`Timings::given_up`] beyond the eviction delay, so that its replicated volumes may fail over.
     pub given_up: bool,
     /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
@@ -111,7 +126,7 @@ struct NodeEntry {
     last_death: Duration,
     unready_since: Option<Duration>,
     long_unready: bool,
-    keeps_pods: bool,
+    evicts: Option<EvictionClass>,
     given_up: bool,
     tainted: BTreeMap<String, Duration>,
 }
@@ -128,8 +143,10 @@ pub struct NodeHealth {
     last_check: Duration,
     /// No node is declared dead before this time.
     judge_from: Duration,
-    /// The time for which a dead node keeps its pods.
-    grace: Duration,
+    delays: EvictionDelays,
+    term_start: Duration,
+    /// The nodes that have not come back since a cold start.
+    late: BTreeSet<String>,
 }
 
 impl NodeHealth {
@@ -143,23 +160,34 @@ impl NodeHealth {
             reports: BTreeMap::new(),
             last_check: now,
             judge_from: now.saturating_add(timings.silence),
-            grace: Duration::ZERO,
+            delays: EvictionDelays::default(),
+            term_start: now,
+            late: BTreeSet::new(),
         }
     }
 
-    /// Sets the cluster's [`eviction_delay`]. It takes effect at the next [`NodeHealth::look`].
-    pub fn set_eviction_delay(&mut self, delay: Duration) {
-        self.grace = self.timings.eviction_grace(delay);
+    /// Sets the nodes that the leader has not heard from since its process started.
+    #[must_use]
+    pub fn with_late_nodes(self, late: BTreeSet<String>) -> Self {
+        Self { late, ..self }
+    }
+
+    /// Sets the cluster's [`eviction_delays`]. They take effect at the next [`NodeHealth::look`].
+    pub fn set_eviction_delays(&mut self, delays: EvictionDelays) {
+        self.delays = delays;
     }
 
     /// Records an added, changed or deleted (`None`) Node. Returns whether its assessment may have changed.
     pub fn observe(&mut self, name: &str, node: Option<&Node>, now: Duration) -> bool {
         let Some(node) = node else {
             self.reports.remove(name);
+            self.late.remove(name);
             return self.nodes.remove(name).is_some();
         };
         let is_new = !self.nodes.contains_key(name);
-        let new = || NodeEntry { keeps_pods: !self.grace.is_zero(), ..NodeEntry::new(node, now) };
+        let undelayed = self.list_graces().into_iter().rfind(|(_, grace)| grace.is_zero());
+        let evicts = undelayed.map(|(class, _)| class).filter(|_| !self.late.contains(name));
+        let new = || NodeEntry { evicts, ..NodeEntry::new(node, now) };
         let known = self.nodes.entry(name.to_owned()).or_insert_with(new);
         let keys = || taint::no_execute(node).map(|taint| taint.key.clone());
         let before = known.tainted.len();
@@ -215,7 +243,8 @@ impl NodeHealth {
         if storm {
             self.judge_from = now.saturating_add(self.timings.silence);
         }
-        let timings = self.timings;
+        self.update_late_nodes(now);
+        let (timings, graces) = (self.timings, self.list_graces());
         let others = self.reports.iter().filter(|(name, _)| **name != self.me);
         let witnesses = others.filter_map(|(name, hears)| {
             let known = self.nodes.get(name).filter(|known| known.life != Liveness::Dead)?;
@@ -231,14 +260,19 @@ impl NodeHealth {
                 known.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
             let stays_dead = [life, known.life] == [Liveness::Dead; 2];
             let is_dead_for = |span| look.may_die && now.saturating_sub(known.last_death) >= span;
-            let is_overdue = stays_dead && (!known.keeps_pods || is_dead_for(self.grace));
-            let keeps_pods = !self.grace.is_zero() && !is_overdue;
-            let failover = self.grace.saturating_add(timings.given_up);
-            let given_up = stays_dead && (known.given_up || is_dead_for(failover));
-            let flags = (long, keeps_pods, given_up);
-            if life != known.life || flags != (known.long_unready, known.keeps_pods, known.given_up)
-            {
-                (known.long_unready, known.keeps_pods, known.given_up) = flags;
+            let is_late = self.late.contains(name);
+            let is_due = |(class, grace): &(EvictionClass, Duration)| {
+                grace.is_zero()
+                    || (stays_dead && (known.evicts >= Some(*class) || is_dead_for(*grace)))
+            };
+            let evicts =
+                graces.into_iter().rfind(is_due).map(|(class, _)| class).filter(|_| !is_late);
+            let failover =
+                timings.eviction_grace(self.delays.stateful).saturating_add(timings.given_up);
+            let given_up = stays_dead && !is_late && (known.given_up || is_dead_for(failover));
+            let flags = (long, evicts, given_up);
+            if life != known.life || flags != (known.long_unready, known.evicts, known.given_up) {
+                (known.long_unready, known.evicts, known.given_up) = flags;
                 known.enter(life, &timings, now);
                 changed.push(name.clone());
             }
@@ -254,7 +288,7 @@ impl NodeHealth {
             life: known.life,
             ready: known.ready,
             long_unready: known.long_unready,
-            keeps_pods: known.keeps_pods,
+            evicts: known.evicts,
             given_up: known.given_up,
             tainted: known.tainted.clone(),
         })
@@ -264,6 +298,38 @@ impl NodeHealth {
     #[must_use]
     pub fn heard(&self, name: &str) -> Option<Duration> {
         self.nodes.get(name).and_then(|known| known.beat)
+    }
+
+    /// The times for which a dead node keeps each class of pods.
+    fn list_graces(&self) -> [(EvictionClass, Duration); 3] {
+        let EvictionDelays { stateless, stateful, unmanaged, .. } = self.delays;
+        [
+            (EvictionClass::Stateless, stateless),
+            (EvictionClass::Stateful, stateful),
+            (EvictionClass::Unmanaged, unmanaged),
+        ]
+        .map(|(class, delay)| (class, self.timings.eviction_grace(delay)))
+    }
+
+    /// A node stops being late when its time is up, when it is back, or when a peer shows that it had been running and then failed.
+    fn update_late_nodes(&mut self, now: Duration) {
+        if now.saturating_sub(self.term_start) >= self.delays.cold_start {
+            self.late.clear();
+        }
+        self.late.retain(|name| {
+            // The taint outlasts the node's return, and would still evict its pods.
+            let is_back = self.nodes.get(name).is_none_or(|node| {
+                node.beat.is_some()
+                    && node.life == Liveness::Alive
+                    && !node.tainted.contains_key(taint::UNREACHABLE)
+            });
+            let has_failed = self
+                .reports
+                .values()
+                .filter_map(|peers| peers.get(name))
+                .any(|age| *age >= self.timings.silence);
+            !is_back && !has_failed
+        });
     }
 
     /// Resets heartbeat times. Assessments are kept: a dead node stays dead until it is heard from.
@@ -318,7 +384,7 @@ impl NodeEntry {
             last_death: now,
             unready_since: None,
             long_unready: false,
-            keeps_pods: false,
+            evicts: None,
             given_up: false,
             tainted: BTreeMap::new(),
         }

@@ -1,7 +1,7 @@
 //! Taint eviction controller: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 //!
 //! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction
-//! delay](crate::node_health::eviction_delay), which replaces Kubernetes' default toleration. The pod stays terminating until its node
+//! delay](crate::node_health::eviction_delays), which replaces Kubernetes' default toleration. The pod stays terminating until its node
 //! confirms termination or the Node is removed, since nothing else proves that it has stopped.
 //!
 //! While a machine reboots for an upgrade, pods without a controller are not evicted, because nothing would recreate them; they restart
@@ -19,6 +19,7 @@ use podium_types::{Now, ObjectKey, Severity};
 use crate::cache::{Cache, Change};
 use crate::cluster_upgrade::is_being_upgraded;
 use crate::controller::Controller;
+use crate::node_health::EvictionClass;
 use crate::node_lifecycle::taint;
 use crate::object::Typed;
 use crate::plan::Plan;
@@ -64,18 +65,28 @@ impl Controller for TaintEviction {
         if taints.is_empty() {
             return plan;
         }
-        let keeps_pods = world.judgement(&key.name).is_some_and(|it| it.keeps_pods);
+        let assessment = world.judgement(&key.name);
         let reboots = is_being_upgraded(node);
         let leaves = |pod: &Pod| pod.active() && !(reboots && pod.metadata.controller().is_none());
         for pod in world.pods_on(&key.name).filter(|pod| leaves(pod)) {
             let since = |taint: &Taint| since(world, &key.name, taint, now);
-            match remaining(pod, &taints, keeps_pods, since, now) {
+            let keeps_pod = assessment.is_some_and(|node| node.evicts < Some(classify(pod)));
+            match remaining(pod, &taints, keeps_pod, since, now) {
                 None => {}
-                Some(Duration::ZERO) => evict(world, pod, now, &mut plan),
-                Some(left) => plan.wake(left),
+                Some((Duration::ZERO, cause)) => evict(world, pod, cause, now, &mut plan),
+                Some((left, _)) => plan.wake(left),
             }
         }
         plan
+    }
+}
+
+fn classify(pod: &Pod) -> EvictionClass {
+    match pod.metadata.controller().map(|owner| owner.kind.as_str()) {
+        None => EvictionClass::Unmanaged,
+        Some("StatefulSet" | "Job") => EvictionClass::Stateful,
+        Some(_) if pod.spec.claims.is_empty() => EvictionClass::Stateless,
+        Some(_) => EvictionClass::Stateful,
     }
 }
 
@@ -91,26 +102,26 @@ fn since(world: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
     }
 }
 
-/// The time for which a pod may still stay under these taints; `None` for unlimited.
-fn remaining(
+/// The time for which a pod may still stay under these taints, and the taint that ends it; `None` for unlimited.
+fn remaining<'a>(
     pod: &Pod,
-    taints: &[&Taint],
-    keeps_pods: bool,
+    taints: &[&'a Taint],
+    keeps_pod: bool,
     since: impl Fn(&Taint) -> Duration,
     now: Now,
-) -> Option<Duration> {
+) -> Option<(Duration, &'a Taint)> {
     let tolerations = &pod.spec.tolerations;
     let age = elapsed(pod.metadata.created, now);
     let left = |taint: &&Taint| -> Option<Duration> {
         let covering = tolerations.iter().filter(|toleration| covers(toleration, taint));
         let Some(limit) = covering.map(seconds).max_by_key(|limit| limit.unwrap_or(Duration::MAX))
         else {
-            let is_delayed = keeps_pods && taint.key == taint::UNREACHABLE;
+            let is_delayed = keeps_pod && taint.key == taint::UNREACHABLE;
             return (!is_delayed).then_some(Duration::ZERO);
         };
         limit.map(|limit| limit.saturating_sub(since(taint).min(age)))
     };
-    taints.iter().filter_map(left).min()
+    taints.iter().filter_map(|taint| Some((left(taint)?, *taint))).min_by_key(|(left, _)| *left)
 }
 
 /// `tolerationSeconds`; `None` for unlimited.
@@ -119,11 +130,19 @@ fn seconds(toleration: &Toleration) -> Option<Duration> {
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or_default()))
 }
 
-fn evict(world: &Cache, pod: &Pod, now: Now, plan: &mut Plan) {
+fn evict(world: &Cache, pod: &Pod, cause: &Taint, now: Now, plan: &mut Plan) {
     let Some(object) = world.object(&pod.key) else { return };
     let why = "Taint manager: deleting due to NoExecute taint";
     plan.steps.extend(pod.mark_disrupted("DeletionByTaintManager", why, now));
-    let message = format!("Marking for deletion Pod {}/{}", pod.key.namespace, pod.key.name);
+    let state = match cause.key.as_str() {
+        taint::UNREACHABLE => "stopped sending heartbeats and ",
+        taint::NOT_READY => "is not ready and ",
+        _ => "",
+    };
+    let message = format!(
+        "Marking for deletion Pod {}/{}: node {} {state}has the taint {}:NoExecute",
+        pod.key.namespace, pod.key.name, pod.node, cause.key
+    );
     let notice = object.notice(COMPONENT, Severity::Normal, "TaintManagerEviction", message);
     plan.push_with_event(pod.delete(), notice);
 }

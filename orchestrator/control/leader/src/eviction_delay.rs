@@ -3,29 +3,32 @@
 
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_controllers::Settings;
-use podium_types::kinds::core::namespace::NODE_EVICTION_SECONDS;
+use podium_types::kinds::core::namespace::{
+    CLOUD_DEFAULTS, CLOUD_EVICTION_SECONDS, NODE_EVICTION_DEFAULTS, NODE_EVICTION_SECONDS,
+    STANDARD_DEFAULTS,
+};
 use podium_types::namespace::SYSTEM;
 use podium_types::{ObjectKey, Step};
 use serde_json::json;
 
-/// The default delay on clouds: twice the 30 s for which they pause a VM during host maintenance, which leaves time to reconnect.
-const CLOUD_DEFAULT_SECONDS: u32 = 60;
-
 /// Stores the configured pod eviction delay, or the default for a new cluster. Must run before the default objects are created: a cluster
 /// is new while it has no `kube-system`.
 pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<(), Status> {
-    let default = settings.on_cloud.then_some(CLOUD_DEFAULT_SECONDS);
-    let Some(seconds) = settings.eviction_seconds.or(default) else { return Ok(()) };
     let key = ObjectKey::of_namespace(SYSTEM);
-    let object = json!({
-        "apiVersion": "v1", "kind": "Namespace",
-        "metadata": {"name": SYSTEM, "annotations": {NODE_EVICTION_SECONDS: seconds.to_string()}},
-    });
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
-    let step = match (state.get(&key.storage_key()), settings.eviction_seconds) {
-        (None, _) => Step::Create { resource: key.resource, object },
-        (Some(_), Some(_)) => Step::Patch { key, subresource: None, patch: object },
-        (Some(_), None) => return Ok(()),
+    let is_new = state.get(&key.storage_key()).is_none();
+    let annotations = match settings.eviction_seconds {
+        Some(seconds) => json!({NODE_EVICTION_SECONDS: seconds.to_string()}),
+        None if !is_new => return Ok(()),
+        None if settings.on_cloud => {
+            json!({NODE_EVICTION_DEFAULTS: CLOUD_DEFAULTS, NODE_EVICTION_SECONDS: CLOUD_EVICTION_SECONDS.to_string()})
+        }
+        None => json!({NODE_EVICTION_DEFAULTS: STANDARD_DEFAULTS}),
+    };
+    let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SYSTEM, "annotations": annotations}});
+    let step = match is_new {
+        true => Step::Create { resource: key.resource, object },
+        false => Step::Patch { key, subresource: None, patch: object },
     };
     match step_executor::make(
         &pipeline.without_dynamic_admission(),

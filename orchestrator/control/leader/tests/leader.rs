@@ -162,6 +162,8 @@ fn cloud_default_for_eviction_delay_applies_only_to_a_new_cluster() {
             let system: Value = serde_json::from_slice(system).expect("JSON");
             let stored = &system["metadata"]["annotations"]["podium.dev/node-eviction-seconds"];
             assert_eq!(stored.as_str(), expected, "term {term}");
+            let defaults = &system["metadata"]["annotations"]["podium.dev/node-eviction-defaults"];
+            assert_eq!(defaults, if terms[0].0 { "cloud" } else { "standard" });
         }
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use podium_limits::{QuotaLimits, UnauthenticatedPool};
+use podium_limits::{UnauthenticatedPool, sizing};
 use tokio::io::{AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -21,8 +21,6 @@ use tokio::time::timeout;
 
 /// Timeout for connecting to a control-plane machine, after which the next one is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connection limits. Each connection costs two file descriptors and about 20 kB for sockets and buffers.
-const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// Delay after an accept error, so that the evicted connection can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 /// Minimum interval between logged accept errors, which arrive by the thousand.
@@ -45,7 +43,7 @@ pub async fn run_with_preamble(
     let preamble: Arc<str> = preamble.into();
     let voters = Arc::new(voters);
     let next_voter = Arc::new(AtomicUsize::new(0));
-    let clients = UnauthenticatedPool::new(CONNECTIONS);
+    let clients = UnauthenticatedPool::new(&sizing::API_PROXY_CONNECTIONS);
     let mut last_warning: Option<Instant> = None;
     loop {
         let (mut client, from) = match listener.accept().await {
@@ -159,7 +157,7 @@ mod tests {
         let (listener, node) = listen().await;
         let proxy = tokio::spawn(run(listener, move || voters.clone()));
         let mut silent = Vec::new();
-        for _ in 0..=CONNECTIONS.each {
+        for _ in 0..=sizing::API_PROXY_CONNECTIONS.quota().each {
             silent.push(TcpStream::connect(node).await.expect("connected"));
         }
         assert_eq!(exchange(node, "one").await, "a:one");

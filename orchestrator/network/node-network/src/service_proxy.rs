@@ -43,8 +43,9 @@ use crate::pod_network::SharedDataplane;
 /// Retry interval. The kernel rejects an update only for lack of memory or because of a bug; either may be temporary.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The node settings that change at runtime: the machine's addresses and the cluster's CIDRs.
-pub type NodeNetwork = (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCidrs>);
+/// The node settings that change at runtime: the machine's addresses, the cluster's CIDRs, and the API servers that replace its own.
+pub type NodeNetwork =
+    (watch::Receiver<Vec<IpAddr>>, watch::Receiver<ClusterCidrs>, watch::Receiver<Vec<IpAddr>>);
 
 /// Waits for the local store to catch up, and returns a revision no older than the one that a previous node process programmed and
 /// reported. A worker's cache is empty until its initial sync, and a Raft follower may lag. Without a leader the local state is used as is.
@@ -58,7 +59,7 @@ async fn catch_up(store: &dyn StoreHandle) -> Revision {
 pub fn run(
     store: Arc<dyn StoreHandle>,
     here: ThisNode,
-    (mut addresses, mut families): NodeNetwork,
+    (mut addresses, mut families, mut api_failover): NodeNetwork,
     dataplane: SharedDataplane,
     progress: Arc<DrainProgress>,
 ) -> BoxFuture<'static, ()> {
@@ -96,6 +97,9 @@ pub fn run(
                 }
                 Ok(()) = families.changed() => {
                     service_index.update_local_node(|here| here.set_ranges(&families.borrow_and_update()));
+                }
+                Ok(()) = api_failover.changed() => {
+                    service_index.update_local_node(|here| here.api_failover.clone_from(&api_failover.borrow_and_update()));
                 }
                 revision = &mut caught_up, if first.is_none() => first = Some(revision),
                 () = tokio::time::sleep(RETRY), if due => {}

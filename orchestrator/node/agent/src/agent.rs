@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -97,6 +98,8 @@ impl Agent {
         let pods = Pods::start(Arc::clone(&host));
         host.devices.serve(&host.config.kubelet_dir, Arc::downgrade(&pods));
         podium_tasks::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+        podium_tasks::ThreadPool::Health
+            .spawn(crate::memory_eviction::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
         let stats_collector = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
@@ -184,7 +187,7 @@ impl Agent {
     pub async fn node_facts(&self) -> NodeFacts {
         let host = &self.host;
         let images = host.env.images.list().await;
-        let mut facts = node::facts(&host.capacity, &host.config, images, host.has_disk_pressure());
+        let mut facts = node::facts(&host.capacity, &host.config, images, self.pressure());
         host.devices.advertise(&mut facts);
         facts
     }
@@ -194,10 +197,14 @@ impl Agent {
         self.host.devices.capacity_changed.notified().await;
     }
 
-    /// Whether the node has disk pressure. Costs one system call, unlike the full [`Agent::node_facts`].
+    /// The resources that are low. Costs a few system calls, unlike the full [`Agent::node_facts`].
     #[must_use]
-    pub fn disk_is_short(&self) -> bool {
-        self.host.has_disk_pressure()
+    pub fn pressure(&self) -> node::NodePressure {
+        node::NodePressure {
+            memory: self.host.has_memory_pressure.load(Ordering::Relaxed),
+            disk: self.host.has_disk_pressure(),
+            pids: node::has_pid_pressure() == Some(true),
+        }
     }
 
     /// Updates the node's addresses: at most one per IP family, the primary first.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use podium_limits::sizing;
 use podium_pod_lifecycle::WITHDRAW_LIMIT;
 
 /// Node resources reserved for the system (the kubelet's `systemReserved`).
@@ -11,14 +12,13 @@ use podium_pod_lifecycle::WITHDRAW_LIMIT;
 pub struct Reserved {
     /// CPU in millicores.
     pub cpu_milli: u64,
-    /// Memory, in bytes.
+    /// Memory, in bytes, including the eviction threshold.
     pub memory_bytes: u64,
 }
 
 impl Default for Reserved {
-    /// Reserves the system's idle usage from `docs/reference/benchmarks.md`, plus headroom for page tables and bursts.
     fn default() -> Self {
-        Self { cpu_milli: 100, memory_bytes: 96 << 20 }
+        Self { cpu_milli: 100, memory_bytes: sizing::RESERVED_BYTES.get() as u64 }
     }
 }
 
@@ -55,6 +55,8 @@ pub struct AgentConfig {
     pub reserved: Reserved,
     /// Maximum number of pods on this node.
     pub pods_max: u32,
+    /// Maximum number of processes and threads in one pod. `None` selects the default.
+    pub pod_pids_max: Option<u64>,
     /// Maximum concurrent container and sandbox starts. Starts are CPU- and disk-bound, so more concurrency only slows each one.
     pub max_concurrent_starts: usize,
     /// Maximum concurrent image pulls.
@@ -86,9 +88,10 @@ impl AgentConfig {
             cluster_domain: "cluster.local".to_owned(),
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             reserved: Reserved::default(),
-            pods_max: 110,
-            max_concurrent_starts: 8,
-            max_concurrent_pulls: 4,
+            pods_max: sizing::PODS.get() as u32,
+            pod_pids_max: None,
+            max_concurrent_starts: sizing::CONTAINER_STARTS.get(),
+            max_concurrent_pulls: sizing::IMAGE_PULLS.get(),
             drain_timeout: WITHDRAW_LIMIT,
         }
     }

@@ -125,7 +125,7 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
     } = from;
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let paths = InstancePaths::of(config, uid, instance);
-    let args = env::command_line(container, &image.entrypoint, &image.cmd, &environment);
+    let args = env::command_line(container, &image.entrypoint, &image.cmd, &environment)?;
     if args.is_empty() {
         return Err("no command specified".to_owned());
     }
@@ -488,7 +488,7 @@ mod tests {
     #[test]
     fn sub_path_expr_expands_variables() {
         let mut environment = Environment::default();
-        environment.set("POD_NAME", "web-0".to_owned());
+        environment.set("POD_NAME", "web-0".to_owned()).unwrap();
         let volume =
             PublishedVolume { path: PathBuf::from("/vol/v"), ..PublishedVolume::default() };
         let volumes = BTreeMap::from([("v".to_owned(), volume)]);
@@ -500,7 +500,7 @@ mod tests {
         assert_eq!(part("$(POD_NAME)/logs"), "web-0/logs");
         assert_eq!(part("$$(POD_NAME)"), "$(POD_NAME)");
         let unknown = environment.expand_all("$(POD_NAME)/$(TENANT)");
-        assert_eq!(unknown, Err("missing value for TENANT".to_owned()));
+        assert_eq!(unknown.unwrap_err().to_string(), "missing value for TENANT");
     }
 
     #[test]

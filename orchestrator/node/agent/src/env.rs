@@ -3,88 +3,21 @@
 //! Later sources override earlier ones: the image, the namespace's Services, `envFrom`, then `env`. `$(NAME)` in `env` values, the command
 //! and the arguments expands to the variables defined so far. An unknown name is left unchanged, and `$$` is a literal dollar sign.
 
+mod sources;
+mod variables;
+
 use podium_types::k8s::api::core::v1::{Container, EnvFromSource, EnvVar, EnvVarSource, Pod};
 
 use crate::downward_api::{self, FieldInputs};
 use crate::interface::{ObjectReader, ServiceAddress};
 use crate::pod::spec;
-
-/// Ordered environment variables with unique names.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Environment(Vec<(String, String)>);
-
-impl Environment {
-    /// Sets a variable. An existing variable keeps its position.
-    pub(crate) fn set(&mut self, name: &str, value: String) {
-        match self.0.iter_mut().find(|(known, _)| known == name) {
-            Some((_, known)) => *known = value,
-            None => self.0.push((name.to_owned(), value)),
-        }
-    }
-
-    /// The value of a variable.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
-    }
-
-    /// All variables in order.
-    pub(crate) fn into_pairs(self) -> Vec<(String, String)> {
-        self.0
-    }
-
-    /// Replaces each `$(NAME)` with that variable's value.
-    pub(crate) fn expand(&self, text: &str) -> String {
-        self.expand_with(text, |_| {})
-    }
-
-    /// Expands `$(NAME)` and fails on unset or empty variables, because an empty subPath would expose the entire volume.
-    pub(crate) fn expand_all(&self, text: &str) -> Result<String, String> {
-        let mut missing = Vec::new();
-        let expanded = self.expand_with(text, |name| {
-            if self.get(name).is_none_or(str::is_empty) {
-                missing.push(name.to_owned());
-            }
-        });
-        if missing.is_empty() {
-            Ok(expanded)
-        } else {
-            Err(format!("missing value for {}", missing.join(", ")))
-        }
-    }
-
-    fn expand_with(&self, text: &str, mut named: impl FnMut(&str)) -> String {
-        let mut out = String::with_capacity(text.len());
-        let mut rest = text;
-        while let Some(at) = rest.find('$') {
-            let (before, tail) = rest.split_at(at);
-            out.push_str(before);
-            let tail = tail.get(1..).unwrap_or_default();
-            if let Some(after) = tail.strip_prefix('$') {
-                out.push('$');
-                rest = after;
-            } else if let Some((name, after)) =
-                tail.strip_prefix('(').and_then(|tail| tail.split_once(')'))
-            {
-                named(name);
-                match self.get(name) {
-                    Some(value) => out.push_str(value),
-                    None => out.push_str(&format!("$({name})")),
-                }
-                rest = after;
-            } else {
-                out.push('$');
-                rest = tail;
-            }
-        }
-        out.push_str(rest);
-        out
-    }
-}
+use sources::Sources;
+pub(crate) use variables::{Environment, VariableError};
 
 /// Builds a container's environment.
 ///
 /// # Errors
-/// Returns the status message if a non-optional reference is missing.
+/// Returns the status message if a non-optional reference is missing, or the result is too large.
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
@@ -97,25 +30,26 @@ pub(crate) fn environment(
     // As in containerd, an entry without `=` sets nothing.
     let entries = image.iter().filter_map(|entry| entry.split_once('='));
     for (name, value) in entries.filter(|(name, _)| !name.is_empty()) {
-        environment.set(name, value.to_owned());
+        environment.set(name, value.to_owned())?;
     }
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
     for service in objects.services(namespace) {
         if links || service.name == "kubernetes" {
-            set_service(&mut environment, &service);
+            set_service(&mut environment, &service)?;
         }
     }
+    let mut sources = Sources::new(objects, namespace);
     for source in container.env_from.iter().flatten() {
-        set_from(&mut environment, namespace, source, objects)?;
+        set_from(&mut environment, source, &mut sources)?;
     }
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (_, Some(source)) => value_from(pod, container, variable, source, objects, facts)?,
-            (Some(value), None) => Some(environment.expand(value)),
+            (_, Some(source)) => value_from(pod, container, variable, source, &mut sources, facts)?,
+            (Some(value), None) => Some(environment.expand(value)?),
             (None, None) => Some(String::new()),
         };
         if let Some(value) = value {
-            environment.set(&variable.name, value);
+            environment.set(&variable.name, value)?;
         }
     }
     Ok(environment)
@@ -127,32 +61,32 @@ pub(crate) fn command_line(
     entrypoint: &[String],
     cmd: &[String],
     environment: &Environment,
-) -> Vec<String> {
-    let expand =
-        |list: &[String]| list.iter().map(|text| environment.expand(text)).collect::<Vec<_>>();
+) -> Result<Vec<String>, VariableError> {
+    let expand = |list: &[String]| {
+        list.iter().map(|text| environment.expand(text)).collect::<Result<Vec<_>, _>>()
+    };
     let command = container.command.as_deref().unwrap_or_default();
     let args = container.args.as_deref().unwrap_or_default();
     // `ENTRYPOINT [""]` clears the entrypoint of a base image.
     let entrypoint = if entrypoint == [""] { &[] } else { entrypoint };
-    match (command.is_empty(), args.is_empty()) {
+    Ok(match (command.is_empty(), args.is_empty()) {
         (true, true) => [entrypoint, cmd].concat(),
-        (true, false) => [entrypoint.to_vec(), expand(args)].concat(),
-        (false, _) => [expand(command), expand(args)].concat(),
-    }
+        (true, false) => [entrypoint.to_vec(), expand(args)?].concat(),
+        (false, _) => [expand(command)?, expand(args)?].concat(),
+    })
 }
 
 fn set_from(
     environment: &mut Environment,
-    namespace: &str,
     source: &EnvFromSource,
-    objects: &dyn ObjectReader,
+    sources: &mut Sources<'_>,
 ) -> Result<(), String> {
     let prefix = source.prefix.as_deref().unwrap_or_default();
     if let Some(wanted) = &source.config_map_ref {
-        match objects.config_map(namespace, &wanted.name) {
+        match sources.config_map(&wanted.name) {
             Some(found) => {
                 for (key, value) in found.data.iter().flatten() {
-                    environment.set(&format!("{prefix}{key}"), value.clone());
+                    environment.set(&format!("{prefix}{key}"), value.clone())?;
                 }
             }
             None if wanted.optional == Some(true) => {}
@@ -160,13 +94,13 @@ fn set_from(
         }
     }
     if let Some(wanted) = &source.secret_ref {
-        match objects.secret(namespace, &wanted.name) {
+        match sources.secret(&wanted.name) {
             Some(found) => {
                 for (key, value) in found.data.iter().flatten() {
                     environment.set(
                         &format!("{prefix}{key}"),
                         String::from_utf8_lossy(&value.0).into_owned(),
-                    );
+                    )?;
                 }
             }
             None if wanted.optional == Some(true) => {}
@@ -182,7 +116,7 @@ fn value_from(
     container: &Container,
     variable: &EnvVar,
     source: &EnvVarSource,
-    objects: &dyn ObjectReader,
+    sources: &mut Sources<'_>,
     facts: &FieldInputs,
 ) -> Result<Option<String>, String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
@@ -201,7 +135,7 @@ fn value_from(
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);
-        return match objects.config_map(namespace, &selector.name) {
+        return match sources.config_map(&selector.name) {
             None if optional => Ok(None),
             None => Err(format!("configmap \"{}\" not found", selector.name)),
             Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
@@ -216,7 +150,7 @@ fn value_from(
     }
     if let Some(selector) = &source.secret_key_ref {
         let optional = selector.optional == Some(true);
-        return match objects.secret(namespace, &selector.name) {
+        return match sources.secret(&selector.name) {
             None if optional => Ok(None),
             None => Err(format!("secret \"{}\" not found", selector.name)),
             Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
@@ -233,25 +167,29 @@ fn value_from(
 }
 
 /// Sets the legacy service link variables, which predate cluster DNS.
-fn set_service(environment: &mut Environment, service: &ServiceAddress) {
+fn set_service(
+    environment: &mut Environment,
+    service: &ServiceAddress,
+) -> Result<(), VariableError> {
     let upper = |name: &str| name.to_uppercase().replace('-', "_");
     let (name, host) = (upper(&service.name), &service.cluster_ip);
-    let Some((_, first_protocol, first_port)) = service.ports.first() else { return };
-    environment.set(&format!("{name}_SERVICE_HOST"), host.clone());
-    environment.set(&format!("{name}_SERVICE_PORT"), first_port.to_string());
+    let Some((_, first_protocol, first_port)) = service.ports.first() else { return Ok(()) };
+    environment.set(&format!("{name}_SERVICE_HOST"), host.clone())?;
+    environment.set(&format!("{name}_SERVICE_PORT"), first_port.to_string())?;
     for (port_name, _, port) in service.ports.iter().filter(|(port_name, ..)| !port_name.is_empty())
     {
-        environment.set(&format!("{name}_SERVICE_PORT_{}", upper(port_name)), port.to_string());
+        environment.set(&format!("{name}_SERVICE_PORT_{}", upper(port_name)), port.to_string())?;
     }
     let url = |protocol: &str, port: u16| format!("{}://{host}:{port}", protocol.to_lowercase());
-    environment.set(&format!("{name}_PORT"), url(first_protocol, *first_port));
+    environment.set(&format!("{name}_PORT"), url(first_protocol, *first_port))?;
     for (_, protocol, port) in &service.ports {
         let prefix = format!("{name}_PORT_{port}_{}", protocol.to_uppercase());
-        environment.set(&prefix, url(protocol, *port));
-        environment.set(&format!("{prefix}_PROTO"), protocol.to_lowercase());
-        environment.set(&format!("{prefix}_PORT"), port.to_string());
-        environment.set(&format!("{prefix}_ADDR"), host.clone());
+        environment.set(&prefix, url(protocol, *port))?;
+        environment.set(&format!("{prefix}_PROTO"), protocol.to_lowercase())?;
+        environment.set(&format!("{prefix}_PORT"), port.to_string())?;
+        environment.set(&format!("{prefix}_ADDR"), host.clone())?;
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -358,8 +296,10 @@ mod tests {
         let line = |container: Value| {
             let container = serde_json::from_value(container).expect("a container");
             let mut environment = Environment::default();
-            environment.set("V", "v".to_owned());
-            command_line(&container, &words("entry -e"), &words("cmd $(V)"), &environment).join(" ")
+            environment.set("V", "v".to_owned()).unwrap();
+            command_line(&container, &words("entry -e"), &words("cmd $(V)"), &environment)
+                .unwrap()
+                .join(" ")
         };
         assert_eq!(line(json!({"name": "c"})), "entry -e cmd $(V)");
         assert_eq!(line(json!({"name": "c", "args": ["$(V)", "$$(V)"]})), "entry -e v $(V)");
@@ -377,7 +317,8 @@ mod tests {
                 &[String::new()],
                 &["cmd".to_owned()],
                 &Environment::default(),
-            );
+            )
+            .unwrap();
             assert_eq!(line, [expected]);
         }
     }

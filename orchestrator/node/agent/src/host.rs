@@ -1,5 +1,6 @@
 //! Agent state shared by all pod tasks: configuration, dependencies and concurrency limits.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -61,6 +62,7 @@ pub(crate) struct Host {
     pub(crate) starts: Semaphore,
     pub(crate) pulls: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
+    pub(crate) has_memory_pressure: AtomicBool,
     /// Pod start latency, from first seeing a pod until it runs.
     pub(crate) pod_starts: Mutex<Histogram>,
     origin: Instant,
@@ -90,6 +92,7 @@ impl Host {
             certificates,
             addresses: watch::Sender::new(config.host_addresses.clone()),
             evictions: Mutex::default(),
+            has_memory_pressure: AtomicBool::new(false),
             pod_starts: Mutex::default(),
             origin: Instant::now(),
             capacity,

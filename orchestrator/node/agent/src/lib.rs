@@ -37,6 +37,7 @@ mod http;
 mod huge_pages;
 mod interface;
 mod logs;
+mod memory_eviction;
 mod mounts;
 mod node;
 mod plugin_watcher;

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use podium_limits::{MachineSize, sizing};
 use podium_pod_lifecycle::resources::Resources;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::quantity::Quantity;
@@ -12,14 +13,6 @@ use podium_types::quantity::Quantity;
 use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
 use crate::huge_pages::HugePages;
-
-/// The MemoryPressure threshold of available memory, which leaves the kernel headroom for reclaim. It is the kubelet's default, and is
-/// scaled down on small machines.
-const MEMORY_LOW_BYTES: u64 = 100 << 20;
-
-/// Per-pod PID limit, which stops fork bombs. The kubelet has no default. Kubernetes distributions use this value, and it exceeds the needs
-/// of large Java and database servers.
-const POD_PIDS_MAX: u64 = 4096;
 
 /// The machine's resource capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,15 +85,23 @@ impl Capacity {
     }
 
     /// The limits for all pods combined. 10% of the PIDs are reserved for the system.
-    fn pod_cgroup_limits(&self, config: &AgentConfig) -> PodCgroupLimits {
-        let memory_bytes = self.allocatable_memory_bytes(config);
+    pub(crate) fn pod_cgroup_limits(&self, config: &AgentConfig) -> PodCgroupLimits {
+        // As with the kubelet, eviction starts at allocatable, and the OOM killer only one threshold later.
+        let memory_bytes =
+            self.allocatable_memory_bytes(config).saturating_add(self.eviction_threshold_bytes());
         PodCgroupLimits { memory_bytes, pids: (self.pids / 10).saturating_mul(9) }
     }
 
-    /// The per-pod PID limit. On a small machine it is half of the limit for all pods, so that one pod cannot starve the others.
-    pub(crate) fn pod_pids(&self) -> Option<u64> {
+    pub(crate) fn eviction_threshold_bytes(&self) -> u64 {
+        let machine =
+            MachineSize { memory_bytes: self.memory_bytes as usize, cpus: self.cpus as usize };
+        sizing::EVICTION_THRESHOLD_BYTES.on(machine) as u64
+    }
+
+    /// The per-pod PID limit. By default it is half of the limit for all pods, so that one pod cannot starve the others.
+    pub(crate) fn pod_pids(&self, config: &AgentConfig) -> Option<u64> {
         let all = (self.pids / 10).saturating_mul(9);
-        (all > 0).then_some(POD_PIDS_MAX.min(all / 2))
+        (all > 0).then_some(config.pod_pids_max.unwrap_or(all / 2))
     }
 
     pub(crate) fn allocatable_cpu_milli(&self, config: &AgentConfig) -> u64 {
@@ -151,7 +152,7 @@ pub(crate) fn facts(
     capacity: &Capacity,
     config: &AgentConfig,
     images: Vec<(Vec<String>, u64)>,
-    has_disk_pressure: bool,
+    pressure: NodePressure,
 ) -> NodeFacts {
     let [all, allocatable] = capacity.lists(config);
     let line = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -165,22 +166,14 @@ pub(crate) fn facts(
         uptime: Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default(),
         architecture: podium_types::HOST_ARCHITECTURE.to_owned(),
         images,
-        pressure: pressure(capacity, has_disk_pressure),
+        pressure,
     }
 }
 
-fn pressure(capacity: &Capacity, has_disk_pressure: bool) -> NodePressure {
-    let low = MEMORY_LOW_BYTES.min(capacity.memory_bytes / 20);
-    let pids = || -> Option<bool> {
-        let load = fs::read_to_string("/proc/loadavg").ok()?;
-        let now: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
-        Some(now.saturating_mul(10) > pids_max()?.saturating_mul(9))
-    };
-    NodePressure {
-        memory: memory_field("MemAvailable:").is_some_and(|available| available < low),
-        disk: has_disk_pressure,
-        pids: pids().unwrap_or(false),
-    }
+pub(crate) fn has_pid_pressure() -> Option<bool> {
+    let load = fs::read_to_string("/proc/loadavg").ok()?;
+    let tasks: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
+    Some(tasks.saturating_mul(10) > pids_max()?.saturating_mul(9))
 }
 
 /// The machine's task limit: the lower of `pid_max` and the memory-based `threads-max`.
@@ -190,7 +183,7 @@ fn pids_max() -> Option<u64> {
     Some(number("/proc/sys/kernel/threads-max").map_or(numbers, |threads| threads.min(numbers)))
 }
 
-fn memory_field(name: &str) -> Option<u64> {
+pub(crate) fn memory_field(name: &str) -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
     let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
@@ -246,9 +239,11 @@ mod tests {
         let pod_cgroup_limits = machine(10_000).pod_cgroup_limits(&config);
         assert_eq!(
             (pod_cgroup_limits.memory_bytes, pod_cgroup_limits.pids),
-            ((1 << 30) - (96 << 20), 9_000)
+            ((1 << 30) - (96 << 20) + (1 << 30) / 20, 9_000)
         );
-        let of_one: Vec<_> = [0, 4_000, 100_000].map(|pids| machine(pids).pod_pids()).into();
-        assert_eq!(of_one, [None, Some(1_800), Some(4_096)]);
+        let of_one: Vec<_> = [0, 4_000, 100_000].map(|pids| machine(pids).pod_pids(&config)).into();
+        assert_eq!(of_one, [None, Some(1_800), Some(45_000)]);
+        let configured = AgentConfig { pod_pids_max: Some(500), ..config };
+        assert_eq!(machine(100_000).pod_pids(&configured), Some(500));
     }
 }

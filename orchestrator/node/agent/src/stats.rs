@@ -27,7 +27,7 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::volume_manager::usage::PodVolumeUsage;
 
-pub(crate) use cgroup::unreclaimable_bytes;
+pub(crate) use cgroup::{unreclaimable_bytes, working_set_bytes};
 
 /// The CPU sampling interval, which is also the shortest window over which a usage rate is computed. It spans 50 CPU quota periods, so a
 /// partial period causes an error of 2%.

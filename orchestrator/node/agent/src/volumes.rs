@@ -8,6 +8,7 @@
 //! secrets, are under the tmpfs runtime directory. Unsupported types are rejected with an error that names the type.
 
 mod atomic_writer;
+mod budget;
 mod config_map;
 mod downward_api;
 mod driver;
@@ -36,6 +37,7 @@ use crate::interface::ObjectReader;
 use crate::remove_dir::{self, RemovalError};
 use crate::tokens::Tokens;
 
+use budget::FileBudget;
 use driver::{Driver, Request};
 use local::LocalVolume;
 use record::VolumeRecords;
@@ -54,6 +56,12 @@ pub(crate) enum VolumeError {
     /// The volume spec is invalid.
     #[error("{0}")]
     Invalid(String),
+    #[error(
+        "the pod's Secret and projected volumes exceed its memory limit of {limit_bytes} bytes"
+    )]
+    AboveMemoryLimit { limit_bytes: u64 },
+    #[error("the files are too large: {0}")]
+    TooLarge(#[from] podium_limits::LimitReached),
     /// A file system operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
@@ -139,8 +147,9 @@ impl Volumes {
         let names = wanted.iter().map(|(volume, driver)| (volume.name.as_str(), driver.name()));
         records.add(names).map_err(|error| error.to_string())?;
         let mut published = PublishedVolumes::new();
+        let budget = FileBudget::new(pod);
         for (volume, driver) in wanted {
-            let request = Request { pod, volume, facts };
+            let request = Request { pod, volume, facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let shown = driver
@@ -161,8 +170,9 @@ impl Volumes {
     ) -> Result<(), VolumeError> {
         let mut records = VolumeRecords::open(&dirs.pod);
         let mut result = Ok(());
-        for volume in volumes_of(pod) {
-            let request = Request { pod, volume, facts };
+        let budget = FileBudget::new(pod);
+        for volume in volumes_of(pod).take_while(|_| !budget.is_exhausted()) {
+            let request = Request { pod, volume, facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let refreshed = self

@@ -1,6 +1,8 @@
 //! Node daemon startup: constructs and starts the components in dependency order.
 
+mod api_failover;
 mod backup;
+mod capacity;
 mod cidrs;
 mod console_status;
 mod crash_log;
@@ -291,7 +293,7 @@ impl NodeContext {
         podium_tasks::spawn(service_proxy::run(
             Arc::clone(&handle),
             ThisNode::new(self.name.clone(), API_PORT),
-            (self.machine.addresses.clone(), self.families.clone()),
+            (self.machine.addresses.clone(), self.families.clone(), self.start_api_failover()),
             Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
@@ -455,7 +457,7 @@ impl NodeContext {
             ready: registered.subscribe(),
             cut_off: self.cut_off.clone(),
         };
-        podium_tasks::spawn(heart.run());
+        podium_tasks::ThreadPool::Raft.spawn(heart.run());
         podium_tasks::spawn(large_cluster::follow(
             Arc::downgrade(&self.cluster.peers),
             self.directory.clone(),
@@ -482,6 +484,7 @@ impl NodeContext {
             addresses,
             vec![IpAddr::V4(self.ranges.dns)],
         );
+        capacity::apply(&mut config, &self.config, self.voter.is_some());
         config.drain_timeout = config.drain_timeout.saturating_mul(self.config.timings.factor);
         let file = PathBuf::from(STATE).join("network").join("addresses.json");
         std::fs::create_dir_all(Path::new(STATE).join("network"))?;

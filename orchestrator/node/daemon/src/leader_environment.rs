@@ -13,6 +13,7 @@ use podium_controllers::driver::{Backlog, Driver, Input};
 use podium_controllers::node_health::NodeHealth;
 use podium_leader::{LeaderEnv, SchedulingAttempts};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
+use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricResult};
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::panic_containment::contain_future;
@@ -57,7 +58,9 @@ impl LeaderEnv for NodeLeaderEnv {
     fn prepare(&self, driver: Driver, now: Now) -> Driver {
         let health =
             NodeHealth::new(self.heartbeats.timings(), self.heartbeats.name(), now.monotonic);
-        driver.with_health_monitor(health, now)
+        let nodes = driver.world().all::<Node>().map(|(key, _)| key.name.clone());
+        let late = nodes.filter(|name| !self.heartbeats.has_ever_heard(name)).collect();
+        driver.with_health_monitor(health.with_late_nodes(late), now)
     }
 
     fn inputs(&self) -> BoxStream<'static, Input> {

@@ -48,11 +48,6 @@ const _: () = assert!(
     "a release build must not support bug injection"
 );
 
-/// Number of async worker threads. Two keep a slow peer from delaying a probe; more would only cost memory on small machines.
-const WORKERS: usize = 2;
-/// Maximum number of threads for blocking work: unpacking, netlink and file reads. Each thread costs a stack.
-const BLOCKING_THREADS_MAX: usize = 16;
-
 /// The daemon's mode of operation.
 #[derive(Clone, Copy, Debug)]
 pub enum Mode {
@@ -65,24 +60,7 @@ pub enum Mode {
 /// Runs the daemon until the machine shuts down or the process must restart.
 pub fn run(mode: Mode) -> ExitCode {
     logging::start();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKERS)
-        .global_queue_interval(podium_uplink::large_cluster::GLOBAL_QUEUE_INTERVAL)
-        .max_blocking_threads(BLOCKING_THREADS_MAX)
-        .enable_all()
-        .build();
-    let ended = runtime.map_err(anyhow::Error::from).and_then(|runtime| {
-        podium_init::heap::start_trimming()?;
-        runtime.spawn(azure::run());
-        let ended = match mode {
-            Mode::Maintenance => runtime.block_on(maintenance::run()),
-            Mode::Node => runtime.block_on(compose::run()),
-        };
-        // Dropping the runtime would wait for blocking tasks. All durable state is already on disk.
-        runtime.shutdown_background();
-        ended
-    });
-    let code = match ended {
+    let code = match start(mode) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -91,4 +69,16 @@ pub fn run(mode: Mode) -> ExitCode {
     };
     stderr::flush();
     code
+}
+
+fn start(mode: Mode) -> anyhow::Result<()> {
+    podium_limits::MachineSize::detect()?;
+    podium_tasks::start_thread_pools(podium_uplink::large_cluster::GLOBAL_QUEUE_INTERVAL)?;
+    podium_init::heap::start_trimming()?;
+    podium_tasks::spawn(azure::run());
+    let runtime = podium_tasks::ThreadPool::General.handle();
+    match mode {
+        Mode::Maintenance => runtime.block_on(maintenance::run()),
+        Mode::Node => runtime.block_on(compose::run()),
+    }
 }

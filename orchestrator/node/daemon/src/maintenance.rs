@@ -189,7 +189,10 @@ type Sender = Option<Fingerprint>;
 
 async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
     // Only one session at a time may make changes.
-    let (pool, session_lock) = (UnauthenticatedPool::new(SESSIONS), Arc::new(Mutex::new(None)));
+    let (pool, session_lock) = (
+        UnauthenticatedPool::with_size(&podium_limits::sizing::PEER_UNKNOWN_HANDSHAKES, SESSIONS),
+        Arc::new(Mutex::new(None)),
+    );
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
         let (closer, closed) = oneshot::channel::<()>();

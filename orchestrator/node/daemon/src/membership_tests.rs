@@ -555,3 +555,36 @@ fn worker_is_promoted_and_removed_voter_continues_as_worker() {
     let joined = node.cluster.joined.as_ref().expect("it is a worker");
     assert_eq!((joined.voters.len(), node.pods), (3, pods));
 }
+
+/// The thread pools belong to the process, so this test needs one of its own, which nextest provides.
+#[test]
+fn raft_works_while_every_general_worker_is_blocked() {
+    podium_tasks::start_thread_pools(2).unwrap();
+    let mut cluster = TestCluster::new(3, 40);
+    cluster.on(&[0, 1, 2], &all_good());
+    cluster.create_bootstrap_objects();
+    let general = (0..podium_limits::sizing::WORKER_THREADS.get())
+        .map(|_| podium_tasks::ThreadPool::General.handle());
+    let workers: Vec<_> =
+        general.chain((0..3).map(|at| cluster.runtime(at).handle().clone())).collect();
+    let barrier = Arc::new(std::sync::Barrier::new(workers.len() + 1));
+    for worker in workers {
+        let barrier = Arc::clone(&barrier);
+        worker.spawn(async move {
+            barrier.wait();
+            barrier.wait();
+        });
+    }
+    barrier.wait();
+    let commit_through_each_voter = async {
+        for at in 0..3 {
+            while cluster.node(at).pipeline.barrier().await.is_err() {
+                tokio::task::yield_now().await;
+            }
+        }
+    };
+    let result = runtime()
+        .block_on(async { tokio::time::timeout(DEADLINE, commit_through_each_voter).await });
+    barrier.wait();
+    result.unwrap();
+}

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use podium_agent::{BoxFuture, EventSink, PodRef, SinkError, StatusSink};
 use podium_api::client::{ApiError, SharedClient};
 use podium_api::host_traits::Clock;
+use podium_limits::sizing;
 use podium_node_common::events::record;
 use podium_pod_lifecycle::{LifecycleEvent, merge_status};
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
@@ -14,8 +15,6 @@ use tokio::sync::mpsc;
 
 /// Maximum attempts to merge and write a status on conflict.
 const ATTEMPTS: usize = 5;
-/// Event queue size. Events beyond it are dropped.
-const EVENTS_WAITING_MAX: usize = 1024;
 
 /// Writes pods' statuses.
 pub(crate) struct StatusWriter {
@@ -123,7 +122,7 @@ pub(crate) struct EventWriter {
 impl EventWriter {
     /// Starts the background task that writes the Events.
     pub(crate) fn start(client: SharedClient, clock: Arc<dyn Clock>) -> Self {
-        let (queue, mut waiting) = mpsc::channel(EVENTS_WAITING_MAX);
+        let (queue, mut waiting) = mpsc::channel(sizing::QUEUED_EVENTS.get());
         podium_tasks::spawn(async move {
             while let Some(notice) = waiting.recv().await {
                 record(&client, &*clock, &notice).await;
@@ -151,7 +150,8 @@ impl EventSink for EventWriter {
             component: "kubelet",
         };
         if self.queue.try_send(notice).is_err() {
-            tracing::warn!(%pod, reason = %occurrence.reason, "the Event queue is full; dropping an Event");
+            let limit = sizing::QUEUED_EVENTS.report();
+            tracing::warn!(%pod, reason = %occurrence.reason, "dropping an Event: {limit}");
         }
     }
 }

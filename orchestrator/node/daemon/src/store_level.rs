@@ -6,14 +6,12 @@ use std::sync::Arc;
 use podium_control_plane::RaftStore;
 use podium_store::{FeatureLevel, StoreHandle as _};
 use podium_types::kind::resources;
+use podium_types::kinds::podium::machine::STORE_LEVEL;
 use podium_types::{ObjectKey, object};
 use podium_upgrade::SlotInventory;
 use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
-
-/// The Machine annotation with which an administrator gives up the rollback in exchange for a level.
-const ANNOTATION: &str = "podium.dev/store-level";
 
 pub(crate) async fn run(
     name: String,
@@ -36,11 +34,11 @@ pub(crate) async fn run(
 
 fn read_request(machine: &[u8]) -> Option<u32> {
     let machine: Value = serde_json::from_slice(machine).ok()?;
-    let text = object::annotation(&machine, ANNOTATION)?;
+    let text = object::annotation(&machine, STORE_LEVEL)?;
     let level = text.trim().parse();
     level
         .inspect_err(|_| {
-            tracing::warn!(text, "ignoring the annotation {ANNOTATION}, which is not a number");
+            tracing::warn!(text, "ignoring the annotation {STORE_LEVEL}, which is not a number");
         })
         .ok()
 }

@@ -7,6 +7,7 @@
 //!  I/O counters and store errors ─────► failing_disk     DiskFailing
 //!  PCI bus ───────────────────────────► missing_drivers  DriverMissing
 //!  DNS server and PID 1 ──────────────► dns_and_init     NameserversSilent, ConfigRefused
+//!  counters of capacity limits ───────► reached_limits   LimitReached
 //! ```
 //!
 //! Each active problem is a Node condition (`podium_node::registration`), and is logged on the console when it starts and ends. Its message
@@ -19,6 +20,7 @@ pub mod failing_disk;
 mod missing_drivers;
 mod path_mtu;
 mod peer_probes;
+mod reached_limits;
 mod slow_disk;
 
 use std::path::{Path, PathBuf};
@@ -26,7 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use podium_agent::Agent;
+use podium_agent::{Agent, NodePressure};
 use podium_control_plane::RaftStore;
 use podium_init::protocol::ConfigStatus;
 use tokio::sync::watch;
@@ -66,14 +68,14 @@ pub struct ProblemDetector {
     pub dns: Arc<podium_dns::DnsStats>,
     /// The config status from PID 1.
     pub config: watch::Receiver<ConfigStatus>,
-    /// Source of the disk pressure state.
+    /// Source of the pressure conditions.
     pub agent: Agent,
     /// The local store replica, if any.
     pub store: Option<Arc<RaftStore>>,
 }
 
 impl ProblemDetector {
-    /// Runs the checks forever. Also notifies `found` when disk pressure changes, to trigger a Node status update.
+    /// Runs the checks forever. Also notifies `found` when a pressure condition changes, to trigger a Node status update.
     pub fn run(mut self, found: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut ticks = interval(CHECK_INTERVAL.saturating_mul(self.factor));
@@ -85,7 +87,8 @@ impl ProblemDetector {
             let (mut drivers, mut names) = (Debounced::default(), Debounced::default());
             let mut disk_failure =
                 DiskFailureState::open(failing_disk::STATE_FILE.into(), Instant::now());
-            let mut was_full = false;
+            let mut limits = reached_limits::ReachedLimits::default();
+            let mut last_pressure = NodePressure::default();
             loop {
                 ticks.tick().await;
                 self.neighbours.probe().await;
@@ -101,11 +104,12 @@ impl ProblemDetector {
                     names.observe_confirmed(dns_and_init::nameservers(&self.dns.upstreams())),
                     drivers.observe(missing_drivers::to_problem(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
+                    limits.check(Instant::now()),
                 ];
                 let now: Vec<NodeProblem> = all.into_iter().flatten().collect();
-                let full = self.agent.disk_is_short();
-                let stirs = std::mem::replace(&mut was_full, full) != full;
-                if stirs || *found.borrow() != now {
+                let pressure = self.agent.pressure();
+                let has_changed = std::mem::replace(&mut last_pressure, pressure) != pressure;
+                if has_changed || *found.borrow() != now {
                     let before = found.send_replace(now.clone());
                     log_transitions(&before, &now);
                 }

@@ -7,6 +7,8 @@
 //! Measurement (`podium-agent`) and image garbage collection, which starts earlier, are separate. Follows kubelet 1.37's eviction manager
 //! for `nodefs.available` and `nodefs.inodesFree`, including its defaults, messages and grace period.
 
+pub mod memory;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -84,6 +84,13 @@ impl MetricsEndpoints {
         );
         exposition.count(&[], (self.programmed)());
         podium_node_network::network_policy_enforcement::drops::write(exposition);
+        exposition.counter(
+            "podium_limit_reached_total",
+            "Times that a capacity limit refused work or closed a connection.",
+        );
+        for limit in podium_limits::sizing::ALL {
+            exposition.count(&[("limit", limit.name)], limit.times_reached());
+        }
         self.exporter.write(exposition);
         podium_api::panics::write_metrics(exposition);
         process::write(exposition);

@@ -46,6 +46,7 @@ fn main() -> anyhow::Result<()> {
     let folder = PathBuf::from(arguments.next().unwrap_or_else(|| ".podium/hollow".to_owned()));
     std::fs::create_dir_all(&folder)?;
     let files = tempfile::tempdir_in(&folder)?;
+    podium_limits::MachineSize::detect()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let plane =
         runtime.block_on(ControlPlane::open(files.path(), MEMBER, 1, Arc::new(NoTransport)))?;

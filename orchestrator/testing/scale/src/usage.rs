@@ -84,6 +84,7 @@ pub fn resident_mib(process: u32) -> anyhow::Result<[u64; 2]> {
 
 /// Creates a runtime whose threads are attributed to `part`.
 pub fn runtime(part: &str, threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
+    podium_limits::MachineSize::detect()?;
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.global_queue_interval(podium_uplink::large_cluster::GLOBAL_QUEUE_INTERVAL);
     builder.worker_threads(threads).thread_name(part).enable_all().build()

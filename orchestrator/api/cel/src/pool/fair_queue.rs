@@ -9,11 +9,10 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use podium_limits::sizing;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Maximum number of concurrent CEL workers. Each is a process that uses memory and may occupy a CPU.
-const SLOTS: usize = 4;
 const SUSPECTED_FOR: Duration = Duration::from_secs(600);
 /// Maximum number of tracked suspects (expressions that killed a worker). Also the number of queues at which empty queues are pruned.
 const TRACKED_MAX: usize = 1024;
@@ -68,14 +67,15 @@ impl FairQueue {
     }
 
     pub(super) async fn take(&self, party: FlowKey) -> WorkerPermit {
-        let mut permits = Vec::from_iter(self.acquire(QueueKey::Party(party), 1).await);
+        let slots = sizing::CEL_EVALUATORS.get();
+        let mut permits = Vec::from_iter(self.acquire(QueueKey::Party(party), slots / 4).await);
         let since = self.state().suspects.get(&party).copied();
-        // A suspect leaves both slots of its expressions to other namespaces.
+        // A suspect leaves all slots of its expressions to other namespaces.
         permits.extend(match since.filter(|since| since.elapsed() < SUSPECTED_FOR) {
             Some(_) => self.acquire(QueueKey::Suspects, 1).await,
-            None => self.acquire(QueueKey::Expressions(party.expressions), 2).await,
+            None => self.acquire(QueueKey::Expressions(party.expressions), slots / 2).await,
         });
-        permits.extend(self.acquire(QueueKey::All, SLOTS).await);
+        permits.extend(self.acquire(QueueKey::All, slots).await);
         WorkerPermit { turns: self.clone(), party, _permits: permits }
     }
 

@@ -18,6 +18,7 @@ fn node_problem_conditions_have_remedies() {
         ("MTUTooLarge", Reason::MTUTooLarge, "mtu"),
         ("NameserversSilent", Reason::NameserversSilent, "machine.network.nameservers"),
         ("DriverMissing", Reason::DriverMissing, "--module"),
+        ("LimitReached", Reason::LimitReached, "give n2 more memory"),
         ("ConfigRefused", Reason::ConfigRefused, "podium machine apply n2"),
     ] {
         let mut world = Fixture::new(0);

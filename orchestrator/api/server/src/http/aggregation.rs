@@ -69,7 +69,7 @@ pub struct Aggregator {
     catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
     /// Per-namespace limit on concurrent autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
-    metric_queries: KeyedSemaphore<8>,
+    metric_queries: KeyedSemaphore,
 }
 
 impl Aggregator {
@@ -82,7 +82,7 @@ impl Aggregator {
             registrations: DecodeCache::default(),
             catalogues: Mutex::default(),
             connections: proxy::Connections::new(),
-            metric_queries: KeyedSemaphore::default(),
+            metric_queries: KeyedSemaphore::new(8),
         })
     }
 

@@ -189,6 +189,7 @@ impl Classification {
         };
         seat.leave();
         counts.refused(level, reason);
+        podium_limits::sizing::API_SEATS.report();
         let message = format!(
             "Too many requests, please try again later: the priority level {level:?} {why}"
         );

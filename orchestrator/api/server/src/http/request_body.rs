@@ -39,8 +39,8 @@ impl Server {
         };
         let late = || Err(Status::timeout("timed out reading the request body"));
         let received = received.unwrap_or_else(|_| late()).and_then(|body| {
-            let reserved = context.memory.grow(self.stored_object_cost(target, &body));
-            if reserved { Ok(body) } else { Err(Status::busy()) }
+            context.memory.require(self.stored_object_cost(target, &body))?;
+            Ok(body)
         });
         match &received {
             Ok(bytes) => {
@@ -85,16 +85,15 @@ pub(super) async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Resu
             return Err(Status::too_large(BODY_BYTES));
         }
         // Charge for received bytes, not the declared length, which is free to claim.
-        if !memory.grow(data.len() * BODY_WEIGHT) {
-            return Err(Status::busy());
-        }
+        memory.require(data.len() * BODY_WEIGHT)?;
         whole.extend_from_slice(&data);
     }
     let structure = decoded_size::of_json(&whole);
     if structure > decoded_size::BYTES_MAX {
         return Err(Status::bad_request("the body of the request has too many parts"));
     }
-    if memory.grow(structure) { Ok(whole.freeze()) } else { Err(Status::busy()) }
+    memory.require(structure)?;
+    Ok(whole.freeze())
 }
 
 /// Drains and discards the rest of a body, with a timeout.

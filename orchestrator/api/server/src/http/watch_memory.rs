@@ -98,8 +98,14 @@ mod tests {
 
     #[tokio::test]
     async fn idle_watch_charges_its_client_only_for_unsent_events() {
-        let client = Quota::new(QuotaLimits { all: 1000, each: 1000 });
-        let watches = Quota::new(QuotaLimits { all: WATCH_BYTES, each: WATCH_BYTES });
+        let client = Quota::with_size(
+            &podium_limits::sizing::API_WATCH_BYTES,
+            QuotaLimits { all: 1000, each: 1000 },
+        );
+        let watches = Quota::with_size(
+            &podium_limits::sizing::API_WATCH_BYTES,
+            QuotaLimits { all: WATCH_BYTES, each: WATCH_BYTES },
+        );
         let [first, second] = [(); 2].map(|()| {
             let mut quiet =
                 WatchMemory::new(&client.take(String::new(), 400).expect("room"), &watches, 0);

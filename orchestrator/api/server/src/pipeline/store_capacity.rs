@@ -14,7 +14,7 @@ use podium_store::View;
 use podium_types::GroupResource;
 use podium_types::kind::resources;
 
-use crate::authentication::User;
+use crate::authentication::{MASTERS, User};
 use crate::status::{Status, mebibytes};
 
 /// Growth of an object that is allowed even above the storage quota, so that scaling or removing a finalizer still works.
@@ -36,7 +36,8 @@ pub(super) fn limit(
     resource: &GroupResource,
     growth: Growth,
 ) -> Option<u64> {
-    let reserve = quota.saturating_add(quota / 4);
+    // The reserve has four parts. The more directly a user controls the size of a write, the fewer of them it may use.
+    let with_reserve = |parts: u64| Some(quota.saturating_add((quota / 16).saturating_mul(parts)));
     let is_own = user.is_cluster();
     // Controllers create these on behalf of users.
     let is_wanted = [
@@ -44,8 +45,12 @@ pub(super) fn limit(
         resources::REPLICA_SETS,
         resources::CONTROLLER_REVISIONS,
         resources::JOBS,
+        resources::PERSISTENT_VOLUME_CLAIMS,
+        resources::RESOURCE_CLAIMS,
     ]
     .contains(resource);
+    let reports_health =
+        [resources::PODS, resources::NODES, resources::MACHINES].contains(resource);
     match growth {
         _ if *resource == resources::EVENTS => Some((quota / 4).saturating_mul(3)),
         // Nodes create these, and a flood from one must not block other writes.
@@ -53,8 +58,13 @@ pub(super) fn limit(
             Some((quota / 8).saturating_mul(7))
         }
         _ if *resource == resources::LEASES && is_own => None,
-        Growth::By(bytes) if is_own || bytes <= SMALL_BYTES => Some(reserve),
-        Growth::New if is_own && !is_wanted => Some(reserve),
+        Growth::New if is_wanted => Some(quota),
+        Growth::By(..=SMALL_BYTES) if is_own => with_reserve(4),
+        Growth::By(..=SMALL_BYTES) if user.is_in(MASTERS) => with_reserve(3),
+        _ if is_own && reports_health => with_reserve(3),
+        _ if is_own && !is_wanted => with_reserve(2),
+        Growth::By(0) => with_reserve(2),
+        Growth::By(bytes) if is_own || bytes <= SMALL_BYTES => with_reserve(1),
         Growth::New | Growth::By(_) => Some(quota),
     }
 }
@@ -108,6 +118,7 @@ impl CapacityAlarm {
 
     /// Builds the error for a write that exceeds its limit.
     pub(super) fn reject(&self, view: &View, quota: u64, limit: u64) -> Status {
+        podium_limits::sizing::STORE_BYTES.report();
         let largest = self.settle(view, quota, limit >= quota);
         Status::store_full(view.bytes() as u64, limit, &largest)
     }
@@ -166,16 +177,22 @@ mod tests {
     #[test]
     fn updates_by_cluster_components_may_exceed_the_storage_quota() {
         let (admin, controller) = (User::admin(), User::system("controller:replicaset"));
-        let node = User::node("n1", None);
+        let (node, team) = (User::node("n1", None), User::authenticated("team", []));
         for (user, resource, growth, expected) in [
             (&admin, resources::CONFIG_MAPS, Growth::New, Some(400)),
             (&node, resources::POD_CERTIFICATE_REQUESTS, Growth::New, Some(350)),
             (&admin, resources::CONFIG_MAPS, Growth::By(10_000), Some(400)),
-            (&admin, resources::DEPLOYMENTS, Growth::By(1), Some(500)),
+            (&admin, resources::DEPLOYMENTS, Growth::By(1), Some(475)),
+            (&team, resources::SERVICE_ACCOUNTS, Growth::By(200), Some(425)),
+            (&team, resources::LEASES, Growth::By(0), Some(450)),
+            (&controller, resources::PERSISTENT_VOLUME_CLAIMS, Growth::New, Some(400)),
+            (&controller, resources::RESOURCE_CLAIMS, Growth::New, Some(400)),
+            (&controller, resources::REPLICA_SETS, Growth::By(10_000), Some(425)),
+            (&node, resources::PODS, Growth::By(200), Some(500)),
             (&controller, resources::PODS, Growth::New, Some(400)),
-            (&controller, resources::PODS, Growth::By(10_000), Some(500)),
-            (&controller, resources::ENDPOINT_SLICES, Growth::New, Some(500)),
-            (&node, resources::PODS, Growth::By(10_000), Some(500)),
+            (&controller, resources::PODS, Growth::By(10_000), Some(475)),
+            (&controller, resources::ENDPOINT_SLICES, Growth::New, Some(450)),
+            (&node, resources::PODS, Growth::By(10_000), Some(475)),
             (&node, resources::EVENTS, Growth::New, Some(300)),
             (&admin, resources::EVENTS, Growth::By(1), Some(300)),
             (&controller, resources::LEASES, Growth::By(1), None),

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use podium_limits::{MachineSize, sizing};
 use podium_store::View;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object, quantity};
@@ -11,13 +12,6 @@ use serde_json::Value;
 
 use super::Pipeline;
 
-/// The smallest default storage quota. It suits a control-plane machine with 512 MiB of memory, of which 430 MiB are free.
-const MIN_BYTES: u64 = 48 << 20;
-/// The largest storage quota, equal to the maximum of `cluster.storeMiB`.
-const MAX_BYTES: u64 = 4096 << 20;
-/// The default storage quota is a machine's memory divided by this number. With history and controller caches, an object uses up to seven
-/// times its stored size, so a full store takes under half of the memory.
-const MEMORY_DIVISOR: u64 = 16;
 /// How long the default quota is cached. Computing it scans all Nodes, which is too slow for each write.
 const CACHE_TIME: Duration = Duration::from_secs(10);
 /// The label that the leader maintains on the Nodes of control-plane machines. A node cannot set it itself.
@@ -39,7 +33,7 @@ impl Pipeline {
         if cached.is_none() {
             *cached = default_quota(&self.store.local()).map(|bytes| (bytes, now));
         }
-        cached.map_or(MIN_BYTES, |(bytes, _)| bytes)
+        cached.map_or_else(|| size_quota(0), |(bytes, _)| bytes)
     }
 }
 
@@ -48,7 +42,13 @@ fn default_quota(view: &View) -> Option<u64> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     view.range(&prefix).next()?;
     let smallest = view.range(&prefix).filter_map(|node| voter_memory_bytes(&node.value)).min();
-    Some((smallest.unwrap_or_default() / MEMORY_DIVISOR).clamp(MIN_BYTES, MAX_BYTES))
+    Some(size_quota(smallest.unwrap_or_default()))
+}
+
+/// With history and controller caches, an object uses up to seven times its stored size, so a full store takes under half of the memory.
+fn size_quota(memory_bytes: u64) -> u64 {
+    sizing::STORE_BYTES
+        .on(MachineSize { memory_bytes: memory_bytes as usize, ..MachineSize::SMALLEST }) as u64
 }
 
 fn voter_memory_bytes(stored: &[u8]) -> Option<u64> {

@@ -5,16 +5,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-#[derive(Default)]
-pub(crate) struct KeyedSemaphore<const PLACES: usize>(Mutex<BTreeMap<String, Arc<Semaphore>>>);
+pub(crate) struct KeyedSemaphore {
+    permits: usize,
+    semaphores: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+}
 
-impl<const PLACES: usize> KeyedSemaphore<PLACES> {
+impl KeyedSemaphore {
+    pub(crate) fn new(permits: usize) -> Self {
+        Self { permits, semaphores: Mutex::default() }
+    }
+
     /// Waits for a permit for `name`. Dropping the result releases it.
     pub(crate) async fn acquire(&self, name: &str) -> Option<OwnedSemaphorePermit> {
         let gate = {
-            let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut gates = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
             gates.retain(|_, gate| Arc::strong_count(gate) > 1);
-            let new = || Arc::new(Semaphore::new(PLACES));
+            let new = || Arc::new(Semaphore::new(self.permits));
             Arc::clone(gates.entry(name.to_owned()).or_insert_with(new))
         };
         gate.acquire_owned().await.ok()

@@ -23,6 +23,7 @@ use http::{HeaderValue, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use podium_limits::sizing;
 use podium_store::StoreHandle;
 use podium_tls::{Proxy, Url};
 use podium_types::object::str_at;
@@ -39,10 +40,6 @@ use super::{
 };
 use crate::streams::{Connection, PodStreams};
 
-/// Maximum concurrent calls per server; further calls queue. At 50 ms latency, this allows more calls per second than the store can commit.
-const CALLS_PER_SERVER: usize = 64;
-/// Connections to the pods of one node: half of a machine's per-peer limit, leaving the rest for the store and `kubectl exec`.
-const CONNECTIONS_PER_NODE: usize = 128;
 /// Concurrent dials per node: half of a machine's per-peer handshake limit.
 const DIALS_PER_NODE: usize = 8;
 /// Delay before also dialling the next pod, since the first pod's machine may have failed undetected.
@@ -62,9 +59,9 @@ pub struct HttpsClient {
     proxy: Proxy,
     pool: ConnectionPool,
     answers: ResponseBudget,
-    calls: KeyedSemaphore<CALLS_PER_SERVER>,
-    lines: KeyedSemaphore<CONNECTIONS_PER_NODE>,
-    openings: KeyedSemaphore<DIALS_PER_NODE>,
+    calls: KeyedSemaphore,
+    lines: KeyedSemaphore,
+    openings: KeyedSemaphore,
 }
 
 /// A connection to a verified server.
@@ -90,9 +87,9 @@ impl HttpsClient {
             proxy: Proxy::from_env(),
             pool: ConnectionPool::default(),
             answers: ResponseBudget::default(),
-            calls: KeyedSemaphore::default(),
-            lines: KeyedSemaphore::default(),
-            openings: KeyedSemaphore::default(),
+            calls: KeyedSemaphore::new(sizing::WEBHOOK_CALLS.get()),
+            lines: KeyedSemaphore::new(sizing::WEBHOOK_CONNECTIONS.get()),
+            openings: KeyedSemaphore::new(DIALS_PER_NODE),
         }
     }
 

@@ -177,6 +177,7 @@ async fn client_over_its_memory_limit_gets_retry_after() {
     let (code, headers, text) = server.get(CONFIG_MAPS, &[]).await;
     assert_eq!((code, headers["retry-after"].to_str().ok()), (429, Some("1")));
     assert_eq!(parsed(&text)["reason"], "TooManyRequests");
+    assert!(text.contains("limit api-admin-request-bytes"), "{text}");
     let node = server.pki.identity("system:node:n", &["system:nodes"]);
     let others = server.send(Some(node), request("GET", "/api/v1/namespaces", &[], "")).await;
     assert_eq!(others.expect("an answer").status(), 200, "others have their own");
@@ -195,5 +196,15 @@ async fn small_body_with_huge_decoded_size_is_rejected() {
     assert_eq!(server.call("POST", CONFIG_MAPS, &[], &body.to_string()).await.0, 400);
     let quoted = json!({"metadata": {"name": "text"}, "data": {"a": body.to_string()}});
     server.create(CONFIG_MAPS, &quoted).await;
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_connections_beyond_the_handshake_limit_is_served() {
+    let mut limits = Limits::default();
+    limits.unauthenticated.connections.each = 2;
+    let server = within(limits).await;
+    let replies = futures::future::join_all((0..16).map(|_| server.get("/livez", &[]))).await;
+    assert!(replies.iter().all(|(code, ..)| *code == 200));
     server.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Node heartbeats: each node tracks when it last heard from its peers, and includes that in its own heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Timings;
@@ -24,13 +24,15 @@ pub struct Heartbeat {
 pub struct PeerTracker {
     timings: Timings,
     heard: BTreeMap<String, Duration>,
+    /// Unlike `heard`, this survives a pause.
+    ever_heard: BTreeSet<String>,
     last_beat: Option<Duration>,
 }
 
 impl PeerTracker {
     #[must_use]
     pub fn new(timings: Timings) -> Self {
-        Self { timings, heard: BTreeMap::new(), last_beat: None }
+        Self { timings, heard: BTreeMap::new(), ever_heard: BTreeSet::new(), last_beat: None }
     }
 
     /// Records a peer's heartbeat or heartbeat response.
@@ -39,6 +41,7 @@ impl PeerTracker {
             *last = now;
         } else {
             self.heard.insert(from.to_owned(), now);
+            self.ever_heard.insert(from.to_owned());
         }
     }
 
@@ -61,6 +64,12 @@ impl PeerTracker {
     #[must_use]
     pub fn last(&self, node: &str) -> Option<Duration> {
         self.heard.get(node).copied()
+    }
+
+    /// Whether there has been any contact with a node.
+    #[must_use]
+    pub fn has_ever_heard(&self, node: &str) -> bool {
+        self.ever_heard.contains(node)
     }
 
     /// Counts the given nodes that were heard from recently.

@@ -428,7 +428,7 @@ proptest! {
 fn volume_failover_follows_the_eviction_delay() {
     for (delay, evicted, failed_over) in [(0, 3_500, 6_500), (60_000, 60_000, 63_000)] {
         let mut health = NodeHealth::new(Timings::default(), "n0", ms(0));
-        health.set_eviction_delay(ms(delay));
+        health.set_eviction_delays(super::EvictionDelays::uniform(ms(delay)));
         for name in ["n0", "n1"] {
             health.observe(name, Some(&node(name, "True", false)), ms(0));
         }
@@ -437,10 +437,35 @@ fn volume_failover_follows_the_eviction_delay() {
             let it = health.judgement("n1").expect("a judgement");
             let is_dead = it.life == Liveness::Dead;
             assert_eq!(
-                (is_dead, is_dead && !it.keeps_pods, it.given_up),
+                (is_dead, is_dead && it.evicts.is_some(), it.given_up),
                 (now >= 3_500, now >= evicted, now >= failed_over),
                 "at {now} ms"
             );
         }
+    }
+}
+
+#[test]
+fn late_node_keeps_its_pods_after_a_cold_start() {
+    let late = ["booting", "broken", "failed"];
+    let mut health = NodeHealth::new(Timings::default(), "n0", ms(0))
+        .with_late_nodes(late.map(String::from).into());
+    health.set_eviction_delays(super::EvictionDelays::read(|_| None));
+    for name in ["n0", "n1"].into_iter().chain(late) {
+        health.observe(name, Some(&node(name, "True", late.contains(&name))), ms(0));
+    }
+    for now in (0..310_000).step_by(250) {
+        let beat = |from: &str, hears| super::Heartbeat { from: from.into(), ready: true, hears };
+        health.record_heartbeat(beat("n1", [("failed".into(), ms(now))].into()), ms(now));
+        if now >= 40_000 {
+            health.record_heartbeat(beat("booting", BTreeMap::new()), ms(now));
+        }
+        if now == 50_000 {
+            health.observe("booting", Some(&node("booting", "True", false)), ms(now));
+        }
+        health.look(ms(now));
+        let is_protected = late.map(|name| health.judgement(name).unwrap().evicts.is_none());
+        assert_eq!(is_protected, [now < 50_000, now < 300_000, now < 3_500], "at {now} ms");
+        assert_eq!(health.judgement("broken").unwrap().given_up, now >= 300_000);
     }
 }

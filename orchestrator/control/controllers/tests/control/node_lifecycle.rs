@@ -497,3 +497,26 @@ fn eviction_delay_applies_unless_pod_has_own_toleration() {
     }
     assert_eq!(serving(&cluster), 6);
 }
+
+#[test]
+fn pods_with_state_outlast_a_short_absence() {
+    let mut cluster = led(3);
+    let mut system = objects::namespace("kube-system");
+    system["metadata"]["annotations"] = json!({"podium.dev/node-eviction-defaults": "standard"});
+    cluster.put(system);
+    cluster.put(objects::deployment("web", 3, "image:1"));
+    cluster.settle_for(FIVE);
+    let mut job = objects::job("job");
+    job["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": "n2"});
+    cluster.put(job);
+    let mut bare = tolerating(None);
+    bare["spec"]["tolerations"] = json!([]);
+    cluster.put(bare);
+    cluster.settle_for(FIVE);
+    cluster.silence("n2", true);
+    for (seconds, expected) in [(2, 3), (3, 2), (24, 2), (2, 1), (268, 1), (2, 0)] {
+        cluster.settle_for(Duration::from_secs(seconds));
+        let staying = pods_on(&cluster, "n2").iter().filter(|(_, pod)| pods::active(pod)).count();
+        assert_eq!(staying, expected, "after {seconds} more seconds");
+    }
+}

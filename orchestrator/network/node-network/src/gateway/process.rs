@@ -42,6 +42,24 @@ pub async fn ask(request: &ControlRequest) -> io::Result<String> {
     }
 }
 
+/// Adds the gateway's count of reached limits to that of this process, which reports them. Never returns.
+pub async fn collect_limit_counts() {
+    const POLL_INTERVAL: Duration = Duration::from_secs(10);
+    let mut collected = 0_u64;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // There is no answer while no gateway runs.
+        let Ok(Ok(count)) = ask(&ControlRequest::LimitCount).await.map(|text| text.parse::<u64>())
+        else {
+            continue;
+        };
+        // A restarted gateway counts from zero.
+        podium_limits::sizing::GATEWAY_CONNECTIONS
+            .report_times(count.checked_sub(collected).unwrap_or(count));
+        collected = count;
+    }
+}
+
 /// Supervises the gateway process.
 pub struct Process {
     node: String,

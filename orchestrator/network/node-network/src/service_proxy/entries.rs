@@ -36,6 +36,8 @@ pub struct ThisNode {
     api_port: u16,
     /// AddressPool addresses on which the API is exposed to all clients, also on `api_port`.
     pub(super) api_addresses: BTreeMap<Id, IpAddr>,
+    /// The API servers that local pods use while the node's own cannot serve.
+    pub(super) api_failover: Vec<IpAddr>,
     pod_network_addresses: Vec<IpAddr>,
     /// The cluster's ranges for pods and Services.
     cluster_ranges: Vec<Cidr>,
@@ -61,14 +63,19 @@ impl ThisNode {
             },
             kind: AddressKind::ClusterIp,
             since: None,
-            row: self.api(address.is_ipv6()),
+            row: self.api(&self.pod_network_addresses, address.is_ipv6()),
         };
         self.api_addresses.values().map(claim).collect()
     }
 
-    fn api(&self, ipv6: bool) -> ServiceRow {
-        let own = self.pod_network_addresses.iter().filter(|address| address.is_ipv6() == ipv6);
-        own.map(|address| Endpoint { address: *address, port: self.api_port }).collect()
+    fn api_for_pods(&self, ipv6: bool) -> ServiceRow {
+        let has_failover = self.api_failover.iter().any(|address| address.is_ipv6() == ipv6);
+        self.api(if has_failover { &self.api_failover } else { &self.pod_network_addresses }, ipv6)
+    }
+
+    fn api(&self, addresses: &[IpAddr], ipv6: bool) -> ServiceRow {
+        let of_family = addresses.iter().filter(|address| address.is_ipv6() == ipv6);
+        of_family.map(|address| Endpoint { address: *address, port: self.api_port }).collect()
     }
 }
 
@@ -168,7 +175,7 @@ impl ServiceEntries<'_> {
 
     fn row(&self, all: &[Backend<'_>], policy: Option<&str>, ipv6: bool) -> ServiceRow {
         if self.id.0 == "default" && self.id.1 == "kubernetes" {
-            return self.here.api(ipv6);
+            return self.here.api_for_pods(ipv6);
         }
         let topology = NodeTopology { node: &self.here.name, zone: self.here.zone.as_deref() };
         let chosen = backends::select(all, policy, topology).0.into_iter();
@@ -248,4 +255,20 @@ fn elements_of(claim: &Reservation) -> usize {
     1 + endpoints.len()
         + outside.as_ref().map_or(0, BTreeSet::len)
         + sources.as_ref().map_or(0, BTreeSet::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_use_another_api_server_only_during_failover() {
+        let (own, leader) = (IpAddr::from([10, 244, 0, 1]), IpAddr::from([192, 0, 2, 2]));
+        let mut node =
+            ThisNode { pod_network_addresses: vec![own], ..ThisNode::new("n1".to_owned(), 6443) };
+        let row = |address| ServiceRow::from_iter([Endpoint { address, port: 6443 }]);
+        assert_eq!(node.api_for_pods(false), row(own));
+        node.api_failover = vec![leader];
+        assert_eq!(node.api_for_pods(false), row(leader));
+    }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use podium_limits::{QuotaLimits, UnauthenticatedPool};
+use podium_limits::{UnauthenticatedPool, sizing};
 use podium_uplink::informer::Id;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -18,8 +18,6 @@ use tokio::task::JoinSet;
 
 use super::RETRY;
 
-/// Connection limits. One load balancer may probe many Services at once, but each probe is brief.
-const CONNECTIONS: QuotaLimits = QuotaLimits { all: 256, each: 64 };
 /// Connection timeout. Load balancers time out sooner.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Request size limit. A probe is only a few lines.
@@ -48,7 +46,10 @@ pub(super) struct HealthPorts {
 
 impl HealthPorts {
     pub(super) fn new() -> Self {
-        Self { open: BTreeMap::new(), clients: UnauthenticatedPool::new(CONNECTIONS) }
+        Self {
+            open: BTreeMap::new(),
+            clients: UnauthenticatedPool::new(&sizing::HEALTH_CHECK_CONNECTIONS),
+        }
     }
 
     pub(super) fn apply(&mut self, checks: Checks) {
@@ -152,7 +153,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
         let (open, updates) = watch::channel(Check { port: address.port(), endpoints: 2 });
-        let clients = UnauthenticatedPool::new(QuotaLimits { all: 4, each: 4 });
+        let clients = UnauthenticatedPool::with_size(
+            &sizing::HEALTH_CHECK_CONNECTIONS,
+            podium_limits::QuotaLimits { all: 4, each: 4 },
+        );
         let id = ("shop".to_owned(), "web".to_owned());
         let server = tokio::spawn(async move { serve(listener, &id, &updates, &clients).await });
         let mut silent = Vec::new();

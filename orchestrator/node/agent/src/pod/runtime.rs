@@ -146,7 +146,14 @@ impl PodRuntime {
             PodCommand::RunInstance(instance) => self.run_instance(instance).await,
             PodCommand::Resize(instances) => Some(self.resize(instances).await),
             PodCommand::RunHook { instance, hook } => Some(self.run_hook(instance, hook).await),
-            PodCommand::RunProbe { instance, probe } => Some(self.run_probe(instance, probe).await),
+            PodCommand::RunProbe { instance, probe } => {
+                let runtime = Arc::clone(self);
+                Some(
+                    podium_tasks::ThreadPool::Health
+                        .run(async move { runtime.run_probe(instance, probe).await })
+                        .await,
+                )
+            }
             PodCommand::WithdrawEndpoint => {
                 // Continue after the timeout even if draining has not finished.
                 let limit = self.host.config.drain_timeout;
@@ -244,7 +251,7 @@ impl PodRuntime {
         sandbox::clear(&self.dir(), &self.group()).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || {
-            let pids_max = runtime.host.capacity.pod_pids();
+            let pids_max = runtime.host.capacity.pod_pids(&runtime.host.config);
             let config = container::pod_config(&runtime.host.config, &runtime.pod(), pids_max);
             fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
             runtime_class::select(&*runtime.host.env.objects, &runtime.pod(), &runtime.dir())?;

@@ -32,6 +32,11 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
     })
 }
 
+pub(crate) fn working_set_bytes(group: &Path) -> u64 {
+    let (usage_bytes, of) = memory_of(group);
+    usage_bytes.saturating_sub(of("inactive_file"))
+}
+
 /// A cgroup's unreclaimable memory: usage minus caches.
 pub(crate) fn unreclaimable_bytes(group: &Path) -> u64 {
     let (all, of) = memory_of(group);

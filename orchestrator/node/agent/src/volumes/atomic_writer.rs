@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use super::{VolumeError, failed};
+use super::{Request, VolumeError, failed};
 use crate::remove_dir;
 
 const DATA: &str = "..data";
@@ -29,7 +29,11 @@ pub(crate) struct File {
 pub(crate) type Files = BTreeMap<String, File>;
 
 /// Makes the volume hold exactly these files.
-pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeError> {
+pub(crate) fn write(
+    volume: &Path,
+    files: &Files,
+    request: &Request<'_>,
+) -> Result<(), VolumeError> {
     for path in files.keys() {
         let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
         if !inside || path.starts_with("..") || path.is_empty() {
@@ -43,9 +47,14 @@ pub(crate) fn write(volume: &Path, files: &Files, group: Option<u32>) -> Result<
     if old.is_some() && holds(&data, files)? {
         return Ok(());
     }
+    request.budget.check_shared_memory(volume)?;
     let name = fresh_name(volume);
     let folder = volume.join(&name);
-    fill(&folder, files, group)?;
+    if let Err(error) = fill(&folder, files, request.fs_group()) {
+        // Each retry would otherwise leave another partial copy.
+        remove_dir::remove(&folder, &[])?;
+        return Err(error);
+    }
     let link = volume.join(NEW_DATA);
     remove_if_exists(&link)?;
     symlink(&name, &link).map_err(failed("link", &link))?;

@@ -1,5 +1,6 @@
 //! `configMap`: the entries of a ConfigMap as files on disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{ConfigMap, Volume};
@@ -35,7 +36,7 @@ impl Driver for ConfigMapDriver {
             mode: source.default_mode,
             optional: source.optional == Some(true),
         };
-        let files = files(&*self.objects, request.namespace(), &wanted)?;
+        let files = files(&*self.objects, request, &wanted)?;
         object_files::publish(request, local.on_disk(), &files)
     }
 
@@ -47,16 +48,16 @@ impl Driver for ConfigMapDriver {
 /// Returns the files to project from a ConfigMap.
 pub(super) fn files(
     objects: &dyn ObjectReader,
-    namespace: &str,
+    request: &Request<'_>,
     wanted: &Selection<'_>,
 ) -> Result<Files, VolumeError> {
-    let found = objects.config_map(namespace, wanted.name);
-    wanted.files("ConfigMap", found.as_deref().map(entries))
+    let found = objects.config_map(request.namespace(), wanted.name);
+    wanted.files(request, "ConfigMap", found.as_deref().map(entries))
 }
 
-fn entries(map: &ConfigMap) -> Vec<(String, Vec<u8>)> {
-    let texts =
-        map.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes()));
-    let bytes = map.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone()));
+fn entries(map: &ConfigMap) -> BTreeMap<&str, &[u8]> {
+    let texts = map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
+    let bytes =
+        map.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
     texts.chain(bytes).collect()
 }

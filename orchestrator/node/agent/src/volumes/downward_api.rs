@@ -45,7 +45,11 @@ pub(super) fn files(
     let mut files = Files::new();
     for item in items {
         let content = text_of(request, item).map_err(VolumeError::Invalid)?.into_bytes();
-        files.insert(item.path.clone(), File { content, mode: mode_of(item.mode.or(mode)) });
+        request.budget.add(
+            &mut files,
+            &item.path,
+            File { content, mode: mode_of(item.mode.or(mode)) },
+        )?;
     }
     Ok(files)
 }

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 use podium_types::k8s::api::core::v1::{Pod, Volume};
 
-use super::{LocalVolume, VolumeError};
+use super::{FileBudget, LocalVolume, VolumeError};
 use crate::downward_api::FieldInputs;
 
 /// The driver of one pod-local volume type.
@@ -60,6 +60,7 @@ pub(crate) struct Request<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) volume: &'a Volume,
     pub(crate) facts: &'a FieldInputs,
+    pub(crate) budget: &'a FileBudget,
 }
 
 impl Request<'_> {

@@ -1,5 +1,6 @@
 //! Projection of ConfigMap and Secret keys into volume files.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -25,8 +26,9 @@ impl Selection<'_> {
     /// Builds the files for an object. `entries` is `None` if the object does not exist.
     pub(super) fn files(
         &self,
+        request: &Request<'_>,
         kind: &str,
-        entries: Option<Vec<(String, Vec<u8>)>>,
+        entries: Option<BTreeMap<&str, &[u8]>>,
     ) -> Result<Files, VolumeError> {
         let name = self.name;
         let Some(entries) = entries else {
@@ -37,17 +39,20 @@ impl Selection<'_> {
                 Err(VolumeError::Missing(message))
             };
         };
-        let file = |content, mode| File { content, mode: mode_of(mode) };
-        let Some(items) = self.items.filter(|items| !items.is_empty()) else {
-            let all = entries.into_iter().map(|(key, content)| (key, file(content, self.mode)));
-            return Ok(all.collect());
-        };
+        let budget = request.budget;
+        budget.charge_read(entries.iter().map(|(key, content)| key.len() + content.len()).sum())?;
+        let file = |content: &[u8], mode| File { content: content.to_vec(), mode: mode_of(mode) };
         let mut files = Files::new();
+        let Some(items) = self.items.filter(|items| !items.is_empty()) else {
+            for (key, content) in entries {
+                budget.add(&mut files, key, file(content, self.mode))?;
+            }
+            return Ok(files);
+        };
         for item in items {
-            match entries.iter().find(|(key, _)| *key == item.key) {
-                Some((_, content)) => {
-                    let file = file(content.clone(), item.mode.or(self.mode));
-                    files.insert(item.path.clone(), file);
+            match entries.get(item.key.as_str()) {
+                Some(content) => {
+                    budget.add(&mut files, &item.path, file(content, item.mode.or(self.mode)))?;
                 }
                 None if self.optional => {}
                 None => {
@@ -74,7 +79,7 @@ pub(super) fn publish(
     fs::create_dir_all(&folder).map_err(failed("create", &folder))?;
     fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))
         .map_err(failed("open", &folder))?;
-    atomic_writer::write(&folder, files, request.fs_group())?;
+    atomic_writer::write(&folder, files, request)?;
     Ok(PublishedVolume {
         path: folder,
         read_only: true,

@@ -46,13 +46,17 @@ impl Driver for ProjectedDriver {
         for (index, part) in source.sources.iter().flatten().enumerate() {
             if let Some(part) = &part.service_account_token {
                 let file = self.token(request, part, source.default_mode, &local.in_memory())?;
-                files.insert(part.path.clone(), file);
+                request.budget.add(&mut files, &part.path, file)?;
                 continue;
             }
             if let Some(part) = &part.pod_certificate {
                 let mode = mode_of(source.default_mode);
                 for (path, text) in self.credential(request, index, part, &local.in_memory())? {
-                    files.insert(path, File { content: text.into_bytes(), mode });
+                    request.budget.add(
+                        &mut files,
+                        &path,
+                        File { content: text.into_bytes(), mode },
+                    )?;
                 }
                 continue;
             }
@@ -122,23 +126,25 @@ impl ProjectedDriver {
         part: &VolumeProjection,
         mode: Option<i32>,
     ) -> Result<Files, VolumeError> {
-        let (objects, namespace) = (&*self.objects, request.namespace());
+        let objects = &*self.objects;
         if let Some(part) = &part.config_map {
             let (name, items) = (part.name.as_str(), part.items.as_deref());
             let wanted = Selection { name, items, mode, optional: part.optional == Some(true) };
-            return config_map::files(objects, namespace, &wanted);
+            return config_map::files(objects, request, &wanted);
         }
         if let Some(part) = &part.secret {
             let (name, items) = (part.name.as_str(), part.items.as_deref());
             let wanted = Selection { name, items, mode, optional: part.optional == Some(true) };
-            return secret::files(objects, namespace, &wanted);
+            return secret::files(objects, request, &wanted);
         }
         if let Some(part) = &part.downward_api {
             return downward_api::files(request, part.items.as_deref().unwrap_or_default(), mode);
         }
         if let Some(part) = &part.cluster_trust_bundle {
             let content = trust_bundle::anchors(objects, part)?.into_bytes();
-            return Ok(Files::from([(part.path.clone(), File { content, mode: mode_of(mode) })]));
+            let mut files = Files::new();
+            request.budget.add(&mut files, &part.path, File { content, mode: mode_of(mode) })?;
+            return Ok(files);
         }
         if *part == VolumeProjection::default() {
             return Ok(Files::new());

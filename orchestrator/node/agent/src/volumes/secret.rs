@@ -1,5 +1,6 @@
 //! `secret` volumes: the entries of a Secret as files, which are never written to a disk.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{Secret, Volume};
@@ -35,7 +36,7 @@ impl Driver for SecretDriver {
             mode: source.default_mode,
             optional: source.optional == Some(true),
         };
-        let files = files(&*self.objects, request.namespace(), &wanted)?;
+        let files = files(&*self.objects, request, &wanted)?;
         object_files::publish(request, local.in_memory(), &files)
     }
 
@@ -47,13 +48,13 @@ impl Driver for SecretDriver {
 /// Returns the files to project from a Secret.
 pub(super) fn files(
     objects: &dyn ObjectReader,
-    namespace: &str,
+    request: &Request<'_>,
     wanted: &Selection<'_>,
 ) -> Result<Files, VolumeError> {
-    let found = objects.secret(namespace, wanted.name);
-    wanted.files("Secret", found.as_deref().map(entries))
+    let found = objects.secret(request.namespace(), wanted.name);
+    wanted.files(request, "Secret", found.as_deref().map(entries))
 }
 
-fn entries(secret: &Secret) -> Vec<(String, Vec<u8>)> {
-    secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
+fn entries(secret: &Secret) -> BTreeMap<&str, &[u8]> {
+    secret.data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice())).collect()
 }

@@ -371,3 +371,38 @@ fn update_keeps_the_mount_points_of_nested_mounts() {
     assert_eq!(fs::read_to_string(volume.join("conf.d/a")).expect("a file"), "2");
     assert_eq!(inodes(), before);
 }
+
+fn project_key(key: &str, times: usize) -> Vec<Value> {
+    (0..times).map(|number| json!({"key": key, "path": format!("f{number}")})).collect()
+}
+
+#[test]
+fn repeated_keys_sources_and_volumes_are_refused_at_the_limit() {
+    let node = Node::with(json!({"a": "x".repeat(900_000), "b": ""}));
+    let source = |key, times| json!({"name": "conf", "items": project_key(key, times)});
+    node.path(&pod(json!([{"name": "v", "configMap": source("a", 4)}])));
+    for volumes in [
+        json!([{"name": "v", "configMap": source("a", 5)}]),
+        json!([{"name": "v", "configMap": source("b", 5000)}]),
+        json!([{"name": "p", "projected": {"sources": vec![json!({"configMap": source("b", 1)}); 400]}}]),
+        (0..20)
+            .map(|number| json!({"name": format!("v{number}"), "configMap": source("a", 1)}))
+            .collect(),
+    ] {
+        let error = node.set_up(&pod(volumes)).unwrap_err();
+        assert!(error.contains("limit pod-volume-bytes (16 MiB in total, 4 MiB each)"), "{error}");
+    }
+}
+
+#[test]
+fn secret_volumes_together_must_fit_the_memory_limit() {
+    let set_up = |names: &[&str]| {
+        let volume = |name| json!({"name": name, "secret": {"secretName": "key", "items": project_key("token", 20)}});
+        let mut pod = pod(names.iter().map(volume).collect());
+        let container = json!({"name": "c", "resources": {"limits": {"memory": "128Ki"}}});
+        pod.spec.as_mut().unwrap().containers.push(serde_json::from_value(container).unwrap());
+        Node::with(json!({})).set_up(&pod)
+    };
+    assert!(set_up(&["a"]).is_ok());
+    assert!(set_up(&["a", "b"]).unwrap_err().ends_with("exceed its memory limit of 131072 bytes"));
+}

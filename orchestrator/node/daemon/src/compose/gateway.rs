@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use podium_node_network::gateway::Gateway;
-use podium_node_network::gateway::process::Process;
+use podium_node_network::gateway::process::{Process, collect_limit_counts};
 use podium_node_network::gateway::status_writer::Leader;
 use podium_uplink::endpoint_draining::DrainProgress;
 
@@ -30,5 +30,6 @@ impl NodeContext {
             clock,
         };
         podium_tasks::spawn(gateway.run());
+        podium_tasks::spawn(collect_limit_counts());
     }
 }

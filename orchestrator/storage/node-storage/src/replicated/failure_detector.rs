@@ -10,7 +10,7 @@ use podium_api::client::SharedClient;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::kinds::core::namespace::{NODE_EVICTION_SECONDS, parse_eviction_delay};
+use podium_types::kinds::core::namespace::EvictionDelays;
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{annotation, list_at};
 use podium_uplink::heartbeat::HeartbeatTable;
@@ -54,7 +54,7 @@ impl Reachability {
         let grace = || {
             let (state, key) = (self.state.local(), ObjectKey::of_namespace(SYSTEM).storage_key());
             let system = serde_json::from_slice(&state.get(&key)?.value).ok()?;
-            let delay = parse_eviction_delay(annotation(&system, NODE_EVICTION_SECONDS)?)?;
+            let delay = EvictionDelays::read(|key| annotation(&system, key)).stateful;
             Some(self.heartbeats.get()?.0.timings().eviction_grace(delay))
         };
         grace().unwrap_or_default()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::Request;
 use http::header::LOCATION;
 use hyper::body::Incoming;
-use podium_limits::{Quota, QuotaLimits, QuotaPermit};
+use podium_limits::{Quota, QuotaPermit, sizing};
 use podium_types::schema::decoded_size;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::authentication::{MASTERS, User};
 use crate::authorization::Subject;
+use crate::http::connection::clients::group_by_namespace;
 use crate::http::streams::proxy::exchange::{self, ProxyRoute};
 use crate::http::{Reply, RequestContext, Server, request_body};
 use crate::request_info::{Object, RequestInfo};
@@ -26,12 +27,6 @@ use crate::webhook_client::{CallError, CallLimits, ServerLocation, TlsOptions, W
 
 use super::{Aggregator, Registration, ambiguity, identity};
 
-/// Limits on connections to aggregated servers, in total and per user; each proxied request uses one. Together with webhook connections
-/// they stay below a machine's per-peer limit, leaving some for the store.
-const CONNECTIONS: QuotaLimits = QuotaLimits { all: 56, each: 40 };
-/// Limits of two separate connection pools: one for discovery and OpenAPI, which any user may request, and one for administrators.
-const OF_DOCUMENTS: QuotaLimits = QuotaLimits { all: 16, each: 8 };
-const OF_ADMINISTRATORS: QuotaLimits = QuotaLimits { all: 24, each: 16 };
 /// Error message for an oversized response.
 pub(super) const TOO_LARGE: &str = "the response is too large";
 /// Timeout for connecting and for discovery, as in Kubernetes.
@@ -52,8 +47,13 @@ pub(super) struct Connections {
 
 impl Connections {
     pub(super) fn new() -> Self {
-        let [usual, of_documents, of_administrators] =
-            [CONNECTIONS, OF_DOCUMENTS, OF_ADMINISTRATORS].map(Quota::new);
+        let [usual, of_documents, of_administrators] = [
+            &sizing::AGGREGATED_REQUESTS,
+            &sizing::AGGREGATED_DISCOVERY_REQUESTS,
+            &sizing::AGGREGATED_ADMIN_REQUESTS,
+        ]
+        .map(Quota::new)
+        .map(group_by_namespace);
         Self { usual, of_documents, of_administrators }
     }
 
@@ -63,7 +63,7 @@ impl Connections {
             true => &self.of_documents,
             false => &self.usual,
         };
-        class.take(user.name.clone(), 1).ok_or_else(Status::busy)
+        Ok(class.require(user.name.clone(), 1)?)
     }
 }
 

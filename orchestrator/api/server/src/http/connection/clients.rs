@@ -10,9 +10,13 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use podium_limits::{ConnectionSlot, Quota, QuotaPermit, UnauthenticatedPool, source};
-use tokio::sync::oneshot;
+use podium_limits::{
+    ConnectionPool, ConnectionSlot, Limit, LimitReached, Quota, QuotaLimits, QuotaPermit,
+    UnauthenticatedPool, sizing, source,
+};
+use tokio::sync::{Notify, oneshot};
 
 use crate::authentication::person::PEOPLE;
 use crate::authentication::{MASTERS, User, dashboard_session};
@@ -37,7 +41,10 @@ pub(in crate::http) struct Clients {
 
 struct Class {
     allowance: ClientLimits,
+    /// Enforces the share of each user.
     connections: Quota<String>,
+    /// Divides the total between namespaces, and between users who are not ServiceAccounts.
+    slots: ConnectionPool<Disconnect, String>,
     memory: Quota<String>,
 }
 
@@ -61,38 +68,83 @@ pub(super) struct Client {
 #[expect(dead_code, reason = "held, not read")]
 pub(super) enum ConnectionPermit {
     Stranger(ConnectionSlot<Closer>),
-    Known(QuotaPermit<String>),
+    Known(QuotaPermit<String>, ConnectionSlot<Disconnect, String>),
 }
 
-/// Signals that an unauthenticated connection is evicted. Never fires for authenticated ones.
+/// Closes an authenticated connection when dropped.
+pub(super) struct Disconnect(Arc<Notify>);
+
+impl Drop for Disconnect {
+    fn drop(&mut self) {
+        self.0.notify_one();
+    }
+}
+
+/// Makes a quota on user names fair between namespaces.
+pub(in crate::http) fn group_by_namespace(quota: Quota<String>) -> Quota<String> {
+    quota.grouped_by(|user| find_namespace_prefix(user))
+}
+
+/// Returns the part of a ServiceAccount's user name that its whole namespace shares.
+fn find_namespace_prefix(user: &str) -> Option<&str> {
+    let (prefix, _) = user.rsplit_once(':')?;
+    prefix.starts_with("system:serviceaccount:").then_some(prefix)
+}
+
+/// Signals that an unauthenticated connection is evicted.
 pub(super) struct EvictionSignal(Option<oneshot::Receiver<Infallible>>);
 
 impl Class {
-    fn new(allowance: ClientLimits) -> Self {
-        let (connections, memory) =
-            (Quota::new(allowance.connections), Quota::new(allowance.memory_bytes));
-        Self { allowance, connections, memory }
+    fn new(allowance: ClientLimits, connections: &'static Limit, memory: &'static Limit) -> Self {
+        let QuotaLimits { all, each } = allowance.connections;
+        Self {
+            allowance,
+            connections: Quota::with_size(connections, QuotaLimits { all: usize::MAX, each }),
+            slots: ConnectionPool::with_size(connections, QuotaLimits { all, each: all }),
+            memory: group_by_namespace(Quota::with_size(memory, allowance.memory_bytes)),
+        }
     }
 }
 
 impl Clients {
     pub(in crate::http) fn new(limits: Limits) -> Self {
         Self {
-            watches: Quota::new(limits.watches_bytes),
-            strangers: UnauthenticatedPool::new(limits.unauthenticated.connections),
-            unauthenticated_memory: Quota::new(limits.unauthenticated.memory_bytes),
-            users: Class::new(limits.users),
-            people: Class::new(limits.people),
-            nodes: Class::new(limits.nodes),
-            administrators: Class::new(limits.administrators),
+            watches: group_by_namespace(Quota::with_size(
+                &sizing::API_WATCH_BYTES,
+                limits.watches_bytes,
+            )),
+            strangers: UnauthenticatedPool::with_size(
+                &sizing::API_HANDSHAKES,
+                limits.unauthenticated.connections,
+            ),
+            unauthenticated_memory: Quota::with_size(
+                &sizing::API_ANONYMOUS_BYTES,
+                limits.unauthenticated.memory_bytes,
+            ),
+            users: Class::new(limits.users, &sizing::API_CONNECTIONS, &sizing::API_REQUEST_BYTES),
+            people: Class::new(
+                limits.people,
+                &sizing::API_CONNECTIONS,
+                &sizing::API_PERSON_REQUEST_BYTES,
+            ),
+            nodes: Class::new(
+                limits.nodes,
+                &sizing::API_NODE_CONNECTIONS,
+                &sizing::API_REQUEST_BYTES,
+            ),
+            administrators: Class::new(
+                limits.administrators,
+                &sizing::API_CONNECTIONS,
+                &sizing::API_ADMIN_REQUEST_BYTES,
+            ),
             limits,
         }
     }
 
-    /// Admits an unauthenticated connection.
+    /// Admits or queues an unauthenticated connection.
     pub(super) fn arrive(&self, address: IpAddr) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
-        PendingConnection { address, place: self.strangers.enter(address, closer), displaced }
+        PendingConnection { address, place: self.strangers.enqueue(address, closer), displaced }
     }
 
     /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its connection limit.
@@ -100,6 +152,7 @@ impl Clients {
         &self,
         arrival: PendingConnection,
         user: User,
+        disconnect: &Arc<Notify>,
     ) -> Option<(Client, ConnectionPermit, EvictionSignal)> {
         if user.is_anonymous() {
             let name = source(arrival.address).to_string();
@@ -113,20 +166,32 @@ impl Clients {
             ));
         }
         let client = self.known(user)?;
-        let place = self.place(&client)?;
-        Some((client, ConnectionPermit::Known(place), EvictionSignal(None)))
+        let place = self.place(&client, disconnect).ok()?;
+        Some((client, place, EvictionSignal(None)))
     }
 
     /// Returns the client for an authenticated user, or `None` for an anonymous one.
     pub(super) fn known(&self, user: User) -> Option<Client> {
-        let class = self.class(&user)?;
+        if user.is_anonymous() {
+            return None;
+        }
+        let class = self.class(&user);
         let (allowance, memory, name) = (class.allowance, class.memory.clone(), user.name.clone());
         Some(Client { user, allowance, memory, name })
     }
 
-    /// Takes a connection permit for an authenticated client. Returns `None` if the user or the client class is at its limit.
-    pub(super) fn place(&self, client: &Client) -> Option<QuotaPermit<String>> {
-        self.class(&client.user)?.connections.take(client.name.clone(), 1)
+    /// Takes a connection permit for an authenticated client. `disconnect` is notified if a client with fewer connections takes it over.
+    pub(super) fn place(
+        &self,
+        client: &Client,
+        disconnect: &Arc<Notify>,
+    ) -> Result<ConnectionPermit, LimitReached> {
+        let class = self.class(&client.user);
+        let permit = class.connections.require(client.name.clone(), 1)?;
+        let owner = find_namespace_prefix(&client.name).unwrap_or(&client.name);
+        let slot =
+            class.slots.try_enter(owner.to_owned(), || Disconnect(Arc::clone(disconnect)))?;
+        Ok(ConnectionPermit::Known(permit, slot))
     }
 
     /// Closes an unauthenticated connection to free a file descriptor. Returns false if there is none.
@@ -139,25 +204,27 @@ impl Clients {
         self.unauthenticated_memory.taken()
     }
 
-    fn class(&self, user: &User) -> Option<&Class> {
-        if user.is_anonymous() {
-            None
-        } else if dashboard_session::expiry(user).is_some() {
+    fn class(&self, user: &User) -> &Class {
+        if dashboard_session::expiry(user).is_some() {
             // A dashboard link can leak, so it must not use administrators' slots.
-            Some(&self.people)
+            &self.people
         } else if user.is_in(MASTERS) {
-            Some(&self.administrators)
+            &self.administrators
         } else if user.as_node().is_some() {
-            Some(&self.nodes)
+            &self.nodes
         } else if user.is_in(PEOPLE) {
-            Some(&self.people)
+            &self.people
         } else {
-            Some(&self.users)
+            &self.users
         }
     }
 }
 
 impl PendingConnection {
+    pub(super) async fn wait_for_admission(&self) {
+        self.place.wait_for_admission(tokio::time::sleep).await;
+    }
+
     /// Completes when the connection is evicted.
     pub(super) async fn displaced(&mut self) {
         // Eviction is signalled by dropping the sender.
@@ -180,9 +247,9 @@ impl EvictionSignal {
 }
 
 impl Client {
-    /// Reserves memory for a new request. Returns `None` if the client or its client class is at its limit.
-    pub(super) fn take(&self) -> Option<MemoryPermit> {
-        self.memory.take(self.name.clone(), REQUEST_BYTES)
+    /// Reserves memory for a new request. Fails if the client or its client class is at its limit.
+    pub(super) fn take(&self) -> Result<MemoryPermit, LimitReached> {
+        self.memory.require(self.name.clone(), REQUEST_BYTES)
     }
 }
 
@@ -200,12 +267,12 @@ mod tests {
         let strangers: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
         let mut held = Vec::new();
         let mut enter = |user: User| {
-            let entered = clients.identify(clients.arrive(address(1)), user);
+            let entered = clients.identify(clients.arrive(address(1)), user, &Arc::default());
             held.extend(entered.map(|(client, place, _)| (client.take(), place)));
             held.len()
         };
         for number in 0..1000 {
-            enter(User::authenticated(format!("user-{}", number % 50), []));
+            enter(User::authenticated(format!("user-{number}"), []));
         }
         let users = Limits::default().users.connections.all;
         assert_eq!(enter(User::authenticated("another", [])), users);
@@ -218,7 +285,12 @@ mod tests {
     fn pods_cannot_exhaust_the_slots_of_human_users() {
         let clients = Clients::new(Limits::default());
         let enter = |name: String, group: &str| {
-            clients.place(&clients.known(User::authenticated(name, [group.to_owned()]))?)
+            clients
+                .place(
+                    &clients.known(User::authenticated(name, [group.to_owned()]))?,
+                    &Arc::default(),
+                )
+                .ok()
         };
         let pods =
             (0..).map_while(|number| enter(format!("pod-{number}"), "system:serviceaccounts"));
@@ -230,15 +302,35 @@ mod tests {
     fn unauthenticated_clients_share_one_budget() {
         let clients = Clients::new(Limits::default());
         let client = |host| {
-            let entered = clients.identify(clients.arrive(address(host)), User::anonymous());
+            let entered =
+                clients.identify(clients.arrive(address(host)), User::anonymous(), &Arc::default());
             entered.expect("strangers are never refused").0
         };
         let greedy = client(1);
-        let taken: Vec<_> = std::iter::from_fn(|| greedy.take()).collect();
+        let taken: Vec<_> = std::iter::from_fn(|| greedy.take().ok()).collect();
         let bounds = clients.limits.unauthenticated.memory_bytes;
         assert_eq!(clients.unauthenticated_memory_bytes(), bounds.each);
-        assert!(client(2).take().is_some());
+        assert!(client(2).take().is_ok());
         drop(taken);
         assert_eq!(clients.unauthenticated_memory_bytes(), 0);
+    }
+
+    #[test]
+    fn namespace_with_many_accounts_yields_half_of_the_connections() {
+        use futures::FutureExt as _;
+        let clients = Clients::new(Limits::default());
+        let fill = |namespace: &str| {
+            let connect = |number| {
+                let user =
+                    User::authenticated(format!("system:serviceaccount:{namespace}:{number}"), []);
+                let disconnect = Arc::default();
+                Some((clients.place(&clients.known(user)?, &disconnect).ok()?, disconnect))
+            };
+            (0..).map_while(connect).collect::<Vec<_>>()
+        };
+        let (first, second) = (fill("a"), fill("b"));
+        let closed =
+            first.iter().filter_map(|(_, disconnect)| disconnect.notified().now_or_never());
+        assert_eq!((first.len(), second.len(), closed.count()), (512, 256, 256));
     }
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use http::HeaderMap;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::audit::AuditContext;
 use crate::authentication::bearer_token::bearer;
@@ -36,6 +36,7 @@ pub(in crate::http) struct Authenticator {
     /// The connection's guards. They are owned by the socket, which may outlive this struct.
     held: Weak<Mutex<ConnectionGuards>>,
     authenticated: watch::Sender<bool>,
+    disconnect: Arc<Notify>,
     /// Set when a request authenticates the connection, until that request is processed.
     is_fresh: AtomicBool,
     /// The last valid service account token, cached because clients resend the same one.
@@ -90,12 +91,14 @@ impl Authenticator {
         activity: Arc<Activity>,
         held: &Arc<Mutex<ConnectionGuards>>,
         authenticated: watch::Sender<bool>,
+        disconnect: Arc<Notify>,
     ) -> Self {
         Self {
             client: Arc::new(client),
             activity,
             held: Arc::downgrade(held),
             authenticated,
+            disconnect,
             is_fresh: AtomicBool::new(false),
             shown: Mutex::new(None),
             passed: Mutex::new(None),
@@ -156,7 +159,7 @@ impl Authenticator {
             && self.activity.in_flight() > server.clients.limits.unauthenticated.streams as usize
     }
 
-    /// Completes when the connection is evicted. Authenticated connections never are.
+    /// Completes when the connection is evicted before it has authenticated.
     pub(super) async fn displaced(&self, displaced: &mut EvictionSignal) {
         displaced.wait().await;
         if *self.authenticated.borrow() {
@@ -205,7 +208,7 @@ impl Authenticator {
         text: String,
         coming: PendingFetch,
     ) -> Result<Arc<Client>, Status> {
-        let _memory = self.client.take().ok_or_else(Status::busy)?;
+        let _memory = self.client.take()?;
         coming.wait().await;
         match self.authenticate_oidc(server, text) {
             AuthenticationResult::Certain(asks) => asks,
@@ -261,20 +264,13 @@ impl Authenticator {
         if *self.authenticated.borrow() {
             return Ok(Arc::clone(client));
         }
-        let Some(place) = server.clients.place(client) else {
-            tracing::debug!(
-                user = client.user.name,
-                "connection limit reached for the user or client class"
-            );
-            return Err(Status::busy());
-        };
+        let place = server.clients.place(client, &self.disconnect)?;
         self.activity.set_idle_timeout(client.allowance.idle);
         self.is_fresh.store(true, Ordering::Relaxed);
         // Set this first, because releasing the unauthenticated slot looks like an eviction.
         self.authenticated.send_replace(true);
         if let Some(held) = self.held.upgrade() {
-            held.lock().unwrap_or_else(PoisonError::into_inner).place =
-                ConnectionPermit::Known(place);
+            held.lock().unwrap_or_else(PoisonError::into_inner).place = place;
         }
         Ok(Arc::clone(client))
     }

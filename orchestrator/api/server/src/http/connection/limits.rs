@@ -1,22 +1,11 @@
 //! Connection, memory and time limits for API clients (denial-of-service protection).
 //!
-//! A control-plane machine must run in 512 MiB, of which the store and the system use about 200 MiB. All clients together can hold less
-//! than 224 MiB, and unauthenticated clients less than 21 MiB of that:
-//!
-//! | class | connections | memory |
-//! |---|---|---|
-//! | unauthenticated | 96, 24 per address | 4 MiB, 1 MiB per address, plus their connections |
-//! | users | 192, 64 each | 32 MiB, 16 MiB each |
-//! | Persons | 192, 64 each | 24 MiB, 16 MiB each |
-//! | nodes | 192, 8 each | 32 MiB, 16 MiB each |
-//! | administrators | 192 | 64 MiB |
-//! | idle watches of any client | | 64 MiB, 48 MiB each |
-//!
-//! Each row is a separate pool, so no class can starve another. If the idle watch pool is full, a watch stays in its client's pool.
+//! [`podium_limits::sizing`] has the sizes. Each class of client has separate pools, so no class can starve another. On a machine with
+//! 512 MiB, all requests together can hold less than 224 MiB, and unauthenticated clients less than 21 MiB of that.
 
 use std::time::Duration;
 
-use podium_limits::QuotaLimits;
+use podium_limits::{QuotaLimits, sizing};
 
 const MIB: usize = 1024 * 1024;
 
@@ -117,20 +106,20 @@ impl Limits {
 
 impl Default for Limits {
     fn default() -> Self {
+        let connections = sizing::API_CONNECTIONS.quota();
         let known = ClientLimits {
-            connections: QuotaLimits { all: 192, each: 192 },
-            memory_bytes: QuotaLimits { all: 64 * MIB, each: 64 * MIB },
+            connections: QuotaLimits { each: connections.all, ..connections },
+            memory_bytes: sizing::API_ADMIN_REQUEST_BYTES.quota(),
             // Informers use one stream per watch.
             streams: 250,
             head_bytes: 128 * 1024,
             // Go clients close idle connections after 90 s. They should close first, or a request may race with the close.
             idle: Duration::from_secs(120),
         };
-        let bounds = |all, each| QuotaLimits { all, each };
         Self {
             unauthenticated: ClientLimits {
-                connections: bounds(96, 24),
-                memory_bytes: bounds(4 * MIB, MIB),
+                connections: sizing::API_HANDSHAKES.quota(),
+                memory_bytes: sizing::API_ANONYMOUS_BYTES.quota(),
                 // Unauthenticated clients may only request health and the server's certificate.
                 streams: 8,
                 head_bytes: 16 * 1024,
@@ -138,24 +127,24 @@ impl Default for Limits {
             },
             // A maximum-size body fits alongside the sender's other requests.
             users: ClientLimits {
-                connections: bounds(192, 64),
-                memory_bytes: bounds(32 * MIB, 16 * MIB),
+                connections,
+                memory_bytes: sizing::API_REQUEST_BYTES.quota(),
                 ..known
             },
             people: ClientLimits {
-                connections: bounds(192, 64),
-                memory_bytes: bounds(24 * MIB, 16 * MIB),
+                connections,
+                memory_bytes: sizing::API_PERSON_REQUEST_BYTES.quota(),
                 ..known
             },
             nodes: ClientLimits {
-                connections: bounds(192, 8),
-                memory_bytes: bounds(32 * MIB, 16 * MIB),
+                connections: sizing::API_NODE_CONNECTIONS.quota(),
+                memory_bytes: sizing::API_REQUEST_BYTES.quota(),
                 ..known
             },
             administrators: known,
-            watches_bytes: bounds(64 * MIB, 48 * MIB),
+            watches_bytes: sizing::API_WATCH_BYTES.quota(),
             seating: SeatLimits {
-                seats: 128,
+                seats: sizing::API_SEATS.get() as u64,
                 min_hold: Duration::from_millis(50),
                 wait: Duration::from_secs(15),
             },

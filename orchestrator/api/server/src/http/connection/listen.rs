@@ -190,6 +190,7 @@ async fn handle_accept_error(
 
 /// Authenticates and serves a connection. Authenticated clients move to the main runtime.
 async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: PendingConnection) {
+    arrival.wait_for_admission().await;
     let changes = door.warrants.changes();
     let shaking = {
         let door = Arc::clone(&door);
@@ -264,7 +265,10 @@ async fn connection(
     (proven, beginner): (watch::Sender<bool>, RequestExecutor),
 ) {
     let (name, address) = (user.name.clone(), arrival.address);
-    let Some((client, held, mut displaced)) = server.clients.identify(arrival, user) else {
+    let disconnect = Arc::new(tokio::sync::Notify::new());
+    let dismissal = deleted_user::or(dismissal, Arc::clone(&disconnect).notified_owned());
+    let Some((client, held, mut displaced)) = server.clients.identify(arrival, user, &disconnect)
+    else {
         return tracing::debug!(
             user = name,
             "connection limit reached for the user or client class"
@@ -276,7 +280,8 @@ async fn connection(
     let builder =
         http(&if is_unauthenticated { limits.pre_auth() } else { client.allowance }, beginner);
     let held = Arc::new(Mutex::new(ConnectionGuards::from(held)));
-    let guest = Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven));
+    let guest =
+        Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven, disconnect));
     let refused = Arc::new(tokio::sync::Notify::new());
     let service = service_fn(|mut request: Request<Incoming>| {
         let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
@@ -329,7 +334,7 @@ async fn connection(
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
         () = guest.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
-        () = dismissal => return tracing::debug!(user = name, "closing connection: user deleted or credential revoked"),
+        () = dismissal => return tracing::debug!(user = name, "closing connection: user deleted, credential revoked or slot reassigned"),
         over = activity.timed_out() => match over {
             CloseReason::Idle => close(connection, &guest, &mut displaced).await,
             CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
@@ -415,7 +420,7 @@ async fn answer(
         audit_filter::request_readable_response(witness, request.headers_mut());
     }
     let work = async {
-        match asks.and_then(|client| client.take().ok_or_else(Status::busy)) {
+        match asks.and_then(|client| Ok(client.take()?)) {
             Ok(memory) => {
                 let is_certified = !guest.client().user.is_anonymous();
                 let asker = Requester { user: &client.user, is_certified, memory: &memory };

@@ -36,7 +36,7 @@ impl<Stream> Socket<Stream> {
             Some(_) => Ok(()),
             None => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "connection closed because the user was deleted",
+                "connection closed because its user was deleted or has too many",
             )),
         }
     }

@@ -5,15 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use podium_limits::sizing::API_ENCODING_CACHE_BYTES;
 use podium_store::{Record, Revision};
 use podium_types::Resource;
 
 use super::negotiate::Encoding;
 use crate::pipeline::ServedObject;
 
-const CAPACITY_BYTES: usize = 8 << 20;
-/// Lists leave some room for watch events.
-const LIST_CAPACITY_BYTES: usize = 7 << 20;
 /// The memory of an entry besides the encoded object.
 const ENTRY_BYTES: usize = 256;
 /// The cache is emptied this long after its first entry, so that an idle server holds no memory.
@@ -65,9 +63,11 @@ impl EncodingCache {
         let encoded = encode()?;
         let (mut state, bytes) = (self.lock(), encoded.len() + ENTRY_BYTES);
         let is_first = state.bytes == 0;
+        let capacity_bytes = API_ENCODING_CACHE_BYTES.get();
         match when_full {
-            WhenFull::Keep if state.bytes + bytes > LIST_CAPACITY_BYTES => return Ok(encoded),
-            WhenFull::Clear if state.bytes + bytes > CAPACITY_BYTES => *state = State::default(),
+            // Lists leave some room for watch events.
+            WhenFull::Keep if state.bytes + bytes > capacity_bytes / 8 * 7 => return Ok(encoded),
+            WhenFull::Clear if state.bytes + bytes > capacity_bytes => *state = State::default(),
             WhenFull::Keep | WhenFull::Clear => {}
         }
         if is_first {
@@ -143,6 +143,6 @@ mod tests {
             [all(WhenFull::Clear), all(WhenFull::Keep)],
             [[true, true, false], [false, false, true]]
         );
-        assert!(cache.lock().bytes <= CAPACITY_BYTES);
+        assert!(cache.lock().bytes <= API_ENCODING_CACHE_BYTES.get());
     }
 }

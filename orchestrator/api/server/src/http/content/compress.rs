@@ -15,7 +15,7 @@ use crate::http::connection::clients::MemoryPermit;
 use crate::http::response::{Body, Reply};
 
 /// Minimum size of a compressed response, as in Kubernetes. Smaller responses are faster to send than to compress.
-pub(super) const THRESHOLD_BYTES: usize = 128 * 1024;
+pub(in crate::http) const THRESHOLD_BYTES: usize = 128 * 1024;
 /// Memory used by a compressor or decompressor: its window and match tables.
 pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
 
@@ -32,7 +32,8 @@ pub(in crate::http) fn maybe_compress(
     let whole = reply.body().size_hint().exact();
     let large = reply.extensions().get::<LargeResponse>().is_some()
         || whole.is_some_and(|bytes| bytes >= THRESHOLD_BYTES as u64);
-    if !large || !accepts_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
+    let is_encoded = reply.headers().contains_key(CONTENT_ENCODING);
+    if !large || is_encoded || !accepts_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
         return reply;
     }
     let (mut parts, body) = reply.into_parts();

@@ -76,9 +76,7 @@ pub(in crate::http) fn answer(
     };
     let text = value.to_string();
     // Metrics adapters list tens of thousands of resources.
-    if !context.memory.grow(text.len()) {
-        return Err(Status::busy());
-    }
+    context.memory.require(text.len())?;
     let tag = response::tag(format!("{form:?}{text}").as_bytes());
     let mut reply = match form {
         _ if response::matches_etag(headers, &tag) => response::empty(304),

@@ -1,17 +1,18 @@
 //! OpenAPI v3 documents, one per group version. See [`v2`] for v2.
 //!
-//! Documents are generated on demand from the registry and schemas. Clients cache them by hash, so the server does not.
+//! Documents are generated on demand from the registry and schemas. The server caches them, and so do clients, by hash.
 //!
 //! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They do not list strategic
 //! merge patch, although it is supported. Otherwise kubectl would compute its patches from these documents, and its compiled-in schemas
 //! produce better patches.
 
+mod cache;
 pub(in crate::http) mod v2;
 
 use std::sync::OnceLock;
 
 use http::HeaderValue;
-use http::header::{CACHE_CONTROL, ETAG, LOCATION, VARY};
+use http::header::{CACHE_CONTROL, LOCATION};
 use podium_types::Resource;
 use podium_types::openapi::{list_schema_name, schemas};
 use podium_types::resource::Verb;
@@ -24,6 +25,8 @@ use crate::registry::{Document, Resources};
 use crate::status::Status;
 
 use super::health::GIT_VERSION;
+pub(in crate::http) use cache::DocumentCache;
+use cache::DocumentId;
 
 /// Serves the index of documents.
 pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) -> Reply {
@@ -42,7 +45,8 @@ pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) 
 }
 
 /// Serves one document, redirecting if the requested hash is stale.
-pub(in crate::http) fn document(
+pub(in crate::http) async fn document(
+    cache: &DocumentCache,
     group: &str,
     version: &str,
     context: &RequestContext<'_>,
@@ -62,16 +66,12 @@ pub(in crate::http) fn document(
         moved.headers_mut().insert(LOCATION, location);
         return Ok(moved);
     }
-    let tag = response::quoted(hash);
-    let mut reply = match response::matches_etag(context.headers, &tag) {
-        true => response::empty(304),
-        false => response::json_bytes(200, build(context.resources, group, version).into()),
-    };
-    let headers = reply.headers_mut();
-    headers.extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
+    let id = DocumentId { name: path_of(group, version), content_type: "application/json" };
+    let generate = || build(context.resources, group, version).into();
+    let mut reply = cache.serve(context, id, response::quoted(hash), generate).await?;
     if context.query.get("hash").is_some() {
         // A document is immutable only when requested by hash.
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
+        reply.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("public, immutable"));
     }
     Ok(reply)
 }

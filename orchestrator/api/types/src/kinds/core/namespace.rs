@@ -32,6 +32,57 @@ pub fn parse_eviction_delay(seconds: &str) -> Option<Duration> {
     seconds.parse().ok().filter(|it| (5..=3600).contains(it)).map(Duration::from_secs)
 }
 
+/// The annotation of `kube-system` that gives pods with state longer delays, unless [`NODE_EVICTION_SECONDS`] is set explicitly.
+pub const NODE_EVICTION_DEFAULTS: &str = "podium.dev/node-eviction-defaults";
+/// The usual value of [`NODE_EVICTION_DEFAULTS`].
+pub const STANDARD_DEFAULTS: &str = "standard";
+/// The value of [`NODE_EVICTION_DEFAULTS`] under which [`CLOUD_EVICTION_SECONDS`] does not count as explicit.
+pub const CLOUD_DEFAULTS: &str = "cloud";
+/// The default delay on clouds: twice the 30 s for which they pause a VM during host maintenance, which leaves time to reconnect.
+pub const CLOUD_EVICTION_SECONDS: u32 = 60;
+
+/// The times from a node's last heartbeat until its pods are evicted. Each is at least as long as the one before.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct EvictionDelays {
+    pub stateless: Duration,
+    /// For pods of StatefulSets and Jobs, and pods with persistent volumes. Replicated volumes fail over after it.
+    pub stateful: Duration,
+    /// For pods that nothing would recreate.
+    pub unmanaged: Duration,
+    /// For all pods of a node that has not come back since a cold start of the cluster.
+    pub cold_start: Duration,
+}
+
+impl EvictionDelays {
+    #[must_use]
+    pub fn uniform(delay: Duration) -> Self {
+        Self { stateless: delay, stateful: delay, unmanaged: delay, cold_start: delay }
+    }
+
+    /// Reads the annotations of `kube-system`.
+    pub fn read<'a>(annotation: impl Fn(&str) -> Option<&'a str>) -> Self {
+        const STATEFUL: Duration = Duration::from_secs(30);
+        /// Kubernetes' default toleration.
+        const FIVE_MINUTES: Duration = Duration::from_secs(300);
+        let defaults = annotation(NODE_EVICTION_DEFAULTS);
+        let delay = annotation(NODE_EVICTION_SECONDS).and_then(parse_eviction_delay);
+        let is_default = |delay: Duration| {
+            defaults == Some(CLOUD_DEFAULTS) && delay.as_secs() == u64::from(CLOUD_EVICTION_SECONDS)
+        };
+        let uniform = Self::uniform(delay.unwrap_or_default());
+        match defaults {
+            _ if !delay.is_none_or(is_default) => uniform,
+            None => Self { cold_start: FIVE_MINUTES, ..uniform },
+            Some(_) => Self {
+                stateful: uniform.stateful.max(STATEFUL),
+                unmanaged: FIVE_MINUTES,
+                cold_start: FIVE_MINUTES,
+                ..uniform
+            },
+        }
+    }
+}
+
 /// Namespaces do not support deletecollection.
 const VERBS: &[Verb] =
     &[Verb::Create, Verb::Delete, Verb::Get, Verb::List, Verb::Patch, Verb::Update, Verb::Watch];
@@ -97,6 +148,13 @@ impl Rules for Namespace {
                 "must be a whole number between 5 and 3600",
             );
         }
+        if let Some(defaults) = object::annotation(object, NODE_EVICTION_DEFAULTS) {
+            report.one_of(
+                &root.child("metadata").child("annotations").key(NODE_EVICTION_DEFAULTS),
+                &defaults.into(),
+                &[CLOUD_DEFAULTS, STANDARD_DEFAULTS],
+            );
+        }
         let path = root.child("spec");
         let path = path.child("finalizers");
         for name in items(at(object, &["spec"]), "finalizers") {
@@ -156,4 +214,28 @@ fn keep_finalizer(object: &mut Value) {
 fn finalizer(report: &mut Report, path: &Path<'_>, name: &Value) {
     report.syntax(path, name, names::qualified_name);
     metadata::finalizer_domain(report.ratcheted(), path, name);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explicit_eviction_delay_overrides_the_defaults() {
+        for (defaults, seconds, expected) in [
+            (None, None, [0, 0, 0, 300]),
+            (None, Some("60"), [60; 4]),
+            (Some("standard"), None, [0, 30, 300, 300]),
+            (Some("standard"), Some("60"), [60; 4]),
+            (Some("cloud"), Some("60"), [60, 60, 300, 300]),
+            (Some("cloud"), Some("10"), [10; 4]),
+        ] {
+            let delays =
+                EvictionDelays::read(
+                    |key| if key == NODE_EVICTION_SECONDS { seconds } else { defaults },
+                );
+            let found = [delays.stateless, delays.stateful, delays.unmanaged, delays.cold_start];
+            assert_eq!(found.map(|delay| delay.as_secs()), expected, "{defaults:?} {seconds:?}");
+        }
+    }
 }

@@ -28,6 +28,9 @@ use crate::validation::{Path, Report, range, text};
 /// The API resource `machines.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machines");
 
+/// The annotation with which an administrator gives up the rollback in exchange for a store feature level.
+pub const STORE_LEVEL: &str = "podium.dev/store-level";
+
 /// Machine annotation with the comma-separated addresses at which a voter has verified the machine's key. Nodes do not write it.
 pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 
@@ -68,8 +71,19 @@ fn subresources() -> Vec<Subresource> {
 struct MachineRules;
 
 impl Rules for MachineRules {
-    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let root = Path::Root;
+        let old_level = old.and_then(|old| crate::object::annotation(old, STORE_LEVEL));
+        if let Some(level) = crate::object::annotation(object, STORE_LEVEL)
+            && old_level != Some(level)
+            && level.trim().parse::<u32>().is_err()
+        {
+            report.invalid(
+                &root.child("metadata").child("annotations").key(STORE_LEVEL),
+                level,
+                "must be a whole number",
+            );
+        }
         let path = root.child("spec");
         let spec = at(object, &["spec"]);
         let endpoint = text(spec, "endpoint");

@@ -1,5 +1,6 @@
 //! Image lookup, pulls and in-use tracking for a pod's containers and image volumes (the kubelet's image manager).
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use podium_pod_lifecycle::{ImageInfo, PodEvent, PullFailure};
@@ -41,6 +42,15 @@ impl PodRuntime {
         };
         let found = found.map(|found| self.record_image(&container, image, found));
         PodEvent::ImageInspected { container, found }
+    }
+
+    /// Looks up the image of a container whose start an earlier process of the node began.
+    pub(super) async fn restore_image(&self, container: &str) {
+        if self.known(|known| known.images.contains_key(container)) {
+            return;
+        }
+        let image = spec::container(&self.pod(), container).and_then(|spec| spec.image.clone());
+        self.inspect_image(container.to_owned(), &image.unwrap_or_default()).await;
     }
 
     pub(super) async fn pull_image(&self, container: String, image: &str) -> PodEvent {
@@ -121,12 +131,15 @@ impl PodRuntime {
             .as_ref()
             .and_then(|spec| spec.image_pull_secrets.as_deref())
             .unwrap_or_default();
-        let documents = secrets.iter().filter_map(|secret| {
-            let found = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
-            let data = found.data.as_ref()?;
-            let document = data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg"))?;
-            String::from_utf8(document.0.clone()).ok()
-        });
+        // A pod could name one large Secret thousands of times.
+        let mut names = BTreeSet::new();
+        let documents =
+            secrets.iter().filter(|secret| names.insert(&secret.name)).filter_map(|secret| {
+                let found = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
+                let data = found.data.as_ref()?;
+                let document = data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg"))?;
+                String::from_utf8(document.0.clone()).ok()
+            });
         documents.collect()
     }
 }

@@ -49,6 +49,7 @@ impl PodRuntime {
                 {
                     return failed(StartStage::Config, message);
                 }
+                self.restore_image(&instance.container).await;
                 let runtime = Arc::clone(self);
                 let wanted = instance.clone();
                 let running = status.containers.clone();

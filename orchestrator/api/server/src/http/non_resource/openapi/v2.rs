@@ -6,8 +6,6 @@ mod protobuf;
 
 use std::fmt::Write as _;
 
-use http::HeaderValue;
-use http::header::{ETAG, VARY};
 use podium_types::openapi::each_definition;
 use serde_json::{Map, Value, json};
 
@@ -18,7 +16,7 @@ use crate::http::response::{self, Reply};
 use crate::registry::Resources;
 use crate::status::Status;
 
-use super::{documents, own_paths};
+use super::{DocumentCache, DocumentId, documents, own_paths};
 
 /// Protobuf media types that kubectl accepts. `@` is invalid in a media type, so responses use the second.
 const PROTOBUF_MEDIA_TYPES: [&str; 2] = [
@@ -26,7 +24,7 @@ const PROTOBUF_MEDIA_TYPES: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
 
-pub(in crate::http) fn document(context: &RequestContext<'_>) -> Result<Reply, Status> {
+fn wants_protobuf(context: &RequestContext<'_>) -> Result<bool, Status> {
     let is_protobuf = |media_type: &str| PROTOBUF_MEDIA_TYPES.contains(&media_type);
     let json =
         |media_type: &str| matches!(media_type, "application/json" | "*/*" | "application/*");
@@ -41,23 +39,24 @@ pub(in crate::http) fn document(context: &RequestContext<'_>) -> Result<Reply, S
             PROTOBUF_MEDIA_TYPES[0]
         )));
     };
+    Ok(is_protobuf(&form))
+}
+
+pub(in crate::http) async fn document(
+    cache: &DocumentCache,
+    context: &RequestContext<'_>,
+) -> Result<Reply, Status> {
+    let is_protobuf = wants_protobuf(context)?;
     // The ETag changes whenever a v3 document does.
     let hashes = documents(context.resources).iter().map(|document| document.hash.as_str());
-    let all =
-        hashes.chain([if is_protobuf(&form) { "protobuf" } else { "json" }]).collect::<String>();
+    let all = hashes.chain([if is_protobuf { "protobuf" } else { "json" }]).collect::<String>();
     let tag = response::tag(all.as_bytes());
-    let mut reply = if response::matches_etag(context.headers, &tag) {
-        response::empty(304)
-    } else if is_protobuf(&form) {
-        response::bytes(
-            HeaderValue::from_static(PROTOBUF_MEDIA_TYPES[1]),
-            protobuf::document(context.resources),
-        )
-    } else {
-        response::json_bytes(200, text(context.resources).into())
+    let content_type = if is_protobuf { PROTOBUF_MEDIA_TYPES[1] } else { "application/json" };
+    let generate = || match is_protobuf {
+        true => protobuf::document(context.resources).into(),
+        false => text(context.resources).into(),
     };
-    reply.headers_mut().extend([(ETAG, tag), (VARY, HeaderValue::from_static("Accept"))]);
-    Ok(reply)
+    cache.serve(context, DocumentId { name: "v2".to_owned(), content_type }, tag, generate).await
 }
 
 fn info() -> Value {

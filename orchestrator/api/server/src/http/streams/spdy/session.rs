@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use podium_limits::sizing::PORT_FORWARD_STREAMS;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, split};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -12,8 +13,6 @@ use crate::http::streams::multiplex::{self, CHUNK_BYTES, Input, LINGER, Output, 
 use super::frame::{self, Decoder, Frame, SpdyError};
 use super::headers::Headers;
 
-/// Maximum open streams; a forwarded connection uses two. With the per-stream queues, this bounds a client's memory.
-const STREAMS_MAX: usize = 512;
 /// Length of the outgoing frame queue shared by all streams.
 const FRAMES_WAITING: usize = 8;
 
@@ -78,7 +77,7 @@ struct Incoming {
 
 impl Incoming {
     fn new(opened: mpsc::Sender<Stream>, frames: mpsc::Sender<Bytes>) -> Self {
-        let places = Arc::new(Semaphore::new(STREAMS_MAX));
+        let places = Arc::new(Semaphore::new(PORT_FORWARD_STREAMS.get()));
         Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
     }
 
@@ -120,7 +119,8 @@ impl Incoming {
 
     async fn open(&mut self, stream: u32, headers: Headers, last: bool) -> Result<(), SpdyError> {
         self.streams.retain(|_, parts| !parts.is_closed());
-        let place = Arc::clone(&self.places).try_acquire_owned();
+        let place =
+            Arc::clone(&self.places).try_acquire_owned().map_err(|_| PORT_FORWARD_STREAMS.report());
         let (Ok(place), false) = (place, self.streams.contains_key(&stream)) else {
             return self.send_frame(frame::refuse(stream)).await;
         };

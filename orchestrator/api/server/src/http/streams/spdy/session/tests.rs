@@ -59,7 +59,7 @@ async fn streams_are_independent_and_flushed_before_close() {
 async fn stream_over_the_limit_is_refused_until_another_is_reset() {
     let (client, _served) = client();
     let (mut reader, mut writer) = split(client);
-    let most = STREAMS_MAX as u32;
+    let most = PORT_FORWARD_STREAMS.get() as u32;
     let mut encoder = Encoder::default();
     let mut opens: Vec<Vec<u8>> =
         (0..=most).map(|index| encoder.open(2 * index + 1, &[("kind", "echo")])).collect();

@@ -1,0 +1,22 @@
+//! Applies the machine config's capacity settings to the agent.
+
+use podium_agent::AgentConfig;
+use podium_init::config::MachineConfig;
+use podium_limits::{MachineSize, sizing};
+
+pub(super) fn apply(agent: &mut AgentConfig, config: &MachineConfig, is_voter: bool) {
+    let machine = &config.machine;
+    agent.pods_max = machine.max_pods.unwrap_or(agent.pods_max);
+    agent.pod_pids_max = machine.pod_pids_limit.map(u64::from);
+    let reserved = &mut agent.reserved;
+    if let Some(millicores) = machine.system_reserved.cpu_millicores {
+        reserved.cpu_milli = millicores.into();
+    }
+    if let Some(mebibytes) = machine.system_reserved.memory_mib {
+        reserved.memory_bytes = u64::from(mebibytes) << 20;
+    } else if is_voter {
+        let quota_bytes = config.cluster.store_mib.map(|mebibytes| (mebibytes as usize) << 20);
+        let store_bytes = sizing::reserve_for_store(MachineSize::current(), quota_bytes);
+        reserved.memory_bytes = reserved.memory_bytes.saturating_add(store_bytes as u64);
+    }
+}
