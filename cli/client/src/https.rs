@@ -15,6 +15,7 @@ use serde_json::Value;
 
 mod ca_discovery;
 mod session;
+mod verifier;
 
 pub use ca_discovery::cluster_authority;
 pub use session::{AbortHandle, Events, Session};
@@ -53,7 +54,10 @@ impl HttpResponse {
 impl HttpsClient {
     /// Creates a client for the server at `address`, whose certificate must be valid for `name` and signed by `ca_pem`.
     pub fn new(address: SocketAddr, name: &str, ca_pem: &str) -> anyhow::Result<Self> {
-        let config = builder()?.with_root_certificates(roots(ca_pem)?).with_no_client_auth();
+        let config = builder()?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier::trust(roots(ca_pem)?)?)
+            .with_no_client_auth();
         Self::with_config(address, name, config)
     }
 
@@ -68,8 +72,10 @@ impl HttpsClient {
         let chain = CertificateDer::pem_slice_iter(certificate_pem.as_bytes())
             .collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes())?;
-        let config =
-            builder()?.with_root_certificates(roots(ca_pem)?).with_client_auth_cert(chain, key)?;
+        let config = builder()?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier::trust(roots(ca_pem)?)?)
+            .with_client_auth_cert(chain, key)?;
         Self::with_config(address, name, config)
     }
 

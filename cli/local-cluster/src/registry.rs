@@ -275,10 +275,12 @@ pub(crate) fn authority(folder: &Path, gateway: Ipv4Addr) -> anyhow::Result<Stri
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(rcgen::DnType::CommonName, "Podium rig registry CA");
+    authority.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
     let authority_pem = authority.self_signed(&authority_key)?.pem();
     let key = KeyPair::generate()?;
     let mut certificate = CertificateParams::new(Vec::new())?;
     certificate.distinguished_name.push(rcgen::DnType::CommonName, "Podium rig registry");
+    certificate.use_authority_key_identifier_extension = true;
     certificate.subject_alt_names =
         [gateway, Ipv4Addr::LOCALHOST].map(|address| SanType::IpAddress(address.into())).into();
     let certificate = certificate.signed_by(&key, &Issuer::new(authority, &authority_key))?;

@@ -60,27 +60,39 @@ pub(crate) fn apply() -> ApplyResult {
     // On a shared kernel, only the parameters of the network namespace belong to the machine.
     let is_native = podium_init::native::is_native();
     let own = SYSCTLS.iter().filter(|Sysctl(name, _)| !is_native || name.starts_with("net/"));
-    let missing: Vec<&str> = own
+    let mut missing: Vec<&str> = own
         .clone()
         .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
-    ApplyResult { set: own.count().saturating_sub(missing.len()), missing }
+    let set = own.count().saturating_sub(missing.len());
+    if is_native && set_conntrack_timeouts().is_err() {
+        missing.push("net/netfilter");
+    }
+    ApplyResult { set, missing }
+}
+
+fn conntrack_path(name: &str) -> String {
+    format!("{FOLDER}/net/netfilter/nf_conntrack_{name}")
 }
 
 /// Gives connection tracking kube-proxy's size and timeouts. Its module must be loaded.
 pub(crate) fn size_conntrack() -> io::Result<()> {
-    let path = |name: &str| format!("{FOLDER}/net/netfilter/nf_conntrack_{name}");
     let entries = CONNTRACK_ENTRIES.on(MachineSize::detect()?);
     for (name, wanted) in [("max", entries), ("buckets", entries / 4)] {
         let default: usize =
-            fs::read_to_string(path(name))?.trim().parse().map_err(io::Error::other)?;
+            fs::read_to_string(conntrack_path(name))?.trim().parse().map_err(io::Error::other)?;
         if default < wanted {
-            fs::write(path(name), wanted.to_string())?;
+            fs::write(conntrack_path(name), wanted.to_string())?;
         }
     }
-    fs::write(path("tcp_timeout_established"), "86400")?;
-    fs::write(path("tcp_timeout_close_wait"), "3600")
+    set_conntrack_timeouts()
+}
+
+/// Unlike the size, the timeouts belong to the network namespace.
+fn set_conntrack_timeouts() -> io::Result<()> {
+    fs::write(conntrack_path("tcp_timeout_established"), "86400")?;
+    fs::write(conntrack_path("tcp_timeout_close_wait"), "3600")
 }
 
 /// Returns true if the kernel has the parameter at this relative path.

@@ -42,6 +42,9 @@ use crate::nft::failed;
 use crate::nft::socket::NftSocket;
 use crate::service_proxy::{PreviousRows, Table};
 
+/// The port on which the cluster DNS server listens, so that `hostNetwork` pods can bind port 53. IANA has not assigned it.
+pub const DNS_LISTEN_PORT: u16 = 4;
+
 /// The interface that holds the node's cluster-internal addresses.
 pub const NODE_LINK: &str = "podium0";
 

@@ -7,13 +7,6 @@
 #   mismatch   the aspect and detail, as in mismatches.txt: `Rejected spec.x: Forbidden`
 #   response   the message of Podium's response
 
-- summary: An absent field stays absent, where kube-apiserver adds a zero value such as `{}` or `""`. An empty list may stay `[]`.
-  reason: Podium stores JSON instead of Go structs. Typed clients decode both forms to the same value.
-  category: intended
-  matches:
-    - mismatch: '^Object \S+ expected ([{},]|"\w+":|""|0|false|null)+, got null$'
-    - mismatch: '^Object \S+ expected null, got \[\]$'
-
 - summary: A new HorizontalPodAutoscaler or CSIDriver has `metadata.generation` 1, whatever the client sends.
   reason: Clients can compare it with an observed generation, as for other kinds with a spec.
   category: intended
@@ -119,12 +112,6 @@
   matches:
     - mismatch: '^Object \S*\.spec(\.tolerations|\.taints)?: expected .*node.kubernetes.io/not-ready'
 
-- summary: A DaemonSet has no annotation `deprecated.daemonset.template.generation`.
-  reason: It carries a field of the removed `extensions/v1beta1` API.
-  category: intended
-  matches:
-    - mismatch: '^(Object|ManagedFields) .*deprecated.daemonset.template.generation'
-
 - summary: A pod status without a phase is `Pending`, and clients cannot set the `status.used` of a ResourceQuota.
   reason: The server maintains these values.
   category: intended
@@ -196,6 +183,13 @@
   category: version
   matches:
     - request: '^\S+/CSINode scenario .*\$path/status'
+    - {mismatch: '^Object \S*\.status: expected null, got \{\}$', request: '^\S+/CSINode '}
+
+- summary: A ResourceSlice without devices has no `devices` key.
+  reason: Kubernetes 1.36 omits it.
+  category: version
+  matches:
+    - {mismatch: '^Object \S*\.spec.devices: expected null, got nothing$', request: '^\S+/ResourceSlice '}
 
 - summary: A device may consume counters that its own ResourceSlice does not define.
   reason: In Kubernetes 1.36, the counters are in another slice of the pool.

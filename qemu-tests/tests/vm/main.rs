@@ -9,6 +9,7 @@ mod boot;
 mod boot_slots;
 mod bootstrap;
 mod capacity;
+mod client_expectations;
 mod clients;
 mod consistency;
 mod crash_logs;

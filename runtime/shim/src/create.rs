@@ -243,7 +243,8 @@ fn grant_devices(
     let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
     let mut nodes = given
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
+        .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?
+        .concat();
     // Privileges in a user namespace do not reach the machine's devices.
     if config.security.privileged && pod.users.is_none() {
         let mut others = devices::machine_nodes();

@@ -115,21 +115,38 @@ pub(crate) struct Node {
 /// The mode bits that let the owner and group write.
 const WRITABLE: u32 = 0o220;
 
-/// Returns the device node to create in the container for a device, owned by this user and group.
-pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Node, DeviceError> {
-    let found = fs::metadata(&device.source)
-        .ok()
-        .filter(|it| it.file_type().is_block_device() || it.file_type().is_char_device());
-    let found = found.ok_or_else(|| DeviceError::NoDevice(device.source.clone()))?;
-    let number = found.rdev();
-    Ok(Node {
-        path: PathBuf::from(&device.destination),
-        kind: if found.file_type().is_block_device() { 'b' } else { 'c' },
-        major: rustix::fs::major(number),
-        minor: rustix::fs::minor(number),
-        mode: if device.read_only { 0o440 } else { 0o440 | WRITABLE },
-        uid,
-        gid,
+/// Returns the nodes to create in the container for a device or a directory of devices. This user and group own them and have access.
+/// Others have the access that they have on the machine.
+pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Vec<Node>, DeviceError> {
+    let missing = || DeviceError::NoDevice(device.source.clone());
+    let source = fs::canonicalize(&device.source).map_err(|_| missing())?;
+    let mut nodes = Vec::from_iter(read_node(&source));
+    collect(&source, &mut nodes);
+    for node in &mut nodes {
+        let relative = node.path.strip_prefix(&source).map_err(|_| missing())?;
+        node.path = Path::new(&device.destination).iter().chain(relative).collect();
+        node.mode = if device.read_only {
+            (node.mode | 0o440) & 0o444
+        } else {
+            node.mode | 0o440 | WRITABLE
+        };
+        (node.uid, node.gid) = (uid, gid);
+    }
+    if nodes.is_empty() { Err(missing()) } else { Ok(nodes) }
+}
+
+/// Returns `None` unless the path itself is a device node.
+fn read_node(path: &Path) -> Option<Node> {
+    let found = fs::symlink_metadata(path).ok()?;
+    let is_block = found.file_type().is_block_device();
+    (is_block || found.file_type().is_char_device()).then(|| Node {
+        path: path.to_owned(),
+        kind: if is_block { 'b' } else { 'c' },
+        major: rustix::fs::major(found.rdev()),
+        minor: rustix::fs::minor(found.rdev()),
+        mode: found.mode() & 0o777,
+        uid: found.uid(),
+        gid: found.gid(),
     })
 }
 
@@ -150,21 +167,10 @@ fn collect(folder: &Path, nodes: &mut Vec<Node>) {
         if OWN.iter().any(|own| path == Path::new(own)) {
             continue;
         }
-        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
-        let kind = metadata.file_type();
-        if kind.is_dir() {
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             collect(&path, nodes);
-        } else if kind.is_block_device() || kind.is_char_device() {
-            nodes.push(Node {
-                kind: if kind.is_block_device() { 'b' } else { 'c' },
-                major: rustix::fs::major(metadata.rdev()),
-                minor: rustix::fs::minor(metadata.rdev()),
-                mode: metadata.mode() & 0o7777,
-                uid: metadata.uid(),
-                gid: metadata.gid(),
-                path,
-            });
         }
+        nodes.extend(read_node(&path));
     }
 }
 
@@ -187,12 +193,15 @@ mod tests {
         for (read_only, access) in [(false, "rw"), (true, "r")] {
             let node = given(&device(&disk, read_only), 1, 2).unwrap();
             let wanted = rule(LinuxDeviceType::B, Some(7), Some(300), access).unwrap();
-            assert_eq!(rules(&[node]).unwrap().last(), Some(&wanted));
+            assert_eq!(rules(&node).unwrap().last(), Some(&wanted));
         }
-        let refused = given(&device(Path::new("/dev"), false), 0, 0).unwrap_err();
-        assert_eq!(refused.to_string(), "\"/dev\" is not a block or character device");
+        let listed = given(&device(folder.path(), false), 0, 0).unwrap();
+        assert_eq!((listed.len(), &*listed[0].path), (1, Path::new("/dev/data/disk")));
+        let refused = given(&device(Path::new("/etc/passwd"), false), 0, 0).unwrap_err();
+        assert_eq!(refused.to_string(), "\"/etc/passwd\" is not a block or character device");
         let null = given(&device(Path::new("/dev/null"), false), 0, 0).unwrap();
         let expected = rule(LinuxDeviceType::C, Some(1), Some(3), "rw").unwrap();
-        assert_eq!(rules(&[null]).unwrap().last(), Some(&expected));
+        assert_eq!(null[0].mode, 0o666);
+        assert_eq!(rules(&null).unwrap().last(), Some(&expected));
     }
 }

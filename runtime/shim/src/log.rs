@@ -1,7 +1,8 @@
 //! Container logs in the CRI format: `<time> <stream> <tag> <text>\n`, with the tag `F` for a full line and `P` for a partial one. Joining
 //! a stream's texts, with a newline after each `F`, reproduces the output exactly.
 //!
-//! Output is not buffered. A partial line becomes its own entry, so a prompt without a newline is visible.
+//! As with containerd, a partial line waits for its newline, until it fills an entry or the stream ends. The other stream thus never lands
+//! inside a line.
 //!
 //! A write error never stops the container. The output is counted and dropped, and the file is truncated to its last complete entry. The
 //! next successful write starts with a line that reports the loss and its cause.
@@ -29,6 +30,8 @@ pub(crate) struct Log {
     size: u64,
     lost: DroppedOutput,
     entries: Vec<u8>,
+    /// The output after the last newline, indexed by [`Stream`].
+    partial_lines: [Vec<u8>; 2],
 }
 
 /// Output that could not be written.
@@ -50,6 +53,7 @@ impl Log {
             size: 0,
             lost: DroppedOutput::default(),
             entries: Vec::new(),
+            partial_lines: Default::default(),
         };
         // The next write retries and counts a failure.
         let _ = log.file();
@@ -63,6 +67,24 @@ impl Log {
 
     /// Logs output that the container wrote to `stream`.
     pub(crate) fn write(&mut self, stream: Stream, bytes: &[u8], now: WallTime) {
+        let mut output = std::mem::take(&mut self.partial_lines[stream as usize]);
+        output.extend_from_slice(bytes);
+        let partial_bytes = output.rsplit(|byte| *byte == b'\n').next().map_or(0, <[u8]>::len);
+        self.partial_lines[stream as usize] =
+            output.split_off(output.len() - partial_bytes % entry::PIECE_BYTES);
+        self.write_entries(stream, &output, now);
+    }
+
+    /// Logs the partial line of a stream that has ended.
+    pub(crate) fn finish(&mut self, stream: Stream, now: WallTime) {
+        let partial_line = std::mem::take(&mut self.partial_lines[stream as usize]);
+        self.write_entries(stream, &partial_line, now);
+    }
+
+    fn write_entries(&mut self, stream: Stream, bytes: &[u8], now: WallTime) {
+        if bytes.is_empty() {
+            return;
+        }
         let mut entries = std::mem::take(&mut self.entries);
         entries.clear();
         let mut notice_bytes = 0;
@@ -250,5 +272,19 @@ mod tests {
         );
         assert!(lines[1].ends_with(" stdout F kept"), "{text}");
         assert_eq!(log.lost_bytes(), 18);
+    }
+
+    #[test]
+    fn partial_line_waits_for_its_end() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("0.log");
+        let mut log = Log::open(path.clone(), LogLimits::default());
+        log.write(Stream::Stdout, b"one", NOW);
+        log.write(Stream::Stderr, b"other\n", NOW);
+        log.write(Stream::Stdout, b" line\nrest", NOW);
+        log.finish(Stream::Stdout, NOW);
+        let text = fs::read_to_string(&path).unwrap();
+        let entries: Vec<_> = text.lines().map(|line| line.split_once(' ').unwrap().1).collect();
+        assert_eq!(entries, ["stderr F other", "stdout F one line", "stdout P rest"]);
     }
 }

@@ -1,9 +1,10 @@
 //! `podium load` and `podium unload`: container images that this host uploads to the machines, from archives or pulled by name.
 //!
-//! Each machine gets the file as it is, and reads and checks it by itself. Nothing of it goes through the store.
+//! Each machine gets the uncompressed file, and reads and checks it by itself. Nothing of it goes through the store.
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::{Read, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -195,7 +196,7 @@ fn open(path: &Path) -> anyhow::Result<Option<File>> {
         return Bundle::open(path)?.containers.map_or(Ok(None), |layout| open(&layout));
     }
     if path.is_file() {
-        return Ok(Some(File::open(path)?));
+        return decompress(File::open(path)?).map(Some);
     }
     let mut file = tempfile::tempfile()?;
     if path == Path::new("-") {
@@ -214,7 +215,22 @@ fn open(path: &Path) -> anyhow::Result<Option<File>> {
     } else {
         std::io::copy(&mut File::open(path)?, &mut file)?;
     }
-    Ok(Some(file))
+    decompress(file).map(Some)
+}
+
+/// Unpacks a gzip or zstd file into a temporary one. Returns any other file as it is.
+fn decompress(mut file: File) -> anyhow::Result<File> {
+    let mut magic = [0; 4];
+    file.read_at(&mut magic, 0)?;
+    file.rewind()?;
+    let mut decoder: Box<dyn Read> = match magic {
+        [0x1f, 0x8b, ..] => Box::new(flate2::read::MultiGzDecoder::new(file)),
+        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::Decoder::new(file)?),
+        _ => return Ok(file),
+    };
+    let mut unpacked = tempfile::tempfile()?;
+    std::io::copy(&mut decoder, &mut unpacked).context("cannot decompress the archive")?;
+    Ok(unpacked)
 }
 
 /// Returns the named machines, or by default all approved ones.
@@ -343,5 +359,24 @@ mod tests {
         for name in ["index.json", "blobs/sha256/ab"] {
             assert_eq!(std::fs::read_to_string(again.path().join(name)).expect("there"), name);
         }
+    }
+
+    #[test]
+    fn compressed_archives_read_like_plain_ones() {
+        let mut gzip = Vec::new();
+        flate2::read::GzEncoder::new(&b"archive"[..], flate2::Compression::fast())
+            .read_to_end(&mut gzip)
+            .unwrap();
+        let source = tempfile::NamedTempFile::new().unwrap();
+        for bytes in
+            [b"archive".to_vec(), zstd::encode_all(&b"archive"[..], 1).unwrap(), gzip.clone()]
+        {
+            std::fs::write(&source, bytes).unwrap();
+            let mut opened = open(source.path()).unwrap().unwrap();
+            opened.rewind().unwrap();
+            assert_eq!(std::io::read_to_string(opened).unwrap(), "archive");
+        }
+        std::fs::write(&source, &gzip[..12]).unwrap();
+        assert_eq!(open(source.path()).unwrap_err().to_string(), "cannot decompress the archive");
     }
 }

@@ -87,6 +87,25 @@ impl Expressions<'_> {
         })
     }
 
+    /// Overwrites the port at `offset` of the transport header, and updates the checksum at `checksum_offset`.
+    pub(crate) fn set_port(
+        &mut self,
+        from: Register,
+        offset: u32,
+        checksum_offset: Option<u32>,
+    ) -> &mut Self {
+        const CHECKSUM_INET: u32 = 1;
+        self.push("payload", |it| {
+            it.number(5, from.number())
+                .number(2, Header::Transport as u32)
+                .number(3, offset)
+                .number(4, 2);
+            if let Some(checksum_offset) = checksum_offset {
+                it.number(6, CHECKSUM_INET).number(7, checksum_offset);
+            }
+        })
+    }
+
     /// Loads the transport protocol number into a register.
     pub(crate) fn protocol(&mut self, to: Register) -> &mut Self {
         const META_L4PROTO: u32 = 16;

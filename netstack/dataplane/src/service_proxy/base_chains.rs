@@ -22,6 +22,7 @@ use super::endpoint_chains::{EndpointChain, SHAPES};
 use super::packet::AddressField::{Destination, Source};
 use super::packet::Packet;
 use super::{HAIRPIN, NODES};
+use crate::DNS_LISTEN_PORT;
 use crate::ip_family::{Family, FamilyConfig, octets};
 use crate::nft::expression::{Expressions, Header, Register, Verdict};
 use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
@@ -48,6 +49,7 @@ pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Tr
     sources(&mut transaction, config);
     refusals(&mut transaction, config, more_services);
     untracked(&mut transaction, config);
+    translate_dns_port(&mut transaction, config);
     if family == Family::V4 {
         protect_loopback(&mut transaction);
     }
@@ -180,6 +182,40 @@ fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
                 Packet(config.family()).is(it, end, dns, true);
                 it.payload(FIRST, Header::Transport, port_offset, 2);
                 it.compare(FIRST, true, &53u16.to_be_bytes()).no_track();
+            });
+        }
+    }
+}
+
+/// Maps port 53 of the cluster DNS address to [`DNS_LISTEN_PORT`], without conntrack. All other chains see port 53.
+fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
+    const TCP: u8 = 6;
+    const UDP: u8 = 17;
+    const TCP_CHECKSUM: u32 = 16;
+    const UDP_CHECKSUM: u32 = 6;
+    let Some(dns) = config.dns else { return };
+    for (chain, hook, priority, end, port_offset, [from, to]) in [
+        ("dns-input", Hook::Input, 400, Destination, 2, [53, DNS_LISTEN_PORT]),
+        ("dns-output", Hook::Output, -350, Source, 0, [DNS_LISTEN_PORT, 53]),
+    ] {
+        transaction.base_chain(chain, "filter", hook, priority);
+        for (protocol, checksum_offset) in
+            [(TCP, Some(TCP_CHECKSUM)), (UDP, None), (UDP, Some(UDP_CHECKSUM))]
+        {
+            transaction.rule(chain, |it| {
+                Packet(config.family()).is(it, end, dns, true);
+                it.protocol(FIRST).compare(FIRST, true, &[protocol]);
+                it.payload(FIRST, Header::Transport, port_offset, 2).compare(
+                    FIRST,
+                    true,
+                    &from.to_be_bytes(),
+                );
+                if checksum_offset.is_none() {
+                    // Zero means that the datagram has no checksum.
+                    it.payload(FIRST, Header::Transport, UDP_CHECKSUM, 2)
+                        .compare(FIRST, true, &[0; 2]);
+                }
+                it.constant(FIRST, &to.to_be_bytes()).set_port(FIRST, port_offset, checksum_offset);
             });
         }
     }

@@ -354,6 +354,7 @@ impl Server {
                 let request = Request::from_parts(parts.clone(), incoming);
                 self.handle_proxy(context, path, request).await
             }
+            Route::Resource(_) if let Err(status) = context.query.check_timeout() => Err(status),
             Route::Resource(path) => {
                 let answer = self.handle_resource(context, path, incoming).await;
                 let answer =
@@ -417,6 +418,9 @@ impl Server {
     ) -> Result<Reply, Status> {
         let verb = request_info::non_resource_verb(context.method);
         self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
+        if !matches!(route, Route::NotFound) {
+            context.query.check_timeout()?;
+        }
         if verb != "get" && !matches!(route, Route::NotFound | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());
         }

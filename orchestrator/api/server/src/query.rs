@@ -8,7 +8,30 @@ pub(crate) struct Query {
     pairs: Vec<(String, String)>,
 }
 
+/// Whether Go's `time.ParseDuration` accepts the text.
+fn is_duration(text: &str) -> bool {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let mut numbers = unsigned.split(char::is_alphabetic).filter(|part| !part.is_empty());
+    let is_numeric = |letter: char| letter.is_ascii_digit() || letter == '.';
+    let mut units = unsigned.split(is_numeric).filter(|part| !part.is_empty());
+    unsigned == "0"
+        || unsigned.starts_with(is_numeric)
+            && !unsigned.ends_with(is_numeric)
+            && numbers.all(|number| number.parse::<f64>().is_ok())
+            && units.all(|unit| ["ns", "us", "µs", "ms", "s", "m", "h"].contains(&unit))
+}
+
 impl Query {
+    /// Rejects a malformed `timeout` parameter.
+    pub(crate) fn check_timeout(&self) -> Result<(), Status> {
+        match self.get("timeout").filter(|text| !text.is_empty() && !is_duration(text)) {
+            Some(text) => Err(Status::bad_request(format!(
+                "invalid timeout specified in the request URL - invalid duration {text:?}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -103,5 +126,12 @@ mod tests {
         assert_eq!(decode("%e4%b8%ad+", false), "中+");
         assert_eq!(decode("%ff", false), "\u{fffd}");
         assert_eq!(decode("%+1", true), "% 1");
+    }
+
+    #[test]
+    fn timeout_must_be_a_go_duration() {
+        let is_valid = |text| Query::parse(&format!("timeout={text}")).check_timeout().is_ok();
+        assert_eq!(["", "0", "32s", "5m43.5s"].map(is_valid), [true; 4]);
+        assert_eq!(["foo", "5", "1d", "1..s", "s"].map(is_valid), [false; 5]);
     }
 }

@@ -414,7 +414,7 @@ async fn table_watch_sends_column_definitions_only_in_its_first_event() {
     assert_eq!(first["object"]["columnDefinitions"][0]["name"], "Name");
     server.create(CONFIG_MAPS, &json!({"metadata": {"name": "b"}})).await;
     let second = lines.next().await.expect("an event");
-    assert_eq!(second["object"]["columnDefinitions"], json!([]));
+    assert_eq!(second["object"].get("columnDefinitions"), Some(&Value::Null));
     assert_eq!(second["object"]["rows"][0]["cells"][0], "b");
     drop(lines);
     server.stop().await;

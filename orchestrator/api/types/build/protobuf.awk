@@ -9,7 +9,7 @@
 #
 # A line for each message; a space, the name in JSON and the number for each field. Structs that JSON has inline are messages of
 # their own in protobuf, so their fields have the way to them: `configMap 2.19`. `?` stands behind numbers of fields whose zero is
-# the same as none, and `!` behind those that JSON never omits.
+# the same as none, and `!` behind those that JSON never omits, with `*` if they are pointers.
 
 function tag(name) {
     if (!match($0, name ":\"[^\"]*\"")) return ""
@@ -50,7 +50,7 @@ type != "" && /json:".*protobuf:"/ {
         body[type] = body[type] "inline " wire[2] " " package "." $1 "\n"
     } else {
         optional = json ~ /omit(empty|zero)/ && $2 !~ /^(\*|\[|map|`)/
-        body[type] = body[type] name " " wire[2] (optional ? "?" : json ~ /omit(empty|zero)/ ? "" : "!") "\n"
+        body[type] = body[type] name " " wire[2] (optional ? "?" : json ~ /omit(empty|zero)/ ? "" : $2 ~ /^\*/ ? "*!" : "!") "\n"
     }
 }
 

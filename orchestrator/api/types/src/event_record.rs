@@ -86,7 +86,9 @@ impl EventRecord {
             self.component,
         ]);
         let prefix = if [PANICKED, RESUMED].contains(&&*self.reason) { EVENT_PREFIX } else { "" };
-        let name = derived::join(&format!("{prefix}{}", about.key.name), '.', &hash, 16);
+        // Clients find Events by the object's name, so keep as much of it as fits in 253 characters.
+        let base: String = prefix.chars().chain(about.key.name.chars()).take(236).collect();
+        let name = format!("{}.{hash:.16}", base.trim_end_matches(['.', '-']));
         ObjectKey::new(resources::EVENTS, namespace, name)
     }
 

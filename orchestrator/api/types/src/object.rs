@@ -21,7 +21,31 @@ pub struct ViewError(#[from] serde_json::Error);
 /// # Errors
 /// When a field does not fit the type.
 pub fn from_value<T: DeserializeOwned>(object: &Value) -> Result<T, ViewError> {
-    Ok(T::deserialize(object)?)
+    Ok(T::deserialize(object).or_else(|_| T::deserialize(&with_condition_times(object.clone())))?)
+}
+
+/// Decodes a stored object. Use this instead of `serde_json`, whose typed structs reject some objects that the API accepts.
+///
+/// # Errors
+/// The bytes do not fit the type. The caller must not treat the object as absent.
+pub fn from_stored<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
+    serde_json::from_slice(json).or_else(|_| {
+        let completed = with_condition_times(serde_json::from_slice(json)?);
+        serde_json::from_slice(&serde_json::to_vec(&completed)?)
+    })
+}
+
+/// Kubernetes accepts most conditions without `lastTransitionTime`, but the typed `Condition` requires it.
+fn with_condition_times(mut object: Value) -> Value {
+    let conditions = object.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    for condition in conditions
+        .into_iter()
+        .flatten()
+        .filter(|it| it.is_object() && it["lastTransitionTime"].is_null())
+    {
+        condition["lastTransitionTime"] = "1970-01-01T00:00:00Z".into();
+    }
+    object
 }
 
 /// Serializes a typed struct to JSON.

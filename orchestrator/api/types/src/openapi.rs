@@ -207,6 +207,8 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
         }
     }
     mark(name, object);
+    // Go drops an empty map, so the document would not survive a round trip.
+    object.retain(|key, value| key != "properties" || *value != json!({}));
     let Some(Value::Object(properties)) = object.get_mut("properties") else { return };
     for (field, schema) in properties {
         refer(schema, wanted);

@@ -13,6 +13,7 @@ mod crd;
 mod cursor;
 mod decode;
 pub mod decoded_size;
+mod go_json;
 mod merge;
 mod ownership;
 mod protobuf;
@@ -31,6 +32,7 @@ use serde_json::Value;
 
 pub use cursor::{Cursor, Strategy};
 pub use decode::{DecodeError, Decoded, FieldValidation, check, decode};
+pub use go_json::{UnsetFields, add_zero_values};
 pub use merge::{Merge, MergeMarker};
 pub use ownership::{Granularity, ItemKey};
 pub use protobuf::write::{protobuf_envelope, write_protobuf};

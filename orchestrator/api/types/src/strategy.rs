@@ -12,8 +12,9 @@ use crate::schema::without_zeros;
 
 /// Prepares a new object with its initial status and generation 1.
 pub fn prepare_create(definition: &ResourceDefinition, object: &mut Value) {
-    let first = definition.counts_generations.then(|| 1.into());
-    object::set_metadata(object, "generation", first);
+    if definition.counts_generations {
+        object::set_metadata(object, "generation", Some(1.into()));
+    }
     definition.rules.prepare_create(object);
 }
 

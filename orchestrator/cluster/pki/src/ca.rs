@@ -2,8 +2,8 @@
 //!
 //! Voters issue API serving certificates ([`serving_certificate`]) and node client certificates ([`node_certificate`]), both renewed
 //! automatically ([`renewal`]), as well as user certificates ([`user_certificate`]) and certificates for approved CSRs
-//! ([`client_certificate`]). The CA's validity period and the notBefore of issued certificates are fixed and permissive, so that a voter
-//! with a wrong clock does not issue certificates that others reject.
+//! ([`client_certificate`]). The CA's validity period and the notBefore of node and user certificates are fixed and permissive, so that a
+//! voter with a wrong clock does not issue certificates that others reject.
 //!
 //! The store is the source of truth: one [`root`] signs, and others are trusted during a rotation. [`rotation_requests`] starts a rotation,
 //! [`rotation`] advances it and [`trust_bundle`] publishes it to nodes.
@@ -180,9 +180,13 @@ impl CertificateAuthority {
         let legacy_root = roots.others.iter().map(|it| &it.key).find(|it| !it.can_cross_sign());
         let root = legacy_root.unwrap_or(&roots.signer.key);
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let until = OffsetDateTime::now_utc().saturating_add(serving_certificate::LIFETIME);
-        (parameters.not_before, parameters.not_after) =
-            (not_before()?, until.saturating_add(serving_certificate::GRACE));
+        identify_keys(&mut parameters);
+        let now = OffsetDateTime::now_utc();
+        let until = now.saturating_add(serving_certificate::LIFETIME);
+        (parameters.not_before, parameters.not_after) = (
+            now.saturating_sub(serving_certificate::BACKDATING),
+            until.saturating_add(serving_certificate::GRACE),
+        );
         let mut chain = vec![parameters.signed_by(&key, &root.issuer()?)?.der().clone()];
         chain.extend(root.lineage()?);
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
@@ -196,6 +200,12 @@ impl CertificateAuthority {
             && !Renewal::of(serving_certificate::LIFETIME)
                 .is_due(issued.until, OffsetDateTime::now_utc())
     }
+}
+
+/// Adds the subject and authority key identifiers, which strict verifiers require (RFC 5280, 4.2.1.1).
+fn identify_keys(parameters: &mut CertificateParams) {
+    parameters.is_ca = rcgen::IsCa::ExplicitNoCa;
+    parameters.use_authority_key_identifier_extension = true;
 }
 
 fn bundle(roots: &Roots) -> String {

@@ -137,16 +137,11 @@ fn id_of(key: &str) -> Option<Id> {
     ObjectKey::parse(key).map(|key| (key.namespace, key.name))
 }
 
-/// Decodes the update's objects. Yields `None` for deleted or undecodable ones.
+/// Decodes the update's objects. Yields `None` for a deleted one, and skips an undecodable one so that its last version stays in effect.
 pub fn objects<T: DeserializeOwned>(update: &InformerEvent) -> Vec<(Id, Option<T>)> {
     let decode = |key: &str, value: Option<&[u8]>| {
-        let object = value.and_then(|value| match serde_json::from_slice(value) {
-            Ok(object) => Some(object),
-            Err(error) => {
-                tracing::error!(key, %error, "cannot decode a stored object");
-                None
-            }
-        });
+        let decoded = value.map(podium_types::object::from_stored).transpose();
+        let object = decoded.inspect_err(|error| tracing::error!(key, %error, "cannot decode a stored object; keeping its last version")).ok()?;
         Some((id_of(key)?, object))
     };
     match update {
@@ -179,5 +174,32 @@ mod tests {
         let pod = Record { key, value, create_revision: at, mod_revision: at, version: 1 };
         assert!(mirror.reset(Revision(7), vec![pod]));
         assert!(matches!(first.await, InformerEvent::All(records) if records.len() == 1));
+    }
+
+    #[test]
+    fn undecodable_object_keeps_its_last_version() {
+        let mut known = BTreeMap::new();
+        for (json, expected) in [
+            (r#"{"spec":{"type":"first"}}"#, "first"),
+            (
+                r#"{"spec":{"type":"second"},"status":{"conditions":[{"type":"Untimed"}]}}"#,
+                "second",
+            ),
+            (r#"{"spec":{"type":3}}"#, "second"),
+        ] {
+            let (key, at) = ("/registry/core/services/default/web".into(), Revision(1));
+            let record = Record {
+                key,
+                value: json.into(),
+                create_revision: at,
+                mod_revision: at,
+                version: 1,
+            };
+            let read = |service: podium_types::k8s::api::core::v1::Service| {
+                service.spec.unwrap().type_.unwrap()
+            };
+            take(&mut known, &InformerEvent::All(vec![Arc::new(record)]), read);
+            assert_eq!(Vec::from_iter(known.values()), [expected]);
+        }
     }
 }

@@ -26,7 +26,7 @@ use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::job::{COMPLETE, terminal_condition};
 use crate::object::{Object, Typed};
-use crate::plan::{Plan, Verb};
+use crate::plan::{Plan, Report, StepRef, Verb};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
 use crate::workload::counts::{seconds, size};
@@ -121,7 +121,13 @@ fn plan(world: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
             plan.wake(next.duration_since(now.wall).unsigned_abs().min(MAX_REQUEUE_DELAY));
         }
     }
-    match (history.write(object, cron, runs.status(cron)), missed) {
+    let status_step = history.write(object, cron, runs.status(cron));
+    if status_step.is_some() {
+        let of = Some(StepRef { step: plan.steps.len(), place: 0 });
+        plan.reports
+            .extend(runs.describe_ended_jobs(cron).into_iter().map(|notice| Report { notice, of }));
+    }
+    match (status_step, missed) {
         (Some(step), Some(time)) => {
             let message = format!("Missed scheduled time to start a job: {}", print_time(time));
             plan.push_with_event(
@@ -187,6 +193,22 @@ impl CronJobRuns<'_> {
         let notice =
             self.workload.notice("SuccessfulDelete", format!("Deleted job {}", job.key.name));
         plan.push_with_event(job.delete(Propagation::Background), notice);
+    }
+
+    /// Returns an Event for each Job that the status lists as active, but that has finished or is gone.
+    fn describe_ended_jobs(&self, cron: &CronJob) -> Vec<podium_types::EventRecord> {
+        let listed = cron.status.iter().flat_map(|status| status.active.iter().flatten());
+        let names = listed.filter_map(|job| job.name.as_deref());
+        let ended = names.filter(|name| self.active().all(|job| job.key.name != *name));
+        let describe = |name| match self
+            .jobs
+            .iter()
+            .any(|(job, _)| job.key.name == name && !job.terminating())
+        {
+            true => self.workload.notice("SawCompletedJob", format!("Saw completed job: {name}")),
+            false => self.workload.notice("MissingJob", format!("Active job went missing: {name}")),
+        };
+        ended.map(describe).collect()
     }
 
     fn status(&self, cron: &CronJob) -> CronJobStatus {

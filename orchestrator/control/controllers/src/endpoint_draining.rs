@@ -85,7 +85,9 @@ impl PodEndpoints {
     }
 
     fn is_selected(&self, service: &[u8]) -> bool {
-        let Ok(service) = serde_json::from_slice::<Service>(service) else { return false };
+        let Ok(service) = podium_types::object::from_stored::<Service>(service) else {
+            return false;
+        };
         let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
         service.metadata.deletion_timestamp.is_none()
             && kind != Some("ExternalName")

@@ -263,7 +263,7 @@ whole! {
 }
 
 fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
-    serde_json::from_slice(json)
+    podium_types::object::from_stored(json)
 }
 
 /// One object at one revision.

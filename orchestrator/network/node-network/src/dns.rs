@@ -41,7 +41,10 @@ pub fn start(
 ) {
     let names = DnsResolver::new(Zone::new(DOMAIN, &[address.into()]), observed);
     podium_tasks::spawn(sync_zone(store, names.clone(), pods, nameservers));
-    podium_tasks::spawn(serve(SocketAddr::from((address, PORT)), names));
+    podium_tasks::spawn(serve(
+        SocketAddr::from((address, podium_dataplane::DNS_LISTEN_PORT)),
+        names,
+    ));
 }
 
 /// Keeps the zone and the upstream servers in sync with the store and the machine's nameservers.

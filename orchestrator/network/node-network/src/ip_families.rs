@@ -99,7 +99,9 @@ fn prefix() -> String {
 }
 
 fn objects(view: &View) -> Vec<Value> {
-    view.range(&prefix()).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
+    view.range(&prefix())
+        .filter_map(|record| podium_types::object::from_stored(&record.value).ok())
+        .collect()
 }
 
 fn as_link(range: cidr::Cidr) -> Cidr {

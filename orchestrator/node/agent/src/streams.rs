@@ -1,5 +1,7 @@
 //! Container streams for `kubectl exec` and `kubectl attach`.
 
+mod detached;
+
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -8,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use podium_shim_protocol as protocol;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use thiserror::Error;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -156,18 +159,18 @@ pub(crate) async fn exec(
     options: ExecOptions,
 ) -> Result<ExecSession, StreamError> {
     if options.tty {
-        return exec_on_terminal(shim, id, command, options).await;
+        return exec_on_terminal(shim, id, command, options).await.map(detached::outlive_client);
     }
     let (ends, stdio) = pipes(options)?;
     let (process, _) = shim.exec(id, command, ExecStdio::Streams(stdio)).await?;
     let exit = Box::pin(async move { Ok(ExecExit { code: process.wait().await?.code }) });
-    Ok(ExecSession {
+    Ok(detached::outlive_client(ExecSession {
         stdin: ends.stdin,
         stdout: ends.stdout,
         stderr: ends.stderr,
         resizer: None,
         exit,
-    })
+    }))
 }
 
 /// Attaches to the stdio of a container's first process.
@@ -177,6 +180,7 @@ pub(crate) async fn attach(
     options: ExecOptions,
 ) -> Result<ExecSession, StreamError> {
     let (ends, stdio) = pipes(ExecOptions { stderr: options.stderr && !options.tty, ..options })?;
+    let input = stdio[0].try_clone()?;
     let attachment = shim.attach(id, stdio).await?;
     let resizer =
         options.tty.then(|| Resizer(Resize::Container { shim: shim.clone(), id: id.to_owned() }));
@@ -187,7 +191,7 @@ pub(crate) async fn attach(
         let runs = |it: &protocol::ContainerStatus| {
             it.id == id && matches!(it.state, protocol::ContainerState::Running { .. })
         };
-        if status.is_ok_and(|status| status.containers.iter().any(runs)) {
+        if !has_ended(&input) && status.is_ok_and(|status| status.containers.iter().any(runs)) {
             return Err(StreamError::SlowClient);
         }
         Ok(ExecExit { code: 0 })
@@ -229,6 +233,13 @@ struct StdioPipes {
     stdin: Option<Input>,
     stdout: Option<Output>,
     stderr: Option<Output>,
+}
+
+/// Whether the writer of a pipe has closed it.
+fn has_ended(pipe: &OwnedFd) -> bool {
+    let mut polled = [PollFd::new(pipe, PollFlags::empty())];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents().contains(PollFlags::HUP)
 }
 
 /// Creates pipes for the requested streams, and opens `/dev/null` for the others.

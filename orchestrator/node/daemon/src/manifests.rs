@@ -165,7 +165,9 @@ impl ManifestInstaller {
         let classes: Vec<Value> =
             state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect();
         let voters = store.status().membership.voters.last().map_or(0, BTreeSet::len);
-        Ok(defaults::default_class(voters, config.iter().chain(&classes)))
+        // Native machines cannot replicate volumes.
+        let replica_hosts = if podium_init::native::is_native() { 1 } else { voters };
+        Ok(defaults::default_class(replica_hosts, config.iter().chain(&classes)))
     }
 
     /// Tries to create one object. Returns true if it needs no further attempts.

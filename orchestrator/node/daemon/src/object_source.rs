@@ -29,7 +29,7 @@ impl Replica {
     ) -> Option<Arc<T>> {
         let key = ObjectKey::new(resource, namespace, name).storage_key();
         let record = self.store.local().get(&key)?.clone();
-        serde_json::from_slice(&record.value).ok().map(Arc::new)
+        podium_types::object::from_stored(&record.value).ok().map(Arc::new)
     }
 }
 
@@ -71,7 +71,9 @@ impl ObjectReader for Replica {
         let mut all: Vec<ServiceAddress> = view
             .range(&prefix)
             .filter_map(|record| {
-                serde_json::from_slice(&record.value).ok().and_then(|service| address(&service))
+                podium_types::object::from_stored(&record.value)
+                    .ok()
+                    .and_then(|service| address(&service))
             })
             .collect();
         if namespace != "default" {

@@ -47,8 +47,15 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
 fn pods(node: &str, update: &InformerEvent) -> Vec<Change> {
     match update {
         InformerEvent::All(records) => {
-            let bound = records.iter().filter_map(|record| bound(node, record));
-            vec![Change::AllPods(bound.collect())]
+            let decoded: Vec<_> = records.iter().map(|record| bound(node, record)).collect();
+            let is_complete = decoded.iter().all(Result::is_ok);
+            let bound = decoded.into_iter().flatten().flatten();
+            // A list without the undecodable pod would stop that pod.
+            if is_complete {
+                vec![Change::AllPods(bound.collect())]
+            } else {
+                bound.map(Change::Pod).collect()
+            }
         }
         InformerEvent::Changes(events) => {
             events.iter().filter_map(|event| change(node, event)).collect()
@@ -56,9 +63,11 @@ fn pods(node: &str, update: &InformerEvent) -> Vec<Change> {
     }
 }
 
-/// Converts a watch event. Both a deleted pod and a pod on another node count as removed.
+/// Converts a watch event. Both a deleted pod and a pod on another node count as removed. An undecodable version is skipped.
 fn change(node: &str, event: &WatchEvent) -> Option<Change> {
-    if let Some(pod) = event.record.as_ref().and_then(|record| bound(node, record)) {
+    if let Some(record) = &event.record
+        && let Some(pod) = bound(node, record).ok()?
+    {
         return Some(Change::Pod(pod));
     }
     let ObjectKey { namespace, name, .. } = ObjectKey::parse(&event.key)?;
@@ -66,23 +75,18 @@ fn change(node: &str, event: &WatchEvent) -> Option<Change> {
 }
 
 /// Decodes a pod, if it is bound to this node.
-fn bound(node: &str, record: &Record) -> Option<Arc<Pod>> {
+fn bound(node: &str, record: &Record) -> Result<Option<Arc<Pod>>, serde_json::Error> {
     // A voter sees all pods of the cluster. A substring search is much cheaper than decoding them.
     if str::from_utf8(&record.value).is_ok_and(|json| !json.contains(&format!("\"{node}\""))) {
-        return None;
+        return Ok(None);
     }
-    let mut pod: Pod = match serde_json::from_slice(&record.value) {
-        Ok(pod) => pod,
-        Err(error) => {
-            tracing::error!(key = %record.key, %error, "cannot decode a Pod");
-            return None;
-        }
-    };
-    if pod.spec.as_ref()?.node_name.as_deref() != Some(node) {
-        return None;
+    let mut pod: Pod = serde_json::from_slice(&record.value)
+        .inspect_err(|error| tracing::error!(key = %record.key, %error, "cannot decode a Pod"))?;
+    if pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) != Some(node) {
+        return Ok(None);
     }
     pod.metadata.resource_version = Some(record.mod_revision.0.to_string());
-    Some(Arc::new(pod))
+    Ok(Some(Arc::new(pod)))
 }
 
 /// Converts an informer event to changes that carry only names. The agent reads the objects itself.
@@ -116,7 +120,7 @@ mod tests {
                 mod_revision: Revision(1),
                 version: 1,
             };
-            bound("n1", &record).is_some()
+            bound("n1", &record).unwrap().is_some()
         };
         assert!(is_bound(Some("n1"), "b"));
         assert!(!is_bound(Some("n10"), "b"));

@@ -91,6 +91,9 @@ pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
     let conditions = own_conditions().chain(foreign);
     let conditions = conditions.map(|condition| match lost {
         Some(lost) if condition.type_ == lost.type_ => lost.clone(),
+        _ if condition.type_ == "PodScheduled" => {
+            PodCondition { observed_generation: ours.observed_generation, ..condition.clone() }
+        }
         Some(_) | None => condition.clone(),
     });
     let conditions: Vec<_> = conditions.collect();

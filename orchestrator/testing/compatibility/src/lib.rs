@@ -86,10 +86,27 @@ pub fn assert_same_object(found: &Value, reported: &Value) {
     let version = |it: &Value| it["metadata"]["resourceVersion"].as_str()?.parse::<u64>().ok();
     assert_eq!(found["metadata"]["uid"], reported["metadata"]["uid"], "{found} is not {reported}");
     if version(found) <= version(reported) {
-        let [found, reported] = [found, reported].map(with_owned_leaves);
+        let [mut found, reported] = [found, reported].map(with_owned_leaves);
+        remove_added_zero_values(&mut found, &reported);
         for (field, value) in reported.as_object().expect("an object") {
             assert_eq!(&found[field], value, "{field} of {}", reported["metadata"]["name"]);
         }
+    }
+}
+
+/// Removes the zero values that responses have had since 0.3.0. Everything that `reported` has stays.
+fn remove_added_zero_values(found: &mut Value, reported: &Value) {
+    match found {
+        Value::Array(items) => items
+            .iter_mut()
+            .enumerate()
+            .for_each(|(index, item)| remove_added_zero_values(item, &reported[index])),
+        Value::Object(fields) => fields.retain(|name, value| {
+            remove_added_zero_values(value, &reported[name]);
+            reported.get(name).is_some()
+                || !["null", "{}", "0", "false", r#""""#, r#""0""#].contains(&&*value.to_string())
+        }),
+        _ => {}
     }
 }
 

@@ -88,6 +88,7 @@ impl Server {
 
     fn close_output(&mut self, number: u64, stream: Stream) {
         let Some(index) = self.index(number) else { return };
+        self.containers[index].log.finish(stream, time::now());
         let outputs = &mut self.containers[index].outputs;
         let (ended, open): (Vec<_>, Vec<_>) =
             std::mem::take(outputs).into_iter().partition(|output| output.stream == stream);
@@ -197,6 +198,11 @@ impl Server {
         };
         let Some((at, stdin)) = &attachment.stdin else { return };
         match rustix::io::read(stdin, &mut self.buffer[..4096]) {
+            // The container's input stays open for the next client, so this one would wait forever.
+            Ok(0) | Err(rustix::io::Errno::IO) if !container.stdio.stdin_once => {
+                attachment.leave_rest();
+                self.disconnect(client);
+            }
             Ok(0) | Err(rustix::io::Errno::IO) => {
                 if let Some((at, stdin)) = attachment.stdin.take() {
                     self.poll.remove(&stdin, at);

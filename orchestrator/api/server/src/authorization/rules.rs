@@ -22,19 +22,6 @@ impl Authorizer for ClusterAuthorizer {
 
     fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
         let all = || vec!["*".to_owned()];
-        if is_superuser(user) {
-            let on_objects = ResourceRule {
-                verbs: all(),
-                api_groups: all(),
-                resources: all(),
-                resource_names: Vec::new(),
-            };
-            return Rules {
-                resource_rules: vec![on_objects],
-                non_resource_rules: vec![PathRule { verbs: all(), paths: all() }],
-                ..Rules::default()
-            };
-        }
         let (held, missing) = self.roles.rules_of(user, namespace, state);
         let mut rules = Rules { evaluation_error: missing.join(", "), ..Rules::default() };
         for rule in held {
@@ -50,6 +37,23 @@ impl Authorizer for ClusterAuthorizer {
                     verbs: rule.verbs,
                 });
             }
+        }
+        // A superuser needs no binding.
+        let is_all = |rule: &ResourceRule| {
+            [&rule.verbs, &rule.api_groups, &rule.resources] == [&all(); 3]
+                && rule.resource_names.is_empty()
+        };
+        if is_superuser(user) && !rules.resource_rules.iter().any(is_all) {
+            rules.resource_rules.insert(
+                0,
+                ResourceRule {
+                    verbs: all(),
+                    api_groups: all(),
+                    resources: all(),
+                    resource_names: Vec::new(),
+                },
+            );
+            rules.non_resource_rules.insert(0, PathRule { verbs: all(), paths: all() });
         }
         rules.incomplete = !missing.is_empty();
         if user.as_node().is_some() {

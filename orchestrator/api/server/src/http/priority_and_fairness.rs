@@ -122,8 +122,15 @@ impl FlowController {
     }
 
     /// Writes the metrics of all levels.
-    pub(super) fn write(&self, page: &mut Exposition) {
+    pub(super) fn write(&self, page: &mut Exposition, state: &View) {
+        let policy = self.read_policy(state);
+        self.desk.with(|books, now| books.configure(&policy, now));
         self.desk.counts.write(page, &self.desk.with(|books, _| books.hall.levels()));
+    }
+
+    fn read_policy(&self, state: &View) -> Arc<Policy> {
+        let records = || self.prefixes.iter().flat_map(|prefix| state.range(prefix));
+        self.policy.get_or_parse("", records, Policy::read)
     }
 
     /// Classifies a request and estimates its seats.
@@ -136,8 +143,7 @@ impl FlowController {
         let Some(asked) = work_estimate::of(context, route) else {
             return Classification::default();
         };
-        let records = || self.prefixes.iter().flat_map(|prefix| state.range(prefix));
-        let policy = self.policy.get_or_parse("", records, Policy::read);
+        let policy = self.read_policy(state);
         let Some(schema) = policy.classify(asked) else { return Classification::default() };
         let Schema { name, uid, level, level_uid, .. } = schema;
         let uids = [uid, level_uid].map(|uid| HeaderValue::from_str(uid).ok());
@@ -145,10 +151,7 @@ impl FlowController {
             return Classification { uids, seat: None };
         }
         let ticket = self.desk.with(|books, now| {
-            if !books.policy.as_ref().is_some_and(|known| Arc::ptr_eq(known, &policy)) {
-                books.hall.reconfigure(&policy, now);
-                books.policy = Some(Arc::clone(&policy));
-            }
+            books.configure(&policy, now);
             books.last_ticket = books.last_ticket.saturating_add(1);
             RequestId(books.last_ticket)
         });
@@ -157,6 +160,15 @@ impl FlowController {
         let width = work_estimate::width(context, route, asked.verb, state, widest);
         let claim = SeatRequest { ticket, level: Arc::clone(level), flow, width };
         Classification { uids, seat: Some(Seat { desk: Arc::clone(&self.desk), claim }) }
+    }
+}
+
+impl AllocatorState {
+    fn configure(&mut self, policy: &Arc<Policy>, now: Duration) {
+        if !self.policy.as_ref().is_some_and(|known| Arc::ptr_eq(known, policy)) {
+            self.hall.reconfigure(policy, now);
+            self.policy = Some(Arc::clone(policy));
+        }
     }
 }
 

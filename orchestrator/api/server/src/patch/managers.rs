@@ -80,11 +80,13 @@ impl Entry {
     fn to_json(&self, api_version: &str) -> Value {
         let mut entry = json!({
             "apiVersion": api_version, "fieldsType": "FieldsV1",
-            "manager": self.manager, "operation": if self.applies { APPLY } else { UPDATE },
+             "operation": if self.applies { APPLY } else { UPDATE },
         });
         // Inside `json!`, the tree would be copied.
         entry["fieldsV1"] = self.fields.to_json();
-        for (field, text) in [("subresource", &self.part), ("time", &self.time)] {
+        for (field, text) in
+            [("manager", &self.manager), ("subresource", &self.part), ("time", &self.time)]
+        {
             if !text.is_empty() {
                 entry[field] = json!(text);
             }

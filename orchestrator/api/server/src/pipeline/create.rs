@@ -27,8 +27,8 @@ use crate::pipeline::admission_chain::{
 use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
-/// Maximum length of a `generateName` prefix that leaves room for the random suffix.
-const LONGEST_PREFIX: usize = 253 - 5;
+/// Maximum length of a `generateName` prefix that leaves room for the random suffix in a DNS label.
+const LONGEST_PREFIX: usize = 63 - 5;
 /// Initial and maximum number of objects admitted concurrently when admission may block.
 const ADMISSION_BATCH_MIN: usize = 4;
 const ADMISSION_BATCH_MAX: usize = 64;

@@ -66,7 +66,9 @@ impl DeleteResult {
     #[must_use]
     pub fn shown(&self, resource: &Arc<Resource>) -> Value {
         let served = ServedObject::made(Arc::clone(resource), self.object.clone());
-        serde_json::from_slice(&served.json()).unwrap_or_default()
+        let json = served.json();
+        let completed = podium_types::schema::add_zero_values(&resource.kind.schema, &json);
+        serde_json::from_slice(completed.as_deref().unwrap_or(&json)).unwrap_or_default()
     }
 }
 
@@ -192,7 +194,11 @@ impl Pipeline {
                     self.charge(target, &view, change, &mut write).await?;
                     true
                 }
-                Step::Mark(object) => {
+                Step::Mark(mut object) => {
+                    if !object::finalizers(&object).eq(object::finalizers(&stored)) {
+                        // Compact entries would also own the finalizer that the server adds.
+                        super::managed_fields::expand(&resource.definition, &stored, &mut object);
+                    }
                     let encoded = self.encode(user, target, (&view, &object), &mut write).await?;
                     write.put(record.key.clone(), encoded);
                     stored = object;

@@ -160,7 +160,10 @@ impl Pipeline {
                 }
             }
         }
-        let status = json!({"hard": limits, "used": printed(&used)});
+        let mut status = json!({"used": printed(&used)});
+        if !limits.is_null() {
+            status["hard"] = limits.clone();
+        }
         object::map_of(quota).insert("status".to_owned(), status);
     }
 }

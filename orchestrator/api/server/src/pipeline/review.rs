@@ -68,7 +68,9 @@ impl Pipeline {
                 if namespace.is_empty() {
                     return Err(Status::bad_request("no namespace on request"));
                 }
-                json!(self.authorizer.rules(user, namespace, &self.store.local()))
+                let rules = json!(self.authorizer.rules(user, namespace, &self.store.local()));
+                (object["metadata"], object["spec"]) = (json!({}), json!({}));
+                rules
             }
         };
         object::map_of(&mut object).insert("status".to_owned(), status);

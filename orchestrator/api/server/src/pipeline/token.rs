@@ -200,6 +200,7 @@ impl Pipeline {
             Ok((user, audiences)) => json!({
                 "authenticated": true, "user": user_info(&user), "audiences": audiences,
             }),
+            Err(error) if opened.is_none() => json!({"user": {}, "error": error}),
             Err(error) => json!({"user": {}, "error": format!("[{error}]")}),
         })
     }

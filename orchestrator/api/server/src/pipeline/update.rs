@@ -411,7 +411,15 @@ fn apply_patch(
         .then(|| schema::check(kind, present.clone(), FieldValidation::Ignore).ok())
         .flatten();
     let present = pruned.as_ref().map_or(present, |it| &it.object);
-    let mut patched = patch.apply(kind, present).map_err(|error| match error {
+    // A JSON patch may address the zero values that responses show.
+    let applied = patch.apply(kind, present).or_else(|error| {
+        let completed = schema::add_zero_values(&kind.schema, present.to_string().as_bytes());
+        patch.apply(
+            kind,
+            &completed.and_then(|json| serde_json::from_slice(&json).ok()).ok_or(error)?,
+        )
+    });
+    let mut patched = applied.map_err(|error| match error {
         PatchError::Malformed(why) => Status::bad_request(why),
         PatchError::Unfit(why) => Status::unprocessable(why),
     })?;

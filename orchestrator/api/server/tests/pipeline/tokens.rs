@@ -180,7 +180,7 @@ fn token_is_valid_only_for_its_audiences() {
                 r#"[token audiences ["vault", "bank"] is invalid for the target audiences [{ISSUER:?}]]"#
             )
         );
-        assert_eq!(review(&world, "a.b.c", &[]).await["error"], "[invalid bearer token]");
+        assert_eq!(review(&world, "a.b.c", &[]).await["error"], "invalid bearer token");
     });
 }
 

@@ -203,7 +203,7 @@ async fn aggregated_server_is_served_as_part_of_the_api() {
     assert_eq!(both.code("GET", &format!("{FLUNDERS}/f/moved")).await, 503, "a redirection");
     drop(events);
 
-    let own = json!({"type": "StatusPatched", "status": "True"});
+    let own = json!({"type": "StatusPatched", "status": "True", "lastTransitionTime": null});
     let status = json!({"status": {"conditions": [own]}});
     both.patch(&format!("{registration}/status"), status).await;
     both.becomes(WARDLE, "Passed").await;

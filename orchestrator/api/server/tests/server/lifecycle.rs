@@ -246,7 +246,11 @@ impl Kind<'_> {
         assert_eq!(object["metadata"]["annotations"]["patched"], "yes");
         object["metadata"]["annotations"]["updated"] = json!("yes");
         let updated = self.call("PUT", &one, &[], &object).await;
-        assert_eq!(updated["metadata"]["annotations"], json!({"patched": "yes", "updated": "yes"}));
+        let mut annotations = json!({"patched": "yes", "updated": "yes"});
+        if updated["kind"] == "DaemonSet" {
+            annotations["deprecated.daemonset.template.generation"] = json!("1");
+        }
+        assert_eq!(updated["metadata"]["annotations"], annotations);
         if parts.contains(&"status") {
             self.check_status(&format!("{one}/status")).await;
         }

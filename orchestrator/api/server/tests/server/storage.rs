@@ -75,7 +75,7 @@ async fn pvc_gets_default_class_and_expands_within_its_limits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn storage_statuses_support_patch_and_update() {
     let server = server().await;
-    let condition = |kind| json!({"conditions": [{"type": kind, "status": "True"}]});
+    let condition = |kind| json!({"conditions": [{"type": kind, "status": "True", "lastProbeTime": null, "lastTransitionTime": null}]});
     let reason = |reason| json!({"reason": reason, "message": "for a test"});
     let attached = |attached| json!({"attached": attached});
     for (group, resource, first, changes) in [

@@ -83,7 +83,10 @@ async fn token_request_accepts_protobuf() {
     let (code, _, text) =
         server.call("POST", &format!("{ACCOUNTS}/robot/token"), &[PROTOBUF], body).await;
     assert_eq!(code, 201, "{text}");
-    assert_eq!(parsed(&text)["spec"], json!({"audiences": ["a"], "expirationSeconds": 600}));
+    assert_eq!(
+        parsed(&text)["spec"],
+        json!({"audiences": ["a"], "boundObjectRef": null, "expirationSeconds": 600})
+    );
     server.stop().await;
 }
 

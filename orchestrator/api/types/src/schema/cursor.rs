@@ -112,6 +112,15 @@ impl<'a> Cursor<'a> {
         self.owners.parts(self.shape, |index| self.tree.ty(index))
     }
 
+    /// The fields of this struct that Go serializes even when they are unset.
+    #[must_use]
+    pub fn unset_fields(self) -> super::UnsetFields<'a> {
+        super::UnsetFields::new(match self.shape {
+            FieldType::Object(index) => Some(self.tree.ty(*index)),
+            _ => None,
+        })
+    }
+
     /// Follows field names, descending into lists implicitly: `["spec", "containers", "ports"]`.
     #[must_use]
     pub fn walk(self, path: &[&str]) -> Option<Self> {

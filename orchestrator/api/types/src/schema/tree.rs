@@ -55,7 +55,32 @@ pub(crate) struct Field {
 impl Field {
     /// Returns true if Go serializes the field even when it is unset: it lacks `omitempty`, or is a struct and not a pointer.
     pub(crate) fn is_always_serialized(&self) -> bool {
-        self.wire.number_path != 0 && (self.is_plain_struct() || !self.wire.omit_empty)
+        let is_struct_in_go = match self.shape {
+            // This field has the tag `omitzero`.
+            FieldType::Time => self.name != "creationTimestamp",
+            FieldType::MicroTime
+            | FieldType::Quantity
+            | FieldType::IntOrString
+            | FieldType::Any => true,
+            _ => false,
+        };
+        self.wire.number_path != 0
+            && (self.is_plain_struct()
+                || !self.wire.omit_empty
+                || is_struct_in_go && self.wire.zero_is_none)
+    }
+
+    /// The JSON of the field's zero value in Go. For a struct it lacks the struct's own fields.
+    pub(crate) fn zero_json(&self) -> &'static str {
+        match self.shape {
+            _ if self.wire.is_nullable => "null",
+            FieldType::Object(_) => "{}",
+            FieldType::String => r#""""#,
+            FieldType::Quantity => r#""0""#,
+            FieldType::Bool => "false",
+            FieldType::Int32 | FieldType::Int64 | FieldType::Double | FieldType::IntOrString => "0",
+            _ => "null",
+        }
     }
 
     /// Returns true if the Go field is an optional struct and not a pointer, so that an empty value is the same as an absent one.
@@ -74,16 +99,23 @@ pub(crate) struct ProtobufField {
     pub(crate) zero_is_none: bool,
     /// Whether the Go field has the tag `omitempty`.
     pub(crate) omit_empty: bool,
+    /// Whether the Go field is a pointer without `omitempty`.
+    pub(crate) is_nullable: bool,
 }
 
 impl ProtobufField {
     /// Parses a field's entry in `build/protobuf.txt`, such as `2.19?`.
     fn parse(text: &str) -> Self {
-        let numbers = text.trim_end_matches(['?', '!']).split('.');
+        let numbers = text.trim_end_matches(['?', '!', '*']).split('.');
         let number_path = numbers.fold(0, |number_path, number| {
             number_path << u8::BITS | u32::from(number.parse::<u8>().expect("a small number"))
         });
-        Self { number_path, zero_is_none: text.ends_with('?'), omit_empty: !text.ends_with('!') }
+        Self {
+            number_path,
+            zero_is_none: text.ends_with('?'),
+            omit_empty: !text.ends_with('!'),
+            is_nullable: text.ends_with("*!"),
+        }
     }
 }
 
@@ -100,6 +132,8 @@ pub(crate) struct Type {
     fields: Vec<Field>,
     /// The [`prefix`] of each field's name. Searching these is several times faster than comparing names.
     prefixes: Vec<u64>,
+    /// The indexes of the fields that Go serializes even when they are unset.
+    always_serialized: Vec<usize>,
 }
 
 /// Returns the first eight bytes of a name, as a number with the same sort order.
@@ -117,7 +151,9 @@ impl Type {
     pub(crate) fn new(definition: Name, mut fields: Vec<Field>) -> Self {
         fields.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         let prefixes = fields.iter().map(|field| prefix(&field.name)).collect();
-        Self { definition, atomic: false, additional: None, fields, prefixes }
+        let always_serialized =
+            (0..fields.len()).filter(|index| fields[*index].is_always_serialized()).collect();
+        Self { definition, atomic: false, additional: None, fields, prefixes, always_serialized }
     }
 
     /// The unqualified type name, such as `DeploymentSpec`.
@@ -133,6 +169,10 @@ impl Type {
 
     pub(crate) fn fields(&self) -> &[Field] {
         &self.fields
+    }
+
+    pub(crate) fn always_serialized(&self) -> impl Iterator<Item = &Field> {
+        self.always_serialized.iter().map(|index| &self.fields[*index])
     }
 
     pub(super) fn fields_mut(&mut self) -> impl Iterator<Item = &mut Field> {

@@ -39,7 +39,7 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
                 let is_added = stored.as_object().is_some_and(|it| !it.contains_key(name));
                 !(value.is_null()
                     || is_omitted(field, value)
-                    || is_added && is_empty_struct(field, value))
+                    || is_added && (is_empty_struct(field, value) || is_served_zero(field, value)))
             });
             for (name, value) in stored.as_object().into_iter().flatten() {
                 let Some(field) = ty.field(name) else { continue };
@@ -65,6 +65,12 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
 
 fn is_empty_struct(field: &Field, value: &Value) -> bool {
     field.is_plain_struct() && value.as_object().is_some_and(serde_json::Map::is_empty)
+}
+
+/// Whether responses show this value for the absent field, so that sending it back changes nothing.
+fn is_served_zero(field: &Field, value: &Value) -> bool {
+    field.is_always_serialized()
+        && serde_json::from_str::<Value>(field.zero_json()).is_ok_and(|zero| zero == *value)
 }
 
 fn is_omitted(field: &Field, value: &Value) -> bool {

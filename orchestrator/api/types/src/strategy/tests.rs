@@ -24,7 +24,7 @@ fn create_resets_status_to_its_initial_value() {
     let namespace = created(of("Namespace"), json!({"metadata": {"name": "a", "generation": 9}}));
     assert_eq!(
         namespace,
-        json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}})
+        json!({"metadata": {"name": "a", "generation": 9}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}})
     );
     let deployment =
         created(of("Deployment"), json!({"metadata": {}, "spec": {}, "status": {"replicas": 7}}));

@@ -9,19 +9,22 @@ use base64::engine::general_purpose::STANDARD;
 use podium_api::authentication::certificate_request::CertificateRequest;
 use rcgen::SigningKey as _;
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate};
 use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
 use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
-use super::{CertificateAuthority, not_before};
+use super::CertificateAuthority;
 
 /// Maximum lifetime. Only expiry or CA rotation invalidates such a certificate.
 pub(crate) const CLIENT_LIFETIME: time::Duration = time::Duration::days(365);
+/// As in Kubernetes. Clients derive their renewal time from the validity period.
+const BACKDATING: time::Duration = time::Duration::minutes(5);
 
 const ECDSA_WITH_SHA256: [u64; 7] = [1, 2, 840, 10045, 4, 3, 2];
 const KEY_USAGE: [u64; 4] = [2, 5, 29, 15];
 const ALTERNATIVE_NAMES: [u64; 4] = [2, 5, 29, 17];
 const BASIC_CONSTRAINTS: [u64; 4] = [2, 5, 29, 19];
+const AUTHORITY_KEY_IDENTIFIER: [u64; 4] = [2, 5, 29, 35];
 const EXTENDED_KEY_USAGE: [u64; 4] = [2, 5, 29, 37];
 const CLIENT_AUTH: [u64; 9] = [1, 3, 6, 1, 5, 5, 7, 3, 2];
 /// The first year that X.509 encodes as GeneralizedTime instead of UTCTime.
@@ -46,7 +49,13 @@ impl CertificateAuthority {
         getrandom::fill(&mut serial)?;
         // Make the serial positive, without leading zeros.
         serial[0] = (serial[0] & 0x7f) | 0x40;
-        let before = not_before()?;
+        let before = OffsetDateTime::now_utc().saturating_sub(BACKDATING);
+        let key_id =
+            authority.iter_extensions().find_map(|extension| match extension.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+                _ => None,
+            });
+        let key_id = key_id.context("the cluster CA certificate has no key identifier")?;
         let signed = construct_der(|writer| {
             writer.write_sequence(|writer| {
                 writer.next().write_tagged(Tag::context(0), |writer| writer.write_u8(2));
@@ -60,7 +69,7 @@ impl CertificateAuthority {
                 writer.next().write_der(&wish.request.subject);
                 writer.next().write_der(&wish.request.key);
                 writer.next().write_tagged(Tag::context(3), |writer| {
-                    writer.write_sequence(|writer| extensions(writer, wish));
+                    writer.write_sequence(|writer| extensions(writer, wish, key_id));
                 });
             });
         });
@@ -92,7 +101,15 @@ fn date(writer: DERWriter<'_>, date: OffsetDateTime) {
     }
 }
 
-fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientCertRequest) {
+fn extensions(writer: &mut DERWriterSeq<'_>, wish: &ClientCertRequest, authority_key_id: &[u8]) {
+    let identifier = construct_der(|writer| {
+        writer.write_sequence(|writer| {
+            writer.next().write_tagged_implicit(Tag::context(0), |writer| {
+                writer.write_bytes(authority_key_id);
+            });
+        });
+    });
+    extension(writer.next(), &AUTHORITY_KEY_IDENTIFIER, false, &identifier);
     // From the left, bit 0 is digitalSignature and bit 2 is keyEncipherment. Trailing zero bits are omitted.
     let (usage, bits) = if wish.enciphers_keys { (0b1010_0000, 3) } else { (0b1000_0000, 1) };
     let usage = construct_der(|writer| writer.write_bitvec_bytes(&[usage], bits));
@@ -122,7 +139,7 @@ fn extension(writer: DERWriter<'_>, name: &[u64], is_critical: bool, value: &[u8
 }
 
 /// Encodes DER as PEM, in lines of 64 characters (RFC 7468).
-fn pem(der: &[u8]) -> String {
+pub(super) fn pem(der: &[u8]) -> String {
     let mut text = "-----BEGIN CERTIFICATE-----\n".to_owned();
     for line in STANDARD.encode(der).as_bytes().chunks(64) {
         text.extend(line.iter().copied().map(char::from));

@@ -91,6 +91,7 @@ impl CertificateAuthority {
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         parameters.not_before = not_before().map_err(CertifyError::Date)?;
         parameters.not_after = until;
+        super::identify_keys(&mut parameters);
         let issuer = self.roots().signer.key.issuer().map_err(CertifyError::Sign)?;
         let certificate = parameters.signed_by(&request.public_key, &issuer);
         Ok(certificate.map_err(CertifyError::Sign)?.pem())

@@ -16,9 +16,10 @@ use super::{CertificateAuthority, Roots};
 
 /// The nominal certificate lifetime, from which the renewal time is computed.
 pub(super) const LIFETIME: time::Duration = time::Duration::days(365);
-/// Extra validity beyond the nominal lifetime. Clients must still reach a machine that was off for years and has a wrong clock. Expiry adds
-/// no protection, because the certificate's key exists only where the CA key does.
-pub(super) const GRACE: time::Duration = time::Duration::days(9 * 365);
+/// Validity before the issue, for a machine whose clock is ahead.
+pub(super) const BACKDATING: time::Duration = time::Duration::days(180);
+/// Validity beyond the nominal lifetime, for a machine whose clock is behind. Apple accepts 825 days in total.
+pub(super) const GRACE: time::Duration = time::Duration::days(279);
 
 /// A certificate with its key.
 pub(super) struct IssuedCertificate {

@@ -365,3 +365,39 @@ async fn ca_and_token_keys_from_an_earlier_release_still_work() {
         }
     }
 }
+
+#[test]
+fn issued_certificates_pass_strict_verification_by_openssl() {
+    let authority = CertificateAuthority::make(CLUSTER).unwrap();
+    let names = ServerNames {
+        node: "n1".into(),
+        machine: Vec::new(),
+        others: Vec::new(),
+        other_addresses: Vec::new(),
+        service: Ipv4Addr::LOCALHOST,
+    };
+    let serving = authority.issue(&names).unwrap().certified.cert[0].clone();
+    let validity = X509Certificate::from_der(&serving).unwrap().1.validity().clone();
+    assert!(validity.not_after.timestamp() - validity.not_before.timestamp() < 825 * 86_400);
+    let request =
+        CertificateParams::default().serialize_request(&KeyPair::generate().unwrap()).unwrap();
+    let request =
+        authentication::certificate_request::CertificateRequest::from_der(request.der()).unwrap();
+    let until = OffsetDateTime::now_utc() + time::Duration::HOUR;
+    let client = authority
+        .sign_client(&ClientCertRequest { request, enciphers_keys: false, until })
+        .unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("ca"), authority.pem()).unwrap();
+    for (purpose, pem) in [("sslserver", client_certificate::pem(&serving)), ("sslclient", client)]
+    {
+        std::fs::write(folder.path().join("leaf"), pem).unwrap();
+        let arguments = ["verify", "-x509_strict", "-purpose", purpose, "-CAfile", "ca", "leaf"];
+        let output = std::process::Command::new("openssl")
+            .args(arguments)
+            .current_dir(&folder)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+}

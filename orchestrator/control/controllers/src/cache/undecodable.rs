@@ -15,6 +15,14 @@ use crate::object::{Object, Typed, TypedView};
 
 const COMPONENT: &str = "controller-cache";
 
+/// Gives an object that does not fit its type the contents of its previous version.
+fn keep_last_view(object: Object, before: Option<&Object>) -> Object {
+    match before.filter(|before| object.decode_error.is_some() && before.uid() == object.uid()) {
+        Some(before) => Object { view: before.view.clone(), ..object },
+        None => object,
+    }
+}
+
 impl Cache {
     /// Stores and indexes the object of an event, and returns it as cached.
     pub(super) fn replace(
@@ -25,7 +33,9 @@ impl Cache {
     ) -> Option<Object> {
         self.opaque.remove(&event.key);
         let after = event.stored.as_ref().map(|json| {
-            let decode = || Object::decode(key, event.revision, json, &mut self.shared);
+            let decode = || {
+                keep_last_view(Object::decode(key, event.revision, json, &mut self.shared), before)
+            };
             contain(COMPONENT, decode).unwrap_or_else(|panic| {
                 self.opaque.insert(event.key.clone(), panic);
                 Object::opaque(key, event.revision, json, &mut self.shared)

@@ -319,7 +319,7 @@ impl Lan {
         address: IpAddr,
         port: u16,
     ) -> bool {
-        let server = listen(to, port);
+        let server = listen(to, listening_port((address, port).into()));
         send(&listen(from, 0), address, port);
         !self.arrived(&server).is_empty()
     }
@@ -384,4 +384,9 @@ fn route(at: &Namespace, link: &str, destinations: [Cidr; 2], gateway: [u8; 4]) 
     for (destination, gateway) in destinations.into_iter().zip(both(gateway)) {
         at.route(destination, link, gateway);
     }
+}
+
+/// The port that a server binds to receive the traffic for this address.
+pub(crate) fn listening_port(address: std::net::SocketAddr) -> u16 {
+    if address == (DNS, 53).into() { podium_dataplane::DNS_LISTEN_PORT } else { address.port() }
 }

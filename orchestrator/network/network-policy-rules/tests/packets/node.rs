@@ -22,8 +22,9 @@ const SERVICE: [u8; 4] = [10, 96, 0, 50];
 
 /// Returns whether a TCP connection is established.
 fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> bool {
-    let listener =
-        to.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, server.port()))).expect("listen");
+    let listener = to
+        .run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, crate::lan::listening_port(server))))
+        .expect("listen");
     listener.set_nonblocking(true).expect("without waiting");
     let family = if server.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let client = from

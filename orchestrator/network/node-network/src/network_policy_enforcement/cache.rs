@@ -55,8 +55,9 @@ impl PolicyCache {
         self.rosters.refresh(view, &of_cluster(resources::POD_ROSTERS), |it| {
             serde_json::from_slice(it).ok()
         });
-        if self.machines.refresh(view, &of_cluster(resources::MACHINES), machine)
-            || self.own != inputs.addresses
+        if self.machines.refresh(view, &of_cluster(resources::MACHINES), |it| {
+            Some(machine(it).unwrap_or_default())
+        }) || self.own != inputs.addresses
         {
             self.own.clone_from(&inputs.addresses);
             let machines = self.machines.objects.values();
@@ -167,11 +168,13 @@ impl<T: PartialEq> PrefixCache<T> {
                 continue;
             }
             self.revisions.insert(name.into(), record.mod_revision);
-            let object = read(&record.value);
-            if self.objects.get(name).map(|it| &**it) != object.as_ref() {
+            let Some(object) = read(&record.value) else {
+                tracing::error!(key = %record.key, "cannot decode a stored object; keeping its last version");
+                continue;
+            };
+            if self.objects.get(name).map(|it| &**it) != Some(&object) {
                 has_changed = true;
-                self.objects.remove(name);
-                self.objects.extend(object.map(|it| (name.into(), Arc::new(it))));
+                self.objects.insert(name.into(), Arc::new(object));
             }
         }
         if self.revisions.len() > count {

@@ -232,7 +232,7 @@ fn take<O: DeserializeOwned, T: From<O> + PartialEq>(
     known: &mut BTreeMap<String, T>,
     update: &InformerEvent,
 ) -> bool {
-    let decoded = |key: &str, value: &[u8]| match serde_json::from_slice::<O>(value) {
+    let decoded = |key: &str, value: &[u8]| match podium_types::object::from_stored::<O>(value) {
         Ok(object) => Some(T::from(object)),
         Err(error) => {
             tracing::error!(key, %error, "cannot decode stored object");

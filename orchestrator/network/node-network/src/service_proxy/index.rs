@@ -60,6 +60,14 @@ struct NodeAddresses {
     addresses: Vec<NodeAddress>,
 }
 
+/// Marks a Service that another proxy implements.
+const OTHER_PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+
+fn has_label(metadata: &ObjectMeta, key: &str) -> bool {
+    metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(key))
+}
+
 impl ServiceIndex {
     pub(super) fn new(here: ThisNode) -> Self {
         Self { here, ..Self::default() }
@@ -127,7 +135,8 @@ impl ServiceIndex {
 
     fn service(&mut self, id: Id, service: Option<Service>) {
         self.touched.insert(id.clone());
-        let Some(mut service) = service else {
+        let Some(mut service) = service.filter(|it| !has_label(&it.metadata, OTHER_PROXY_LABEL))
+        else {
             self.services.remove(&id);
             return;
         };
@@ -150,7 +159,9 @@ impl ServiceIndex {
             }
             self.touched.insert(service);
         }
-        let Some(mut slice) = slice else { return };
+        let Some(mut slice) = slice.filter(|it| !has_label(&it.metadata, HEADLESS_LABEL)) else {
+            return;
+        };
         let labels = std::mem::take(&mut slice.metadata).labels;
         let Some(owner) = labels.and_then(|mut all| all.remove(SERVICE_LABEL)) else { return };
         // Every node holds all EndpointSlices, so keep only the fields that entries need.

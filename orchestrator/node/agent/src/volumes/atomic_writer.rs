@@ -20,6 +20,8 @@ const NEW_DATA: &str = "..data_tmp";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct File {
+    /// The owner, if it is not root.
+    pub(crate) owner: Option<u32>,
     pub(crate) content: Vec<u8>,
     /// Permission bits.
     pub(crate) mode: u32,
@@ -110,6 +112,10 @@ fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeEr
             .open(&path)
             .map_err(failed("create", &path))?;
         out.write_all(&file.content).map_err(failed("write", &path))?;
+        if file.owner.is_some() {
+            std::os::unix::fs::fchown(&out, file.owner, None)
+                .map_err(failed("change the owner of", &path))?;
+        }
         let mut mode = file.mode & 0o777;
         if let Some(group) = group {
             std::os::unix::fs::fchown(&out, None, Some(group))

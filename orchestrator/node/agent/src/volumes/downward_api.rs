@@ -48,7 +48,7 @@ pub(super) fn files(
         request.budget.add(
             &mut files,
             &item.path,
-            File { content, mode: mode_of(item.mode.or(mode)) },
+            File { owner: None, content, mode: mode_of(item.mode.or(mode)) },
         )?;
     }
     Ok(files)

@@ -41,7 +41,11 @@ impl Selection<'_> {
         };
         let budget = request.budget;
         budget.charge_read(entries.iter().map(|(key, content)| key.len() + content.len()).sum())?;
-        let file = |content: &[u8], mode| File { content: content.to_vec(), mode: mode_of(mode) };
+        let file = |content: &[u8], mode| File {
+            owner: None,
+            content: content.to_vec(),
+            mode: mode_of(mode),
+        };
         let mut files = Files::new();
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
             for (key, content) in entries {

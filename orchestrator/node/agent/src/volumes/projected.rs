@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{
-    PodCertificateProjection, ServiceAccountTokenProjection, Volume, VolumeProjection,
+    Pod, PodCertificateProjection, ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
 use super::atomic_writer::{self, File, Files};
@@ -16,6 +16,7 @@ use super::{
 };
 use crate::certificates::{Certificates, Credential};
 use crate::interface::{ObjectReader, PodCertificateParams, PodRef, PodTokenRequest};
+use crate::pod::spec;
 use crate::tokens::Tokens;
 
 /// Default token lifetime. The API server sets this field in every pod.
@@ -55,7 +56,7 @@ impl Driver for ProjectedDriver {
                     request.budget.add(
                         &mut files,
                         &path,
-                        File { content: text.into_bytes(), mode },
+                        File { owner: None, content: text.into_bytes(), mode },
                     )?;
                 }
                 continue;
@@ -87,7 +88,10 @@ impl ProjectedDriver {
         let token = self.tokens.get(&PodRef::of(request.pod), &params, present);
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
-        Ok(File { content: token.into_bytes(), mode: mode_of(mode) })
+        // As with the kubelet, the token is private if it is known who reads it.
+        let owner = find_common_user(request.pod);
+        let mode = if owner.or(request.fs_group()).is_some() { 0o600 } else { mode_of(mode) };
+        Ok(File { owner, content: token.into_bytes(), mode })
     }
 
     /// Returns the paths and contents of the files for a pod certificate and its private key. Falls back to the volume's existing files.
@@ -143,7 +147,11 @@ impl ProjectedDriver {
         if let Some(part) = &part.cluster_trust_bundle {
             let content = trust_bundle::anchors(objects, part)?.into_bytes();
             let mut files = Files::new();
-            request.budget.add(&mut files, &part.path, File { content, mode: mode_of(mode) })?;
+            request.budget.add(
+                &mut files,
+                &part.path,
+                File { owner: None, content, mode: mode_of(mode) },
+            )?;
             return Ok(files);
         }
         if *part == VolumeProjection::default() {
@@ -151,6 +159,17 @@ impl ProjectedDriver {
         }
         Err(VolumeError::Unsupported("projected".to_owned()))
     }
+}
+
+/// Returns the `runAsUser` that all containers have.
+fn find_common_user(pod: &Pod) -> Option<u32> {
+    let of_pod =
+        pod.spec.as_ref()?.security_context.as_ref().and_then(|context| context.run_as_user);
+    let mut users = spec::containers(pod).map(|container| {
+        container.security_context.as_ref().and_then(|context| context.run_as_user).or(of_pod)
+    });
+    let first = users.next()?;
+    u32::try_from(first?).ok().filter(|_| users.all(|user| user == first))
 }
 
 fn account_of(request: &Request<'_>) -> String {

@@ -117,7 +117,7 @@ fn causes(response: &Response) -> BTreeMap<(String, &str), String> {
     causes
 }
 
-/// Compares two JSON values. A null field equals a missing one.
+/// Compares two JSON values.
 fn values(path: &str, expected: &Value, actual: &Value, add: &mut dyn FnMut(Aspect, String)) {
     match (expected, actual) {
         _ if expected == actual => {}
@@ -131,7 +131,14 @@ fn values(path: &str, expected: &Value, actual: &Value, add: &mut dyn FnMut(Aspe
             }
             for key in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
                 let (left, right) = (&expected[key], &actual[key]);
-                if key == "managedFields" {
+                if left == right && expected.get(key) != actual.get(key) {
+                    let detail = if actual.get(key).is_some() {
+                        "nothing, got null"
+                    } else {
+                        "null, got nothing"
+                    };
+                    add(Aspect::Object, format!("{path}.{key}: expected {detail}"));
+                } else if key == "managedFields" {
                     values(&format!("{path}.{key}"), &by_manager(left), &by_manager(right), add);
                 } else if !VOLATILE_FIELDS.contains(&&**key) || left.is_null() || right.is_null() {
                     values(&format!("{path}.{key}"), left, right, add);
@@ -189,6 +196,7 @@ fn comparison_detects_each_aspect() {
         (invalid("a"), invalid("b"), &[Aspect::MissingCause, Aspect::ExtraCause]),
         (ok(json!({"uid": "a"})), ok(json!({"uid": "b"})), &[]),
         (ok(json!({"uid": "a"})), ok(json!({})), &[Aspect::Object]),
+        (ok(json!({"time": null})), ok(json!({})), &[Aspect::Object]),
         (ok(json!({"name": "a"})), ok(json!({"name": "b"})), &[Aspect::Object]),
         (ok(json!({"managedFields": [{}]})), ok(json!({})), &[Aspect::ManagedFields]),
     ] {

@@ -8,6 +8,7 @@ mod case;
 mod cel;
 mod client;
 mod compare;
+mod decoders;
 mod differences;
 mod generate;
 #[path = "../../../../api/server/tests/support/pki.rs"]
@@ -78,16 +79,23 @@ async fn run(one_in: u64) -> Report {
     cases.extend(scenarios.cases(&schemas).into_iter().filter(|case| is_selected(&case.name)));
     let mut report = Report::new(differences::load());
     let mut encoder = protobuf::EncoderCheck::default();
+    let mut undecodable = Vec::new();
     for case in &cases {
         encoder.add(&reference.client, case).await;
         let (expected, actual) =
             tokio::join!(reference_responses(&reference.client, case), podium.run(case));
         report.add(case, &expected, &actual);
+        let errors = actual.iter().filter_map(|response| decoders::find_error(&response.body));
+        undecodable.extend(errors.map(|error| format!("{}: {error}", case.name)));
     }
     if let Some(directory) = setting("REPORT") {
         report.write(Path::new(&directory)).expect("the report directory is writable");
     }
     println!("seed {seed}\n{}", report.summary());
+    assert!(
+        undecodable.is_empty(),
+        "components cannot decode these accepted objects: {undecodable:#?}"
+    );
     encoder.assert_agreement();
     report
 }

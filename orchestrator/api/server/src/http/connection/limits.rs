@@ -59,7 +59,7 @@ pub struct Limits {
     pub watches_bytes: QuotaLimits,
     /// Request concurrency limits.
     pub seating: SeatLimits,
-    /// TLS handshake timeout. A slow machine needs about 100 ms, and a lost packet is retransmitted after a second.
+    /// TLS handshake timeout, as in kube-apiserver. The handshakes of a burst progress together, so each takes as long as all.
     pub handshake: Duration,
     /// Timeout for reading a request body. To send the largest body in time, a client needs 50 kB/s.
     pub body: Duration,
@@ -148,7 +148,7 @@ impl Default for Limits {
                 min_hold: Duration::from_millis(50),
                 wait: Duration::from_secs(15),
             },
-            handshake: Duration::from_secs(5),
+            handshake: Duration::from_secs(32),
             body: Duration::from_secs(60),
             refused_body: Duration::from_secs(2),
             stall: Duration::from_secs(5 * 60),

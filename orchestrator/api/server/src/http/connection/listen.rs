@@ -309,11 +309,16 @@ async fn connection(
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&warrant));
         let is_multiplexed = request.version() == http::Version::HTTP_2;
+        let is_head = request.method() == http::Method::HEAD;
         let refused = Arc::clone(&refused);
         let answering =
             async move {
                 let answering = std::pin::pin!(answer(&server, &guest, sender, request));
                 let (mut reply, memory) = or_internal_error(answering).await;
+                if is_head && is_multiplexed {
+                    // hyper drops the body only for HTTP/1.
+                    *reply.body_mut() = response::empty(200).into_body();
+                }
                 if reply.status() == 503 && server.pipeline.leaderless().is_some() {
                     // The client's next connection may reach a voter that has a leader.
                     match is_multiplexed {

@@ -29,6 +29,8 @@ pub(in crate::http) enum Encoding {
 /// The negotiated representation and encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::http) struct ResponseFormat {
+    /// The version of `meta.k8s.io` for a Table or PartialObjectMetadata.
+    pub(in crate::http) meta_version: &'static str,
     pub(in crate::http) shape: Representation,
     pub(in crate::http) encoding: Encoding,
 }
@@ -77,7 +79,11 @@ pub(in crate::http) fn form(
 ) -> Result<ResponseFormat, Status> {
     let mut entries = accepted(headers).filter(|entry| !entry.media_type.is_empty()).peekable();
     if entries.peek().is_none() {
-        return Ok(ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json });
+        return Ok(ResponseFormat {
+            shape: Representation::Whole,
+            encoding: Encoding::Json,
+            meta_version: "v1",
+        });
     }
     let fits = |form: &ResponseFormat| match (form.encoding, form.shape) {
         (Encoding::Protobuf, shape) => available.protobuf && shape == Representation::Whole,
@@ -104,7 +110,9 @@ pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> 
 fn supported(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
     let is_protobuf = entry.media_type == protobuf::MEDIA_TYPE;
     let encoding = encoding_of(entry).or(is_protobuf.then_some(Encoding::Protobuf))?;
-    let meta = entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some("v1");
+    let meta_version = if entry.parameter("v") == Some("v1beta1") { "v1beta1" } else { "v1" };
+    let meta =
+        entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some(meta_version);
     let shape = match entry.parameter("as") {
         None => Representation::Whole,
         Some("Table") if meta => Representation::Table,
@@ -113,7 +121,7 @@ fn supported(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
         }
         Some(_) => return None,
     };
-    Some(ResponseFormat { shape, encoding })
+    Some(ResponseFormat { meta_version, shape, encoding })
 }
 
 #[cfg(test)]
@@ -133,7 +141,8 @@ mod tests {
 
     #[test]
     fn first_supported_media_type_wins() {
-        let json = |shape| Ok(ResponseFormat { shape, encoding: Encoding::Json });
+        let json =
+            |shape| Ok(ResponseFormat { shape, encoding: Encoding::Json, meta_version: "v1" });
         assert_eq!(
             form(&HeaderMap::new(), TABLE).map_err(|status| status.code),
             json(Representation::Whole)
@@ -150,14 +159,23 @@ mod tests {
             json(Representation::Table)
         );
         assert_eq!(
-            of("application/json;as=Table;v=v1beta1;g=meta.k8s.io, application/json"),
+            of("application/json;as=Table;v=v1beta1;g=meta.k8s.io")
+                .map(|form| (form.shape, form.meta_version)),
+            Ok((Representation::Table, "v1beta1"))
+        );
+        assert_eq!(
+            of("application/json;as=Table;v=v2;g=meta.k8s.io, application/json"),
             json(Representation::Whole)
         );
         assert_eq!(
             of("application/json; as=PartialObjectMetadataList; g=meta.k8s.io; v=v1"),
             json(Representation::Metadata)
         );
-        let yaml = ResponseFormat { shape: Representation::Whole, encoding: Encoding::Yaml };
+        let yaml = ResponseFormat {
+            shape: Representation::Whole,
+            encoding: Encoding::Yaml,
+            meta_version: "v1",
+        };
         assert_eq!(of("application/yaml"), Ok(yaml));
     }
 

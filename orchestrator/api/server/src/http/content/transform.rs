@@ -134,6 +134,7 @@ impl View {
 
     /// Renders the part of a list before its items.
     fn head(&self, resource: &Resource, listing: &Listing) -> String {
+        let meta_version = self.form.meta_version;
         let mut metadata = json!({"resourceVersion": listing.revision.to_string()});
         if let Some(token) = &listing.continue_token {
             metadata["continue"] = json!(token);
@@ -149,12 +150,12 @@ impl View {
                 )
             }
             Representation::Metadata => format!(
-                r#"{{"kind":"PartialObjectMetadataList","apiVersion":"meta.k8s.io/v1","metadata":{metadata},"items":["#
+                r#"{{"kind":"PartialObjectMetadataList","apiVersion":"meta.k8s.io/{meta_version}","metadata":{metadata},"items":["#
             ),
             Representation::Table => {
                 let columns = json!(resource.rules().columns());
                 format!(
-                    r#"{{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
+                    r#"{{"kind":"Table","apiVersion":"meta.k8s.io/{meta_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":["#
                 )
             }
         }
@@ -162,10 +163,16 @@ impl View {
 
     fn item(&self, resource: Option<&Resource>, item: &ServedObject) -> Bytes {
         match self.form.shape {
-            Representation::Whole => item.json(),
-            Representation::Metadata => metadata_of(item).into(),
+            Representation::Whole if self.form.encoding == Encoding::Protobuf => item.json(),
+            Representation::Whole => self.encode_whole(item),
+            Representation::Metadata => metadata_of(item, self.form.meta_version).into(),
             Representation::Table => self.row(resource, item).into(),
         }
+    }
+
+    fn encode_whole(&self, object: &ServedObject) -> Bytes {
+        let json = object.json();
+        podium_types::schema::add_zero_values(&self.kind.schema, &json).map_or(json, Bytes::from)
     }
 
     /// Like [`Self::item`], but uses the cache for full objects.
@@ -229,11 +236,12 @@ impl View {
         columns: bool,
     ) -> Bytes {
         let rules = resource.map_or(&DefaultRules as &dyn Rules, Resource::rules);
-        let columns = if columns { json!(rules.columns()) } else { json!([]) };
+        let columns = if columns { json!(rules.columns()) } else { Value::Null };
+        let meta_version = self.form.meta_version;
         let (row, object) = (self.row(resource, object), object.value());
         let metadata = json!({"resourceVersion": object["metadata"]["resourceVersion"]});
         format!(
-            r#"{{"kind":"Table","apiVersion":"meta.k8s.io/v1","metadata":{metadata},"columnDefinitions":{columns},"rows":[{row}]}}"#
+            r#"{{"kind":"Table","apiVersion":"meta.k8s.io/{meta_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":[{row}]}}"#
         )
         .into()
     }
@@ -246,8 +254,8 @@ impl View {
         });
         let object = match self.include {
             Include::Nothing => "null".to_owned(),
-            Include::Metadata => metadata_of(object),
-            Include::Object => String::from_utf8_lossy(&object.json()).into_owned(),
+            Include::Metadata => metadata_of(object, self.form.meta_version),
+            Include::Object => String::from_utf8_lossy(&self.encode_whole(object)).into_owned(),
         };
         format!(r#"{{"cells":{cells},"object":{object}}}"#)
     }
@@ -260,10 +268,10 @@ fn push_line(out: &mut Vec<u8>, event_type: &str, object: &[u8]) {
     }
 }
 
-fn metadata_of(object: &ServedObject) -> String {
+fn metadata_of(object: &ServedObject, meta_version: &str) -> String {
     let metadata = object.metadata_json();
     let metadata = String::from_utf8_lossy(&metadata);
     format!(
-        r#"{{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":{metadata}}}"#
+        r#"{{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/{meta_version}","metadata":{metadata}}}"#
     )
 }

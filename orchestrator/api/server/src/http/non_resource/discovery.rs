@@ -1,11 +1,14 @@
 //! API discovery, in the aggregated and legacy formats.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::header::{ETAG, VARY};
 use http::{HeaderMap, HeaderValue};
 use podium_types::Resource;
 use podium_types::kind::Name;
 use podium_types::resource::{Action, Subresource, Verb};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use crate::http::RequestContext;
 use crate::http::aggregation::AggregatedServers;
@@ -225,6 +228,12 @@ fn api_group(resources: &Resources, group: &str) -> Value {
     json!({"name": group, "versions": versions, "preferredVersion": versions.first()})
 }
 
+/// The same hash as in Kubernetes.
+fn hash_storage_version(kind: &podium_types::Kind) -> String {
+    let digest = Sha256::digest(format!("{}/{}/{}", kind.group, kind.version, kind.name));
+    STANDARD.encode(&digest[..8])
+}
+
 fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
     let mut resources = Vec::new();
     for row in served.of_group_version(group, version) {
@@ -235,6 +244,11 @@ fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
         let lists = lists_of(row);
         for (field, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
             resource[field] = json!(list);
+        }
+        if let Some(stored) =
+            served.stored(row.stored_as()).filter(|_| row.has(podium_types::resource::Verb::Watch))
+        {
+            resource["storageVersionHash"] = json!(hash_storage_version(&stored.kind));
         }
         resources.push(resource);
         for part in &row.definition.subresources {

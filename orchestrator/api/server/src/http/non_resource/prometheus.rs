@@ -34,7 +34,7 @@ impl Server {
     pub async fn own_metrics(&self) -> Result<impl Iterator<Item = String> + Send + use<>, Status> {
         let mut page = Exposition::default();
         self.meter.counts.write(&mut page);
-        self.turns.write(&mut page);
+        self.turns.write(&mut page, &self.pipeline.store().local());
         if let Some(planner) = self.planner.get() {
             super::plan::write_metrics(&mut page, &planner.fault_tolerance().await);
         }

@@ -205,6 +205,14 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
         if self.keys.is_none() && self.cursor.parts() == Granularity::Atomic {
+            if self.manner == ManagerOperation::Written
+                && !self.entry
+                && self.cursor.is_always_serialized()
+            {
+                // The field existed before with its zero value.
+                let is_zero = is_zero(&Value::deserialize(deserializer)?);
+                return Ok(!is_zero && self.leaf());
+            }
             IgnoredAny::deserialize(deserializer)?;
             return Ok(self.leaf());
         }
@@ -287,9 +295,10 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let (parts, keys, metadata) = (self.cursor.parts(), self.keys, self.metadata);
         let front = self.out.len();
         let (open, mut empty) = (self.open(), true);
-        let mut key_values = Vec::new();
+        let (mut key_values, mut unset) = (Vec::new(), self.cursor.unset_fields());
         while let Some(Key(name)) = map.next_key()? {
             empty = false;
+            unset.remove(&name);
             if keys.into_iter().flatten().any(|key| key.name == name) {
                 if parts == Granularity::Fields {
                     push_name(self.out, open.0, &name);
@@ -310,6 +319,14 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
             };
             self.child(cursor, parts != Granularity::Fields).behind(&name, open.0, &mut map)?;
         }
+        // kube-apiserver compares Go structs, so whoever adds one also owns its zero values.
+        if self.manner == ManagerOperation::Written && self.entry && parts == Granularity::Fields {
+            for name in unset.names() {
+                empty = false;
+                push_name(self.out, open.0, name);
+                self.out.push_str("{}");
+            }
+        }
         if let Some(keys) = keys {
             let value = |name: &str| key_values.iter().find(|it| it.0 == name).map(|it| &it.1);
             let step = serde_json::to_string(&path_element::keyed(keys, value)).unwrap_or_default();
@@ -324,6 +341,14 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let is_owned = self.entry || self.manner == ManagerOperation::Applied;
         Ok(self.close(open, empty.then_some(is_owned)))
     }
+}
+
+fn is_zero(value: &Value) -> bool {
+    value.is_null()
+        || *value == ""
+        || *value == 0
+        || *value == false
+        || value.as_object().is_some_and(serde_json::Map::is_empty)
 }
 
 fn push_comma(out: &mut String, start: usize) {
@@ -392,7 +417,7 @@ mod tests {
             },
         });
         let status = json!({"f:status": {"f:phase": {}, "f:conditions": {".": {}, "k:{\"type\":\"Ready\"}": {
-            ".": {}, "f:type": {}, "f:lastProbeTime": {},
+            ".": {}, "f:type": {}, "f:lastProbeTime": {}, "f:lastTransitionTime": {}, "f:status": {},
         }}}});
         assert_eq!(told("Pod", ManagerOperation::Written, &pod), (written, status));
         let is_member = told("Pod", ManagerOperation::Applied, &pod).0;

@@ -7,9 +7,11 @@ use super::controller_revision::REVISION;
 use crate::defaults::{absent, text as text_or};
 use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::kinds::core::pod;
+use crate::object::{annotation, set_annotation};
 use crate::object::{at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
+use crate::schema::{Schema, without_zeros};
 use crate::table::{AGE, Column, NAME, integer, name, number, pairs, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, workload};
@@ -42,8 +44,17 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 
 struct DaemonSet;
 
+/// The annotation that counts changes of the template. Ansible reads it to roll back.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+fn read_template_generation(object: &Value) -> i64 {
+    annotation(object, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1).max(1)
+}
+
 impl Rules for DaemonSet {
     fn set_defaults(&self, object: &mut Value) {
+        let generation = read_template_generation(object);
+        set_annotation(object, TEMPLATE_GENERATION, Some(&generation.to_string()));
         let spec = child_mut(map_of(object), "spec");
         absent(spec, "revisionHistoryLimit", 10);
         let strategy = child_mut(spec, "updateStrategy");
@@ -62,6 +73,18 @@ impl Rules for DaemonSet {
             "numberMisscheduled": 0, "numberReady": 0,
         });
         map_of(object).insert("status".to_owned(), status);
+    }
+
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        let schema = Schema::built_in("io.k8s.api.core.v1.PodTemplateSpec".to_owned());
+        let template = |object: &Value| without_zeros(&schema, &object["spec"]["template"]);
+        let generation =
+            read_template_generation(old).saturating_add((template(new) != template(old)).into());
+        set_annotation(new, TEMPLATE_GENERATION, Some(&generation.to_string()));
+    }
+
+    fn prepare_subresource(&self, _: &str, new: &mut Value, old: &Value) {
+        set_annotation(new, TEMPLATE_GENERATION, annotation(old, TEMPLATE_GENERATION));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {

@@ -125,7 +125,10 @@ impl VolumeReconciler {
         if source.access() == AccessMode::OnePod
             && record.users.keys().any(|it| *it != requester.pod.uid)
         {
-            return Err("the volume is ReadWriteOncePod and is in use by another pod".to_owned());
+            return Err(
+                "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
+                    .to_owned(),
+            );
         }
         Ok(())
     }

@@ -143,7 +143,11 @@ impl Server {
         let view = View {
             kind: pods.kind().clone(),
             cache: self.encodings.clone(),
-            form: ResponseFormat { shape: Representation::Whole, encoding: Encoding::Json },
+            form: ResponseFormat {
+                shape: Representation::Whole,
+                encoding: Encoding::Json,
+                meta_version: "v1",
+            },
             include: Include::Nothing,
             now: self.pipeline.now().wall,
         };
