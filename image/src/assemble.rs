@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
+use podium_init::ext4::E2FSCK;
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
 use podium_init::{Architecture, config, sealing};
 
@@ -18,7 +19,7 @@ use crate::lock::{self, Lock, Role};
 use crate::microcode::Microcode;
 use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::{Variant, disk, elf, file_systems, firmware, modules, uki};
+use crate::{Hardware, Variant, disk, elf, file_systems, firmware, modules, uki};
 
 /// Inputs and output location of a build.
 #[derive(Clone, Debug)]
@@ -92,9 +93,10 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         command_line = variant.command_line(true)?;
         notes.push("kernel lockdown and module signature checks are off, because an extension has moduleFiles".to_owned());
     }
-    let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in)?;
+    let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in, &mut notes)?;
     let mut files = extensions.files;
     files.extend(inputs.microcode.files.clone());
+    files.insert(E2FSCK.trim_start_matches('/').to_owned(), inputs.e2fsck.clone());
     files.extend(variant_files(variant, &modules, &mut notes)?);
     let mut templates = file_systems::templates()?;
     let template = &templates.remove(file_systems::STATE).context("no STATE template")?;
@@ -172,9 +174,25 @@ fn select_modules(
     variant: &Variant,
     extensions: &Extensions,
     built_in: &[String],
+    notes: &mut Vec<String>,
 ) -> Result<modules::Modules> {
     package.extend(extensions.module_files.clone());
     let mut wanted = modules::list(variant, built_in);
+    if variant.kernel.is_some() {
+        // The lists are written for the locked kernel. Later ones merge and drop modules.
+        let names: Vec<String> = package
+            .keys()
+            .filter_map(|path| path.rsplit('/').next()?.strip_suffix(".ko.xz"))
+            .map(modules::canonical)
+            .collect();
+        let absent = wanted.extract_if(.., |module| {
+            !names.contains(&modules::canonical(module.name))
+                && !variant.modules.iter().any(|name| name == module.name)
+        });
+        notes.extend(absent.map(|module| {
+            format!("this kernel has no module {} ({})", module.name, module.reason)
+        }));
+    }
     wanted.extend(modules::on_demand(package.keys()));
     let added = extensions.modules.iter().filter(|it| !built_in.contains(&modules::canonical(it)));
     let when = modules::LoadStage::OnDemand;
@@ -213,6 +231,7 @@ struct Inputs {
     stub: Vec<u8>,
     boot_manager: Vec<u8>,
     certificates: Vec<u8>,
+    e2fsck: Vec<u8>,
     microcode: Microcode,
     used: Lock,
 }
@@ -230,6 +249,22 @@ impl Inputs {
         };
         let mut archive = Archive::new(options.mirrors.clone(), &options.cache);
         let mut used = Lock::default();
+        let mut kernel_packages = Vec::new();
+        if let Some(version) = &variant.kernel {
+            let flavor = if variant.hardware == Hardware::Cloud {
+                format!("cloud-{architecture}")
+            } else {
+                architecture.to_string()
+            };
+            for (input, bytes) in archive.fetch_backported_kernel(version, &flavor, architecture)? {
+                notes.push(format!(
+                    "built with {} {}, which is not in the lock file",
+                    input.package, input.version
+                ));
+                used.inputs.entry(variant.hardware.kernel().on(architecture)).or_insert(input);
+                kernel_packages.push(bytes);
+            }
+        }
         let mut package = |role: Role| {
             let role = role.on(architecture);
             let locked = lock.input(role)?;
@@ -251,6 +286,11 @@ impl Inputs {
         let efi = architecture.efi_suffix().to_ascii_lowercase();
         let boot_file =
             |name: String| single_match(&boot, |it| it.ends_with(&name)).map(|it| it.1.clone());
+        let e2fsck =
+            deb::files(&package(Role::Fsck)?, |path| path.ends_with("sbin/e2fsck.static"))?.files;
+        if variant.kernel.is_none() {
+            kernel_packages.push(package(variant.hardware.kernel())?);
+        }
         let mut microcode = Microcode::default();
         for vendor in &variant.microcode {
             microcode.add(*vendor, &package(vendor.role())?)?;
@@ -258,21 +298,39 @@ impl Inputs {
         Ok(Self {
             stub: boot_file(format!("/linux{efi}.efi.stub"))?,
             boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
+            e2fsck: single_match(&e2fsck, |_| true)?.1.clone(),
             certificates: certificates(&package(Role::Certificates)?)?,
-            kernel: deb::files(&package(variant.hardware.kernel())?, |path| {
-                let endings = [".ko.xz", "/modules.builtin", "/modules.builtin.modinfo"];
-                path.starts_with("boot/vmlinuz-")
-                    || endings.iter().any(|ending| path.ends_with(ending))
-                    || variant.has_device_tree(path)
-            })?,
+            kernel: extract_kernel(&kernel_packages, variant)?,
             microcode,
             used,
         })
     }
 }
 
+fn extract_kernel(packages: &[Vec<u8>], variant: &Variant) -> Result<deb::Contents> {
+    let endings = [".ko.xz", "/modules.builtin", "/modules.builtin.modinfo"];
+    let is_needed = |path: &str| {
+        path.starts_with("boot/vmlinuz-")
+            || endings.iter().any(|ending| path.ends_with(ending))
+            || variant.has_device_tree(path)
+    };
+    let mut kernel = deb::Contents::default();
+    for package in packages {
+        let contents = deb::files(package, is_needed)?;
+        kernel.files.extend(contents.files);
+        kernel.modified_seconds = kernel.modified_seconds.max(contents.modified_seconds);
+    }
+    Ok(kernel)
+}
+
 fn read_lock(path: &Path) -> Result<Lock> {
-    Ok(Lock::parse(&fs::read_to_string(path)?)?)
+    let mut lock = Lock::parse(&fs::read_to_string(path)?)?;
+    // Lock files from before 0.3.0 lack these.
+    let built_in = Lock::parse(lock::BUILT_IN)?;
+    for role in [Role::Fsck, Role::Arm64Fsck] {
+        lock.inputs.entry(role).or_insert(built_in.input(role)?.clone());
+    }
+    Ok(lock)
 }
 
 /// Updates the lock file to the newest packages in the Debian archive.

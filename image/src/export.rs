@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Cursor;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -86,7 +87,8 @@ pub fn iso(
     enrolment: &[(String, Vec<u8>)],
     out: &Path,
 ) -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
+    let folder =
+        tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?;
     let (root, boot) = (folder.path().join("root"), folder.path().join("boot"));
     fs::create_dir(&root)?;
     fs::write(root.join("podium.efi"), uki)?;

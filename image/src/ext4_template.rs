@@ -19,8 +19,7 @@ use rustix::fs::{SeekFrom, seek};
 pub const MAGIC: &[u8; 8] = b"PODEXT4\x01";
 /// ext4 block size, equal to the page size. Smaller blocks need more metadata.
 pub const BLOCK_BYTES: usize = 4096;
-/// Size of the file system before resizing, from which mke2fs derives the journal size. A 16 MiB journal would be too small for a
-/// constantly synced Raft log; 512 MiB gives 64 MiB, and any usable disk is larger.
+/// Size of the file system before resizing. Any usable disk is larger.
 pub const SIZE_MIB: u32 = 512;
 
 /// Replaces the build host's mke2fs.conf, so that host settings cannot affect the result.
@@ -61,7 +60,8 @@ pub enum TemplateError {
 pub fn make(folder: &Path) -> Result<Vec<u8>, TemplateError> {
     // The reserved percentage applies to the template's 512 MiB. For space added by resizing, the kernel rounds it down to a whole
     // percent.
-    format(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-m", "2", "-U", UUID])
+    // mke2fs would choose a 16 MiB journal, which is too small for a constantly synced Raft log and never grows.
+    format(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-J", "size=64", "-m", "2", "-U", UUID])
 }
 
 /// Creates a volume template, using a scratch file in `folder`.

@@ -101,6 +101,24 @@ impl Archive {
         self.package(&input).with_context(|| format!("downloading {package}"))
     }
 
+    /// Returns the packages of a kernel from Debian 13's backports. `flavor` is `cloud-amd64`, for example.
+    pub(crate) fn fetch_backported_kernel(
+        &mut self,
+        version: &str,
+        flavor: &str,
+        architecture: Architecture,
+    ) -> Result<Vec<(Input, Vec<u8>)>> {
+        let mut index = Index::default();
+        index.add(&self.packages_file("trixie-backports", &format!("main/binary-{architecture}"))?);
+        let download = |input: &Input| {
+            Ok((
+                input.clone(),
+                self.package(input).with_context(|| format!("downloading {}", input.package))?,
+            ))
+        };
+        index.find_kernel(version, flavor)?.into_iter().map(download).collect()
+    }
+
     fn package(&self, input: &Input) -> Result<Vec<u8>> {
         let urls = self.mirrors.package_urls(input);
         self.file(&urls, &input.sha256, input.size_bytes, "deb")

@@ -1,11 +1,11 @@
 //! initramfs builder. The initramfs is the machine's entire root file system:
 //!
-//! - `/init`, `/node`, `/shim`: the only executables, except for the runtimes of [extensions](crate::extension)
+//! - `/init`, `/node`, `/shim`, `/usr/sbin/e2fsck`: the only executables, except for the runtimes of [extensions](crate::extension)
 //! - `/lib/modules/NAME.ko`, `/lib/modules/{pack,index,aliases}`: kernel modules (see [`crate::modules`])
 //! - `/lib/podium/state.template`: the empty STATE file system (see [`crate::ext4_template`])
 //! - `/lib/firmware/`: device firmware
 //! - `/usr/share/doc/`: the licences of CPU microcode, if the image has any
-//! - `/usr/sbin/modprobe`: a symlink to `/init`
+//! - `/usr/sbin/modprobe`, `/sbin/poweroff`, `/sbin/reboot`: symlinks to `/init`, which the kernel runs
 //! - `/etc/machine-id`, `/opt` and the like: see [`podium_init::host_files`]
 //! - `/lib/podium/{small,medium,large}.template`: empty file systems for volumes
 //! - `/lib/podium/esp.template`: an EFI system partition without an OS image, for the installer
@@ -61,6 +61,7 @@ const DIRECTORIES: &[&str] = &[
     "proc",
     "root",
     "run",
+    "sbin",
     "sys",
     "tmp",
     "usr",
@@ -113,7 +114,8 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     tree.insert("dev/console".to_owned(), Node::Device(0o600, 5, 1));
     tree.insert("dev/null".to_owned(), Node::Device(0o666, 1, 3));
     let mut file = |path: &str, bytes: &[u8]| {
-        let mode = if crate::extension::is_executable(path) { 0o755 } else { 0o644 };
+        let is_e2fsck = podium_init::ext4::E2FSCK.strip_prefix('/') == Some(path);
+        let mode = if is_e2fsck || crate::extension::is_executable(path) { 0o755 } else { 0o644 };
         tree.insert(path.to_owned(), Node::File(mode, bytes.to_vec()));
     };
     for (name, bytes) in &contents.modules.files {
@@ -141,7 +143,9 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
     }
     link(&mut tree, "usr/lib/modules", "lib/modules");
     link(&mut tree, "usr/lib/os-release", "etc/os-release");
-    link(&mut tree, "usr/sbin/modprobe", "init");
+    for helper in ["sbin/poweroff", "sbin/reboot", "usr/sbin/modprobe"] {
+        link(&mut tree, helper, "init");
+    }
     tree.insert("etc/resolv.conf".to_owned(), Node::Link("/run/podium/resolv.conf".to_owned()));
     tree
 }

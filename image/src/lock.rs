@@ -27,11 +27,14 @@ pub enum Role {
     Arm64Boot,
     IntelMicrocode,
     AmdMicrocode,
+    /// The static e2fsck.
+    Fsck,
+    Arm64Fsck,
 }
 
 impl Role {
     /// All roles, in lock file order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Kernel,
         Self::MetalKernel,
         Self::Boot,
@@ -41,6 +44,8 @@ impl Role {
         Self::Arm64Boot,
         Self::IntelMicrocode,
         Self::AmdMicrocode,
+        Self::Fsck,
+        Self::Arm64Fsck,
     ];
 
     /// The role's keyword in the lock file.
@@ -55,6 +60,8 @@ impl Role {
             Self::Arm64Boot => "arm64-boot",
             Self::IntelMicrocode => "intel-microcode",
             Self::AmdMicrocode => "amd-microcode",
+            Self::Fsck => "fsck",
+            Self::Arm64Fsck => "arm64-fsck",
         }
     }
 
@@ -69,6 +76,7 @@ impl Role {
             Self::Certificates => "ca-certificates",
             Self::IntelMicrocode => "intel-microcode",
             Self::AmdMicrocode => "amd64-microcode",
+            Self::Fsck | Self::Arm64Fsck => "e2fsck-static",
         }
     }
 
@@ -78,6 +86,7 @@ impl Role {
             (Architecture::Arm64, Self::Kernel) => Self::Arm64Kernel,
             (Architecture::Arm64, Self::MetalKernel) => Self::Arm64MetalKernel,
             (Architecture::Arm64, Self::Boot) => Self::Arm64Boot,
+            (Architecture::Arm64, Self::Fsck) => Self::Arm64Fsck,
             _ => self,
         }
     }
@@ -85,7 +94,9 @@ impl Role {
     /// The architecture whose package index lists this input.
     pub(crate) fn architecture(self) -> Architecture {
         match self {
-            Self::Arm64Kernel | Self::Arm64MetalKernel | Self::Arm64Boot => Architecture::Arm64,
+            Self::Arm64Kernel | Self::Arm64MetalKernel | Self::Arm64Boot | Self::Arm64Fsck => {
+                Architecture::Arm64
+            }
             _ => Architecture::Amd64,
         }
     }

@@ -43,6 +43,8 @@ impl Hardware {
 pub struct Variant {
     pub architecture: Architecture,
     pub hardware: Hardware,
+    /// A kernel series or version from Debian's backports, in place of the locked kernel.
+    pub kernel: Option<String>,
     /// A directory laid out like `/lib/firmware`. The image gets the files that its drivers name.
     pub firmware: Option<PathBuf>,
     /// Vendors whose CPU microcode the kernel loads at boot.
@@ -66,6 +68,7 @@ impl Default for Variant {
         Self {
             architecture: Architecture::HOST,
             hardware: Hardware::default(),
+            kernel: None,
             firmware: None,
             microcode: BTreeSet::new(),
             modules: Vec::new(),

@@ -28,6 +28,7 @@ mod machine;
 pub mod manifests;
 mod network;
 mod notation;
+pub mod patch;
 mod source_map;
 mod validation;
 mod yaml;

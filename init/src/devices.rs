@@ -1,5 +1,6 @@
 //! Devices that PID 1 handles directly: UEFI variables, power button, TPM, uevents and watchdog.
 
+pub(crate) mod block;
 pub(crate) mod firmware;
 pub(crate) mod power;
 pub(crate) mod tpm;

@@ -43,6 +43,7 @@ enum EventSource {
 
 /// Handles events until the machine shuts down.
 pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> ! {
+    crate::devices::block::refresh();
     loop {
         for ready in wait(&init, signals.as_ref()) {
             match ready {

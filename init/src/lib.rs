@@ -36,6 +36,7 @@ pub mod hardware;
 pub mod heap;
 pub mod host_files;
 pub mod log_filter;
+pub mod log_line;
 pub mod maintenance;
 pub mod native;
 pub mod os_image;

@@ -70,6 +70,9 @@ fn main() -> ExitCode {
     if modules::modprobe::is_invoked() {
         return modules::modprobe::run();
     }
+    if let Some(code) = devices::power::forward_kernel_request() {
+        return code;
+    }
     let role = std::env::args().nth(1);
     match role.as_deref() {
         Some("net") => network::child::run(),

@@ -8,6 +8,7 @@ pub mod linearizability;
 pub mod postgres;
 pub mod register_clients;
 pub mod scenario;
+pub mod service_probe;
 pub mod state_partition;
 pub mod suite;
 pub mod terminal;

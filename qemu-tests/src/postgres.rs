@@ -33,7 +33,7 @@ const TIMINGS_FACTOR: u32 = 3;
 const WRITES: usize = 10;
 
 /// The database manifest. An empty volume is seeded from the image, so an unexpected second seeding shows up as lost rows.
-const DATABASE: &str = "
+pub const DATABASE: &str = "
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -84,8 +84,7 @@ impl Database {
     /// Starts the database, and waits until it accepts writes and its replicas are in sync. The image is pulled on all machines first, to
     /// keep pulls out of failover times.
     pub fn start(rig: &mut Rig) -> anyhow::Result<Self> {
-        let image = image::build(&rig.cluster.layout().cache())?;
-        rig.cluster.registry().context("the rig has no registry")?.push(&image)?;
+        Self::push_image(rig)?;
         let machines = 0..rig.cluster.machine_count();
         let pull = |node: String| {
             format!(
@@ -93,16 +92,28 @@ impl Database {
                  restartPolicy: Never, containers: [{{name: main, image: postgres, command: ['true']}}]}}}}\n"
             )
         };
-        let pulls: String = machines.clone().map(machine_name).map(pull).collect();
+        let pulls: String = machines.map(machine_name).map(pull).collect();
         rig.until("the class", |rig| rig.kubectl.run(&["get", "sc", "replicated"]).map(Some))?;
         rig.apply(&format!("{DATABASE}{pulls}"))?;
         let ended = "--for=jsonpath={.status.phase}=Succeeded";
         rig.kubectl.run(&["wait", ended, "pods", "-l", "app=pull", POD_LIMIT])?;
         rig.kubectl.run(&["delete", "pods", "-l", "app=pull", "--wait=false"])?;
-        let ways = machines.map(|it| rig.forward_port(it, PORT)).collect::<anyhow::Result<_>>()?;
-        let database = Self { writer: Writer::start(ways) };
+        let database = Self::connect(rig)?;
         database.settle(rig)?;
         Ok(database)
+    }
+
+    /// Makes the image of [`DATABASE`] available.
+    pub fn push_image(rig: &mut Rig) -> anyhow::Result<()> {
+        let image = image::build(&rig.cluster.layout().cache())?;
+        rig.cluster.registry().context("the rig has no registry")?.push(&image)
+    }
+
+    /// Starts the writer for a database that the caller deploys.
+    pub fn connect(rig: &Rig) -> anyhow::Result<Self> {
+        let addresses =
+            (0..rig.cluster.machine_count()).map(|machine| rig.forward_port(machine, PORT));
+        Ok(Self { writer: Writer::start(addresses.collect::<anyhow::Result<_>>()?) })
     }
 
     /// Waits until new transactions are acknowledged, and returns the machine that serves them.

@@ -14,15 +14,18 @@ use voters::VoterAction;
 mod backup;
 pub(crate) mod bootstrap;
 mod dashboard;
+pub(crate) mod generate;
 mod kubeconfig;
 pub(crate) mod load_image;
 mod logs;
 pub(crate) mod machine;
 pub(crate) mod new;
+mod object_restore;
 pub(crate) mod objects;
 mod packet_drops;
 mod plan;
 mod recover;
+mod removal;
 mod rotate;
 mod service_path;
 mod status;
@@ -30,6 +33,7 @@ mod store_keys;
 mod support_bundle;
 mod token;
 mod top;
+mod trash;
 mod upgrade;
 mod user;
 mod version;
@@ -43,7 +47,7 @@ pub(crate) enum Command {
     Status(status::Options),
     /// Diagnose the cluster or one object, and suggest a fix.
     Why(why::Options),
-    /// Predict the effect of a drain, machine loss, upgrade or apply.
+    /// Predict the effect of an apply, delete, drain, reboot, machine loss or upgrade.
     #[command(subcommand)]
     Plan(plan::Command),
     /// Trace connectivity from a pod to a Service.
@@ -79,9 +83,9 @@ pub(crate) enum Command {
     /// Make a voter a worker once a replacement is available.
     Demote(machine::MachineArgs),
     /// Replace a voter immediately, without waiting for it to recover.
-    Replace(machine::MachineArgs),
+    Replace(removal::ReplaceArgs),
     /// Destructive: permanently ban a compromised machine.
-    Expel(machine::MachineArgs),
+    Expel(removal::ExpelArgs),
     /// Load container images onto machines, or list loaded images.
     Load(load_image::Options),
     /// Unpin a loaded image so that it can be garbage-collected.
@@ -93,8 +97,13 @@ pub(crate) enum Command {
     /// Create, list and verify backups of the cluster and its volumes.
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Restore a backup into a new, empty cluster.
+    /// Restore a backup into a new, empty cluster, or some of its objects into a running one.
     Restore(backup::restore::Options),
+    /// List deleted objects, or bring them back with their volumes.
+    Undelete(trash::UndeleteArgs),
+    /// Set how long deleted objects are kept, or purge them.
+    #[command(subcommand)]
+    Trash(trash::Command),
     /// Print the version of the client and of each machine.
     Version(version::Options),
 }
@@ -126,13 +135,15 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Voters(at) => voters::list(dir, &at),
         Command::Promote(machine) => voters::set_voting(dir, &machine, VoterAction::Promote),
         Command::Demote(machine) => voters::set_voting(dir, &machine, VoterAction::Demote),
-        Command::Replace(machine) => voters::set_voting(dir, &machine, VoterAction::Replace),
-        Command::Expel(machine) => voters::set_voting(dir, &machine, VoterAction::Expel),
+        Command::Replace(arguments) => removal::replace(dir, &arguments),
+        Command::Expel(arguments) => removal::expel(dir, &arguments),
         Command::Load(options) => load_image::run(dir, &options),
         Command::Unload(options) => load_image::unload(dir, &options),
         Command::Upgrade(options) => upgrade::run(dir, &options),
         Command::Backup(command) => backup::run(dir, &command),
         Command::Restore(options) => backup::restore::run(dir, &options),
+        Command::Undelete(arguments) => trash::undelete(dir, &arguments),
+        Command::Trash(command) => trash::run(dir, &command),
         Command::Version(options) => version::run(dir, &options),
         Command::Recover(options) => recover::run(dir, &options),
     }

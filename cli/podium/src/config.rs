@@ -1,5 +1,7 @@
 //! `podium config`: commands for machine config files, which need no machine or cluster.
 
+pub(crate) mod warnings;
+
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -15,25 +17,48 @@ use crate::output;
 pub(crate) enum Command {
     /// Check a machine config, and report each problem with its field and line.
     Validate {
-        /// The machine config, or `-` for standard input.
-        file: PathBuf,
+        /// Machine configs, or `-` for standard input.
+        #[arg(required = true)]
+        file: Vec<PathBuf>,
     },
 }
 
-pub(crate) fn run(Command::Validate { file }: &Command) -> anyhow::Result<()> {
-    let text = config::text_from_bytes(&read_bytes(file)?).map_err(|problem| vec![problem]);
-    let name = file.display();
-    match text.and_then(|text| config::decode(&text).map_err(|error| error.problems)) {
-        Ok(config) => output::print_result(
-            &json!({"valid": true, "level": config.level, "problems": []}),
-            format!("{name} is a valid machine config for cluster {}", config.cluster.name),
-        ),
-        Err(problems) => {
-            output::print_result(&json!({"valid": false, "problems": problems}), "")?;
-            let lines: Vec<_> = problems.iter().map(ToString::to_string).collect();
-            bail!("{name} is not a valid machine config:\n  {}", lines.join("\n  "))
+pub(crate) fn run(Command::Validate { file: files }: &Command) -> anyhow::Result<()> {
+    let mut results = Vec::new();
+    let mut valid = Vec::new();
+    let mut invalid = Vec::new();
+    for file in files {
+        let text = config::text_from_bytes(&read_bytes(file)?).map_err(|problem| vec![problem]);
+        let name = file.display().to_string();
+        match text.and_then(|text| config::decode(&text).map_err(|error| error.problems)) {
+            Ok(config) => {
+                let warnings = warnings::report(&name, &config);
+                results.push(json!({"file": name, "valid": true, "level": config.level, "problems": [], "warnings": warnings}));
+                valid.push(format!(
+                    "{name} is a valid machine config for cluster {}",
+                    config.cluster.name
+                ));
+            }
+            Err(problems) => {
+                results.push(json!({"file": name, "valid": false, "problems": problems}));
+                let lines: Vec<_> = problems.iter().map(ToString::to_string).collect();
+                invalid.push(format!(
+                    "{name} is not a valid machine config:\n  {}",
+                    lines.join("\n  ")
+                ));
+            }
         }
     }
+    let result = if let [only] = results.as_slice() {
+        only.clone()
+    } else {
+        json!({"valid": invalid.is_empty(), "files": results})
+    };
+    output::print_result(&result, valid.join("\n"))?;
+    if !invalid.is_empty() {
+        bail!(invalid.join("\n"));
+    }
+    Ok(())
 }
 
 /// Reads a config file's text without validating it.

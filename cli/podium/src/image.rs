@@ -66,6 +66,9 @@ pub(crate) struct BuildArgs {
     /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
+    /// Use this kernel series or version from Debian 13's backports, such as 6.18, instead of the locked kernel.
+    #[arg(long, value_name = "VERSION")]
+    kernel: Option<String>,
     /// Directory laid out like /lib/firmware. The image gets the files that its drivers name.
     #[arg(long)]
     firmware: Option<PathBuf>,
@@ -146,11 +149,11 @@ pub(crate) struct IsoArgs {
 pub(crate) struct DiskArgs {
     #[command(flatten)]
     export: ExportArgs,
-    /// Disk image format.
-    #[arg(long, value_enum, default_value_t = Format::Qcow2)]
-    format: Format,
-    /// Disk size in GiB.
-    #[arg(long, default_value_t = 8)]
+    /// Disk image format. By default, the one that the file's extension names, or else qcow2.
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// Disk size, such as 20G. A plain number means GiB.
+    #[arg(long, default_value_t = 8, value_parser = parse_gibibytes)]
     size: u64,
     /// Logical sector size of the target disk: 512, or 4096 for the formats raw and qcow2.
     #[arg(long, default_value_t, value_name = "BYTES")]
@@ -158,7 +161,7 @@ pub(crate) struct DiskArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Format {
+pub(crate) enum Format {
     /// For dd, and Amazon.
     Raw,
     /// KVM, Proxmox, OpenStack.
@@ -229,30 +232,66 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 format!("podium image build --secure-boot {folder}"),
             )
         }
-        Command::Iso(IsoArgs { export, secure_boot }) => export.make(dir, |image, config| {
+        Command::Iso(IsoArgs { export, secure_boot }) => export.make(dir, |image, config, out| {
             let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
-            export::iso(
-                &std::fs::read(image.uki())?,
-                config,
-                &keys.unwrap_or_default(),
-                &export.out,
-            )
+            write_iso(image, config, &keys.unwrap_or_default(), out)
         }),
         Command::Disk(options) => {
-            options.export.make(dir, |image, config| options.write(&image.disk(), config))
+            options.export.make(dir, |image, config, out| options.write(&image.disk(), config, out))
         }
     }
 }
 
+pub(crate) fn write_iso(
+    image: &OsImage,
+    config: Option<&str>,
+    keys: &[(String, Vec<u8>)],
+    out: &Path,
+) -> anyhow::Result<()> {
+    if config
+        .map(podium_init::config::decode)
+        .transpose()?
+        .is_some_and(|config| config.machine.install.is_none())
+    {
+        progress::note(
+            "podium: warning: the config has no machine.install, so the ISO does not install Podium, and is needed for every boot",
+        );
+    }
+    export::iso(&std::fs::read(image.uki())?, config, keys, out)
+}
+
+pub(crate) fn parse_gibibytes(text: &str) -> anyhow::Result<u64> {
+    text.parse().or_else(|_| Ok(crate::rig::disk::mebibytes(text)?.div_ceil(1024)))
+}
+
+impl Format {
+    pub(crate) fn extension(self) -> &'static str {
+        match self {
+            Self::Raw => "raw",
+            Self::Qcow2 => "qcow2",
+            Self::Vhd => "vhd",
+            Self::Vmdk => "vmdk",
+            Self::Gce => "tar.gz",
+        }
+    }
+
+    fn infer(path: &Path) -> Self {
+        let name = path.to_string_lossy().to_ascii_lowercase();
+        let named = Self::value_variants()
+            .iter()
+            .find(|format| name.ends_with(&format!(".{}", format.extension())));
+        named.copied().unwrap_or(Self::Qcow2)
+    }
+}
+
 impl DiskArgs {
-    fn write(&self, raw: &Path, config: Option<&str>) -> anyhow::Result<()> {
-        let write = |raw: &Path| {
-            export::disk(raw, (self.format.into(), self.size), config, &self.export.out)
-        };
+    fn write(&self, raw: &Path, config: Option<&str>, out: &Path) -> anyhow::Result<()> {
+        let format = self.format.unwrap_or_else(|| Format::infer(out));
+        let write = |raw: &Path| export::disk(raw, (format.into(), self.size), config, out);
         if self.sector_size == SectorSize::default() {
             return write(raw);
         }
-        if !matches!(self.format, Format::Raw | Format::Qcow2) {
+        if !matches!(format, Format::Raw | Format::Qcow2) {
             bail!("--sector-size {} needs --format raw or qcow2", self.sector_size);
         }
         let converted = tempfile::NamedTempFile::new()?.into_temp_path();
@@ -286,12 +325,18 @@ impl ExportArgs {
     fn make(
         &self,
         dir: &Path,
-        write: impl FnOnce(&OsImage, Option<&str>) -> anyhow::Result<()>,
+        write: impl FnOnce(&OsImage, Option<&str>, &Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let image =
             OsImage::open(&Locations::from_environment().image(dir, self.image.as_deref())?)?;
         let config = self.config.as_deref().map(read_config).transpose()?;
-        progress::during("writing", || write(&image, config.as_deref()))?;
+        progress::during("writing", || match &config {
+            Some(config) => {
+                crate::config::warnings::report("--config", &podium_init::config::decode(config)?);
+                secret::replace(&self.out, |path| write(&image, Some(config), path))
+            }
+            None => write(&image, None, &self.out),
+        })?;
         tell_file(&self.out)
     }
 }
@@ -352,6 +397,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
                 Hardware::Metal => podium_image::Hardware::Metal,
             },
             firmware: options.firmware,
+            kernel: options.kernel,
             microcode: options.microcode.into_iter().map(Into::into).collect(),
             modules: options.module,
             extensions: options.extension,

@@ -15,6 +15,7 @@ use cluster::{bootstrap, machine, new};
 
 mod cluster;
 mod config;
+mod confirm;
 mod connect;
 mod directory;
 #[cfg(test)]
@@ -100,6 +101,8 @@ enum Command {
 enum Cluster {
     /// Generate a join token, an admin key and machine configs for a new cluster.
     New(new::Options),
+    /// Generate each machine's config and boot medium from one file without secrets.
+    Generate(cluster::generate::Options),
     #[command(flatten)]
     Any(cluster::Command),
     #[command(flatten)]
@@ -140,7 +143,8 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Reset(options) => machine::reset(dir, &options),
         Command::Form(options) => bootstrap::run(&options),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
-        Command::Image(command) => image::run(dir, command),
+        Command::Cluster(Cluster::Generate(options)) => cluster::generate::run(dir, &options),
+Command::Image(command) => image::run(dir, command),
         Command::Bundle(options) => publish::bundle(dir, options),
         Command::Release(options) => publish::release(dir, options),
         Command::Completion { shell } => manual::completion(shell),

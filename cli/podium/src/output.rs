@@ -62,15 +62,32 @@ pub(crate) fn table<'a, const N: usize>(
     header: [&'a str; N],
     rows: impl Iterator<Item = [&'a str; N]>,
 ) -> String {
-    let rows = rows.map(|row| row.map(|cell| if cell.is_empty() { "-" } else { cell }));
-    let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or(0));
-    let line = |row: &[&str; N]| {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
+    format_rows(header, rows.map(|row| row.map(str::to_owned)))
+}
+
+/// Aligns the columns of rows of any length.
+pub(crate) fn align(rows: &[Vec<String>]) -> String {
+    let width =
+        |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max();
+    let widths: Vec<usize> = (0..).map_while(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| format!("{:width$}  ", if cell.is_empty() { "-" } else { cell }));
         format!("{}\n", cells.collect::<String>().trim_end())
     };
     rows.iter().map(line).collect()
+}
+
+/// Like [`table`], for rows that own their text.
+pub(crate) fn format_rows<const N: usize>(
+    header: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    align(
+        &std::iter::once(header.map(str::to_owned)).chain(rows).map(Vec::from).collect::<Vec<_>>(),
+    )
 }
 
 /// Removes terminal control characters from untrusted text.

@@ -10,7 +10,7 @@ use crate::cluster_name;
 mod boot;
 mod capture;
 pub(crate) mod control;
-mod disk;
+pub(crate) mod disk;
 mod fault;
 mod hardware;
 mod list;

@@ -1,7 +1,8 @@
 //! Generation and storage of secrets for CLI commands.
 
+use std::fs::Permissions;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -19,4 +20,24 @@ pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     let written =
         file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written.with_context(|| path.display().to_string())
+}
+
+/// Creates or replaces a file that no other user can read at any time. `write` creates it at a temporary path.
+pub(crate) fn replace(
+    path: &Path,
+    write: impl FnOnce(&Path) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    if path.exists() && !path.is_file() {
+        // A device, such as a USB drive.
+        return write(path);
+    }
+    let parent = path.parent().unwrap_or(Path::new("."));
+    let private = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(parent)
+        .with_context(|| path.display().to_string())?;
+    let temporary = private.path().join(path.file_name().context("the output has no file name")?);
+    write(&temporary)?;
+    std::fs::set_permissions(&temporary, Permissions::from_mode(0o600))?;
+    std::fs::rename(&temporary, path).with_context(|| path.display().to_string())
 }

@@ -59,6 +59,27 @@ impl Index {
         if is_meta { self.newest(&entry.first_dependency) } else { Ok(&entry.input) }
     }
 
+    /// Returns the packages of the newest kernel of a series or version. From 7.0 on, the binary and the modules are separate packages.
+    pub(super) fn find_kernel(&self, wanted: &str, flavor: &str) -> Result<Vec<&Input>> {
+        let suffix = format!("+deb13-{flavor}");
+        let mut versions: Vec<&str> = self
+            .0
+            .keys()
+            .filter_map(|name| name.strip_prefix("linux-image-")?.strip_suffix(&suffix))
+            .collect();
+        versions.sort_by(|a, b| compare_versions(a, b));
+        let version = versions
+            .iter()
+            .rfind(|version| format!("{version}.").starts_with(&format!("{wanted}.")));
+        let version = version.with_context(|| {
+            format!("--kernel: Debian has no {wanted:?}, but it has {}", versions.join(", "))
+        })?;
+        Ok(["binary", "modules", "image"]
+            .iter()
+            .filter_map(|part| self.newest(&format!("linux-{part}-{version}{suffix}")).ok())
+            .collect())
+    }
+
     fn newest_entry(&self, package: &str) -> Result<&Entry> {
         let versions = self.0.get(package).into_iter().flatten();
         let newest = versions.max_by(|a, b| compare_versions(&a.input.version, &b.input.version));

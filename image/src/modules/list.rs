@@ -95,6 +95,7 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("ixgbevf", LoadStage::Hardware, "NICs of older AWS instances"),
     wanted("vmxnet3", LoadStage::Hardware, "VMware NICs"),
     wanted("hv_vmbus", LoadStage::Hardware, "the bus of Hyper-V and Azure"),
+    wanted("hv_utils", LoadStage::Hardware, "shutdown requests of Hyper-V"),
     wanted("hv_netvsc", LoadStage::Hardware, "Hyper-V NICs"),
     wanted("hv_storvsc", LoadStage::Hardware, "disks of Hyper-V"),
     wanted(

@@ -102,8 +102,15 @@ impl Components {
             (Role::Boot, "LGPL-2.1-or-later"),
             (Role::Certificates, "MPL-2.0"),
         ];
-        for (role, licence) in
-            always.into_iter().chain(microcode.map(|it| (it, "LicenseRef-proprietary")))
+        let e2fsck = image
+            .packages
+            .input(Role::Fsck.on(image.architecture))
+            .ok()
+            .map(|_| (Role::Fsck, "GPL-2.0-only"));
+        for (role, licence) in always
+            .into_iter()
+            .chain(e2fsck)
+            .chain(microcode.map(|it| (it, "LicenseRef-proprietary")))
         {
             let input = image.packages.input(role.on(image.architecture))?;
             let mut package = part("deb/debian", &input.package, &input.version, licence);

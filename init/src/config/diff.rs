@@ -1,6 +1,9 @@
 //! Machine config diff: finds the fields that a new config changes on a cluster member, and rejects changes to immutable fields.
 
 use super::{MachineConfig, Problem};
+use crate::os_image::hex;
+use crate::sealing::sha256;
+use serde_json::{Value, json};
 
 /// Returns the paths of the changed fields. `name` is the machine's name in the cluster.
 ///
@@ -76,4 +79,27 @@ pub fn between(
         "timings": timings,
     };
     Ok(changes.collect())
+}
+
+/// Returns `FIELD=VALUE` for the settings that must be equal on all voters. Long values are replaced by a digest.
+pub fn list_shared(config: &MachineConfig) -> Vec<String> {
+    let cluster = &config.cluster;
+    let settings = [
+        ("cluster.issuer", json!(cluster.issuer)),
+        ("cluster.nodeEvictionSeconds", json!(cluster.node_eviction_seconds)),
+        ("cluster.podSecurity", json!(cluster.pod_security)),
+        ("cluster.storeMiB", json!(cluster.store_mib)),
+        ("cluster.upgradeKeys", json!(cluster.upgrade_keys)),
+        ("cluster.voters", json!(cluster.voters)),
+        ("imageSignatures", json!(config.image_signatures)),
+    ];
+    let describe = |(field, value): (&str, Value)| match value {
+        Value::Array(items) if !items.is_empty() => {
+            format!("{field}=sha256:{:.8}", hex(&sha256(&[json!(items).to_string().as_bytes()])))
+        }
+        Value::Null | Value::Array(_) => format!("{field}=unset"),
+        Value::String(text) => format!("{field}={text}"),
+        value => format!("{field}={value}"),
+    };
+    settings.map(describe).into()
 }

@@ -1,9 +1,13 @@
-//! ACPI power button, read through evdev.
+//! Power requests: the ACPI power button, read through evdev, and the kernel's own.
 
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::ExitCode;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 /// Size of `struct input_event` on 64-bit machines: two 8-byte time fields, type, code and value.
 const EVENT_BYTES: usize = 24;
@@ -70,6 +74,16 @@ fn is_power_down(event: &[u8]) -> bool {
     };
     let value = event.get(20..24).and_then(|bytes| bytes.try_into().ok()).map(i32::from_le_bytes);
     short(16) == Some(EV_KEY) && short(18) == Some(KEY_POWER) && value == Some(1)
+}
+
+/// Passes a request to PID 1 if this process is `/sbin/poweroff` or `/sbin/reboot`, which the kernel runs for Hyper-V and on overheating.
+pub(crate) fn forward_kernel_request() -> Option<ExitCode> {
+    let signal = match std::env::args_os().next()?.to_str()? {
+        "/sbin/poweroff" => Signal::SIGPWR,
+        "/sbin/reboot" => Signal::SIGINT,
+        _ => return None,
+    };
+    Some(if kill(Pid::from_raw(1), signal).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 pub(crate) use podium_init::ext4::{BLOCK_BYTES, TemplateError, make, unpack};
-use podium_init::ext4::{UNFORMATTED, resize, set_uuid};
+use podium_init::ext4::{BLOCKS_MAX, Repair, UNFORMATTED, has_errors, repair, resize, set_uuid};
 use rustix::mount::MountFlags;
 
 use super::scan;
@@ -55,6 +55,14 @@ fn classify(start: &[u8]) -> PartitionContents {
 /// Mounts a file system and grows it to fill its device. If it was just created (`made`), also assigns a new UUID.
 pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) -> io::Result<()> {
     let flags = MountFlags::NOATIME | MountFlags::NODEV;
+    if has_errors(device)? {
+        let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
+        warn(&format!("the file system on {} has errors; running e2fsck", device.display()));
+        // A machine that does not boot cannot be inspected, and the store verifies its own files.
+        if let Err(error) = repair(device, Repair::Safe) {
+            warn(&format!("cannot repair the file system on {}: {error}", device.display()));
+        }
+    }
     rustix::mount::mount(device, folder, "ext4", flags, Some(options))?;
     if let Err(error) = grow(folder, scan::bytes_of(device)) {
         warn(&format!("{} could not be grown to its partition: {error}", folder.display()));
@@ -68,7 +76,10 @@ pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) ->
 /// Grows the mounted file system to the partition's size, if it is smaller.
 fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
-    let wanted = partition_bytes / BLOCK_BYTES;
+    let wanted = (partition_bytes / BLOCK_BYTES).min(BLOCKS_MAX);
+    if wanted == BLOCKS_MAX {
+        warn(&format!("{} uses only the first 63 TiB of its disk", mount_point.display()));
+    }
     let statistics = rustix::fs::statvfs(mount_point)?;
     let present = statistics.f_blocks.saturating_mul(statistics.f_frsize) / BLOCK_BYTES;
     // statvfs excludes file system metadata, so the comparison is approximate. If in doubt, let the kernel decide.

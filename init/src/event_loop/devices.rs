@@ -13,6 +13,7 @@ use crate::init::Init;
 
 pub(super) fn handle_uevents(init: &mut Init) {
     let mut disks = false;
+    let mut has_block_events = false;
     while let Some(event) = init.devices.uevents.as_ref().and_then(Uevents::next) {
         if event.subsystem == "input" {
             init.devices.power_buttons = PowerButton::find();
@@ -20,6 +21,7 @@ pub(super) fn handle_uevents(init: &mut Init) {
         if event.subsystem == guest_agent::SUBSYSTEM && init.shutdown.is_none() {
             init.guest_agent.start();
         }
+        has_block_events |= event.subsystem == "block";
         if !event.added {
             continue;
         }
@@ -29,6 +31,9 @@ pub(super) fn handle_uevents(init: &mut Init) {
         {
             warn(&chain(&failed));
         }
+    }
+    if has_block_events {
+        crate::devices::block::refresh();
     }
     // A late disk may hold STATE. Disks found during boot are reported again here, with no effect.
     if disks && init.shutdown.is_none() && init.state.should_retry() {

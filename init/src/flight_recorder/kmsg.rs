@@ -3,15 +3,13 @@
 //! Each write to `/dev/kmsg` adds a record, and each read returns the next one (the kernel's `Documentation/ABI/testing/dev-kmsg`). The
 //! tail of the log is saved on a kernel panic, so messages written here survive one.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+pub use crate::log_line::Line;
 use crate::native::{self, is_native};
 
 mod emulated;
@@ -23,32 +21,6 @@ const RECORD_BYTES: usize = 8192;
 const CHUNK_BYTES: usize = 900;
 /// Placeholder for records that were overwritten before they were read.
 const LOST: &str = "(log records lost: the kernel log buffer overflowed)";
-
-/// A timestamped log line.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
-    /// Since the kernel started, in whole microseconds.
-    pub at: Duration,
-    /// One line of text.
-    pub text: String,
-}
-
-impl Line {
-    /// Parses the display format: `[   12.345678] text`.
-    pub fn parse(line: &str) -> Option<Self> {
-        let (time, text) = line.strip_prefix('[')?.split_once("] ")?;
-        let (seconds, micros) = time.trim_start().split_once('.')?;
-        let at = Duration::from_secs(seconds.parse().ok()?)
-            .checked_add(Duration::from_micros(micros.parse().ok()?))?;
-        Some(Self { at, text: text.to_owned() })
-    }
-}
-
-impl fmt::Display for Line {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "[{:5}.{:06}] {}", self.at.as_secs(), self.at.subsec_micros(), self.text)
-    }
-}
 
 /// Reads the kernel log, starting at the oldest record.
 #[derive(Debug)]

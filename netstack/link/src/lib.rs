@@ -10,6 +10,8 @@
 //! The crate uses no threads or async runtime: PID 1's network child drives it from one loop. The pod dataplane is a separate crate, which
 //! uses the netlink client in any namespace.
 
+#[cfg(target_os = "linux")]
+pub mod capture;
 mod cidr;
 pub mod dhcp;
 #[cfg_attr(not(target_os = "linux"), path = "netlink/types.rs")]

@@ -45,6 +45,7 @@ use crate::files::Disks;
 use crate::loop_device::{DeviceLifetime, LoopDevice};
 use io_hold::{HoldState, IoHold};
 use nvme_initiator::Connection;
+pub use raid::Comparison;
 use raid::{MemberState, RaidArray};
 use runtime_state::RuntimeState;
 pub(crate) use superblock::HEAD_BYTES;
@@ -341,6 +342,18 @@ impl MirroredVolume<'_> {
             self.runtime_state.end_growing()?;
         }
         self.disks.fit_mounted(self.name, &array.device(), array.bytes())
+    }
+
+    /// Starts comparing the replicas in the background, if all are in sync. Returns whether it started.
+    pub fn start_comparison(&self) -> Result<bool, DiskError> {
+        let _turn = self.disks.turns.take(self.name)?;
+        self.running()?.start_check()
+    }
+
+    /// Returns the state of the comparison that was started last.
+    #[must_use]
+    pub fn observe_comparison(&self) -> Comparison {
+        self.array().observe_check()
     }
 
     /// Mounts the file system with mount(8) `options`, and returns the mount point.

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -78,18 +79,23 @@ impl Disks {
         let folder = self.mount_point(name);
         if !is_mounted(&folder) {
             let options = [&[OPTIONS.to_owned()], options].concat();
-            let mounted = mount::detached("ext4", &device.to_string_lossy(), &options);
+            let mounted = mount_checked(name, device, &options)?;
             let above = self.layout.state.join(MOUNTS);
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
             made.map_err(failed("create", &above))?;
-            mount::put(&mounted.map_err(failed("mount", Path::new(name)))?, &folder)?;
+            mount::put(&mounted, &folder)?;
         }
         if !mount::each(options).any(|option| option == "ro") {
             match self.fit_mounted(name, device, bytes) {
                 // The host withholds CAP_SYS_RESOURCE, as `podium up` has reported. The file system keeps its template's size.
                 Err(DiskError::Io { source, .. })
                     if source.kind() == ErrorKind::PermissionDenied && is_native() => {}
-                result => result?,
+                Err(error) => tracing::warn!(
+                    volume = name,
+                    ?error,
+                    "cannot grow the file system; mounting it at its current size"
+                ),
+                Ok(()) => {}
             }
             assign_uuid(&open(device)?, &folder, name).map_err(failed("prepare", &folder))?;
         }
@@ -133,7 +139,8 @@ impl Disks {
         device: &Path,
         bytes: u64,
     ) -> Result<(), DiskError> {
-        let (folder, blocks) = (self.mount_point(name), bytes / BLOCK_BYTES);
+        let (folder, blocks) =
+            (self.mount_point(name), (bytes / BLOCK_BYTES).min(ext4::BLOCKS_MAX));
         let present = || Superblock::read(&open(device)?).map_err(failed("read", device));
         if !is_mounted(&folder) || present()?.blocks >= blocks {
             return Ok(());
@@ -211,6 +218,31 @@ impl Disks {
     }
 }
 
+/// Mounts a file system without attaching it, after a repair if it has a recorded error. A read-only mount changes nothing.
+fn mount_checked(name: &str, device: &Path, options: &[String]) -> Result<OwnedFd, DiskError> {
+    let mount = || {
+        mount::detached("ext4", &device.to_string_lossy(), options)
+            .map_err(failed("mount", Path::new(name)))
+    };
+    let has_errors = || ext4::has_errors(device).map_err(failed("read", device));
+    if mount::each(options).any(|option| option == "ro") {
+        return mount();
+    }
+    if !has_errors()? {
+        let mounted = mount();
+        if !has_errors()? {
+            return mounted;
+        }
+    }
+    tracing::warn!(volume = name, "the file system has errors; running e2fsck");
+    ext4::repair(device, ext4::Repair::All)
+        .map_err(failed("repair the file system of", Path::new(name)))?;
+    let mounted = mount()?;
+    // This fails if e2fsck has put files there.
+    let _ = rustix::fs::unlinkat(&mounted, "lost+found", rustix::fs::AtFlags::REMOVEDIR);
+    Ok(mounted)
+}
+
 /// Thaws the volumes that a crashed process left frozen. Call it before anything else at startup, with
 /// [`Layout::state`](crate::Layout::state). Tries all volumes and returns the first error.
 pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
@@ -242,7 +274,7 @@ fn assign_uuid(device: &File, folder: &Path, name: &str) -> std::io::Result<()> 
     own.copy_from_slice(&Sha256::digest(name)[..16]);
     let present = Superblock::read(device)?.uuid;
     if present == VOLUME_UUID {
-        // Databases reject a non-empty directory, and fsck never runs.
+        // Databases reject a non-empty directory.
         ignore_not_found(fs::remove_dir(folder.join("lost+found")))?;
         // World-writable like an emptyDir, so that any pod user can write.
         fs::set_permissions(folder, Permissions::from_mode(0o777))?;

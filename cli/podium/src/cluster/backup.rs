@@ -2,7 +2,10 @@
 //!
 //! The BackupPlan schedules automatic backups. [`restore`] restores one.
 
+mod contents;
+mod partial;
 pub(crate) mod restore;
+mod resume;
 mod source;
 mod take_over;
 
@@ -46,6 +49,12 @@ pub(crate) enum Command {
     List(Source),
     /// Read an entire backup and verify it.
     Check(Source),
+    /// List the objects, volumes and machine configs in a backup. Needs no cluster.
+    Contents(contents::ListArgs),
+    /// Write a backup's manifests, machine configs and volume images to files. Needs no cluster.
+    Extract(contents::ExtractArgs),
+    /// Start the workloads that were restored with `--paused`.
+    Resume(resume::Options),
     /// Download a worker's backup of the cluster state. Works without any voter.
     Fetch(FetchArgs),
     /// Let a restored cluster use the original cluster's NFS and CSI volumes and addresses. Stop that cluster first.
@@ -97,6 +106,9 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             let (key, shelf) = source.open()?;
             tell(&check(Reader { key: &key, storage: &*shelf }, source.backup.as_deref())?)
         }
+        Command::Contents(arguments) => contents::list(arguments),
+        Command::Extract(arguments) => contents::extract(arguments),
+        Command::Resume(options) => resume::run(dir, options),
         Command::Fetch(options) => fetch(options),
         Command::TakeOver(at) => take_over::run(&at.api(dir)?),
     }
@@ -238,7 +250,10 @@ fn show(source: &Source) -> anyhow::Result<()> {
 
 fn now(api: &Api) -> anyhow::Result<()> {
     let requested = json!({"spec": {"requested": jiff::Timestamp::now().to_string()}});
-    let plan = api.send("PATCH", PLAN, &requested)?;
+    let plan = api.send("PATCH", PLAN, &requested).map_err(|error| match ExitReason::of(&error) {
+ExitReason::NotFound => ExitReason::NotFound.because("the cluster has no BackupPlan: create one, or back up to a file with `podium backup save FILE`"),
+_ => error,
+})?;
     anyhow::ensure!(plan["spec"]["suspend"] != true, "the BackupPlan is suspended (spec.suspend)");
     let generation = plan["metadata"]["generation"].as_i64();
     let look = || {

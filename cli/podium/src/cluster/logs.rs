@@ -3,6 +3,9 @@
 //! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed machines. `--pod` prints a
 //! pod's log, which nodes keep for a day after deletion.
 
+mod times;
+
+use std::io::IsTerminal as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -35,6 +38,12 @@ pub(crate) struct Options {
     /// Start with only this many of the most recent lines.
     #[arg(long, value_name = "LINES")]
     tail: Option<u32>,
+    /// Show only lines since a time such as `2027-03-01T12:00:00Z`, or within a period such as `10m`.
+    #[arg(long, value_name = "TIME", value_parser = times::parse_since)]
+    since: Option<jiff::Timestamp>,
+    /// Show wall-clock times, as `--since` does. This is the default for a remote machine on a terminal.
+    #[arg(long)]
+    timestamps: bool,
     /// Print this pod's log instead. Logs are kept for a day after a pod is deleted.
     #[arg(long, conflicts_with_all = ["machine", "boot", "follow"])]
     pod: Option<String>,
@@ -50,6 +59,10 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    fn needs_times(&self) -> bool {
+        self.timestamps || self.since.is_some()
+    }
+
     fn tail_parameter(&self) -> String {
         self.tail.map(|lines| format!("&tailLines={lines}")).unwrap_or_default()
     }
@@ -63,7 +76,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let machine = options.machine.clone().or_else(|| rig.as_ref().map(|_| machine_name(0)));
     let index = machine.as_deref().and_then(|name| parse_machine(name).ok());
     let console = rig.zip(index).map(|(rig, index)| rig.machine(index).join("console.log"));
-    if let Some(console) = console.filter(|file| options.boot.is_none() && file.exists()) {
+    if let Some(console) =
+        console.filter(|file| options.boot.is_none() && !options.needs_times() && file.exists())
+    {
         return show_console(&console, options.follow, options.tail);
     }
     let api = options.at.api(dir)?;
@@ -76,7 +91,13 @@ fn show_pod(api: &Api, pod: &str, options: &Options) -> anyhow::Result<()> {
     let container = container.as_ref().map(|it| format!("&container={}", escaped(it)));
     let (container, tail) = (container.unwrap_or_default(), options.tail_parameter());
     let path = format!("/api/v1/namespaces/{namespace}/pods/{}/log", escaped(pod));
-    let ask = |deleted: bool| api.get(&format!("{path}?deleted={deleted}{container}{tail}"));
+    let since = options.since.map(|time| format!("&sinceTime={time:.0}")).unwrap_or_default();
+    let ask = |deleted: bool| {
+        api.get(&format!(
+            "{path}?deleted={deleted}{container}{tail}{since}&timestamps={}",
+            options.timestamps
+        ))
+    };
     let mut answer = ask(*deleted)?;
     if answer.status == 404 && !deleted {
         answer = ask(true)?;
@@ -105,18 +126,28 @@ fn only_machine(api: &Api) -> anyhow::Result<String> {
 
 fn ask(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
     let boot = options.boot.unwrap_or_default();
-    let path =
-        format!("{MACHINES}/{}/log?boot={boot}{}", escaped(machine), options.tail_parameter());
+    let path = format!("{MACHINES}/{}/log?boot={boot}", escaped(machine));
+    let mut clock = times::LogClock { boot_time: None, since: options.since };
+    if options.needs_times() || (std::io::stdout().is_terminal() && !output::is_structured()) {
+        clock.boot_time = times::find_boot_time(&api::text(&api.get(&path)?)?);
+        anyhow::ensure!(
+            clock.boot_time.is_some() || !options.needs_times(),
+            "the log of this boot has no wall-clock times: leave out --since and --timestamps"
+        );
+    }
+    let path = path + &options.tail_parameter();
     if options.follow
         && let Ok(mut lines) = api.follow(&format!("{path}&follow=true"))?
     {
         while let Some(line) = lines.next_line()? {
-            if !output::log([&*String::from_utf8_lossy(&line)])? {
+            if !output::log(clock.convert(&String::from_utf8_lossy(&line)).as_deref())? {
                 break;
             }
         }
         return Ok(());
     }
     // Not following, or following failed and this request gets the error.
-    output::log(api::text(&api.get(&path)?)?.lines()).map(drop)
+    let lines: Vec<String> =
+        api::text(&api.get(&path)?)?.lines().filter_map(|line| clock.convert(line)).collect();
+    output::log(lines.iter().map(String::as_str)).map(drop)
 }

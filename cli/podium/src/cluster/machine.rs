@@ -3,8 +3,14 @@
 //! Unconfigured and locked machines are contacted by address ([`maintenance`]), and members by name through the API.
 
 mod apply;
+mod drain;
+pub(super) mod impact;
+mod inspection;
 mod list;
 mod maintenance;
+mod patch;
+mod power;
+mod selection;
 
 use std::path::{Path, PathBuf};
 
@@ -15,6 +21,7 @@ use podium_init::config;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, text, votes};
+use crate::confirm::Confirmation;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
@@ -36,14 +43,17 @@ impl MachineArgs {
 
     /// Fetches the Machine object.
     pub(super) fn read(&self, api: &Api) -> anyhow::Result<Value> {
-        api.read(&self.path()).map_err(|error| match ExitReason::of(&error) {
-            ExitReason::NotFound => ExitReason::NotFound.because(format!(
-                "there is no machine {}; `podium status` lists the machines",
-                self.machine
-            )),
-            _ => error,
-        })
+        read_machine(api, &self.machine)
     }
+}
+
+fn read_machine(api: &Api, name: &str) -> anyhow::Result<Value> {
+    api.find(&format!("{MACHINES}/{}", escaped(name)))?.ok_or_else(|| report_unknown(name))
+}
+
+fn report_unknown(name: &str) -> anyhow::Error {
+    ExitReason::NotFound
+        .because(format!("there is no machine {name}; `podium status` lists the machines"))
 }
 
 /// Subcommands of `podium machine`.
@@ -52,10 +62,16 @@ pub(crate) enum Command {
     /// List machines with their status, role, address and version.
     #[command(visible_alias = "ls")]
     List(ClusterArgs),
-    /// Stop a machine's pods gracefully and reboot it. Does not drain it or check quorum.
-    Reboot(MachineArgs),
-    /// Stop a machine's pods gracefully and power it off. Does not drain it or check quorum.
-    Shutdown(MachineArgs),
+    /// Stop a machine's pods gracefully and reboot it. Several machines are drained and rebooted one at a time.
+    Reboot(power::Options),
+    /// Stop a machine's pods gracefully and power it off. With `--all`, stop the cluster in order.
+    Shutdown(power::Options),
+    /// Change the config of several machines, including those that are off or join later.
+    Patch(patch::Options),
+    /// List a machine's disks, mounts, processes, links, routes, sockets or kernel messages.
+    Get(inspection::GetArgs),
+    /// Capture a machine's packets.
+    Capture(inspection::CaptureArgs),
     /// Show the disks and network interfaces of an unconfigured machine.
     Inspect(maintenance::AddressArgs),
     /// Send the initial config to an unconfigured machine.
@@ -94,6 +110,8 @@ pub(crate) struct ResetArgs {
     machine: MachineArgs,
     #[command(flatten)]
     what: WipeScope,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Debug, Args)]
@@ -113,8 +131,11 @@ struct WipeScope {
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List(at) => list::run(dir, &at),
-        Command::Reboot(machine) => power(dir, &machine, "reboot", "rebooting"),
-        Command::Shutdown(machine) => power(dir, &machine, "shutdown", "shutting down"),
+        Command::Reboot(options) => power::run(dir, &options, power::Action::Reboot),
+        Command::Shutdown(options) => power::run(dir, &options, power::Action::Shutdown),
+        Command::Patch(options) => patch::run(dir, &options),
+        Command::Get(arguments) => inspection::get(dir, &arguments),
+        Command::Capture(arguments) => inspection::capture(dir, &arguments),
         Command::Inspect(address) => maintenance::inspect(&address),
         Command::Setup(options) => maintenance::set_up(&options),
         Command::Approve(options) => approve(dir, &options),
@@ -131,16 +152,6 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     let text = crate::config::read_text(path)?;
     config::decode(&text).with_context(|| path.display().to_string())?;
     Ok(text)
-}
-
-fn power(dir: &Path, machine: &MachineArgs, action: &str, doing: &str) -> anyhow::Result<()> {
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
-    ensure!(
-        text(&machine.read(&api)?, "/status/version") != "0.1.0",
-        "{name} runs Podium 0.1.0, which does not support remote {action}: upgrade it first"
-    );
-    api.send("POST", &format!("{}/reset?what={action}", machine.path()), &Value::Null)?;
-    output::print_result(&json!({"machine": name, "action": action}), format!("{name} is {doing}"))
 }
 
 fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
@@ -172,7 +183,10 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
 }
 
 /// Runs `podium reset`.
-pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyhow::Result<()> {
+pub(crate) fn reset(
+    dir: &Path,
+    ResetArgs { machine, what, confirmation }: &ResetArgs,
+) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let word = match what {
         WipeScope { images: true, .. } => "images",
@@ -185,6 +199,14 @@ pub(crate) fn reset(dir: &Path, ResetArgs { machine, what }: &ResetArgs) -> anyh
         what.images || !votes || is_alone,
         "cannot wipe {name} while it is a voter: run `podium demote {name}` first"
     );
+    let mut losses = vec![match what.images {
+        true => format!("{name} reboots without its container images"),
+        false => format!(
+            "this erases the identity, the config, and the volumes and pod data on the system disk of {name}"
+        ),
+    }];
+    losses.extend(impact::list_losses(&api, name));
+    confirmation.warn(&losses)?;
     api.send("POST", &format!("{}/reset?what={word}", machine.path()), &Value::Null)?;
     let words = if what.images {
         format!("{name} is rebooting and will pull its images again")

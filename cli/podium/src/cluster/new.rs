@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::{cluster_name, output, rig, secret};
 
+const ALL_NETWORKS: &str = "0.0.0.0/0,::/0";
 const PRIVATE_NETWORKS: &str = "10.0.0.0/8,100.64.0.0/10,172.16.0.0/12,192.168.0.0/16,fc00::/7";
 
 /// Options of `podium cluster new`.
@@ -29,7 +30,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) out: Option<PathBuf>,
     /// Networks that may reach the API, separated by commas.
-    #[arg(long, value_name = "CIDR", value_delimiter = ',', default_value = "0.0.0.0/0,::/0")]
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', default_value = ALL_NETWORKS)]
     api_from: Vec<Cidr>,
     /// Networks from which machines may join, separated by commas.
     #[arg(long, value_name = "CIDR", value_delimiter = ',', default_value = PRIVATE_NETWORKS)]
@@ -39,7 +40,32 @@ pub(crate) struct Options {
     unsigned_upgrades: bool,
 }
 
+impl Options {
+    pub(super) fn with_defaults(
+        name: String,
+        expect: u32,
+        folder: PathBuf,
+    ) -> anyhow::Result<Self> {
+        let parse =
+            |networks: &str| networks.split(',').map(str::parse).collect::<Result<Vec<Cidr>, _>>();
+        Ok(Self {
+            name,
+            expect,
+            out: Some(folder),
+            api_from: parse(ALL_NETWORKS)?,
+            join_from: parse(PRIVATE_NETWORKS)?,
+            unsigned_upgrades: false,
+        })
+    }
+}
+
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let (result, words) = create(dir, options)?;
+    output::print_result(&result, words)
+}
+
+/// Writes the files, and returns their description as JSON and as text.
+pub(super) fn create(dir: &Path, options: &Options) -> anyhow::Result<(serde_json::Value, String)> {
     let folder = options.out.clone().unwrap_or_else(|| dir.join("clusters").join(&options.name));
     let config_file = folder.join("machine.yaml");
     if config_file.exists() {
@@ -78,8 +104,5 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         "{voters}\n  Config for the first {expect} machines and for later voters.\n{workers}\n  Config for worker-only machines. Both configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
         secrets.unwrap_or_default()
     );
-    output::print_result(
-        &json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}),
-        words,
-    )
+    Ok((json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}), words))
 }

@@ -11,6 +11,7 @@ use podium_client::exit::ExitReason;
 use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use serde_json::{Value, json};
 
+use crate::confirm::Confirmation;
 use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
@@ -30,6 +31,8 @@ pub(crate) struct Options {
     /// Recover even from a voter whose store is damaged, which loses acknowledged writes.
     #[arg(long, requires = "lost")]
     accept_data_loss: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// Reports the quorum status, or performs the recovery.
@@ -49,6 +52,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             found.node
         );
     }
+    options.confirmation.warn(&[format!(
+        "writes that only {} received are lost for ever",
+        options.lost.join(", ")
+    )])?;
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
     // One address may front several machines.
     let survivor = survey(api.send("POST", &path, &Value::Null)?)?.node;

@@ -6,10 +6,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use clap::Args;
+use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_diagnostics::service_path::{Outcome, PathInputs, Step, walk};
 use podium_types::backends::SERVICE_LABEL;
+use podium_types::kind::resources;
+use podium_types::kinds;
 use podium_types::namespace::SYSTEM;
+use podium_types::selector::LabelSelector;
 use serde_json::json;
 
 use super::objects::{NODES, text};
@@ -23,7 +27,7 @@ const NAMES_AFTER_API: u32 = 9;
 /// Options of `podium path`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Client pod.
+    /// Client pod, or a workload such as `deploy/web`.
     pod: String,
     /// Service as the pod would address it: `web`, `web.shop` or `web.shop:80`. Without a port, all ports are checked.
     service: String,
@@ -51,13 +55,49 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let target = target.ok_or_else(|| {
         ExitReason::Usage.because("expected a pod, and a Service as NAME[.NAMESPACE][:PORT]")
     })?;
-    let steps = walk(&read(&api, (namespace, pod), &target)?);
+    let pod = find_pod(&api, namespace, pod)?;
+    let steps = walk(&read(&api, (namespace, &pod), &target)?);
     let end = steps.iter().find(|step| step.is_wrong());
     output::print_result(
         &json!({"steps": steps, "endsAt": end.map(|step| step.stage)}),
         words(&steps),
     )?;
     if end.is_some() { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
+}
+
+/// Returns the named pod, or a pod of the named workload, preferably a ready one.
+fn find_pod(api: &Api, namespace: &str, argument: &str) -> anyhow::Result<String> {
+    let Some((kind, name)) = argument.split_once('/') else { return Ok(argument.to_owned()) };
+    let workloads = [
+        resources::DAEMON_SETS,
+        resources::DEPLOYMENTS,
+        resources::JOBS,
+        resources::REPLICA_SETS,
+        resources::STATEFUL_SETS,
+    ];
+    let resource = workloads.iter().find(|resource| {
+        kinds::stored(resource).is_some_and(|resource| resource.definition.names.matches(kind))
+    });
+    let resource = resource.ok_or_else(|| {
+        ExitReason::Usage.because(format!("{argument} is neither a pod nor a workload"))
+    })?;
+    let namespace = escaped(namespace);
+    let workload = api.read(&format!(
+        "/apis/{}/v1/namespaces/{namespace}/{}/{}",
+        resource.group,
+        resource.resource,
+        escaped(name)
+    ))?;
+    let selector = LabelSelector::from_object(&workload["spec"]["selector"])?.to_string();
+    let pods = api.items(&format!(
+        "/api/v1/namespaces/{namespace}/pods?labelSelector={}",
+        escaped(&selector)
+    ))?;
+    let pod = pods
+        .iter()
+        .max_by_key(|pod| is_ready(pod))
+        .ok_or_else(|| ExitReason::NotFound.because(format!("{argument} has no pods")))?;
+    Ok(text(pod, "/metadata/name").to_owned())
 }
 
 fn without_kind<'a>(word: &'a str, kinds: &[&str]) -> &'a str {

@@ -127,7 +127,9 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             output::print_result(&json!({"name": token}), format!("the token {token} is revoked"))
         }
         Command::Renew(RenewArgs { token, terms }) => {
-            renew(&token.at.api(dir)?, &token.token, terms)
+            let name = &token.token;
+            renew(&token.at.api(dir)?, name, terms)?;
+            output::print_result(&json!({"name": name}), format!("{name} admits {terms}"))
         }
     }
 }
@@ -175,7 +177,13 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
         }
         Err(error) => return Err(unknown(name, error)),
     }
-    output::print_result(&json!({"name": name}), format!("{name} admits {terms}"))
+    Ok(())
+}
+
+/// Lets a token admit one more machine within a day. It keeps its need for approval.
+pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
+    let approval = api.find(&path(name))?.is_some_and(|token| token["spec"]["approval"] == true);
+    renew(api, name, &TokenLimits { ttl: Duration::from_hours(24), uses: 1, approval })
 }
 
 fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {

@@ -25,6 +25,10 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 pub(crate) enum Command {
     /// Add a user and print their kubeconfig.
     Add(AddArgs),
+    /// Give an existing user more roles.
+    Grant(GrantArgs),
+    /// Issue another kubeconfig for a user. Earlier ones stay valid.
+    Kubeconfig(KubeconfigArgs),
     /// List users and their roles.
     List(ClusterArgs),
     /// Revoke a user's access immediately, including open connections.
@@ -41,17 +45,36 @@ pub(crate) struct UserArgs {
     at: ClusterArgs,
 }
 
-/// Options of `podium user add`.
+/// Options that select a user and roles.
 #[derive(Debug, Args)]
-pub(crate) struct AddArgs {
+pub(crate) struct GrantArgs {
     #[command(flatten)]
     person: UserArgs,
     /// ClusterRole to grant: view, edit, admin, cluster-admin or a custom one. Repeatable.
     #[arg(long = "role", required = true)]
     roles: Vec<String>,
     /// Namespace in which to grant the roles. Repeatable. Defaults to cluster-wide.
-    #[arg(long = "namespace")]
+    #[arg(long = "namespace", short = 'n')]
     namespaces: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct KubeconfigArgs {
+    #[command(flatten)]
+    person: UserArgs,
+    /// Default namespace of the kubeconfig.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// Write the kubeconfig to this file instead of printing it.
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+/// Options of `podium user add`.
+#[derive(Debug, Args)]
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    grant: GrantArgs,
     /// Write the kubeconfig to this file instead of printing it.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -59,7 +82,19 @@ pub(crate) struct AddArgs {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Add(new) => add(&new.person.at.api(dir)?, new),
+        Command::Add(new) => add(&new.grant.person.at.api(dir)?, new),
+        Command::Grant(grant) => {
+            let (api, name) = (grant.person.at.api(dir)?, &grant.person.user);
+            check_roles(&api, &grant.roles)?;
+            bind(&api, grant, &api.read(&format!("{PEOPLE}/{name}"))?)?;
+            output::print_result(
+                &json!({"user": name, "roles": grant.roles}),
+                format!("granted {} to {name}", grant.roles.join(", ")),
+            )
+        }
+        Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => {
+            issue(&person.at.api(dir)?, &person.user, namespace.clone(), out.as_deref())
+        }
         Command::List(at) => {
             let api = at.api(dir)?;
             let bindings = [
@@ -76,9 +111,8 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-fn add(api: &Api, new: &AddArgs) -> anyhow::Result<()> {
-    let name = &new.person.user;
-    for role in &new.roles {
+fn check_roles(api: &Api, roles: &[String]) -> anyhow::Result<()> {
+    for role in roles {
         let found = api.get(&format!("{RBAC}/clusterroles/{}", escaped(role)))?;
         if found.status == 404 {
             return Err(ExitReason::NotFound.because(format!(
@@ -87,41 +121,63 @@ fn add(api: &Api, new: &AddArgs) -> anyhow::Result<()> {
         }
         api::json(&found).with_context(|| format!("read the role {role}"))?;
     }
+    Ok(())
+}
+
+fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
+    let name = &grant.person.user;
+    check_roles(api, &grant.roles)?;
     let wanted =
         json!({"apiVersion": "podium.dev/v1", "kind": "Person", "metadata": {"name": name}});
-    let user = api.send("POST", PEOPLE, &wanted).with_context(|| format!("add {name}"))?;
-    let handed = equip(api, new, text(&user, "/metadata/uid")).and_then(|config| {
-        let text = format!("{config:#}");
-        let Some(file) = &new.out else { return output::print_result(&config, text) };
-        secret_file(file, &text)?;
-        let file = file.display().to_string();
-        output::print_result(
-            &json!({"user": name, "kubeconfig": file}),
-            format!("{file} is {name}'s kubeconfig"),
-        )
-    });
+    let response =
+        api.request("POST", PEOPLE, "application/json", wanted.to_string().as_bytes())?;
+    anyhow::ensure!(
+        response.status != 409,
+        "the user {name} already exists: use `podium user grant` or `podium user kubeconfig`"
+    );
+    let user = api::json(&response).with_context(|| format!("add {name}"))?;
+    let handed = bind(api, grant, &user)
+        .and_then(|()| issue(api, name, grant.namespaces.first().cloned(), out.as_deref()));
     handed.inspect_err(|_| {
         // Clean up the partial user. A cleanup failure would have the same cause as the reported error.
         let _ = remove(api, name);
     })
 }
 
-/// Creates a new user's bindings and certificate, and returns the kubeconfig.
-fn equip(api: &Api, new: &AddArgs, uid: &str) -> anyhow::Result<Value> {
-    let name = &new.person.user;
-    for role in &new.roles {
-        for (path, binding) in bindings(name, uid, role, &new.namespaces) {
+fn bind(api: &Api, grant: &GrantArgs, user: &Value) -> anyhow::Result<()> {
+    let name = &grant.person.user;
+    for role in &grant.roles {
+        for (path, binding) in bindings(name, text(user, "/metadata/uid"), role, &grant.namespaces)
+        {
             api.send("POST", &path, &binding)
                 .with_context(|| format!("bind {name} to the role {role}"))?;
         }
     }
+    Ok(())
+}
+
+/// Issues a certificate, and prints or writes its kubeconfig.
+fn issue(
+    api: &Api,
+    name: &str,
+    namespace: Option<String>,
+    out: Option<&Path>,
+) -> anyhow::Result<()> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let path = format!("{PEOPLE}/{name}/certificate");
     let answer = api.request("POST", &path, "application/pkcs10", &request)?;
     let user =
         kubeconfig::user(&api::text(&answer).context("issue the user's certificate")?, &key_pem);
-    let context = Context { user, namespace: new.namespaces.first().cloned(), ..portable(api) };
-    Ok(context.document(&context.name, name))
+    let context = Context { user, namespace, ..portable(api) };
+    let config = context.document(&context.name, name);
+    let text = format!("{config:#}");
+    let Some(file) = out else { return output::print_result(&config, text) };
+    secret_file(file, &text)?;
+    let file = file.display().to_string();
+    output::print_result(
+        &json!({"user": name, "kubeconfig": file}),
+        format!("{file} is {name}'s kubeconfig"),
+    )
 }
 
 /// Returns the API path and manifest of each binding for a role.

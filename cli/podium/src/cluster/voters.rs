@@ -77,16 +77,58 @@ pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     if api.is_stale() {
         seats.may_fail = None;
     }
-    output::print_result(&json!(seats), draw(&seats))
+    output::print_result(&json!(seats), draw(&seats) + &explain_wait(&seats, &nodes))
 }
 
 /// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines' own reports.
-fn read_quorum(api: &Api) -> anyhow::Result<Option<QuorumReport>> {
+pub(super) fn read_quorum(api: &Api) -> anyhow::Result<Option<QuorumReport>> {
     let response = api.get(recovery::PATH)?;
     match response.status {
         403 | 404 => Ok(None),
         _ => Ok(Some(serde_json::from_value(response.json()?)?)),
     }
+}
+
+/// Returns the number of voters, if they would have no quorum without this machine.
+pub(super) fn find_quorum_loss(api: &Api, name: &str) -> anyhow::Result<Option<usize>> {
+    let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
+    let report = seats(&machines, &nodes, "", read_quorum(api)?.as_ref());
+    let is_voter = report.machines.iter().any(|row| row.name == name && row.role != "worker");
+    let others = report
+        .machines
+        .iter()
+        .filter(|row| row.name != name && row.role != "worker" && row.ready)
+        .count();
+    Ok((is_voter && others <= report.voters / 2).then_some(report.voters))
+}
+
+/// Says what the replacement of a voter waits for, if one is missing or is to leave.
+fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
+    let (workers, voters): (Vec<_>, Vec<_>) =
+        report.machines.iter().partition(|row| row.role == "worker");
+    let leaving = voters.iter().find(|row| ["Reserve", "Denied"].contains(&row.voting));
+    let is_deleted = voters.len() < report.voters;
+    let subject = match leaving.or(voters.iter().find(|row| !row.ready)) {
+        _ if report.may_fail.is_none() => return String::new(),
+        _ if is_deleted => "a deleted voter",
+        Some(row) => row.name,
+        None => return String::new(),
+    };
+    let is_cordoned = |name: &str| {
+        nodes.iter().any(|node| {
+            text(node, "/metadata/name") == name && node["spec"]["unschedulable"] == true
+        })
+    };
+    let available = || workers.iter().filter(|row| row.ready && !is_cordoned(row.name));
+    let eligible =
+        available().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
+    match (eligible.map(|row| row.name), available().next().map(|row| row.name)) {
+(Some(worker), _) if is_deleted || leaving.is_some() => format!("{worker} can replace {subject} once it has copied the store, if it is healthy and not behind NAT.\n"),
+(Some(_), _) => format!("{subject} is replaced after ten minutes, or an hour if it is cordoned. `podium replace {subject}` does it now.\n"),
+(None, Some(worker)) => format!("No eligible machine can replace {subject}: run `podium promote {worker}`.\n"),
+(None, None) if is_deleted => "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned(),
+(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium replace {subject} --reinstall`.\n"),
+}
 }
 
 /// Sets a machine's `spec.voting`.
@@ -100,6 +142,12 @@ pub(crate) fn set_voting(
     // Read first, for a helpful error if the machine does not exist.
     machine.read(&api)?;
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
+    // The change may already be restarting the API server, and this note is optional.
+    if let (Ok(machines), Ok(nodes), VoterAction::Demote | VoterAction::Replace) =
+        (api.items(MACHINES), api.items(NODES), word)
+    {
+        crate::progress::note(explain_wait(&seats(&machines, &nodes, "", None), &nodes).trim_end());
+    }
     output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 

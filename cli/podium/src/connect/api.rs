@@ -96,6 +96,12 @@ impl Api {
         json(&self.get(path)?)
     }
 
+    /// Fetches an object, if it exists.
+    pub(crate) fn find(&self, path: &str) -> anyhow::Result<Option<Value>> {
+        let response = self.get(path)?;
+        if response.status == 404 { Ok(None) } else { json(&response).map(Some) }
+    }
+
     /// All objects of a list, page by page.
     pub(crate) fn items(&self, path: &str) -> anyhow::Result<Vec<Value>> {
         let first = format!("{path}{}limit={PAGE}", if path.contains('?') { '&' } else { '?' });

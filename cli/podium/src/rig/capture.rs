@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::links::LinkEnd;
@@ -35,7 +36,8 @@ pub(crate) struct Options {
 /// Captures until the time is over or Ctrl-C comes, and writes the file.
 pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
-    let id = match control::ask(&layout, &Request::Capture { between: options.between })? {
+    let started = control::ask(&layout, &Request::Capture { between: options.between });
+    let id = match started.context("this command captures the local cluster that --name selects; for any cluster, use `podium machine capture`")? {
         Event::Capturing { id } => id,
         other => return Err(control::unexpected(&other)),
     };

@@ -10,7 +10,7 @@ use podium_local_cluster::links::machine_name;
 const DEFAULT_MEBIBYTES: u64 = 64 << 10;
 
 /// Parses a size such as `100G` into MiB. Units are powers of 1024, as in QEMU.
-pub(super) fn mebibytes(text: &str) -> anyhow::Result<u64> {
+pub(crate) fn mebibytes(text: &str) -> anyhow::Result<u64> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit: u32 = match text[number.len()..].to_ascii_lowercase().as_str() {
         "m" | "mb" | "mi" | "mib" => 1,

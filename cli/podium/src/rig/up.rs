@@ -20,6 +20,7 @@ use podium_local_cluster::{ClusterOptions, Provider, native};
 use serde_json::json;
 
 use crate::cluster::load_image::Archives;
+use crate::confirm::Confirmation;
 use crate::connect::SecretsDir;
 use crate::kubeconfig_merge;
 use crate::rig::control::{self, Connection, Event, Request};
@@ -122,6 +123,8 @@ pub(crate) struct DownArgs {
     /// Destructive: also delete the cluster's disks, secrets and merged kubeconfig entries.
     #[arg(long)]
     delete: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl Options {
@@ -269,7 +272,7 @@ pub(crate) fn start(
 ) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.cluster())?;
     if Connection::open(&layout.cluster())?.is_some() {
-        bail!("cluster {} is up already; stop it with `podium down`", layout.name());
+        bail!("cluster {0} is up already; stop it with `podium down --name {0}`", layout.name());
     }
     remove_stale_socket(layout);
     let mut connection = start_supervisor(dir, layout, words)?;
@@ -321,7 +324,10 @@ pub(crate) fn start(
 }
 
 /// Stops a cluster, and keeps its disks unless `--delete` is given.
-pub(crate) fn down(dir: &Path, DownArgs { name, force, delete }: &DownArgs) -> anyhow::Result<()> {
+pub(crate) fn down(
+    dir: &Path,
+    DownArgs { name, force, delete, confirmation }: &DownArgs,
+) -> anyhow::Result<()> {
     let name = &name.name;
     let layout = Layout::new(dir, name)?;
     if rig::find(dir, name).is_none() && layout.cluster().join("worker.yaml").exists() {
@@ -330,6 +336,10 @@ pub(crate) fn down(dir: &Path, DownArgs { name, force, delete }: &DownArgs) -> a
              you are sure",
             layout.cluster().display()
         );
+    }
+    if *delete && layout.cluster().exists() {
+        confirmation
+            .warn(&[format!("this deletes the disks, volumes and keys of cluster {name}")])?;
     }
     let was_up = Connection::open(&layout.cluster())?.is_some();
     if was_up {

@@ -86,3 +86,22 @@ fn check_expiry(
         Finding::new(Reason::CertificateExpiring, format!("{subject} expires at {expiry}"), next)
     })
 }
+
+/// Reports that [`check_authority`] had no certificate to check.
+pub(crate) fn check_authority_readable(cache: &ObjectCache<'_>) -> Option<Trouble> {
+    let bundle = cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt").unwrap_or_default();
+    let root = Pem::iter_from_buffer(text(&bundle, &["data", "ca.crt"]).as_bytes())
+        .next()
+        .and_then(Result::ok);
+    let finding = Finding::new(
+        Reason::Incomplete,
+        "the ConfigMap kube-system/kube-root-ca.crt has no certificate",
+        "Delete the ConfigMap, so that the cluster recreates it",
+    );
+    root.is_none_or(|root| root.parse_x509().is_err()).then(|| {
+        finding.into_trouble(
+            &ObjectRef::new("Cluster", "", AUTHORITY),
+            "The cluster CA was not checked",
+        )
+    })
+}

@@ -73,8 +73,7 @@ pub(crate) fn find_deleted_voters(cache: &ObjectCache<'_>) -> Option<Trouble> {
         voters.len(),
         deleted.join(", ")
     );
-    let next =
-        "Wait if the machine is starting; otherwise add a machine and run `podium promote` for it";
+    let next = "Reinstall the machine or add another; `podium voters` shows what the replacement waits for";
     let finding = Finding::new(Reason::VoterDown, because, next).with(Severity::Critical);
     (!deleted.is_empty()).then(|| {
         finding
@@ -91,6 +90,7 @@ pub(crate) fn part(cache: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
         capacity::POD_NETWORK => Some(capacity::pod_network(cache)),
         crate::certificate::AUTHORITY => Some(
             crate::certificate::check_authority(cache)
+                .or_else(|| crate::certificate::check_authority_readable(cache))
                 .unwrap_or_else(|| fine("The cluster CA is valid.".to_owned())),
         ),
         STORE => {

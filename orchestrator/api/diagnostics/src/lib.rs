@@ -26,6 +26,7 @@ mod cluster;
 mod extension;
 mod ingress;
 mod load_balancer;
+mod machines;
 mod manifest;
 mod namespace;
 mod network_policy;
@@ -113,6 +114,7 @@ impl DiagnosisContext<'_> {
         survey.add(cluster::cluster_wide(&cache, home));
         if self.sees_all && home == SYSTEM {
             survey.add(node::all(&cache));
+            survey.add(machines::check_all(&cache));
             survey.add(cluster::find_deleted_voters(&cache));
             survey.add(certificate::check_authority(&cache));
             survey.add(quarantine::all(&cache, ""));
@@ -179,12 +181,28 @@ impl DiagnosisContext<'_> {
             "backupplan" => {
                 Some(backup::plan(cache)).into_iter().filter(|it| it.about.name == name).collect()
             }
-            "cluster" => cluster::part(cache, name).into_iter().collect(),
+            "cluster" => cluster::part(cache, name)
+                .or_else(|| {
+                    machines::check_all(cache)
+                        .into_iter()
+                        .find(|trouble| trouble.about.name == name)
+                })
+                .into_iter()
+                .collect(),
             "clusterupgrade" => Some(cluster::upgrade(cache))
                 .into_iter()
                 .filter(|it| it.about.name == name)
                 .collect(),
-            "machine" | "node" => node::one(cache, name),
+            "machine" | "node" => {
+                let mut troubles = node::one(cache, name);
+                troubles.extend(
+                    machines::check_all(cache)
+                        .into_iter()
+                        .filter(|trouble| trouble.about.name == name),
+                );
+                troubles.sort_by_key(|trouble| trouble.severity);
+                troubles
+            }
             _ if is_cluster_scoped => extension::one(cache, kind, name).into_iter().collect(),
             "namespace" => {
                 view.diagnose_namespace().into_iter().filter(|_| name == namespace).collect()

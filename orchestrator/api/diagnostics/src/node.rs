@@ -236,9 +236,15 @@ fn diagnose_unreachable(
             0 => "if one more fails the cluster cannot accept writes".to_owned(),
             spare => format!("quorum survives the loss of {spare} more"),
         };
-        let next = format!(
-            "{advice}. If it is permanently lost, replace it with another voter: `podium replace {name}`"
-        );
+        let next = if machine["spec"]["voting"] == "Reserve" {
+            format!(
+                "Its replacement needs a Ready, eligible worker: see `podium voters`, or run `podium replace {name} --reinstall`"
+            )
+        } else {
+            format!(
+                "{advice}. If it is permanently lost, replace it with another voter: `podium replace {name}`"
+            )
+        };
         Finding::new(
             Reason::VoterDown,
             format!("it is a voter, {reachable} of {all} are left, and {spare}"),

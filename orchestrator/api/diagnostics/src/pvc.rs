@@ -154,12 +154,14 @@ impl Claim<'_, '_> {
                 },
             )
         } else if let Some(lost) = true_condition(self.object, "VolumeLost") {
-            let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and restore the \
-             data into a new PVC";
+            let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and run \
+                        `podium restore BACKUP pvc/NAME`";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
             ("has lost its data", finding.with(Severity::Critical))
         } else if let Some(finding) = self.closed() {
             ("is unavailable", finding)
+        } else if let Some(finding) = self.check_comparison() {
+            ("may be damaged", finding)
         } else if let Some(finding) = crate::pod::warnings::check_claim(self.view, &about.name) {
             ("is running out of space", finding)
         } else if let Some(finding) = self.expansion() {
@@ -176,6 +178,21 @@ impl Claim<'_, '_> {
             ));
         };
         finding.into_trouble(&about, &format!("{about} {does}"))
+    }
+
+    fn check_comparison(self) -> Option<Finding> {
+        let volume = self.view.get_cluster_scoped(
+            resources::REPLICATED_VOLUMES,
+            text(self.object, &["spec", "volumeName"]),
+        )?;
+        let bytes = volume["status"]["differingBytes"].as_u64().filter(|bytes| *bytes > 0)?;
+        let because = format!(
+            "its replicas differed in up to {} KiB at {}",
+            bytes.div_ceil(1024),
+            quote(text(&volume, &["status", "comparedAt"]))
+        );
+        let next = "Verify the data with the application's own checks, then clone the PVC or restore it from a backup";
+        Some(Finding::new(Reason::ReplicasDiffer, because, next))
     }
 
     /// Diagnoses a replicated volume that has no in-sync replica on an available machine.

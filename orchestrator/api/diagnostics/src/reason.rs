@@ -28,6 +28,10 @@ reasons! {
     Restoring,
     /// A voter is unreachable.
     VoterDown,
+    /// A machine lacks a config patch, or the machines disagree on a shared setting.
+    ConfigDrift,
+    /// A machine keeps trying to join, and is refused.
+    JoinRefused,
     /// A machine is unreachable.
     NodeDown,
     /// Reconciliation of an object is suspended after a panic.
@@ -104,6 +108,8 @@ reasons! {
     VolumeFilling,
     /// A replicated volume has fewer in-sync replicas than desired.
     VolumeDegraded,
+    /// A comparison found different data in the replicas of a volume.
+    ReplicasDiffer,
     /// A StorageClass, IngressClass or GatewayClass does not exist.
     ClassMissing,
     /// No available PersistentVolume matches a PVC, and no provisioner will create one.

@@ -16,6 +16,7 @@ mod limit_range;
 pub mod matching;
 mod node_limits;
 mod node_restriction;
+mod pause;
 mod pod_certificates;
 mod pod_network;
 pub mod pod_security;
@@ -116,6 +117,7 @@ impl AdmissionChain {
                 Arc::new(StartupTaint),
                 Arc::new(IngressAdmission),
                 Arc::new(RestoreHold),
+                Arc::new(pause::PausedNamespaces),
                 Arc::new(CertificateRequests),
             ],
             validating: vec![

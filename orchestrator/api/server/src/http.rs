@@ -368,6 +368,9 @@ impl Server {
             Route::NotFound if context.path.starts_with(rotation::PATH) => {
                 self.rotate(context, parts).await
             }
+            Route::NotFound if non_resource::trash::serves(context.path) => {
+                Box::pin(non_resource::trash::answer(&self.pipeline, context)).await
+            }
             Route::NotFound if non_resource::plan::serves(context.path) => {
                 self.handle_plan(context, incoming).await
             }

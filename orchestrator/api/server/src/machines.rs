@@ -70,6 +70,17 @@ pub trait MachineStreams: Send + Sync {
         body: ImageBody,
     ) -> BoxFuture<'a, Result<Vec<LoadedImage>, Status>>;
 
+    /// `machines/<name>/inspect` and `capture`.
+    fn inspect<'a>(
+        &'a self,
+        machine: &'a str,
+        _inspection: Inspection,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            Err(Status::path_not_found(format!("machine {machine} cannot be inspected")))
+        })
+    }
+
     /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the API.
     fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
@@ -83,6 +94,21 @@ pub trait MachineStreams: Send + Sync {
         machine: &'a str,
         order: MachineCommand,
     ) -> BoxFuture<'a, Result<Value, Status>>;
+}
+
+/// A look into a machine's kernel. Variant and field order is part of the wire format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Inspection {
+    /// The table with this name, as JSON with `columns` and `rows`.
+    Table(String),
+    /// Packets in pcap format, until the time or the count is reached.
+    Capture {
+        link: Option<String>,
+        host: Option<String>,
+        port: Option<u16>,
+        seconds: u32,
+        count: u32,
+    },
 }
 
 /// A machine's metrics endpoints. The variant order is part of the wire format.

@@ -45,6 +45,7 @@ mod store_capacity;
 mod store_quota;
 mod store_share;
 mod token;
+mod trash;
 mod update;
 mod version_skew;
 mod watch;
@@ -387,6 +388,12 @@ impl Pipeline {
         &self.store
     }
 
+    /// Returns the size of the store without the trash, which gives way to any write.
+    #[must_use]
+    pub fn measure_live_bytes(view: &View) -> u64 {
+        (view.bytes() as u64).saturating_sub(trash::measure_all(view))
+    }
+
     /// Returns false if this server has seen the storage quota exceeded.
     #[must_use]
     pub fn is_within_quota(&self) -> bool {
@@ -509,7 +516,9 @@ impl Pipeline {
         if let Some(limit) = limit {
             // Keep writes that are certain to be rejected out of the Raft log.
             let view = self.store.local();
-            if !view.has_room_for(&operations, limit) {
+            if !view.has_room_for(&operations, limit)
+                && !Box::pin(self.make_room(&view, &operations, limit)).await?
+            {
                 return Err(self.alarm.reject(&view, quota, limit));
             }
             guards.push(Guard::Bytes(limit));
@@ -519,7 +528,10 @@ impl Pipeline {
         let outcome = self.store.submit(transaction).await;
         let view = self.store.local();
         match (outcome.map_err(|error| Status::from_store(&error))?, limit) {
-            (Outcome::Refused { guard, .. }, Some(limit)) if guard == others => {
+            // While the trash has entries, the caller's next attempt can make room.
+            (Outcome::Refused { guard, .. }, Some(limit))
+                if guard == others && trash::measure_all(&view) == 0 =>
+            {
                 Err(self.alarm.reject(&view, quota, limit))
             }
             (outcome, _) => {

@@ -58,6 +58,8 @@ mod store_capacity;
 mod teams;
 #[path = "pipeline/tokens.rs"]
 mod tokens;
+#[path = "pipeline/trash.rs"]
+mod trash;
 #[path = "pipeline/versions.rs"]
 mod versions;
 

@@ -5,6 +5,7 @@ mod allotment;
 mod backup_plan;
 mod join_token;
 mod load_balancer;
+mod machine_config_patch;
 mod pod_network;
 mod pod_roster;
 mod replicated_volume;
@@ -61,6 +62,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         .chain(pod_roster::definitions())
         .chain(replicated_volume::definitions())
         .chain(stub_domain::definitions())
+        .chain(machine_config_patch::definitions())
         .chain(trouble::definitions());
     let all = all.chain(telemetry_export::definitions());
     all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
@@ -198,6 +200,8 @@ fn machine_status() -> Value {
         "MachineStatus is the status that a machine reports.",
         &json!({
             "addresses": list(&json!({"$ref": NODE_ADDRESS}), "The machine's own addresses, the preferred one first."),
+            "configDigest": text("Short digest of the active machine config."),
+            "sharedSettings": list(&json!({"type": "string"}), "FIELD=VALUE for each setting that other machines must have too."),
             "bootID": text("Identifier that changes with every boot."),
             "bootedAt": {"$ref": TIME, "description": "When the machine booted, by its own clock."},
             "version": text("Running Podium version."),

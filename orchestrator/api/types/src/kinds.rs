@@ -134,6 +134,7 @@ kinds! {
         IDENTITY_PROVIDERS = identity_provider;
         JOIN_TOKENS = join_token;
         MACHINES = machine;
+        MACHINE_CONFIG_PATCHES = machine_config_patch;
         PEOPLE = person;
         POD_NETWORKS = pod_network;
         POD_ROSTERS = pod_roster;

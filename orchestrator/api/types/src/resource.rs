@@ -154,6 +154,12 @@ pub enum Action {
     MachineConfig,
     /// Wipes a machine's disk contents.
     MachineReset,
+    /// Reboots a machine or powers it off.
+    MachinePower,
+    /// Lists a machine's disks, processes, sockets or the like.
+    MachineInspect,
+    /// Captures a machine's packets.
+    MachineCapture,
     /// Issues a client certificate for a user's key.
     PersonCertificate,
 }

@@ -92,6 +92,17 @@ pub fn time_of(value: &Value) -> Option<Timestamp> {
     value.as_str().and_then(parse_time)
 }
 
+/// What [`parse_period`] accepts, for error messages.
+pub const PERIOD_SYNTAX: &str = "must be a period such as 90m, 24h or 7d";
+
+/// Parses a period such as `1h30m` or `7d`. A day has 24 hours.
+#[must_use]
+pub fn parse_period(text: &str) -> Option<Duration> {
+    let span: jiff::Span = text.trim().to_ascii_lowercase().parse().ok()?;
+    let period = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok()?;
+    period.try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};

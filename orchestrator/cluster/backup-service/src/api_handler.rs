@@ -49,7 +49,9 @@ impl BackupHandler {
             ("GET", wire::KEY) => {
                 let key = key(&backups.store.read().await?).ok();
                 let fingerprint = key.map(|key| key.fingerprint());
-                return Ok(json!({"fingerprint": fingerprint, "restoreHold": true}));
+                return Ok(
+                    json!({"fingerprint": fingerprint, "restoreHold": true, "partialRestore": true}),
+                );
             }
             ("GET", wire::RESTORE) => {
                 return Ok(json!(restore::mark(&backups.store.read().await?).map(|it| it.0)));
@@ -57,6 +59,9 @@ impl BackupHandler {
             ("POST", wire::RESTORE) => return Ok(json!(backups.begin(read(body).await?).await?)),
             ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?).await?,
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
+            ("POST", wire::PARTIAL_VOLUME) => {
+                backups.forward(serde_json::from_str(about)?, body).await?;
+            }
             ("POST", wire::RECORDS) => backups.fill(about, read(body).await?).await?,
             ("POST", wire::END) => backups.end(about, read(body).await?).await?,
             _ => anyhow::bail!("the backup API does not support {method} {path}"),

@@ -17,6 +17,7 @@
 mod api_handler;
 mod create;
 mod distribution;
+mod hooks;
 mod metrics;
 mod node_handler;
 mod plan_controller;
@@ -31,7 +32,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::machines::MachineStreams;
-use podium_api::streams::{Reader, Writer};
+use podium_api::streams::{PodStreams, Reader, Writer};
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_backup::Key;
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse};
@@ -61,6 +62,7 @@ pub struct Backups {
     pub store: Arc<RaftStore>,
     pub pipeline: Pipeline,
     pub machines: Arc<dyn MachineStreams>,
+    pub pods: Arc<dyn PodStreams>,
     /// Machine config settings that the API objects depend on, by field name.
     pub settings: BTreeMap<String, String>,
     /// The admin key from the machine config.

@@ -16,12 +16,12 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use podium_backup::format::BackupManifest;
 use podium_backup::schedule::{self, Job, JobOutcome, NextAction};
-use podium_backup::{Bucket, Key, Reader, Writer, prunable};
+use podium_backup::{Bucket, Key, Reader, Writer, count_since, prunable};
 use podium_node_common::http_client;
 use podium_store::{LeaderState, StoreHandle, View};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::BackupPlan;
-use podium_types::{ObjectKey, Step, namespace};
+use podium_types::{ObjectKey, Step, namespace, time};
 use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -149,7 +149,7 @@ impl Backups {
         let words = summary(&root, writer.sent_bytes());
         Ok(
             match (
-                self.prune(reader, &bucket, (&root.name(), plan.spec.keep), standing).await,
+                self.prune(reader, &bucket, (&root.name(), plan), standing).await,
                 root.failed.is_empty(),
             ) {
                 (Ok(()), true) => JobOutcome::Done(words),
@@ -165,9 +165,16 @@ impl Backups {
         &self,
         reader: Reader<'_>,
         bucket: &Bucket,
-        (own, keep): (&str, usize),
+        (own, plan): (&str, &BackupPlan),
         standing: LeaderState,
     ) -> anyhow::Result<()> {
+        let mut keep = plan.spec.keep;
+        if let Some(period) = &plan.spec.keep_for {
+            let period = time::parse_period(period)
+                .with_context(|| format!("spec.keepFor {}", time::PERIOD_SYNTAX))?;
+            let cutoff = self.pipeline.now().wall.checked_sub(period).unwrap_or_default();
+            keep = keep.max(count_since(&reader.names().await?, cutoff));
+        }
         for names in prunable(reader, own, keep).await? {
             for some in names.chunks(DELETE_BATCH) {
                 self.confirm(standing).await?;

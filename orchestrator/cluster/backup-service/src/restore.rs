@@ -125,14 +125,23 @@ impl Backups {
         Ok(())
     }
 
-    /// Forwards a volume to its target machine, unless the machine already has it.
+    /// Forwards a volume of the restore that is in progress.
     pub(super) async fn deliver(
+        &self,
+        delivery: VolumeDelivery,
+        body: ImageBody,
+    ) -> anyhow::Result<()> {
+        filling(&self.store.read().await?, &delivery.backup)?;
+        self.forward(delivery, body).await
+    }
+
+    /// Forwards a volume to its target machine, unless the machine already has it.
+    pub(super) async fn forward(
         &self,
         delivery: VolumeDelivery,
         mut body: ImageBody,
     ) -> anyhow::Result<()> {
-        let VolumeDelivery { backup, machine, file } = delivery;
-        filling(&self.store.read().await?, &backup)?;
+        let VolumeDelivery { machine, file, .. } = delivery;
         let (mut session, answer) =
             self.send_request(&machine, &MachineRequest::Take(file)).await?;
         if answer == MachineResponse::Go {

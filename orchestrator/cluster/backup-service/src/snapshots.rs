@@ -12,9 +12,11 @@ use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_backup::format::{Volume, VolumeKind};
 use podium_backup::wire::{ANNOTATION, LABEL};
 use podium_store::{StoreHandle as _, View};
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
+use podium_types::trash::VOLUME_LABEL;
 use podium_types::{Machine, ObjectKey, Propagation, Step};
 use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
@@ -42,13 +44,17 @@ pub(super) struct Source {
     pub(super) bytes_max: u64,
 }
 
-/// Returns all volumes that may hold data, except NFS volumes and those whose PVC opts out.
+/// Returns all volumes that may hold data, except NFS volumes, those in the trash and those whose PVC opts out.
 pub(super) fn sources(view: &View) -> Vec<Source> {
     let is_own =
         |it: &Allotment| it.metadata.labels.iter().any(|labels| labels.contains_key(LABEL));
     let singles = all::<Allotment>(view, &resources::ALLOTMENTS).into_iter();
     let singles = singles.filter(|it| {
-        it.status.was_created() && it.spec.nfs.is_none() && !it.spec.erase && !is_own(it)
+        it.status.was_created()
+            && it.spec.nfs.is_none()
+            && !it.spec.erase
+            && !is_own(it)
+            && !is_in_trash(view, &it.metadata)
     });
     let singles = singles.map(|Allotment { metadata, spec, status }| {
         let sort = if spec.snapshot { VolumeKind::Snapshot } else { VolumeKind::Local };
@@ -71,23 +77,26 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
     let replicated = all::<ReplicatedVolume>(view, &resources::REPLICATED_VOLUMES).into_iter();
     // A restored volume has data before it has a replica. Its backup must fail, so that its data in the bucket is retained.
     let has_contents = |it: &ReplicatedVolume| it.status.bytes > 0 || it.spec.made_for.is_empty();
-    let replicated = replicated.filter(has_contents).filter_map(|it| {
-        // A pod's volumes share a primary, so using the primary restores them to the same machine.
-        let home =
-            it.writer().or_else(|| it.in_sync().next()).or_else(|| it.spec.members().next())?;
-        let (node, disk) = (home.node_name.clone(), home.disk.clone());
-        let (block, bytes, sort) = (it.spec.block, it.spec.bytes, VolumeKind::Replicated);
-        let volume = Volume {
-            handle: it.metadata.name?,
-            node,
-            disk,
-            block,
-            sort,
-            bytes,
-            ..Volume::default()
-        };
-        (!it.spec.erase).then_some((volume, it.spec.claim))
-    });
+    let replicated = replicated
+        .filter(has_contents)
+        .filter(|volume| !is_in_trash(view, &volume.metadata))
+        .filter_map(|it| {
+            // A pod's volumes share a primary, so using the primary restores them to the same machine.
+            let home =
+                it.writer().or_else(|| it.in_sync().next()).or_else(|| it.spec.members().next())?;
+            let (node, disk) = (home.node_name.clone(), home.disk.clone());
+            let (block, bytes, sort) = (it.spec.block, it.spec.bytes, VolumeKind::Replicated);
+            let volume = Volume {
+                handle: it.metadata.name?,
+                node,
+                disk,
+                block,
+                sort,
+                bytes,
+                ..Volume::default()
+            };
+            (!it.spec.erase).then_some((volume, it.spec.claim))
+        });
     let is_wanted = |claim: &str| {
         let (namespace, name) = claim.split_once('/').unwrap_or_default();
         let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, namespace, name);
@@ -97,6 +106,13 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
     let wanted = singles.chain(replicated).filter(|(_, claim)| is_wanted(claim));
     let most = |volume: &Volume| volume.bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
     wanted.map(|(volume, claim)| Source { bytes_max: most(&volume), volume, claim }).collect()
+}
+
+fn is_in_trash(view: &View, storage: &ObjectMeta) -> bool {
+    let volume =
+        ObjectKey::new(resources::PERSISTENT_VOLUMES, "", storage.name.clone().unwrap_or_default());
+    storage.labels.iter().any(|labels| labels.contains_key(VOLUME_LABEL))
+        && view.get(&volume.storage_key()).is_none()
 }
 
 impl Backups {

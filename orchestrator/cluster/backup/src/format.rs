@@ -21,6 +21,9 @@ use crate::key::hex;
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum size of a backup object, enough for the manifest of a cluster with 100,000 volumes.
 pub const OBJECT_BYTES_MAX: usize = 32 << 20;
+/// Key prefix of the records that hold machine configs, by machine name. They exist only in backups, and no restore writes them.
+pub const MACHINE_CONFIGS: &str = "/store/machine-configs/";
+
 /// Name prefix of root objects, each of which holds the manifest of one backup.
 pub(crate) const ROOTS: &str = "backups/";
 /// Name prefix of index pages and chunks.

@@ -11,6 +11,7 @@
 //! - [`archive`], [`Bucket`]: storage in a single file or in S3.
 //! - [`schedule`]: job scheduling, without I/O.
 //! - [`restore`]: adapting a backup to different machines, without I/O.
+//! - [`partial`]: restoring some objects into a running cluster.
 //! - [`wire`]: the protocol between the CLI, voters and workers.
 //!
 //! The backup service reads and writes the live state and volumes.
@@ -31,6 +32,7 @@ pub mod format;
 pub mod fuzz;
 mod key;
 mod object_store;
+pub mod partial;
 mod read;
 pub mod restore;
 mod retention;
@@ -43,5 +45,5 @@ pub use error::BackupError;
 pub use key::Key;
 pub use object_store::{ObjectSink, ObjectSource};
 pub use read::{Reader, VerifyReport};
-pub use retention::prunable;
+pub use retention::{count_since, prunable};
 pub use write::{Index, Writer};

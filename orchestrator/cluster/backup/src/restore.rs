@@ -12,7 +12,7 @@ mod keys;
 mod objects;
 mod placement;
 
-pub use hold::{needs_hold, set_hold};
+pub use hold::{needs_hold, pause, set_hold};
 pub use keys::{KeyScope, belongs, shows_use};
 pub use objects::ObjectRewriter;
 pub use placement::{FreeSpace, place};

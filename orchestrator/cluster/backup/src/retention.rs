@@ -38,3 +38,31 @@ pub async fn prunable(
     chunks.retain(|name| ContentId::of(name).is_some_and(|id| !needed.contains(&id)));
     Ok([old.iter().map(|name| format!("{ROOTS}{name}")).collect(), chunks])
 }
+
+/// Returns how many of the latest backups must be retained to include every one taken since `cutoff`. `names` is ordered oldest first.
+#[must_use]
+pub fn count_since(names: &[String], cutoff: jiff::Timestamp) -> usize {
+    let cutoff = cutoff.strftime("%Y%m%dT%H%M%SZ").to_string();
+    names.iter().skip_while(|name| **name < cutoff).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_since_the_cutoff_are_counted_despite_a_clock_that_went_back() {
+        let names = [
+            "20270101T030000Z-1",
+            "20270102T030000Z-2",
+            "19700101T000000Z-3",
+            "20270104T030000Z-4",
+        ]
+        .map(String::from);
+        let count = |cutoff: &str| count_since(&names, cutoff.parse().unwrap());
+        assert_eq!(
+            ["2027-01-02T03:00:00Z", "2027-01-02T03:00:01Z", "2028-01-01T00:00:00Z"].map(count),
+            [3, 1, 0]
+        );
+    }
+}

@@ -14,7 +14,7 @@ use crate::key::hex;
 /// Prefix of the backup API paths, which are for administrators.
 pub const PATH: &str = "/podium/v1/backup/";
 /// GET returns `{"fingerprint": …}` (null without a key), plus `"restoreHold": true` if this version enforces the hold. PUT sets the key
-/// from its text form.
+/// from its text form. `"partialRestore": true` says that this version has [`PARTIAL_VOLUME`] and paused namespaces.
 pub const KEY: &str = "key";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";
@@ -22,6 +22,8 @@ pub const ARCHIVE: &str = "archive";
 pub const RESTORE: &str = "restore";
 /// POST: framed [`VolumeChunk`]s for the [`VolumeDelivery`] given as JSON in the [`ABOUT`] parameter.
 pub const VOLUME: &str = "restore/volume";
+/// POST: like [`VOLUME`], for a partial restore into a running cluster.
+pub const PARTIAL_VOLUME: &str = "partial/volume";
 /// POST: [`Records`] of objects, for the backup that [`ABOUT`] names.
 pub const RECORDS: &str = "restore/records";
 /// POST: the [`Records`] of the cluster's identity. Completes the restore of the backup that [`ABOUT`] names.

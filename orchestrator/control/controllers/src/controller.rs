@@ -18,6 +18,7 @@ use crate::machines::cluster_upgrade::UpgradeController;
 use crate::machines::leader_lease::LeaderLease;
 use crate::machines::node_lease::NodeLease;
 use crate::machines::node_lifecycle::NodeLifecycle;
+use crate::machines::reboot_cordon::RebootCordon;
 use crate::machines::taint_eviction::TaintEviction;
 use crate::networking::endpoint_slice::EndpointSliceController;
 use crate::networking::endpoints::{EndpointsController, MirrorController};
@@ -163,6 +164,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(Announcers { leader: settings.leader.clone() }),
         Box::new(PoolStatusController),
         Box::new(NodeIpam),
+        Box::new(RebootCordon),
         Box::new(DisruptionController),
         Box::new(UpgradeController { leader: settings.leader.clone() }),
         Box::new(RoleAggregation),
@@ -185,6 +187,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(volume_drivers::Snapshotter),
         Box::new(volume_drivers::VolumeLifecycle),
         Box::new(volume_drivers::CapacityController),
+        Box::new(volume_drivers::TrashReclaimer),
         Box::new(volume_drivers::ReplicaController),
         Box::new(volume_drivers::ReplicaRebalancer),
         Box::new(volume_drivers::SnapshotRequests),

@@ -5,5 +5,6 @@ pub mod leader_lease;
 pub mod node_health;
 pub mod node_lease;
 pub mod node_lifecycle;
+pub mod reboot_cordon;
 pub mod taint_eviction;
 pub mod voters;

@@ -1,5 +1,5 @@
 //! Publishes the cluster's eviction delay: the time from a node's last heartbeat until its pods are evicted. It is written as an annotation
-//! on the `kube-system` namespace, which every node reads.
+//! on the `kube-system` namespace, which every node reads. A new cluster also gets its trash retention there.
 
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_controllers::Settings;
@@ -8,7 +8,7 @@ use podium_types::kinds::core::namespace::{
     STANDARD_DEFAULTS,
 };
 use podium_types::namespace::SYSTEM;
-use podium_types::{ObjectKey, Step};
+use podium_types::{ObjectKey, Step, trash};
 use serde_json::json;
 
 /// Stores the configured pod eviction delay, or the default for a new cluster. Must run before the default objects are created: a cluster
@@ -17,7 +17,7 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
     let key = ObjectKey::of_namespace(SYSTEM);
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
     let is_new = state.get(&key.storage_key()).is_none();
-    let annotations = match settings.eviction_seconds {
+    let mut annotations = match settings.eviction_seconds {
         Some(seconds) => json!({NODE_EVICTION_SECONDS: seconds.to_string()}),
         None if !is_new => return Ok(()),
         None if settings.on_cloud => {
@@ -25,6 +25,9 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
         }
         None => json!({NODE_EVICTION_DEFAULTS: STANDARD_DEFAULTS}),
     };
+    if is_new {
+        annotations[trash::RETENTION] = json!(trash::DEFAULT_RETENTION);
+    }
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SYSTEM, "annotations": annotations}});
     let step = match is_new {
         true => Step::Create { resource: key.resource, object },

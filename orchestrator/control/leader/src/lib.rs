@@ -20,7 +20,7 @@
 //! - A driver starts from the state after a write of its own term. Every earlier proposal, including those of an abandoned driver in the
 //!   same term, is therefore decided and visible.
 //! - All in-flight work belongs to one future, and is dropped when the term ends.
-//! - There is no polling: the leader wakes on a leadership change, a watch event, a response, or the driver's timer.
+//! - Only the trash is polled. Otherwise the leader wakes on a leadership change, a watch event, a response, or the driver's timer.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

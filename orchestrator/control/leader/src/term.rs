@@ -39,6 +39,9 @@ const MAX_EVENTS_PER_STEP: usize = 256;
 /// Maximum concurrent node stats requests. Each uses a connection.
 const MAX_STATS_REQUESTS: usize = 64;
 
+/// A sweep of an empty trash reads only the keys of volumes, and writes nothing.
+const TRASH_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The output of an in-flight action; `None` for fire-and-forget work.
 type TaskResult = Option<Input>;
 
@@ -104,6 +107,8 @@ impl<'a> Term<'a> {
 
     /// Runs until the term ends or the controllers must restart.
     pub(crate) async fn run(&mut self) {
+        self.in_flight
+            .push(sweep_trash(self.pipeline.clone(), Arc::clone(self.surroundings)).boxed());
         self.step(Input::Woken);
         self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
         loop {
@@ -379,6 +384,15 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
             }
         }
         surroundings.sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn sweep_trash(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>) -> TaskResult {
+    loop {
+        surroundings.sleep(TRASH_SWEEP_INTERVAL).await;
+        if let Err(status) = pipeline.sweep_trash().await {
+            tracing::warn!(message = status.message, "cannot sweep the trash; retrying");
+        }
     }
 }
 

@@ -70,6 +70,7 @@ use podium_uplink::machine_directory::{self, MachineDirectory};
 use podium_uplink::worker::NodeService;
 use tokio::sync::watch;
 
+use crate::config_patches::PatchController;
 use crate::leader_environment::NodeLeaderEnv;
 use crate::machine_api::commands;
 use crate::machine_api::local::AUDIT_DIR;
@@ -593,6 +594,7 @@ impl NodeContext {
             os: os.status(),
             store_key: self.start_rotator(os),
             marks: LabelsAndTaints::of(&self.config.machine),
+            shared_settings: podium_init::config::diff::list_shared(&self.config),
             in_cloud: self.config.cluster.external_cloud,
             config_committed: self.machine.config_committed.clone(),
         }
@@ -618,7 +620,7 @@ impl NodeContext {
             answer: Box::new(move |nonce| ca_discovery_handler.answer(nonce)),
         };
         let pipeline = voter.pipeline.clone().with_heartbeats(heartbeats);
-        let server = Server::with_open_path(pipeline, streams, Some(authority));
+        let server = Server::with_open_path(pipeline, Arc::clone(&streams), Some(authority));
         let acceptor = self.tls_acceptor(voter, &server, serving_certificate, &admin)?;
         server.set_recovery(Arc::new(QuorumRecovery {
             name: self.name.clone(),
@@ -626,8 +628,10 @@ impl NodeContext {
             store: Arc::clone(&voter.store),
             restart: voter.restart.clone(),
         }));
-        self.start_backups(voter, &server, Arc::clone(&machine));
-        server.set_machine_streams(self.machines(machine));
+        self.start_backups(voter, &server, streams, Arc::clone(&machine));
+        let machines = self.machines(machine);
+        server.set_machine_streams(Arc::clone(&machines) as _);
+        podium_tasks::spawn(PatchController { pipeline: voter.pipeline.clone(), machines }.run());
         server.set_planner(Arc::new(podium_control_plane::PlanRunner::new(voter.pipeline.clone())));
         server.set_audit_directory(AUDIT_DIR.into());
         server.set_telemetry(voter.metrics.clone(), Arc::clone(&self.spans));

@@ -23,6 +23,7 @@
 mod azure;
 mod builtin_objects;
 mod compose;
+mod config_patches;
 mod leader_environment;
 mod logging;
 mod machine_api;

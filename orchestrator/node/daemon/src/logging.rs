@@ -1,14 +1,18 @@
 //! Log output and its filter (`podium.log=` on the kernel command line).
 
+use jiff::Timestamp;
 use podium_init::flight_recorder::kmsg::KmsgWriter;
 use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
+use podium_init::log_line::CLOCK_MARK;
 use podium_init::stderr;
+use rustix::time::{ClockId, clock_gettime};
+use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 
-/// The default log filter. It quiets two verbose libraries.
-const LOG_FILTER: &str = "info,openraft=error,hickory_server=warn";
+/// The default log filter. It quiets two verbose libraries. openraft reports its own clean shutdown as an error.
+const LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn";
 /// Writer for the kernel log, which the flight recorder saves to disk.
 static KERNEL_LOG: KmsgWriter = KmsgWriter::new("node");
 
@@ -52,6 +56,28 @@ fn log_filter(added: &str) -> Result<EnvFilter, ParseError> {
     };
     let added = added.split(',').map(expand).collect::<Vec<_>>().join(",");
     EnvFilter::builder().parse(format!("{LOG_FILTER},{added}"))
+}
+
+/// Returns the time of the kernel log's timestamp zero, by the current clock.
+pub(crate) fn compute_boot_time() -> Timestamp {
+    let uptime = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+    Timestamp::now().checked_sub(uptime).unwrap_or_default()
+}
+
+/// Logs the time at startup and whenever the clock is stepped, and repeats it so that it survives log rotation.
+pub(crate) async fn log_clock() {
+    const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+    const CHECKS_PER_HOUR: usize = 360;
+    loop {
+        let boot_time = compute_boot_time();
+        KERNEL_LOG.log(&format!("{CLOCK_MARK}{:.3}", Timestamp::now()));
+        for _ in 0..CHECKS_PER_HOUR {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if compute_boot_time().duration_since(boot_time).as_secs() != 0 {
+                break;
+            }
+        }
+    }
 }
 
 #[cfg(test)]

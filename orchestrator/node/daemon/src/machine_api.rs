@@ -4,9 +4,11 @@
 //! ([`crate::streams`]). The log of an unreachable machine is fetched from the peers that replicate it
 //! (`podium_node_telemetry::crash_log`).
 
+mod capture;
 pub(crate) mod commands;
 mod connectivity;
 mod image_import;
+mod inspection;
 pub(crate) mod local;
 
 use std::future::ready;
@@ -19,7 +21,8 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, MetricsEndpoint,
+    BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MachineStreams,
+    MetricsEndpoint,
 };
 use podium_api::streams::Connection;
 use podium_node_common::peer_session;
@@ -115,6 +118,19 @@ impl MachineStreams for Machines {
                 return self.local.audit(machine).await;
             }
             remote::machine_audit(self.open(machine).await?, machine).await
+        })
+    }
+
+    fn inspect<'a>(
+        &'a self,
+        machine: &'a str,
+        inspection: Inspection,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            if machine == self.name {
+                return self.local.inspect(machine, inspection).await;
+            }
+            remote::inspect_machine(self.open(machine).await?, machine, inspection).await
         })
     }
 

@@ -108,6 +108,8 @@ pub(crate) struct Registration {
     pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
     /// Labels and taints from hardware and config. Applied only once the config is committed, because the node cannot remove a taint.
     pub(crate) marks: LabelsAndTaints,
+    /// The config settings that other machines must have too.
+    pub(crate) shared_settings: Vec<String>,
     pub(crate) config_committed: watch::Receiver<bool>,
     /// Whether a cloud-controller-manager initializes the Node.
     pub(crate) in_cloud: bool,
@@ -364,6 +366,8 @@ impl Registration {
                 "bootID": facts.boot_id,
                 "bootedAt": format!("{booted:.0}"),
                 "version": self.machine.version,
+                "configDigest": self.machine.config.digest,
+                "sharedSettings": self.shared_settings,
                 "kernel": facts.kernel_version,
                 "architecture": facts.architecture,
                 "voter": (self.voter)(),

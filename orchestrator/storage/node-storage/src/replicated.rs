@@ -6,10 +6,11 @@
 //! ```
 //!
 //! An idle volume costs one sleeping task, and its primary (the node that writes to it) checks twice a second whether I/O is held, that is,
-//! queued because a replica has failed. Without volumes only one watch runs.
+//! queued because a replica has failed.
 //!
 //! All decisions are made in `podium_replicated_volumes`.
 
+mod comparison;
 mod failure_detector;
 mod kernel;
 mod reconciler;

@@ -5,6 +5,7 @@
 //! [`crate::recovery`] quorum loss.
 
 mod leader_stability;
+mod undelete;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -48,10 +49,12 @@ pub enum Guarantee {
     Work,
     /// A forced recovery causes no split brain, whichever machines return.
     Recovery,
+    /// Power loss during the deletion of a namespace or during its undelete loses nothing.
+    Undelete,
 }
 
 impl Guarantee {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Machine,
         Self::Leader,
         Self::Succession,
@@ -60,6 +63,7 @@ impl Guarantee {
         Self::Silence,
         Self::Work,
         Self::Recovery,
+        Self::Undelete,
     ];
 
     /// Returns the maximum allowed duration, if the guarantee has one.
@@ -70,7 +74,7 @@ impl Guarantee {
             Self::Leader => Some(Duration::from_secs(8)),
             // Allows for one split vote.
             Self::Succession | Self::HandOver => Some(Duration::from_secs(3)),
-            Self::Tenure | Self::Silence | Self::Work | Self::Recovery => None,
+            Self::Tenure | Self::Silence | Self::Work | Self::Recovery | Self::Undelete => None,
         }
     }
 
@@ -85,7 +89,8 @@ impl Guarantee {
             | Self::Tenure
             | Self::Silence
             | Self::Work
-            | Self::Recovery => None,
+            | Self::Recovery
+            | Self::Undelete => None,
         }
     }
 
@@ -94,7 +99,9 @@ impl Guarantee {
         match self {
             Self::Machine | Self::Leader | Self::Silence => Duration::from_millis(1),
             Self::Work => 2 * WRITES,
-            Self::Succession | Self::HandOver | Self::Tenure | Self::Recovery => Duration::ZERO,
+            Self::Succession | Self::HandOver | Self::Tenure | Self::Recovery | Self::Undelete => {
+                Duration::ZERO
+            }
         }
     }
 
@@ -113,7 +120,7 @@ impl Guarantee {
                 leader_stability::prove(seed, nodes, self, mistakes)
             }
             Self::Recovery => recovery::recover(seed, nodes, mistakes),
-            Self::Machine | Self::Leader | Self::Silence | Self::Work => {
+            Self::Machine | Self::Leader | Self::Silence | Self::Work | Self::Undelete => {
                 lose(seed, nodes, self, mistakes)
             }
         };
@@ -140,6 +147,7 @@ impl fmt::Display for Guarantee {
             Self::Silence => "silence",
             Self::Work => "work",
             Self::Recovery => "recovery",
+            Self::Undelete => "undelete",
         })
     }
 }
@@ -165,7 +173,11 @@ fn lose(
     let (cluster, result) = executor.block_on(async move {
         mistakes.plant();
         let setup = Setup {
-            load: WorkloadKind::Orchestrator,
+            load: if guarantee == Guarantee::Undelete {
+                WorkloadKind::Claims
+            } else {
+                WorkloadKind::Orchestrator
+            },
             log_limits: LogLimits::default(),
             encrypts: false,
             work: guarantee.work(),
@@ -188,6 +200,9 @@ async fn story(cluster: &Cluster, guarantee: Guarantee) -> Result<Duration, Viol
         host.calm();
     }
     Users::new(cluster.clone()).prepare().await;
+    if guarantee == Guarantee::Undelete {
+        return undelete::check(cluster).await;
+    }
     let replicas = 2 * cluster.numbers().len();
     let access = ApiClient::new(cluster.clone(), FIRST_CLIENT + 2, User::admin());
     let request =

@@ -55,6 +55,7 @@ fn prove(guarantee: Guarantee, seeds: SelectedSeeds, bug: PlantedBugs) -> Vec<St
         Guarantee::Succession | Guarantee::HandOver => "no write for",
         Guarantee::Recovery => "one truth; no write for",
         Guarantee::Tenure => "nobody was deposed for",
+        Guarantee::Undelete => "restored after",
         Guarantee::Silence | Guarantee::Work => "nobody was evicted for",
     };
     let mut failures: Vec<_> = outcomes.iter().filter(|(took, _)| took.is_none()).collect();

@@ -129,7 +129,8 @@ fn concerns(record: &Record, node: Node) -> bool {
 
 /// Formats a ReplicatedVolume's status as one line.
 pub(crate) fn summary(status: &ReplicatedVolumeStatus) -> String {
-    let ReplicatedVolumeStatus { epoch, writer, open, serving, in_sync, bytes, copies } = status;
+    let ReplicatedVolumeStatus { epoch, writer, open, serving, in_sync, bytes, copies, .. } =
+        status;
     let mut line = format!(
         "epoch {epoch} writer {writer:?} open {open} serving {serving} in sync {in_sync:?} size {bytes}"
     );

@@ -19,7 +19,6 @@ mod operators;
 mod releases;
 mod replicated_volumes;
 mod rolling_upgrade;
-mod service_probe;
 mod shapes;
 mod traffic;
 mod tutorials;

@@ -14,7 +14,7 @@ use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image};
 use podium_qemu_tests::versions::{MACHINES, NextVersion, blessed};
 
-use crate::service_probe::ServiceProbe;
+use podium_qemu_tests::service_probe::ServiceProbe;
 
 const ALL: [u16; 3] = [0, 1, 2];
 const LOAD: LoadProfile = LoadProfile { writers: 1, readers: 1, registers: 3 };

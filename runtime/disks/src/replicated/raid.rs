@@ -37,6 +37,14 @@ pub(super) enum MemberState {
     Faulty,
 }
 
+/// The state of a block-by-block comparison of a volume's replicas.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Comparison {
+    Running,
+    Interrupted,
+    Finished { differing_bytes: u64 },
+}
+
 impl RaidArray {
     pub(super) fn new(id: [u8; 16]) -> Self {
         Self(format!("{ARRAY}{}", hex(&id[..10])))
@@ -78,6 +86,36 @@ impl RaidArray {
         self.read("sync_action") == "recover" && !named(&self.at(""), "dev-").iter().any(is_written)
     }
 
+    /// Starts comparing all members, unless the array is degraded or busy. Returns whether it started.
+    pub(super) fn start_check(&self) -> Result<bool, DiskError> {
+        if self.width() < 2 || self.read("degraded") != "0" || self.read("sync_action") != "idle" {
+            return Ok(false);
+        }
+        self.write("sync_min", "0")?;
+        self.write("sync_action", "check").map(|()| true)
+    }
+
+    pub(super) fn observe_check(&self) -> Comparison {
+        if self.read("sync_action") == "check" {
+            return Comparison::Running;
+        }
+        // md records in `sync_min` where an interrupted check would resume.
+        let is_complete = self.read("last_sync_action") == "check"
+            && self.read("degraded") == "0"
+            && self.read("sync_min") == "0";
+        match self.read("mismatch_cnt").parse::<u64>() {
+            Ok(sectors) if is_complete => {
+                Comparison::Finished { differing_bytes: sectors.saturating_mul(512) }
+            }
+            _ => Comparison::Interrupted,
+        }
+    }
+
+    /// md neither resyncs nor reshapes during a check.
+    fn stop_check(&self) -> Result<(), DiskError> {
+        if self.read("sync_action") == "check" { self.write("sync_action", "idle") } else { Ok(()) }
+    }
+
     /// Starts the array with one replica.
     pub(super) fn start(&self, gate: &HoldStatus, shape: ArrayGeometry) -> Result<(), DiskError> {
         let start = || {
@@ -104,6 +142,7 @@ impl RaidArray {
         shape: ArrayGeometry,
         far: bool,
     ) -> Result<(), DiskError> {
+        self.stop_check()?;
         let add = || {
             let (array, copy) = (open(&self.device())?, open(&gate.path())?);
             let state = ioctl::RE_ADD | if far { ioctl::WRITE_MOSTLY } else { 0 };
@@ -189,6 +228,7 @@ impl RaidArray {
 
     /// Writes an attribute of the array, with retries. md rejects the write during a resync, or while it checks whether one is needed.
     fn write_when_idle(&self, name: &str, value: u64) -> Result<(), DiskError> {
+        self.stop_check()?;
         let path = self.at(name);
         retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))
             .map_err(failed("write", &path))

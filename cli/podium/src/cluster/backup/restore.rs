@@ -13,11 +13,13 @@ use futures::TryStreamExt as _;
 use podium_backup::Reader;
 use podium_backup::format::{BackupManifest, Records, Volume};
 use podium_backup::restore::{
-    FreeSpace, KeyScope, ObjectRewriter, belongs, needs_hold, next_revision, place, set_hold,
+    FreeSpace, KeyScope, ObjectRewriter, belongs, needs_hold, next_revision, pause, place, set_hold,
 };
 use podium_backup::wire::{
     self, Phase, RestoreProgress, RestoreRequest, VolumeChunk, VolumeDelivery,
 };
+use podium_client::conditions::is_ready;
+use podium_client::exit::ExitReason;
 use podium_client::https::Session;
 use podium_peer::frame;
 use serde::Serialize;
@@ -25,7 +27,8 @@ use serde_json::{Value, json};
 
 use super::path;
 use super::source::{Source, runtime};
-use crate::cluster::objects::{MACHINES, list, text};
+use crate::cluster::object_restore::{RunArgs, SelectionArgs};
+use crate::cluster::objects::{MACHINES, NODES, list, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -44,15 +47,19 @@ const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, beca
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    source: Source,
+    pub(super) source: Source,
+    #[command(flatten)]
+    pub(super) selection: SelectionArgs,
+    #[command(flatten)]
+    pub(super) run: RunArgs,
     /// Restore an old machine's volumes onto a new one, such as `n1=rack4`. By default, volumes are placed by free space.
     #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = pair)]
-    place: Vec<(String, String)>,
+    pub(super) place: Vec<(String, String)>,
     /// Skip these damaged volumes. Their claims become Lost.
     #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
-    without_volumes: Vec<String>,
+    pub(super) without_volumes: Vec<String>,
     /// Use the original cluster's NFS and CSI volumes and announce its addresses. That cluster must be stopped.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "objects")]
     take_over: bool,
     #[command(flatten)]
     at: ClusterArgs,
@@ -64,15 +71,31 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
 }
 
 /// State of one restore.
-struct Restore<'a> {
-    api: &'a Api,
-    reader: Reader<'a>,
-    runtime: &'a tokio::runtime::Runtime,
-    root: &'a BackupManifest,
+pub(super) struct Restore<'a> {
+    pub(super) api: &'a Api,
+    pub(super) reader: Reader<'a>,
+    pub(super) runtime: &'a tokio::runtime::Runtime,
+    pub(super) root: &'a BackupManifest,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let Options { selection, run, .. } = options;
+    let is_partial = !selection.objects.is_empty();
+    if !is_partial && (selection.namespace.is_some() || run.dry_run || !run.skip.is_empty()) {
+        return Err(ExitReason::Usage.because(
+            "--namespace, --dry-run and --skip need objects to restore, such as namespace/shop",
+        ));
+    }
     let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
+    if is_partial || run.paused {
+        ensure!(
+            api.read(&path(wire::KEY))?["partialRestore"] == true,
+            "a partial or paused restore needs a cluster with Podium 0.3.0 or later"
+        );
+    }
+    if is_partial {
+        return super::partial::run(&api, options);
+    }
     let reader = Reader { key: &key, storage: &*shelf };
     let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
     // Resume with the same backup, even if the bucket now has a newer one.
@@ -93,7 +116,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let restoring = steps.take("clearing the cluster", || {
         let places = match begun {
             Some(begun) => begun.places,
-            None => restore.places(&options.place.iter().cloned().collect())?,
+            None => restore.places(&options.place.iter().cloned().collect(), false)?,
         };
         restore.begin(places, identity.clone())
     })?;
@@ -103,7 +126,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             steps.take("volumes", || {
                 root.volumes.iter().try_for_each(|it| restore.volume(&moving, it))
             })?;
-            steps.take("objects", || restore.objects(&moving, is_held))?;
+            steps.take("objects", || restore.objects(&moving, is_held, run.paused))?;
             steps.take("identity", || restore.post(&about(wire::END, &name), &identity))
         })();
         rest.context(
@@ -114,9 +137,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
     let words = format!(
         "{}Restored {name}, including its CA: existing kubeconfigs work once they use the new address.\nAny \
-         BackupPlan is suspended.{}",
+         BackupPlan is suspended.{}{}",
         moved.collect::<String>(),
-        if is_held { ON_HOLD } else { "" }
+        if is_held { ON_HOLD } else { "" },
+        if run.paused { "\nWorkloads are paused until `podium backup resume`." } else { "" }
     );
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
@@ -159,14 +183,24 @@ impl Restore<'_> {
         Ok((identity, is_external))
     }
 
-    fn places(
+    pub(super) fn places(
         &self,
         wished: &BTreeMap<String, String>,
+        only_ready: bool,
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut rooms = FreeSpace::new();
         if !self.root.volumes.is_empty() {
             progress::until(CAPACITY_TIMEOUT, PAUSE, || {
-                let machines = self.api.items(MACHINES)?;
+                let mut machines = self.api.items(MACHINES)?;
+                if only_ready {
+                    let nodes = self.api.items(NODES)?;
+                    machines.retain(|machine| {
+                        nodes.iter().any(|node| {
+                            node["metadata"]["name"] == machine["metadata"]["name"]
+                                && is_ready(node)
+                        })
+                    });
+                }
                 let members = machines.iter().filter(|it| !it["spec"]["identityKey"].is_null());
                 let disk = |it: &Value| {
                     (text(it, "/disk").to_owned(), it["bytes"].as_u64().unwrap_or_default())
@@ -200,9 +234,20 @@ impl Restore<'_> {
         let (machine, file) = moving.file(volume).with_context(|| {
             format!("the volume {handle} was excluded when this restore started")
         })?;
+        self.send_volume(wire::VOLUME, volume, machine, file)
+    }
+
+    pub(super) fn send_volume(
+        &self,
+        endpoint: &str,
+        volume: &Volume,
+        machine: &str,
+        file: wire::File,
+    ) -> anyhow::Result<()> {
+        let handle = &volume.handle;
         let delivery =
             VolumeDelivery { backup: self.root.name(), machine: machine.to_owned(), file };
-        let path = about(wire::VOLUME, &serde_json::to_string(&delivery)?);
+        let path = about(endpoint, &serde_json::to_string(&delivery)?);
         let send = || {
             // The machine declines the body if it already has the volume.
             let headers = "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n";
@@ -229,7 +274,12 @@ impl Restore<'_> {
         session.send_raw(&[format!("{:x}\r\n", bytes.len()).as_bytes(), &bytes, b"\r\n"].concat())
     }
 
-    fn objects(&self, moving: &ObjectRewriter<'_>, is_held: bool) -> anyhow::Result<()> {
+    fn objects(
+        &self,
+        moving: &ObjectRewriter<'_>,
+        is_held: bool,
+        is_paused: bool,
+    ) -> anyhow::Result<()> {
         let (mut state, path) =
             (self.reader.state(self.root), about(wire::RECORDS, &self.root.name()));
         let (mut batch, mut bytes, mut read) = (Records::new(), 0, 0);
@@ -239,7 +289,12 @@ impl Restore<'_> {
             {
                 bytes += key.len() + value.len();
                 let rewritten = moving.rewrite(key, value)?;
-                batch.extend(rewritten.into_iter().map(|it| set_hold(it, is_held)));
+                batch.extend(
+                    rewritten
+                        .into_iter()
+                        .map(|record| if is_paused { pause(record) } else { record })
+                        .map(|it| set_hold(it, is_held)),
+                );
                 if batch.len() >= BATCH.0 || bytes >= BATCH.1 {
                     self.post(&path, &std::mem::take(&mut batch))?;
                     bytes = 0;

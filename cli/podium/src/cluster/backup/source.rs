@@ -49,6 +49,11 @@ impl KeyFile {
 }
 
 pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
+    anyhow::ensure!(
+        file.try_exists()?,
+        "the backup key {} does not exist: pass --key, or create a first key with `podium backup key FILE`",
+        file.display()
+    );
     let about = || format!("read the backup key {}", file.display());
     Key::parse(&std::fs::read(file).with_context(about)?).with_context(about)
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{MachineArgs, read_config};
-use crate::cluster::objects::{list, text};
+use crate::cluster::objects::{MACHINES, list, text};
 use crate::connect::{Api, api};
 use crate::{output, progress};
 
@@ -27,29 +27,36 @@ pub(crate) struct Options {
     /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
+    #[command(flatten)]
+    trial: TrialArgs,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct TrialArgs {
     /// Validate the config and show the changes without applying them.
     #[arg(long)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
     /// Seconds after which the machine reverts an unconfirmed config.
     #[arg(long, default_value_t = 40)]
     timeout: u64,
     /// Keep the config even if a router, DNS server, registry mirror or API server becomes unreachable.
     #[arg(long)]
-    force: bool,
+    pub(super) force: bool,
 }
 
 /// Client for a Machine's config subresource.
-struct Config {
-    api: Api,
+pub(super) struct Config<'a> {
+    api: &'a Api,
+    name: &'a str,
     path: String,
 }
 
-impl Config {
-    fn of(dir: &Path, machine: &MachineArgs) -> anyhow::Result<Self> {
-        Ok(Self { api: machine.at.api(dir)?, path: format!("{}/config", machine.path()) })
+impl<'a> Config<'a> {
+    pub(super) fn of(api: &'a Api, name: &'a str) -> Self {
+        Self { api, name, path: format!("{MACHINES}/{}/config", api::escaped(name)) }
     }
 
-    fn look(&self) -> anyhow::Result<Value> {
+    pub(super) fn look(&self) -> anyhow::Result<Value> {
         self.api.read(&self.path)
     }
 
@@ -61,13 +68,14 @@ impl Config {
 
 /// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let config = Config::of(dir, machine)?.look()?;
+    let config = Config::of(&machine.at.api(dir)?, &machine.machine).look()?;
     output::print_result(&config, text(&config, "/text"))
 }
 
 /// Confirms the active config.
 pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let config = Config::of(dir, machine)?;
+    let api = machine.at.api(dir)?;
+    let config = Config::of(&api, &machine.machine);
     let now = config.look()?;
     if let Some(undone) = now["undone"].as_str() {
         bail!("{undone}");
@@ -83,8 +91,30 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
 /// Applies a config provisionally, and confirms it if it works.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let (new, name) = (read_config(&options.file)?, &options.machine.machine);
-    let config = Config::of(dir, &options.machine)?;
+    let api = options.machine.at.api(dir)?;
+    let config = Config::of(&api, name);
     let before = config.look()?;
+    let dry_run = options.trial.dry_run;
+    let changes = try_config(&config, &new, &before, options.trial)?;
+    let words = match changes.join(", ") {
+        changes if changes.is_empty() => format!("{name}: nothing changes"),
+        changes if dry_run => format!(
+            "{name} would change {changes}\n{}",
+            super::patch::format_differences(text(&before, "/text"), &new)?
+        ),
+        changes => format!("{name} confirmed the config: {changes}"),
+    };
+    output::print_result(&json!({"machine": name, "changes": changes, "dryRun": dry_run}), words)
+}
+
+/// Applies and confirms a config, and returns the changed fields. `before` is the response of [`Config::look`].
+pub(super) fn try_config(
+    config: &Config<'_>,
+    new: &str,
+    before: &Value,
+    options: TrialArgs,
+) -> anyhow::Result<Vec<String>> {
+    let name = config.name;
     // The confirmation may travel through another machine, so it does not show that this one's firewall admits the administrator.
     let mut servers =
         if options.force || options.dry_run { Vec::new() } else { config.api.split()? };
@@ -94,28 +124,20 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let answer = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
     let plan = api::json(&answer).with_context(|| format!("{name} rejected the config"))?;
     let changes: Vec<&str> = list(&plan, "/changes").iter().filter_map(Value::as_str).collect();
-    let changes_firewall = changes.contains(&"cluster.firewall");
-    let words = match changes.join(", ") {
-        changes if changes.is_empty() => format!("{name}: nothing changes"),
-        changes if options.dry_run => format!("{name} would change {changes}"),
-        changes => {
-            if !changes_firewall {
-                servers.clear();
-            }
-            progress::note(format!(
-                "{name} is testing the config for up to {} s: {changes}",
-                options.timeout
-            ));
-            progress::during("verifying the new config", || {
-                follow(&config, text(&plan, "/digest"), &before, &servers, options)
-            })?;
-            format!("{name} confirmed the config: {changes}")
+    if !changes.is_empty() && !options.dry_run {
+        if !changes.contains(&"cluster.firewall") {
+            servers.clear();
         }
-    };
-    output::print_result(
-        &json!({"machine": name, "changes": changes, "dryRun": options.dry_run}),
-        words,
-    )
+        progress::note(format!(
+            "{name} is testing the config for up to {} s: {}",
+            options.timeout,
+            changes.join(", ")
+        ));
+        progress::during("verifying the new config", || {
+            follow(config, text(&plan, "/digest"), before, &servers, options)
+        })?;
+    }
+    Ok(changes.into_iter().map(str::to_owned).collect())
 }
 
 fn responds(server: &Api) -> bool {
@@ -124,11 +146,11 @@ fn responds(server: &Api) -> bool {
 
 /// Waits until the config is confirmed, or returns the reason for the rollback.
 fn follow(
-    config: &Config,
+    config: &Config<'_>,
     digest: &str,
     before: &Value,
     servers: &[Api],
-    options: &Options,
+    options: TrialArgs,
 ) -> anyhow::Result<()> {
     let (begun, limit) = (Instant::now(), Duration::from_secs(options.timeout));
     let mut against = "the machine did not respond with the new config".to_owned();

@@ -16,14 +16,14 @@ pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let ready = nodes.iter().filter(|it| is_ready(it)).map(|it| text(it, "/metadata/name"));
     let ready = ready.collect();
     let rows = || machines.iter().map(|machine| row(machine, &ready));
-    let values = rows().map(|[name, status, role, address, version]| {
-        json!({"name": name, "status": status, "role": role, "address": address, "version": version})
+    let values = rows().map(|[name, status, role, address, version, config]| {
+        json!({"name": name, "status": status, "role": role, "address": address, "version": version, "config": config})
     });
-    let table = output::table(["NAME", "STATUS", "ROLE", "ADDRESS", "VERSION"], rows());
+    let table = output::table(["NAME", "STATUS", "ROLE", "ADDRESS", "VERSION", "CONFIG"], rows());
     output::print_result(&json!({"machines": values.collect::<Value>()}), table)
 }
 
-fn row<'a>(machine: &'a Value, ready: &BTreeSet<&str>) -> [&'a str; 5] {
+fn row<'a>(machine: &'a Value, ready: &BTreeSet<&str>) -> [&'a str; 6] {
     let (name, spec) = (text(machine, "/metadata/name"), &machine["spec"]);
     let status = if spec["voting"] == "Expelled" {
         "Expelled"
@@ -35,5 +35,12 @@ fn row<'a>(machine: &'a Value, ready: &BTreeSet<&str>) -> [&'a str; 5] {
         "NotReady"
     };
     let role = if votes(machine) { "voter" } else { "worker" };
-    [name, status, role, address(machine), text(machine, "/status/version")]
+    [
+        name,
+        status,
+        role,
+        address(machine),
+        text(machine, "/status/version"),
+        text(machine, "/status/configDigest"),
+    ]
 }

@@ -13,6 +13,7 @@ use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, ReplicatedVol
 use serde_json::json;
 
 use super::{State, VOLUMES};
+use crate::confirm::Confirmation;
 use crate::connect::ClusterArgs;
 use crate::{output, progress};
 
@@ -37,6 +38,8 @@ pub(super) struct Options {
     /// Accept a partly resynchronized replica. Its file system may be corrupt.
     #[arg(long, requires = "keep")]
     even_mixed: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -59,6 +62,10 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             ExitReason::Trouble.because(format!("{why}. Nothing was changed.\n\n{told}"))
         })?;
     progress::note(told);
+    options.confirmation.warn(&[format!(
+        "all writes to {} that this replica lacks will be lost",
+        volume.spec.claim
+    )])?;
     let path = format!("{VOLUMES}/{handle}");
     let unchanged = json!({"resourceVersion": volume.metadata.resource_version});
     api.send("PATCH", &path, &json!({"metadata": unchanged, "spec": {"acceptedLoss": word}}))?;

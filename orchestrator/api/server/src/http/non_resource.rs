@@ -10,3 +10,4 @@ pub(super) mod plan;
 pub(super) mod prometheus;
 pub(super) mod recovery;
 pub(super) mod rotation;
+pub(super) mod trash;

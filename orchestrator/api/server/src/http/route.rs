@@ -112,6 +112,9 @@ impl ResourcePath {
                     | Action::MachineContainerImages
                     | Action::MachineConfig
                     | Action::MachineReset
+                    | Action::MachinePower
+                    | Action::MachineInspect
+                    | Action::MachineCapture
             )
         )
     }

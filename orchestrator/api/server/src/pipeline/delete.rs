@@ -180,6 +180,7 @@ impl Pipeline {
             if let Some(disrupt) = disrupt {
                 disrupt(&view, &mut stored, &mut write)?;
             }
+            self.copy_to_trash(user, target, (&record, &stored), &view, &mut write);
             let present = record.mod_revision.0;
             let step = plan(resource, &stored, options, self.now().wall);
             let gone = match step {

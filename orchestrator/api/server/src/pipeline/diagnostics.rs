@@ -208,7 +208,7 @@ impl Pipeline {
             sees_all: true,
             now: self.now().wall,
             store_is_full: !self.is_within_quota(),
-            store_percent: (view.bytes() as u64)
+            store_percent: Self::measure_live_bytes(&view)
                 .saturating_mul(100)
                 .checked_div(self.store_quota())
                 .unwrap_or(0),

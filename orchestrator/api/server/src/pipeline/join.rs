@@ -8,6 +8,8 @@
 //!
 //! `podium_peer` verifies possession of the key and the token, and `client::JoinRequest` creates the Node.
 
+mod refusals;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -134,6 +136,14 @@ impl Pipeline {
     /// # Errors
     /// Fails if the machine is rejected or pending approval.
     pub async fn admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
+        let result = self.try_admit_machine(application).await;
+        if let Err(status) = self.report_join(application, result.as_ref().err()).await {
+            tracing::debug!(%status, "cannot record the outcome of a join");
+        }
+        result
+    }
+
+    async fn try_admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
         self.ensure_founding_token().await?;
         let target = self.collection(&resources::MACHINES, "")?;
         for _ in 0..ATTEMPTS_MAX {

@@ -6,10 +6,11 @@
 
 use podium_types::object;
 use podium_types::resource::ResourceDefinition;
+use podium_types::trash::RESTORED_FROM;
 use serde_json::{Map, Value};
 
 use super::{Pipeline, Target, WriteOptions};
-use crate::authentication::{NODE_PREFIX, User};
+use crate::authentication::{MASTERS, NODE_PREFIX, User};
 use crate::patch::{FieldManager, Managers, compact_managers, differ};
 
 const FIELD: &str = "managedFields";
@@ -174,7 +175,18 @@ impl Pipeline {
             return Owners::Noted(None);
         }
         let kind = &definition.forms[0].kind;
-        let said = sent.and_then(|sent| Managers::read(kind.api_version(), &sent));
+        let is_restore = user.is_in(MASTERS)
+            && object::annotation(stored, RESTORED_FROM)
+                != object::annotation(object, RESTORED_FROM);
+        let said = sent.and_then(|sent| {
+            if !is_restore {
+                return Managers::read(kind.api_version(), &sent);
+            }
+            // The trash and backups have the entries in their stored form, which may be compact.
+            let mut original = object.clone();
+            note(&mut original, Some(sent));
+            Some(compact_managers::managers_of(definition, &original))
+        });
         let said = said.filter(|managers| !managers.is_empty());
         if said.is_none() && !differ(stored, object) {
             return Owners::Noted(present.cloned());

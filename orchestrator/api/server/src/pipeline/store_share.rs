@@ -66,8 +66,9 @@ impl Pipeline {
         let share_limit = limit
             .filter(|limit| user_limits.contains(limit) && !user.is_in(MASTERS))
             .map(|limit| limit.saturating_sub(quota / 8));
-        if share_limit.is_some_and(|limit| view.bytes() as u64 > limit)
-            && self.largest_namespace.holds_majority(view, quota, target.namespace)
+        if share_limit.is_some_and(|limit| {
+            view.bytes() as u64 > limit && Self::measure_live_bytes(view) > limit
+        }) && self.largest_namespace.holds_majority(view, quota, target.namespace)
         {
             podium_limits::sizing::STORE_BYTES.report();
             return Err(Status::namespace_full(target.namespace, quota));

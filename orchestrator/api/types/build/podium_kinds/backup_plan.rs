@@ -21,6 +21,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 5] {
          0 4 * * 0."),
         "workerSchedule": text("Schedule for sending an encrypted copy of the cluster state to every worker. Default: @every 6h."),
         "timeZone": text("Time zone of the schedules. Default: UTC."),
+        "keepFor": text("Period, such as 30d, for which every backup is retained. The latest `keep` are retained at any age."),
         "keep": number("int32", "Number of backups to retain in the bucket. Default: 14."),
         "suspend": flag("Prevents new tasks from starting. A restore sets this field."),
         "requested": text("Arbitrary string. Changing it runs all tasks immediately."),

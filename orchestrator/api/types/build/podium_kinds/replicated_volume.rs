@@ -64,6 +64,8 @@ fn spec_schemas() -> [(&'static str, Value); 4] {
 fn status_schemas() -> [(&'static str, Value); 5] {
     let status = json!({
         "epoch": number("int64", "Number of times that a node has become the primary."),
+        "comparedAt": text("Time at which the replicas were last compared block by block."),
+        "differingBytes": number("int64", "Size of the ranges in which the replicas differed at that time."),
         "writer": number("int32", "ID of the primary replica."),
         "open": flag("Whether the primary has fenced its predecessor and may write."),
         "serving": flag("Whether the primary serves pods, rather than only resynchronizing replicas."),

@@ -33,6 +33,15 @@ pub fn set_hold((key, value): (String, Bytes), is_held: bool) -> (String, Bytes)
     (key, if object == original { value } else { canonical::encode(&object).into() })
 }
 
+/// Returns the record with its workload [paused](podium_types::pause).
+#[must_use]
+pub fn pause((key, value): (String, Bytes)) -> (String, Bytes) {
+    let paused = parse(&key, &value).and_then(|(key, mut object)| {
+        podium_types::pause::pause(&key.resource, &mut object).then_some(object)
+    });
+    (key, paused.map_or(value, |object| canonical::encode(&object).into()))
+}
+
 fn parse(key: &str, value: &[u8]) -> Option<(ObjectKey, Value)> {
     Some((ObjectKey::parse(key)?, serde_json::from_slice(value).ok()?))
 }

@@ -16,8 +16,9 @@ pub enum KeyScope {
 }
 
 /// Prefixes of machine-specific keys.
-const MACHINE_PREFIXES: [&str; 18] = [
+const MACHINE_PREFIXES: [&str; 20] = [
     RESTORE_KEY,
+    "/trash/",
     "/store/",
     "/claims/pod-cidr/",
     "/claims/pod-network",
@@ -29,6 +30,7 @@ const MACHINE_PREFIXES: [&str; 18] = [
     "/registry/core/nodes/",
     "/registry/podium.dev/clusterupgrades/",
     "/registry/podium.dev/jointokens/",
+    "/registry/podium.dev/machineconfigpatches/",
     "/registry/podium.dev/machines/",
     "/registry/podium.dev/podrosters/",
     "/registry/resource.k8s.io/resourceslices/",

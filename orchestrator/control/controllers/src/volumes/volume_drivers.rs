@@ -13,12 +13,13 @@
 //! - [`Deleter`], keyed by PV: deletes a released PV's Allotment, then the PV.
 //! - [`Snapshotter`], keyed by VolumeSnapshotContent: provisions and deletes snapshots.
 //! - [`VolumeLifecycle`], keyed by Allotment and ReplicatedVolume: the only controller that requests erasure.
+//! - [`TrashReclaimer`], keyed by Machine: deletes volumes in the trash whose space is needed.
 //! - [`CapacityController`], keyed by StorageClass and node: publishes free capacity for the scheduler.
 //!
 //! # Invariants
 //!
 //! - Data is erased when its Allotment is deleted, no PV or snapshot references it, and no clone of it is in progress.
-//! - An Allotment is deleted by the reclaim policy `Delete`, by an administrator, or because it was never used.
+//! - An Allotment is deleted by the reclaim policy `Delete`, by an administrator, when it leaves the trash, or because it was never used.
 //! - A PVC that has had a volume never gets another.
 
 mod backing;
@@ -31,6 +32,7 @@ mod provisioner;
 pub(crate) mod replicated;
 mod resizer;
 mod snapshotter;
+mod trash;
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{Allotment, LOCAL_DRIVER, NFS_DRIVER};
@@ -52,6 +54,7 @@ pub(crate) use provisioner::refusal;
 pub use replicated::{FailoverController, ReplicaController, ReplicaRebalancer, SnapshotRequests};
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;
+pub use trash::TrashReclaimer;
 
 use backing::BackingVolume;
 

@@ -334,3 +334,48 @@ fn deleted_volume_is_erased_only_after_its_node_has_unmounted_it() {
     cluster.settle();
     assert_eq!(only_allotment(&cluster).1["spec"]["erase"], true);
 }
+
+#[test]
+fn volume_in_the_trash_is_kept_until_a_claim_needs_its_space() {
+    let mut cluster = with_disks();
+    let six = json!({"resources": {"requests": {"storage": "6Gi"}}});
+    let report_room = |cluster: &mut Cluster, bytes: u64| {
+        cluster.patch(
+            &ObjectKey::new(MACHINES, "", "n2"),
+            Some("status"),
+            json!({"status": {"room": [{"bytes": bytes}]}}),
+        );
+    };
+    let old = claim(&mut cluster, "old", "now", &six);
+    run_nodes(&mut cluster);
+    report_room(&mut cluster, 2 * GIB);
+    let (trashed, _) = only_allotment(&cluster);
+    let uid = object::uid(&cluster.api.get(&old).unwrap()).to_owned();
+    cluster.patch(
+        &trashed,
+        None,
+        json!({"metadata": {"labels": {podium_types::trash::VOLUME_LABEL: uid}}}),
+    );
+    cluster.delete(&old, Propagation::Background);
+    run_nodes(&mut cluster);
+    assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
+    assert_eq!(cluster.status(&trashed)["phase"], "Ready");
+
+    let new = claim(&mut cluster, "new", "now", &six);
+    let (wanted, _) =
+        cluster.api.list(&ALLOTMENTS).into_iter().find(|(key, _)| *key != trashed).unwrap();
+    cluster.patch(
+        &wanted,
+        Some("status"),
+        json!({"status": {"phase": "Refused", "message": "no room"}}),
+    );
+    cluster.settle();
+    assert_eq!(cluster.api.get(&trashed).unwrap()["spec"]["erase"], true);
+    report_room(&mut cluster, 8 * GIB);
+    run_nodes(&mut cluster);
+    cluster.settle_for(std::time::Duration::from_secs(5));
+    run_nodes(&mut cluster);
+    assert_eq!(cluster.status(&new)["phase"], "Bound");
+    assert_eq!(cluster.event_messages("TrashEvicted").len(), 1);
+    assert_at_rest(&cluster);
+}

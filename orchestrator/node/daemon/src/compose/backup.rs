@@ -6,6 +6,7 @@ use std::sync::Arc;
 use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::http::Server;
 use podium_api::machines::MachineStreams;
+use podium_api::streams::PodStreams;
 use podium_backup::wire::COPY_PORT;
 use podium_backup_service::{BackupAgent, BackupHandler, Backups, WorkerCopyStore};
 
@@ -25,6 +26,7 @@ impl NodeContext {
         &self,
         voter: &VoterParts,
         server: &Server,
+        pods: Arc<dyn PodStreams>,
         machine: Arc<dyn MachineStreams>,
     ) {
         let cluster = &self.config.cluster;
@@ -38,6 +40,7 @@ impl NodeContext {
             store: Arc::clone(&voter.store),
             pipeline: voter.pipeline.clone(),
             machines: self.machines(machine),
+            pods,
             settings: settings.map(|(field, value)| (field.to_owned(), value)).into(),
             admin: AdminKey(cluster.admin_key.clone()),
             authorities: self.config.machine.certificates.clone(),

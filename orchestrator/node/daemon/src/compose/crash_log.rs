@@ -28,6 +28,7 @@ impl NodeContext {
         let peers = Arc::clone(&self.cluster.peers);
         let replicator =
             CrashLogReplicator { name: name.clone(), peers, machines: machines.clone() };
+        podium_tasks::spawn(crate::logging::log_clock());
         podium_tasks::spawn(replicator.run(self.machine_status.clone()));
         let folder = Path::new(FOLDER);
         let copies = PeerLogs { name: name.clone(), directory: folder.join(COPIES), machines };

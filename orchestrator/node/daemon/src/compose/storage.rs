@@ -53,6 +53,7 @@ impl NodeContext {
             podium_tasks::spawn(reconciler.run());
             podium_tasks::spawn(nfs.release_overdue(agent.clone()));
             replicator.agent.get_or_init(|| agent.clone());
+            podium_tasks::spawn(Arc::clone(&replicator).compare_replicas());
             podium_tasks::spawn(replicator.run());
         })
     }

@@ -11,7 +11,8 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, MetricsEndpoint,
+    BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MachineStreams,
+    MetricsEndpoint,
 };
 use podium_api::streams::Connection;
 use podium_api::{Status, audit};
@@ -25,7 +26,7 @@ use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
 
-use super::{commands, image_import};
+use super::{capture, commands, image_import, inspection};
 
 /// The audit log directory of a voter. The files remain after the voter is demoted.
 pub(crate) const AUDIT_DIR: &str = "/var/lib/podium/audit";
@@ -86,6 +87,27 @@ impl MachineStreams for ThisMachine {
         _: &'a str,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async { audit::files::read(AUDIT_DIR.into()).await.map_err(Status::internal) })
+    }
+
+    fn inspect<'a>(
+        &'a self,
+        _: &'a str,
+        inspection: Inspection,
+    ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
+        Box::pin(async move {
+            match inspection {
+                Inspection::Table(name) => {
+                    let table = spawn_blocking(move || inspection::read_table(&name))
+                        .await
+                        .map_err(Status::internal)??;
+                    Ok(stream::once(ready(Ok(Bytes::from(table.to_string())))).boxed())
+                }
+                Inspection::Capture { link, host, port, seconds, count } => {
+                    let filter = capture::build_filter(link.as_deref(), host.as_deref(), port)?;
+                    capture::start(filter, Duration::from_secs(seconds.into()), count)
+                }
+            }
+        })
     }
 
     fn report<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Value, Status>> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MetricsEndpoint,
+    BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MetricsEndpoint,
 };
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
@@ -260,6 +260,15 @@ pub(crate) async fn reach(
     let (reader, writer) =
         split(open_newer(session, StreamRequest::Reach { pod: name(pod), port }).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
+}
+
+pub(crate) async fn inspect_machine(
+    session: impl Session,
+    machine: &str,
+    inspection: Inspection,
+) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
+    let request = StreamRequest::MachineInspection { machine: machine.to_owned(), inspection };
+    Ok(parts(open_newer(session, request).await?))
 }
 
 /// Connects to the remote machine's backup agent.

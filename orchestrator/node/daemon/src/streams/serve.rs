@@ -62,6 +62,9 @@ where
         StreamRequest::MachineMetrics { machine: name, page } => {
             return respond_with_log(stream, machine.metrics(&name, page).await).await;
         }
+        StreamRequest::MachineInspection { machine: name, inspection } => {
+            return respond_with_log(stream, machine.inspect(&name, inspection).await).await;
+        }
         StreamRequest::MachineBackups { machine: name } => {
             return join(stream, machine.backups(&name).await).await;
         }

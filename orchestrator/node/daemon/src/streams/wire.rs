@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_api::Status;
-use podium_api::machines::{BootLog, ImageArchive, LoadedImage, MachineCommand, MetricsEndpoint};
+use podium_api::machines::{
+    BootLog, ImageArchive, Inspection, LoadedImage, MachineCommand, MetricsEndpoint,
+};
 use podium_api::streams::{ExecExit, ExecRequest, LogOptions, TerminalSize};
 use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::StatsDetail;
@@ -60,6 +62,8 @@ pub(super) enum StreamRequest {
     MachineMetrics { machine: String, page: MetricsEndpoint },
     /// Connect to the machine's backup agent.
     MachineBackups { machine: String },
+    /// Read a table of the kernel, or capture packets.
+    MachineInspection { machine: String, inspection: Inspection },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,7 +232,7 @@ mod tests {
 
     #[test]
     fn peer_streams_format_matches_its_fixtures() {
-        podium_formats::Format::new("peer-streams", 1)
+        podium_formats::Format::new("peer-streams", 2)
             .postcard::<StreamRequest>("request")
             .postcard::<StreamResponse>("response")
             .postcard::<ClientFrame>("input")

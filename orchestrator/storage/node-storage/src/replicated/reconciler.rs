@@ -227,7 +227,7 @@ impl Task {
 
 impl Replicator {
     /// Returns the volume from the node's cache, if the node has a replica of it.
-    fn local(&self, handle: &str) -> Option<Record> {
+    pub(super) fn local(&self, handle: &str) -> Option<Record> {
         let stored = self.state.local().get(&key(handle).storage_key()).cloned()?;
         self.record(stored.mod_revision.0, serde_json::from_slice(&stored.value).ok()?)
     }

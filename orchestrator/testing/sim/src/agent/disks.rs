@@ -203,6 +203,7 @@ fn unused_allotment(rules: &Invariants) -> Option<String> {
         let made_for = text(allotment, "/spec/madeFor");
         let is_used = objects.contains_key(&ObjectKey::new(PERSISTENT_VOLUMES, "", &key.name))
             || holder(objects, &key.name).is_some()
+            || podium_types::object::label(allotment, podium_types::trash::VOLUME_LABEL).is_some()
             || objects.values().any(|it| uid(it) == made_for);
         !is_used
     })?;

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::objects::{Objects, PER_POD};
 use super::release::{text, wait_for_image};
 use super::{Release, SHUTDOWN_TIMEOUT, application};
-use crate::service_probe::ServiceProbe;
+use podium_qemu_tests::service_probe::ServiceProbe;
 
 const CLUSTER: &str = "upgrade-rolling";
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";

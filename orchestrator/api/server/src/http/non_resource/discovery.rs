@@ -217,6 +217,9 @@ fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
         | Action::MachineContainerImages
         | Action::MachineConfig
         | Action::MachineReset
+        | Action::MachinePower
+        | Action::MachineInspect
+        | Action::MachineCapture
         | Action::PersonCertificate => &part.kind.as_ref().unwrap_or(&row.kind).name,
     }
 }

@@ -24,7 +24,9 @@ use crate::http::response::{self, Reply};
 use crate::http::route::ResourcePath;
 use crate::http::watch_stream::closed;
 use crate::http::{RequestContext, Server};
-use crate::machines::{BootLog, ImageArchive, ImageBody, MachineCommand, MachineStreams};
+use crate::machines::{
+    BootLog, ImageArchive, ImageBody, Inspection, MachineCommand, MachineStreams,
+};
 use crate::status::{self, Status};
 
 /// Size limit of a machine config, which must fit in one protocol frame. Only `cluster.manifests` can exceed it, and that field applies
@@ -49,9 +51,12 @@ impl Server {
                 return self.container_images(context, path, request.into_body()).await;
             }
             Some(Action::MachineConfig) if context.method == Method::GET => (Method::GET, "get"),
-            Some(Action::MachineImage | Action::MachineConfig | Action::MachineReset) => {
-                (Method::POST, "create")
-            }
+            Some(
+                Action::MachineImage
+                | Action::MachineConfig
+                | Action::MachineReset
+                | Action::MachinePower,
+            ) => (Method::POST, "create"),
             _ => (Method::GET, "get"),
         };
         if *context.method != method {
@@ -73,6 +78,19 @@ impl Server {
             Some(Action::MachineConfig) => {
                 MachineCommand::KeepConfig { digest: needed(context, "digest")? }
             }
+            Some(Action::MachineInspect) => {
+                let table = Inspection::Table(needed(context, "what")?);
+                return Ok(response::text_stream(machines.inspect(&path.name, table).await?));
+            }
+            Some(Action::MachineCapture) => {
+                return Ok(response::byte_stream(
+                    machines.inspect(&path.name, parse_capture(context)?).await?,
+                ));
+            }
+            Some(Action::MachinePower) => match needed(context, "action")? {
+                what if what == "reboot" || what == "shutdown" => MachineCommand::Reset { what },
+                _ => return Err(Status::bad_request("action: must be reboot or shutdown")),
+            },
             Some(Action::MachineDrops) => MachineCommand::ShowDrops,
             Some(Action::MachineReset) => MachineCommand::Reset { what: needed(context, "what")? },
             _ => return self.machine_log(context, &path.name).await,
@@ -248,4 +266,19 @@ fn boot_log(context: &RequestContext<'_>) -> Result<BootLog, Status> {
         return Err(Status::bad_request(message));
     }
     Ok(BootLog { boot, follow: query.flag("follow"), tail_lines: query.number("tailLines")? })
+}
+
+fn parse_capture(context: &RequestContext<'_>) -> Result<Inspection, Status> {
+    let query = &context.query;
+    let seconds = query.number("seconds")?.unwrap_or(10);
+    if !(1..=3600).contains(&seconds) {
+        return Err(Status::bad_request("seconds: must be from 1 to 3600"));
+    }
+    Ok(Inspection::Capture {
+        link: query.get("link").map(str::to_owned),
+        host: query.get("host").map(str::to_owned),
+        port: query.number("port")?,
+        seconds,
+        count: query.number("count")?.unwrap_or(100_000),
+    })
 }

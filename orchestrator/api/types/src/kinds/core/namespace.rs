@@ -15,6 +15,8 @@ use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::time::PERIOD_SYNTAX;
+use crate::trash;
 use crate::validation::{Path, Report, items, metadata};
 
 /// The API resource `namespaces`.
@@ -146,6 +148,14 @@ impl Rules for Namespace {
                 &root.child("metadata").child("annotations").key(NODE_EVICTION_SECONDS),
                 delay,
                 "must be a whole number between 5 and 3600",
+            );
+        }
+        let retention = object::annotation(object, trash::RETENTION);
+        if let Some(retention) = retention.filter(|text| trash::parse_retention(text).is_none()) {
+            report.invalid(
+                &root.child("metadata").child("annotations").key(trash::RETENTION),
+                retention,
+                &format!("{PERIOD_SYNTAX}, or off"),
             );
         }
         if let Some(defaults) = object::annotation(object, NODE_EVICTION_DEFAULTS) {

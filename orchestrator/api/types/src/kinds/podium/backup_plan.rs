@@ -16,7 +16,7 @@ use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
-use crate::{GroupResource, names};
+use crate::{GroupResource, names, time};
 
 /// The API resource `backupplans.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplans");
@@ -59,6 +59,9 @@ pub struct BackupPlanSpec {
     pub time_zone: Option<String>,
     /// Number of backups to retain in the bucket.
     pub keep: usize,
+    /// Backups younger than this period are retained too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_for: Option<String>,
     /// Prevents new tasks from starting.
     pub suspend: bool,
     /// The destination bucket. If unset, only workers keep copies.
@@ -164,6 +167,11 @@ impl Rules for BackupPlanRules {
         }
         if let Some(keep) = spec["keep"].as_i64().filter(|keep| *keep < 1) {
             report.invalid(&path.child("keep"), keep, "must be at least 1");
+        }
+        if let Some(period) =
+            spec["keepFor"].as_str().filter(|period| time::parse_period(period).is_none())
+        {
+            report.invalid(&path.child("keepFor"), period, time::PERIOD_SYNTAX);
         }
         if spec["s3"].is_object() {
             check_bucket(report, &path.child("s3"), &spec["s3"]);

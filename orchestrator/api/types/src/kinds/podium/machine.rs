@@ -37,6 +37,12 @@ pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 /// Machine annotation that requests a store encryption key with at least this key number.
 pub const STORE_KEY: &str = "podium.dev/store-key";
 
+/// Annotation of a Node that was cordoned for a reboot. Its value is a boot ID; the Node is uncordoned once it reports another.
+pub const CORDONED_IN_BOOT: &str = "podium.dev/cordoned-in-boot";
+
+/// The name prefix of the Events in `kube-system` about machines that may not join. The machine's name follows.
+pub const JOIN_REFUSED: &str = "join-refused.";
+
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -53,6 +59,7 @@ fn subresources() -> Vec<Subresource> {
     let part = |name, verbs, action| Subresource { name, kind: None, verbs, action };
     vec![
         part("audit", &[Verb::Get], Action::MachineAudit),
+        part("capture", &[Verb::Get], Action::MachineCapture),
         part("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
         part(
             "containerimages",
@@ -61,7 +68,9 @@ fn subresources() -> Vec<Subresource> {
         ),
         part("drops", &[Verb::Get], Action::MachineDrops),
         part("image", &[Verb::Create], Action::MachineImage),
+        part("inspect", &[Verb::Get], Action::MachineInspect),
         part("log", &[Verb::Get], Action::MachineLog),
+        part("power", &[Verb::Create], Action::MachinePower),
         part("report", &[Verb::Get], Action::MachineReport),
         part("reset", &[Verb::Create], Action::MachineReset),
         Subresource::status(),
@@ -293,6 +302,12 @@ pub struct MachineStatus {
     /// The running Podium version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// A short digest of the active machine config.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config_digest: Option<String>,
+    /// `FIELD=VALUE` for each setting that other machines must have too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub shared_settings: Vec<String>,
     /// The kernel release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,

@@ -30,6 +30,7 @@ use crate::object::{annotation, list_at};
 use crate::quantity::Quantity;
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::time;
 use crate::validation::{Path, Report};
 
 /// The API resource `replicatedvolumes.podium.dev`.
@@ -45,6 +46,9 @@ pub const SOURCE_PREFIX: &str = "replicated:";
 /// The annotation that stores [`ReplicatedVolume::min_in_sync`]. It is not a spec field, because an API server of an older release would
 /// drop an unknown field on update.
 pub const MIN_IN_SYNC: &str = "podium.dev/min-in-sync-copies";
+
+/// The annotation with the period between two comparisons of the replicas.
+pub const COMPARE_EVERY: &str = "podium.dev/compare-every";
 
 /// A replica ID. IDs start at 1 and are never reused within a volume.
 pub type CopyId = u32;
@@ -145,6 +149,12 @@ pub struct ReplicatedVolumeStatus {
     pub bytes: u64,
     /// The replicas that have a recorded status.
     pub copies: Vec<CopyStatus>,
+    /// When the replicas were last compared block by block.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compared_at: Option<String>,
+    /// The size of the ranges in which the replicas then differed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub differing_bytes: Option<u64>,
 }
 
 /// The status of one replica.
@@ -367,6 +377,15 @@ impl Rules for ReplicatedVolumeRules {
             Ok(spec) => spec.unwrap_or_default(),
             Err(error) => return report.forbidden(&path, &error.to_string()),
         };
+        if let Some(period) =
+            annotation(object, COMPARE_EVERY).filter(|period| time::parse_period(period).is_none())
+        {
+            report.invalid(
+                &Path::Root.child("metadata").child("annotations").key(COMPARE_EVERY),
+                period,
+                time::PERIOD_SYNTAX,
+            );
+        }
         let minimum = annotation(object, MIN_IN_SYNC);
         if let Some(value) = minimum
             && minimum != old.and_then(|old| annotation(old, MIN_IN_SYNC))

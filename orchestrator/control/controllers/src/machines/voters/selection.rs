@@ -12,6 +12,9 @@ use crate::planted_bugs::{self, Bug};
 /// The minimum number of voters that tolerates a failure.
 const MIN_FAULT_TOLERANT: usize = 3;
 
+/// A deleted machine cannot return. The delay covers a founding voter that has not registered yet, and a new leader's first contact.
+const DELETED_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// An input to voter selection: a machine, a Raft member, or both.
 #[derive(Debug, Clone)]
 pub(super) struct Participant {
@@ -23,6 +26,7 @@ pub(super) struct Participant {
     cordoned: bool,
     failing: bool,
     memory_bytes: i64,
+    has_machine: bool,
     /// The Raft member ID, for a voter or learner.
     pub(super) member: Option<u64>,
     pub(super) votes: bool,
@@ -47,6 +51,7 @@ impl Participant {
             cordoned: machine.cordoned,
             failing: machine.failing,
             memory_bytes: machine.memory_bytes,
+            has_machine: true,
             member: None,
             votes: false,
             follows: false,
@@ -57,7 +62,7 @@ impl Participant {
 
     /// Creates the participant for a Raft member whose Machine does not exist yet or was deleted.
     pub(super) fn without_machine(member: &Member) -> Self {
-        Self::of(&VoterCandidate {
+        let participant = Self::of(&VoterCandidate {
             name: format!("key {}", member.key),
             key: member.key.clone(),
             voting: None,
@@ -66,7 +71,8 @@ impl Participant {
             cordoned: false,
             failing: false,
             memory_bytes: 0,
-        })
+        });
+        Self { has_machine: false, ..participant }
     }
 
     fn is_voter(&self) -> bool {
@@ -144,6 +150,7 @@ impl<'a> Selection<'a> {
     fn has_left(&self, voter: &Participant) -> bool {
         let patience = match voter.cordoned {
             _ if planted_bugs::active(Bug::ReplaceWhoReboots) => Duration::from_secs(5),
+            _ if !voter.has_machine => DELETED_TIMEOUT,
             true => self.patience.maintenance,
             false => self.patience.away,
         };

@@ -38,6 +38,8 @@ pub(crate) enum IndexKey {
     Keeps(String),
     /// The backing objects of built-in volumes (Allotments and ReplicatedVolumes) that are cloned from this volume handle.
     CopyOf(String),
+    /// Allotments in the trash on a node.
+    TrashOn(String),
 }
 
 /// The index keys of an object; most have none.
@@ -75,7 +77,12 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             listed(node).map(|name| IndexKey::Lists(name.to_owned())).collect()
         }
         TypedView::Capacity(capacity) => vec![IndexKey::CapacityFor(capacity.class.clone())],
-        TypedView::Allotment(it) => copy_of(&it.spec.source).into_iter().collect(),
+        TypedView::Allotment(allotment) => {
+            let is_in_trash =
+                object.metadata.labels.contains_key(podium_types::trash::VOLUME_LABEL);
+            let trash = is_in_trash.then(|| IndexKey::TrashOn(allotment.spec.node_name.clone()));
+            copy_of(&allotment.spec.source).into_iter().chain(trash).collect()
+        }
         TypedView::ReplicatedVolume(it) => {
             let keepers = it.spec.copies.iter().map(|copy| IndexKey::Keeps(copy.node_name.clone()));
             keepers.chain(copy_of(&it.spec.source)).collect()

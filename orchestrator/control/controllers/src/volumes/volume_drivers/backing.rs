@@ -2,6 +2,7 @@
 //! volumes) and ReplicatedVolume. Used to provision, expand and erase volumes.
 
 use podium_types::ObjectKey;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
 
@@ -18,7 +19,58 @@ pub(super) enum BackingVolume<'a> {
     Replicated(&'a ReplicatedVolume),
 }
 
+/// The file of a volume, or of one of its replicas.
+pub(super) struct VolumeFile<'a> {
+    pub(super) node: &'a str,
+    /// Empty if the node chooses the disk.
+    pub(super) disk: &'a str,
+    /// Zero unless the file exists.
+    pub(super) bytes: u64,
+    /// Whether the node failed to create or expand the file.
+    pub(super) has_error: bool,
+}
+
 impl<'a> BackingVolume<'a> {
+    pub(super) fn metadata(self) -> &'a ObjectMeta {
+        match self {
+            Self::Single(allotment) => &allotment.metadata,
+            Self::Replicated(volume) => &volume.metadata,
+        }
+    }
+
+    pub(super) fn files(self) -> Vec<VolumeFile<'a>> {
+        let describe = |node, disk, phase, bytes, message: &str| VolumeFile {
+            node,
+            disk,
+            bytes: if phase == Some(AllotmentPhase::Ready) { bytes } else { 0 },
+            has_error: !message.is_empty() && phase != Some(AllotmentPhase::Lost),
+        };
+        match self {
+            Self::Single(allotment) if allotment.spec.nfs.is_some() => Vec::new(),
+            Self::Single(Allotment { spec, status, .. }) => vec![describe(
+                &spec.node_name,
+                &spec.disk,
+                status.phase,
+                status.bytes,
+                &status.message,
+            )],
+            Self::Replicated(ReplicatedVolume { spec, status, .. }) => {
+                let replicas = spec.copies.iter().map(|replica| (replica, status.copy(replica.id)));
+                replicas
+                    .map(|(replica, status)| {
+                        describe(
+                            &replica.node_name,
+                            &replica.disk,
+                            status.phase,
+                            status.bytes,
+                            &status.message,
+                        )
+                    })
+                    .collect()
+            }
+        }
+    }
+
     pub(super) fn of(object: &'a Object) -> Option<Self> {
         match &object.view {
             TypedView::Allotment(it) => Some(Self::Single(it)),

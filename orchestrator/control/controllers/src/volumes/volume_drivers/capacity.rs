@@ -8,7 +8,7 @@ use podium_types::names::derived;
 use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
 use serde_json::json;
 
-use super::{is_on_disks, quantity};
+use super::{is_on_disks, quantity, trash};
 use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
 use crate::object::Typed;
@@ -28,9 +28,13 @@ impl Controller for CapacityController {
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
         let name = change.key.name.as_str();
-        if capacity_changed(change) {
+        let mut nodes = trash::find_changed_nodes(cache, change);
+        nodes.extend(capacity_changed(change).then_some(name));
+        if !nodes.is_empty() {
             let classes = cache.all::<Class>().filter(|(_, class)| uses_local_disks(class));
-            return classes.map(|(class, _)| pair(&class.name, name)).collect();
+            return classes
+                .flat_map(|(class, _)| nodes.iter().map(move |node| pair(&class.name, node)))
+                .collect();
         }
         if change.sides_of::<Class>().any(|class| uses_local_disks(class)) {
             return cache.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
@@ -53,8 +57,10 @@ impl Controller for CapacityController {
             .named::<Machine>("", node)
             .zip(cache.named::<Class>("", class).filter(|it| uses_local_disks(it)));
         let sizes = pair.and_then(|(machine, class)| {
-            let all = free_bytes(machine, disk_of(class)).fold(0, u64::saturating_add);
-            Some((quantity(all), quantity(free_bytes(machine, disk_of(class)).max()?)))
+            let in_trash = trash::measure(cache, node, disk_of(class));
+            let all = free_bytes(machine, disk_of(class)).fold(in_trash, u64::saturating_add);
+            let largest = free_bytes(machine, disk_of(class)).max()?.saturating_add(in_trash);
+            Some((quantity(all), quantity(largest)))
         });
         let Some((free, largest)) = sizes else {
             return Plan::of(

@@ -1,8 +1,9 @@
 //! PersistentVolume reclaim for the built-in drivers: `Delete` erases the data before removing the PV, and `Retain` keeps it.
+//! Data in the [trash] outlives its PV.
 
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
-use super::{BackingVolume, POLICY_PROTECTION, affected, handle_of, volumes_of};
+use super::{BackingVolume, POLICY_PROTECTION, affected, handle_of, trash, volumes_of};
 use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
 use crate::controller::Controller;
@@ -36,7 +37,16 @@ impl Controller for Deleter {
             .get_with_object::<Volume>(key)
             .and_then(|(object, it)| Some((object, it, handle_of(it)?)));
         let Some((object, volume, handle)) = found else { return Plan::nothing() };
-        let step = match (BackingVolume::named(cache, handle), is_due(cache, volume)) {
+        let storage = BackingVolume::named(cache, handle);
+        if storage.is_some_and(|(object, storage)| trash::release(cache, object, storage).is_some())
+        {
+            // Until the label is gone, only this PV keeps the trash from erasing the data.
+            return Plan::nothing();
+        }
+        let is_due = is_due(cache, volume);
+        let storage =
+            storage.filter(|(_, storage)| !is_due || trash::find_claim_uid(*storage).is_none());
+        let step = match (storage, is_due) {
             (Some((order, _)), true) if !order.terminating() => {
                 Some(order.delete(Propagation::Background))
             }
@@ -73,7 +83,7 @@ pub(super) fn is_due(cache: &Cache, volume: &Volume) -> bool {
         && volume.claim(cache).is_none_or(has_another)
 }
 
-fn may_become_due(volume: &Volume) -> bool {
+pub(super) fn may_become_due(volume: &Volume) -> bool {
     volume.was_provisioned
         && volume.is_deleted_after
         && matches!(volume.claim_ref, Some((_, Some(_))))

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{
     BYTES_PROTECTION, BackingVolume, affected, data_source, deleter, handle_for, handle_of,
-    nfs_provisioning_node, snapshotter, unique_names, volumes_of,
+    nfs_provisioning_node, snapshotter, trash, unique_names, volumes_of,
 };
 use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
@@ -65,6 +65,9 @@ impl Controller for VolumeLifecycle {
 fn next(cache: &Cache, object: &Object, holding: BackingVolume<'_>) -> Option<Step> {
     let (name, made_for) = (&object.key.name, holding.made_for());
     let respec = |spec| Some(object.patch(None, json!({"spec": spec})));
+    if let Some(step) = trash::release(cache, object, holding) {
+        return Some(step);
+    }
     if holding.is_to_be_erased() {
         if holding.is_erased(cache) {
             return match object.terminating() {

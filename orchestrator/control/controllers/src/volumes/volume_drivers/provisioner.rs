@@ -21,7 +21,7 @@ use super::data_source::{self, DataSource};
 use super::replicated::{self, Policy};
 use super::{
     BackingVolume, POLICY_PROTECTION, affected, bytes, capacity, handle_for, is_built_in,
-    is_on_disks, nfs_provisioning_node, order, quantity,
+    is_on_disks, nfs_provisioning_node, order, quantity, trash,
 };
 use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
@@ -54,7 +54,8 @@ impl Controller for Provisioner {
             [Class::RESOURCE, volume_snapshot::SNAPSHOTS, volume_snapshot::CONTENTS]
                 .contains(resource)
                 || replicated::placement_changed(change)
-                || capacity::capacity_changed(change);
+                || capacity::capacity_changed(change)
+                || !trash::find_changed_nodes(cache, change).is_empty();
         let may_be_source = *resource == Allotment::RESOURCE
             || replicated::sync_changed(change)
             || phase(change.before()) != phase(change.after());
@@ -78,6 +79,11 @@ impl Controller for Provisioner {
                 (None, Some(why)) => Err(why),
                 (None, None) => wish.order().map(|step| Plan::of(step.into_iter().collect())),
                 (Some((object, _)), _) if object.terminating() => Ok(Plan::nothing()),
+                (Some((_, storage)), _)
+                    if trash::list_waiting_files(cache, storage).next().is_some() =>
+                {
+                    Ok(Plan::nothing())
+                }
                 (Some((object, BackingVolume::Single(it))), _) => wish.follow(object, it),
                 (Some((object, BackingVolume::Replicated(it))), _) => {
                     wish.follow_copies(object, it)
@@ -253,7 +259,9 @@ impl<'a> ProvisionRequest<'a> {
             let machine = self.cache.named::<Machine>("", &key.name)?;
             Some((capacity::free_bytes(machine, capacity::disk_of(self.class)).max()?, &key.name))
         });
-        let best = rooms.max().filter(|(room, _)| *room >= spec.bytes);
+        let in_trash = |node| trash::measure(self.cache, node, capacity::disk_of(self.class));
+        let best =
+            rooms.filter(|(room, node)| room.saturating_add(in_trash(*node)) >= spec.bytes).max();
         best.map(|(_, node)| node.clone())
             .ok_or(format!("no machine has {} of free space", self.claim.shape.size))
     }

@@ -28,6 +28,9 @@ pub fn check_status(
     require(named, "can only report the replicas in the spec, once each")?;
     let step = Transition { old, new, me };
     step.check_writer()?;
+    let keeps_comparison =
+        new.differing_bytes.is_none() || new.differing_bytes == old.status.differing_bytes;
+    require(keeps_comparison || step.is_primary(), "can only report a comparison as the primary")?;
     step.check_in_sync()?;
     old.spec.copies.iter().try_for_each(|copy| step.check_copy(copy.id))
 }

@@ -17,7 +17,7 @@ use crate::cache::{Cache, NodeInfo, ZONE};
 use crate::pod::Pod;
 use crate::scheduler::filter;
 use crate::volumes::storage::{Claim, Class};
-use crate::volumes::volume_drivers::{bytes, capacity, volumes_of};
+use crate::volumes::volume_drivers::{bytes, capacity, trash, volumes_of};
 
 /// Maximum concurrent rebuilds to or from one machine. More would starve its pods of disk and network bandwidth.
 const MAX_CONCURRENT_REBUILDS: usize = 2;
@@ -138,7 +138,7 @@ pub(super) fn load(cache: &Cache, node: &str) -> usize {
     volumes_on_node(cache, node).count()
 }
 
-/// The reported free space of a machine's disk (by default its emptiest), minus allocations requested since.
+/// The reported free space of a machine's disk (by default its emptiest) and its trash, minus allocations requested since.
 pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
     let reported =
         cache.named::<Machine>("", node).and_then(|it| capacity::free_bytes(it, disk).max());
@@ -146,7 +146,9 @@ pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
         let copy = volume.spec.members().find(|it| it.node_name == node)?;
         Some(volume.spec.bytes.saturating_sub(volume.status.copy(copy.id).bytes))
     });
-    reported.unwrap_or_default().saturating_sub(pending.fold(0, u64::saturating_add))
+    let available =
+        reported.map_or(0, |free| free.saturating_add(trash::measure(cache, node, disk)));
+    available.saturating_sub(pending.fold(0, u64::saturating_add))
 }
 
 /// The replicas whose initial sync is in progress or about to start.

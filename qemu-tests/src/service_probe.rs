@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::scenario::{POD_LIMIT, Rig};
 use podium_local_cluster::cluster::GATEWAY;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use podium_switch::OutsidePort;
 
 /// The port on the cluster's gateway to which clients report.
@@ -77,7 +77,7 @@ spec:
           done
 ";
 
-pub(crate) struct ServiceProbe {
+pub struct ServiceProbe {
     address: SocketAddr,
     counts: Arc<Counts>,
 }
@@ -89,7 +89,7 @@ struct Counts {
 }
 
 impl ServiceProbe {
-    pub(crate) fn listen() -> anyhow::Result<Self> {
+    pub fn listen() -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let probe = Self { address: listener.local_addr()?, counts: Arc::default() };
         let counts = Arc::clone(&probe.counts);
@@ -104,12 +104,12 @@ impl ServiceProbe {
     }
 
     /// The host port that the machines must be able to reach.
-    pub(crate) fn port(&self) -> OutsidePort {
+    pub fn port(&self) -> OutsidePort {
         OutsidePort { port: REPORT_PORT, target: self.address }
     }
 
     /// Starts the servers, then the clients, which pause for `interval` between requests.
-    pub(crate) fn deploy(&self, rig: &mut Rig, interval: Duration) -> anyhow::Result<()> {
+    pub fn deploy(&self, rig: &mut Rig, interval: Duration) -> anyhow::Result<()> {
         let clients = CLIENTS
             .replace("COUNTER", &format!("{GATEWAY} {REPORT_PORT}"))
             .replace("INTERVAL", &interval.as_secs_f64().to_string());
@@ -120,11 +120,11 @@ impl ServiceProbe {
         rig.until("requests", |_| Ok((self.succeeded() > 10).then_some(())))
     }
 
-    pub(crate) fn succeeded(&self) -> u64 {
+    pub fn succeeded(&self) -> u64 {
         self.counts.succeeded.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn failed(&self) -> u64 {
+    pub fn failed(&self) -> u64 {
         self.counts.failed.load(Ordering::Relaxed)
     }
 }

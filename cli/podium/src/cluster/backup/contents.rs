@@ -1,0 +1,231 @@
+//! `podium backup contents` and `extract`: read a backup without a cluster.
+
+use std::collections::BTreeMap;
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use futures::TryStreamExt as _;
+use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Volume};
+use podium_backup::partial::{self, Objects, Selector};
+use podium_backup::{Key, ObjectSource, Reader};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, trash};
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::source::{Source, runtime};
+use crate::cluster::object_restore::{find_key, format_key};
+use crate::connect::api::escaped;
+use crate::{output, progress, secret};
+
+pub(super) const PLACE: &str = "the backup; `podium backup contents` lists it";
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    source: Source,
+    /// Show only this namespace.
+    #[arg(long, short)]
+    namespace: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExtractArgs {
+    #[command(flatten)]
+    source: Source,
+    /// Objects to extract, such as `namespace/shop`, `pvc/data` or `machine/n1`. By default, all.
+    #[arg(value_name = "KIND/NAME")]
+    objects: Vec<Selector>,
+    /// Namespace of the objects. Needed if several namespaces have a match.
+    #[arg(long, short, requires = "objects")]
+    namespace: Option<String>,
+    /// Directory to create. Its files contain Secrets in plain text.
+    #[arg(long, value_name = "DIRECTORY")]
+    out: PathBuf,
+    /// Also write each claim's volume as a sparse disk image.
+    #[arg(long)]
+    volumes: bool,
+}
+
+/// A backup whose state has been read.
+pub(super) struct Backup {
+    key: Key,
+    storage: Box<dyn ObjectSource>,
+    pub(super) runtime: Runtime,
+    pub(super) root: BackupManifest,
+    pub(super) objects: Objects,
+    machine_configs: BTreeMap<String, String>,
+}
+
+impl Backup {
+    pub(super) fn open(source: &Source) -> anyhow::Result<Self> {
+        let (key, storage) = source.open()?;
+        let runtime = runtime()?;
+        let reader = Reader { key: &key, storage: &*storage };
+        let root = runtime.block_on(reader.root(source.backup.as_deref()))?;
+        let records = progress::during("reading the backup", || {
+            runtime.block_on(reader.state(&root).try_concat())
+        })?;
+        anyhow::ensure!(
+            records.len() as u64 == root.records,
+            "the backup is incomplete: it has {} of {} records",
+            records.len(),
+            root.records
+        );
+        let mut backup = Self {
+            key,
+            storage,
+            runtime,
+            root,
+            objects: Objects::new(),
+            machine_configs: BTreeMap::new(),
+        };
+        for (key, value) in records {
+            if let Some(machine) = key.strip_prefix(MACHINE_CONFIGS) {
+                backup.machine_configs.insert(machine.to_owned(), String::from_utf8(value.into())?);
+            } else if let Some(key) = ObjectKey::parse(&key) {
+                let object = serde_json::from_slice(&value)
+                    .with_context(|| format!("cannot parse {key} in the backup"))?;
+                backup.objects.insert(key, object);
+            }
+        }
+        Ok(backup)
+    }
+
+    pub(super) fn reader(&self) -> Reader<'_> {
+        Reader { key: &self.key, storage: &*self.storage }
+    }
+
+    /// The keys of the objects that a partial restore can create.
+    pub(super) fn restorable_keys(&self) -> impl Iterator<Item = &ObjectKey> + Clone {
+        self.objects
+            .iter()
+            .filter(|(key, object)| trash::is_restorable(&key.resource, object))
+            .map(|(key, _)| key)
+    }
+
+    fn listed_keys(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.restorable_keys()
+            .chain(self.objects.keys().filter(|key| key.resource == resources::MACHINES))
+    }
+
+    pub(super) fn find_volume(&self, claim: &ObjectKey) -> Option<&Volume> {
+        let name = self.objects.get(claim)?["spec"]["volumeName"].as_str()?;
+        let storage = trash::find_storage(self.objects.get(&ObjectKey::new(
+            resources::PERSISTENT_VOLUMES,
+            "",
+            name,
+        ))?)?;
+        self.root.volumes.iter().find(|volume| volume.handle == storage.name)
+    }
+
+    fn describe_data(&self, key: &ObjectKey) -> String {
+        if key.resource == resources::MACHINES {
+            return if self.machine_configs.contains_key(&key.name) {
+                "config"
+            } else {
+                "config not included"
+            }
+            .to_owned();
+        }
+        match self.find_volume(key) {
+            _ if key.resource != resources::PERSISTENT_VOLUME_CLAIMS => String::new(),
+            Some(volume) => format!(
+                "volume of {} MiB from {}",
+                volume.bytes >> 20,
+                jiff::Timestamp::from_second(volume.taken).unwrap_or_default()
+            ),
+            None => "volume not included".to_owned(),
+        }
+    }
+
+    fn write_image(&self, volume: &Volume, directory: &Path, name: &str) -> anyhow::Result<()> {
+        let image = tempfile::NamedTempFile::new_in(directory)?;
+        let file: &File = image.as_file();
+        file.set_len(volume.bytes)?;
+        let mut parts = self.reader().parts(volume);
+        while let Some((offset, data)) = self.runtime.block_on(parts.try_next())? {
+            file.write_all_at(&data, offset)?;
+        }
+        file.sync_all()?;
+        image.persist(directory.join(name))?;
+        Ok(())
+    }
+}
+
+pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
+    let backup = Backup::open(&arguments.source)?;
+    let keys = backup
+        .listed_keys()
+        .filter(|key| arguments.namespace.as_ref().is_none_or(|name| key.namespace == *name));
+    let mut rows: Vec<[String; 3]> = keys
+        .map(|key| [key.namespace.clone(), format_key(key), backup.describe_data(key)])
+        .collect();
+    rows.sort();
+    let objects: Value = rows.iter().map(|[namespace, object, data]| json!({"namespace": namespace, "object": object, "data": data})).collect();
+    output::print_result(
+        &json!({"backup": backup.root.name(), "objects": objects}),
+        output::format_rows(["NAMESPACE", "OBJECT", "DATA"], rows.into_iter()),
+    )
+}
+
+pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
+    let ExtractArgs { source, objects, namespace, out, volumes } = arguments;
+    let backup = Backup::open(source)?;
+    let mut keys = objects
+        .iter()
+        .map(|selector| find_key(backup.listed_keys(), selector, namespace.as_deref(), PLACE))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    if keys.is_empty() {
+        keys.extend(backup.listed_keys().cloned());
+    } else {
+        let selected = partial::select(&backup.objects, &keys);
+        keys.retain(|key| !selected.contains_key(key));
+        keys.extend(selected.into_keys());
+    }
+    DirBuilder::new()
+        .mode(0o700)
+        .create(out)
+        .with_context(|| format!("cannot create {}", out.display()))?;
+    let mut manifests = String::new();
+    let mut files = Vec::new();
+    let mut missing = Vec::new();
+    for key in &keys {
+        if key.resource == resources::MACHINES {
+            let Some(config) = backup.machine_configs.get(&key.name) else {
+                missing.push(format!("the config of {}", key.name));
+                continue;
+            };
+            let name = format!("machine-{}.yaml", escaped(&key.name));
+            secret::write(&out.join(&name), config)?;
+            files.push(name);
+            continue;
+        }
+        let mut object = backup.objects[key].clone();
+        partial::clean_metadata(&mut object);
+        manifests += &format!("---\n{}", serde_saphyr::to_string(&object)?);
+        match backup.find_volume(key) {
+            _ if !volumes || key.resource != resources::PERSISTENT_VOLUME_CLAIMS => {}
+            Some(volume) => {
+                let name = format!("{}_{}.img", escaped(&key.namespace), escaped(&key.name));
+                progress::during(&format!("writing {name}"), || {
+                    backup.write_image(volume, out, &name)
+                })?;
+                files.push(name);
+            }
+            None => missing.push(format!("the volume of {}/{}", key.namespace, key.name)),
+        }
+    }
+    if !manifests.is_empty() {
+        secret::write(&out.join("manifests.yaml"), &manifests)?;
+        files.push("manifests.yaml".to_owned());
+    }
+    let paths: Vec<String> =
+        files.iter().map(|name| out.join(name).display().to_string()).collect();
+    output::print_result(&json!({"files": paths, "missing": missing}), paths.join("\n"))?;
+    anyhow::ensure!(missing.is_empty(), "the backup does not include {}", missing.join(", "));
+    Ok(())
+}

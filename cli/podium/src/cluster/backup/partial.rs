@@ -1,0 +1,194 @@
+//! `podium restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a new one.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use podium_backup::format::{BackupManifest, Volume, VolumeKind};
+use podium_backup::partial::{self, Item, VolumeSource};
+use podium_backup::wire::{self, File};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
+use podium_types::{ObjectKey, object};
+use serde_json::{Value, json};
+
+use super::contents::{Backup, PLACE};
+use super::restore::{Options, Restore};
+use crate::cluster::object_restore::{Client, check_named};
+use crate::cluster::objects::text;
+use crate::connect::Api;
+use crate::{progress, secret};
+
+const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
+const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
+
+pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
+    let backup = Backup::open(&arguments.source)?;
+    let mut options = arguments.selection.resolve(&backup.restorable_keys(), PLACE)?;
+    let named = options.named.clone();
+    let selected = partial::select(&backup.objects, &named);
+    let mut handles = BTreeMap::new();
+    for volume in selected
+        .keys()
+        .filter_map(|key| backup.find_volume(key))
+        .filter(|volume| !arguments.without_volumes.contains(&volume.handle))
+    {
+        if backup.root.failed.iter().any(|(handle, _)| *handle == volume.handle) {
+            progress::note(format!(
+                "podium: warning: the data of {} is from an earlier backup, at {}",
+                volume.handle,
+                jiff::Timestamp::from_second(volume.taken)?
+            ));
+        }
+        handles.insert(
+            volume.handle.clone(),
+            format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
+        );
+    }
+    options.volumes = VolumeSource::Backup(handles);
+    let copier = VolumeCopier {
+        api,
+        backup: &backup,
+        arguments,
+        places: backup
+            .root
+            .volumes
+            .iter()
+            .map(|volume| (volume.node.as_str(), OnceCell::new()))
+            .collect(),
+    };
+    let copy_data = |item: &Item, claim: &Value, volume: Option<&mut Value>| {
+        volume.map_or(Ok(()), |volume| copier.copy(item, claim, volume))
+    };
+    let items = arguments.run.run(&Client::new(api, &copy_data), &selected, options)?;
+    arguments.run.report(&items, json!({"backup": backup.root.name()}))?;
+    check_named(&items, &named)
+}
+
+struct VolumeCopier<'a> {
+    api: &'a Api,
+    backup: &'a Backup,
+    arguments: &'a Options,
+    /// The machine that receives the volumes of each old machine. They stay together, because a pod may need several.
+    places: BTreeMap<&'a str, OnceCell<String>>,
+}
+
+impl VolumeCopier<'_> {
+    /// Creates the storage for a PersistentVolume, unless an earlier run did.
+    fn copy(
+        &self,
+        item: &Item,
+        claim: &Value,
+        persistent_volume: &mut Value,
+    ) -> anyhow::Result<()> {
+        let volume =
+            self.backup.find_volume(&item.key).context("the backup does not have the volume")?;
+        let handle = object::name(persistent_volume).to_owned();
+        persistent_volume["spec"]["csi"]["volumeHandle"] = json!(handle);
+        let mut spec = json!({"bytes": volume.bytes, "block": volume.block, "claim": format!("{}/{}", object::namespace(claim), object::name(claim))});
+        if volume.sort == VolumeKind::Replicated {
+            return self.copy_replicated(volume, &handle, spec);
+        }
+        spec["madeFor"] = json!(object::uid(claim));
+        let machine = self.upload(volume, &handle, spec)?;
+        let requirement =
+            json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]});
+        persistent_volume["spec"]["nodeAffinity"] =
+            json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [requirement]}]}});
+        Ok(())
+    }
+
+    /// The first replica is cloned from a temporary snapshot, which is erased once the clone is complete.
+    fn copy_replicated(
+        &self,
+        volume: &Volume,
+        handle: &str,
+        mut spec: Value,
+    ) -> anyhow::Result<()> {
+        let snapshot = format!("restored-{handle}");
+        if self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))?.is_none() {
+            let machine = self.upload(
+                volume,
+                &snapshot,
+                json!({"snapshot": true, "block": volume.block, "claim": spec["claim"]}),
+            )?;
+            let original = self
+                .backup
+                .objects
+                .get(&ObjectKey::new(resources::REPLICATED_VOLUMES, "", &volume.handle))
+                .context("the backup does not have the ReplicatedVolume")?;
+            spec["replicas"] = original["spec"]["replicas"].clone();
+            spec["copies"] = json!([{"id": FIRST_COPY, "nodeName": machine, "disk": volume.disk}]);
+            spec["lastCopy"] = json!(FIRST_COPY);
+            spec["source"] = json!(snapshot);
+            let mut replicated = build_storage("ReplicatedVolume", handle, &spec);
+            object::set_annotation(
+                &mut replicated,
+                MIN_IN_SYNC,
+                object::annotation(original, MIN_IN_SYNC),
+            );
+            self.api.send("POST", REPLICATED_VOLUMES, &replicated)?;
+        }
+        let path = format!("{ALLOTMENTS}/{snapshot}");
+        if self.api.find(&path)?.is_some() {
+            self.api.send("DELETE", &path, &Value::Null)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the data to a machine and creates its Allotment. Returns the machine.
+    fn upload(&self, volume: &Volume, name: &str, mut spec: Value) -> anyhow::Result<String> {
+        let place = &self.places[volume.node.as_str()];
+        if let Some(allotment) = self.api.find(&format!("{ALLOTMENTS}/{name}"))? {
+            let machine = text(&allotment, "/spec/nodeName").to_owned();
+            place.get_or_init(|| machine.clone());
+            return Ok(machine);
+        }
+        let root = BackupManifest { volumes: vec![volume.clone()], ..BackupManifest::default() };
+        let restore = Restore {
+            api: self.api,
+            reader: self.backup.reader(),
+            runtime: &self.backup.runtime,
+            root: &root,
+        };
+        let requested = self
+            .arguments
+            .place
+            .iter()
+            .find(|(old, _)| *old == volume.node)
+            .map(|(_, new)| new)
+            .or(place.get());
+        let mut places = restore.places(
+            &requested.map(|new| (volume.node.clone(), new.clone())).into_iter().collect(),
+            true,
+        )?;
+        let machine = places.remove(&volume.node).context("no machine has space for the volume")?;
+        place.get_or_init(|| machine.clone());
+        let snapshot = spec["snapshot"] == true;
+        let file = File {
+            name: name.to_owned(),
+            bytes: volume.bytes,
+            block: volume.block,
+            snapshot,
+            disk: volume.disk.clone(),
+        };
+        progress::note(format!(
+            "copying {} MiB of {} to {machine}",
+            volume.chunks,
+            text(&spec, "/claim")
+        ));
+        restore.send_volume(wire::PARTIAL_VOLUME, volume, &machine, file)?;
+        spec["nodeName"] = json!(machine);
+        if !volume.disk.is_empty() {
+            spec["disk"] = json!(volume.disk);
+        }
+        let mut allotment = build_storage("Allotment", name, &spec);
+        object::set_label(&mut allotment, wire::LABEL, snapshot.then_some(""));
+        self.api.send("POST", ALLOTMENTS, &allotment)?;
+        Ok(machine)
+    }
+}
+
+fn build_storage(kind: &str, name: &str, spec: &Value) -> Value {
+    json!({"apiVersion": "podium.dev/v1", "kind": kind, "metadata": {"name": name, "finalizers": ["podium.dev/bytes"]}, "spec": spec})
+}

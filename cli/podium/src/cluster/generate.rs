@@ -1,0 +1,226 @@
+//! `podium cluster generate`: makes each machine's config and boot medium from one file without secrets.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use clap::Args;
+use podium_init::config::patch::{self, Patch};
+use podium_init::config::{self, Cidr};
+use podium_local_cluster::boot::OsImage;
+use podium_local_cluster::locations::Locations;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::new;
+use crate::image::{Format, parse_gibibytes, write_iso};
+use crate::{cluster_name, output, progress, secret};
+
+/// Fields that come from the credentials or from the file's own fields.
+const GENERATED: [&str; 6] = [
+    "cluster.name",
+    "cluster.token",
+    "cluster.voterToken",
+    "cluster.joinToken",
+    "cluster.adminKey",
+    "machine.hostname",
+];
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The ClusterConfig, or `-` for standard input.
+    #[arg(long, short)]
+    file: PathBuf,
+    /// Output directory. Its files contain the cluster's tokens.
+    #[arg(long, value_name = "DIRECTORY")]
+    out: PathBuf,
+    /// Directory with the cluster's secrets, created if missing. Defaults to `clusters/<name>` under `--dir`.
+    #[arg(long, value_name = "DIRECTORY")]
+    credentials: Option<PathBuf>,
+    /// Also write a disk image in this format for each machine.
+    #[arg(long, value_enum, value_name = "FORMAT")]
+    disk: Option<Format>,
+    /// Disk size, such as 20G.
+    #[arg(long, default_value = "8G", value_parser = parse_gibibytes, requires = "disk")]
+    size: u64,
+    /// Also write an installer ISO for each machine.
+    #[arg(long)]
+    iso: bool,
+    /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
+    #[arg(long)]
+    image: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+struct ClusterConfig {
+    api_version: String,
+    kind: String,
+    name: String,
+    common: Option<Value>,
+    machines: Vec<MachineEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MachineEntry {
+    name: String,
+    role: Option<String>,
+    address: Option<String>,
+    config: Option<Value>,
+}
+
+impl MachineEntry {
+    fn is_worker(&self) -> bool {
+        self.role.as_ref().is_some_and(|role| role.eq_ignore_ascii_case("worker"))
+    }
+}
+
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let file_name = || options.file.display().to_string();
+    let source = crate::config::read_text(&options.file)?;
+    let cluster: ClusterConfig = patch::parse_yaml(&source).with_context(file_name)?;
+    patch::check_numbers(&patch::parse_yaml(&source)?, &source).with_context(file_name)?;
+    let patches = cluster.build_patches().with_context(file_name)?;
+    let open_image =
+        || OsImage::open(&Locations::from_environment().image(dir, options.image.as_deref())?);
+    let image = (options.iso || options.disk.is_some()).then(open_image).transpose()?;
+    let credentials =
+        options.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(&cluster.name));
+    if !credentials.join("machine.yaml").try_exists()? {
+        new::create(
+            dir,
+            &new::Options::with_defaults(
+                cluster.name.clone(),
+                cluster.count_founders(),
+                credentials.clone(),
+            )?,
+        )?;
+        progress::note(format!(
+            "Created the secrets of a new cluster in {}. Save them, but not in git.",
+            credentials.display()
+        ));
+    }
+    let mut configs = Vec::new();
+    for (machine, patches) in cluster.machines.iter().zip(patches) {
+        let base = crate::config::read_text(&credentials.join(if machine.is_worker() {
+            "worker.yaml"
+        } else {
+            "machine.yaml"
+        }))?;
+        let text = patch::apply(&base, &patches)
+            .with_context(|| format!("{}: machine {}", file_name(), machine.name))?;
+        let config = config::decode(&text)?;
+        ensure!(
+            config.cluster.name == cluster.name,
+            "{} has the secrets of cluster {}",
+            credentials.display(),
+            config.cluster.name
+        );
+        crate::config::warnings::report(&machine.name, &config);
+        configs.push((&machine.name, text));
+    }
+    std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&options.out)
+        .with_context(|| options.out.display().to_string())?;
+    let mut files = Vec::new();
+    for (name, config) in &configs {
+        let mut write = |extension: &str, write: &dyn Fn(&Path) -> anyhow::Result<()>| {
+            let path = options.out.join(format!("{name}.{extension}"));
+            files.push(path.display().to_string());
+            progress::during(&format!("writing {}", path.display()), || {
+                secret::replace(&path, write)
+            })
+        };
+        write("yaml", &|path| secret::write(path, config))?;
+        if let Some((image, format)) = image.as_ref().zip(options.disk) {
+            write(format.extension(), &|path| {
+                podium_image::export::disk(
+                    &image.disk(),
+                    (format.into(), options.size),
+                    Some(config),
+                    path,
+                )
+            })?;
+        }
+        if let Some(image) = image.as_ref().filter(|_| options.iso) {
+            write("iso", &|path| write_iso(image, Some(config), &[], path))?;
+        }
+    }
+    output::print_result(&json!({"files": files}), files.join("\n"))
+}
+
+impl ClusterConfig {
+    fn count_founders(&self) -> u32 {
+        self.machines.iter().filter(|machine| !machine.is_worker()).take(7).count() as u32
+    }
+
+    /// Validates the file, and returns the patches that turn the generic config into each machine's.
+    fn build_patches(&self) -> anyhow::Result<Vec<Vec<Patch>>> {
+        ensure!(
+            self.api_version == config::API_VERSION,
+            "apiVersion: must be {}",
+            config::API_VERSION
+        );
+        ensure!(self.kind == "ClusterConfig", "kind: must be ClusterConfig");
+        cluster_name(&self.name).map_err(|reason| anyhow!("name: {reason}"))?;
+        ensure!(self.count_founders() > 0, "machines: needs at least one voter");
+        let mut names = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
+        let mut peers = Vec::new();
+        for (index, machine) in self.machines.iter().enumerate() {
+            ensure!(
+                names.insert(machine.name.to_ascii_lowercase()),
+                "machines[{index}].name: {} is used twice",
+                machine.name
+            );
+            let is_voter =
+                machine.role.as_ref().is_none_or(|role| role.eq_ignore_ascii_case("voter"));
+            ensure!(
+                is_voter || machine.is_worker(),
+                "machines[{index}].role: must be voter or worker"
+            );
+            let Some(address) = &machine.address else { continue };
+            let address = address
+                .parse::<Cidr>()
+                .with_context(|| format!("machines[{index}].address"))?
+                .address;
+            ensure!(
+                addresses.insert(address),
+                "machines[{index}].address: {address} is used twice"
+            );
+            peers.extend(is_voter.then_some(address));
+        }
+        if self.machines.iter().any(|machine| !machine.is_worker() && machine.address.is_none()) {
+            peers.clear();
+        }
+        let common = parse_patch(self.common.as_ref()).context("common")?;
+        let build = |(index, machine): (usize, &MachineEntry)| {
+            let defaults = json!({"cluster": {"peers": peers, "expect": self.count_founders()}});
+            let mut own = json!({"machine": {"hostname": machine.name}});
+            if let Some(address) = &machine.address {
+                own["machine"]["network"] = json!({"address": address});
+            }
+            if machine.is_worker() {
+                own["cluster"] = json!({"expect": 0, "manifests": null});
+            }
+            let settings = parse_patch(machine.config.as_ref())
+                .with_context(|| format!("machines[{index}].config"))?;
+            Ok(vec![Patch::new(defaults)?, common.clone(), Patch::new(own)?, settings])
+        };
+        self.machines.iter().enumerate().map(build).collect()
+    }
+}
+
+fn parse_patch(fields: Option<&Value>) -> anyhow::Result<Patch> {
+    let patch = Patch::new(fields.cloned().unwrap_or_else(|| json!({})))?;
+    if let Some(field) =
+        patch.list_fields().into_iter().find(|field| GENERATED.contains(&field.as_str()))
+    {
+        bail!("{field}: is generated, and does not belong in this file");
+    }
+    Ok(patch)
+}

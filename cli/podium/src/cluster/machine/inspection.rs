@@ -1,0 +1,115 @@
+//! `podium machine get` and `capture`: look into a machine without a pod and without quorum.
+
+use std::fmt::Write as _;
+use std::io::IsTerminal as _;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::MachineArgs;
+use crate::cluster::objects::list;
+use crate::connect::api::{self, escaped};
+use crate::{output, progress};
+
+#[derive(Debug, Args)]
+pub(crate) struct GetArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// What to list.
+    #[arg(value_parser = ["disks", "mounts", "processes", "links", "routes", "sockets", "dmesg"])]
+    table: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CaptureArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// Output file in pcap format, or `-` for standard output.
+    #[arg(long, default_value = "podium.pcap")]
+    out: PathBuf,
+    /// Capture only on this link.
+    #[arg(long, short = 'i')]
+    link: Option<String>,
+    /// Capture only packets from or to this address.
+    #[arg(long)]
+    host: Option<IpAddr>,
+    /// Capture only this TCP or UDP port. By default, all except TCP ports 6443 and 6444, which carry the capture.
+    #[arg(long)]
+    port: Option<u16>,
+    /// Capture duration, at most 3600.
+    #[arg(long, default_value_t = 10)]
+    seconds: u32,
+    /// Stop after this many packets.
+    #[arg(long, short, default_value_t = 100_000)]
+    count: u32,
+}
+
+pub(super) fn get(dir: &Path, GetArgs { machine, table }: &GetArgs) -> anyhow::Result<()> {
+    let response =
+        machine.at.api(dir)?.read(&format!("{}/inspect?what={table}", machine.path()))?;
+    let columns: Vec<&str> = list(&response, "/columns").iter().filter_map(Value::as_str).collect();
+    let rows = list(&response, "/rows")
+        .iter()
+        .map(|row| columns.iter().copied().zip(list(row, "").iter().cloned()));
+    let objects: Value = rows.clone().map(Iterator::collect::<Value>).collect();
+    let mut cells = vec![
+        columns
+            .iter()
+            .map(|column| column.trim_end_matches("Bytes").to_ascii_uppercase())
+            .collect::<Vec<_>>(),
+    ];
+    cells.extend(rows.map(|row| row.map(|(column, value)| format_cell(column, &value)).collect()));
+    output::print_result(&json!({table: objects}), output::align(&cells))
+}
+
+fn format_cell(column: &str, value: &Value) -> String {
+    match (value, value.as_f64().filter(|_| column.ends_with("Bytes"))) {
+        (_, Some(bytes)) if bytes >= f64::from(1 << 30) => {
+            format!("{:.1}Gi", bytes / f64::from(1 << 30))
+        }
+        (_, Some(bytes)) => format!("{:.1}Mi", bytes / f64::from(1 << 20)),
+        (Value::Null, _) => String::new(),
+        (Value::String(text), _) => text.replace(char::is_control, " "),
+        (other, _) => other.to_string(),
+    }
+}
+
+pub(super) fn capture(dir: &Path, arguments: &CaptureArgs) -> anyhow::Result<()> {
+    let CaptureArgs { machine, out, link, host, port, seconds, count } = arguments;
+    let is_piped = out == Path::new("-");
+    anyhow::ensure!(
+        !(is_piped && std::io::stdout().is_terminal()),
+        "--out -: the capture is binary; pipe it to `tcpdump -r -`"
+    );
+    let mut path = format!("{}/capture?seconds={seconds}&count={count}", machine.path());
+    for (name, value) in [
+        ("link", link.clone()),
+        ("host", host.map(|host| host.to_string())),
+        ("port", port.map(|port| port.to_string())),
+    ] {
+        if let Some(value) = value {
+            write!(path, "&{name}={}", escaped(&value))?;
+        }
+    }
+    let packets = match machine.at.api(dir)?.follow(&path)? {
+        Ok(packets) => packets,
+        Err(refusal) => return api::text(&refusal).map(drop),
+    };
+    if is_piped {
+        return packets.copy_to(&mut std::io::stdout());
+    }
+    let name = out.display().to_string();
+    let mut file = std::fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(out)
+        .with_context(|| name.clone())?;
+    progress::during("capturing", || packets.copy_to(&mut file))?;
+    output::print_result(&json!({"file": name}), &name)
+}

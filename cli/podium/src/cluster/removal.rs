@@ -1,0 +1,92 @@
+//! `podium replace` and `podium expel`: take a dead or compromised machine out of the cluster.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use clap::Args;
+use podium_client::conditions::is_ready;
+use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
+use podium_types::object;
+use serde_json::{Value, json};
+
+use super::machine::MachineArgs;
+use super::machine::impact::list_losses;
+use super::objects::NODES;
+use super::token;
+use super::voters::{VoterAction, read_quorum, set_voting};
+use crate::confirm::Confirmation;
+use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct ExpelArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReplaceArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// Destructive: remove the dead machine, and let a new installation with its name and config join.
+    #[arg(long)]
+    reinstall: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+pub(super) fn expel(
+    dir: &Path,
+    ExpelArgs { machine, confirmation }: &ExpelArgs,
+) -> anyhow::Result<()> {
+    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    machine.read(&api)?;
+    let mut losses =
+        vec![format!("{name} is cut off, and the join tokens on its disk are revoked")];
+    losses.extend(list_losses(&api, name));
+    confirmation.warn(&losses)?;
+    set_voting(dir, machine, VoterAction::Expel)
+}
+
+pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()> {
+    let ReplaceArgs { machine, reinstall, confirmation } = arguments;
+    if !reinstall {
+        return set_voting(dir, machine, VoterAction::Replace);
+    }
+    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    let quorum = read_quorum(&api)?;
+    // A voter whose Machine was already deleted is still a member of Raft.
+    let is_missing_voter = quorum.as_ref().is_some_and(|quorum| quorum.missing.contains(name));
+    let old = if is_missing_voter {
+        api.find(&machine.path())?.unwrap_or_default()
+    } else {
+        machine.read(&api)?
+    };
+    let node_path = format!("{NODES}/{name}");
+    let is_running = api.find(&node_path)?.is_some_and(|node| is_ready(&node))
+        || quorum.is_some_and(|quorum| quorum.here.contains(name));
+    ensure!(!is_running, "{name} is running: power it off first");
+    ensure!(
+        old["spec"]["voting"] != "Expelled",
+        "{name} was expelled, so its token must stay revoked: use `podium token create`"
+    );
+    let token = object::label(&old, LABEL).unwrap_or(FOUNDING);
+    let mut losses = vec![format!(
+        "the old {name} can never rejoin, and the join token {token} on its disk admits one machine within a day"
+    )];
+    losses.extend(list_losses(&api, name));
+    confirmation.warn(&losses)?;
+    for path in [node_path, machine.path()] {
+        if api.find(&path)?.is_some() {
+            api.send("DELETE", &path, &Value::Null)?;
+        }
+    }
+    token::renew_once(&api, token).map_err(|error| {
+        error.context(format!("{name} is removed, but it needs a token from `podium token`"))
+    })?;
+    let text = format!(
+        "{name} is removed. Install it on a blank disk with its original config; `podium voters` shows the progress."
+    );
+    output::print_result(&json!({"machine": name, "token": token}), text)
+}

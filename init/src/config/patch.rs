@@ -1,0 +1,275 @@
+//! Machine config patches, and the differences between two configs.
+//!
+//! A patch is a part of a config. Mappings are merged, `null` removes a field, and a list replaces the old one, as in RFC 7386. The lists in
+//! [`MERGE_KEYS`] are merged by key instead, and an item with `$patch: delete` is removed, as in a strategic merge patch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde_json::{Map, Value};
+
+use super::document::Document;
+use super::source_map::{SourceMap, child};
+use super::{ConfigError, Problem, decode, yaml};
+
+const MERGE_KEYS: [(&str, &str); 3] =
+    [("registries", "host"), ("imageSignatures", "images"), ("machine.disks", "name")];
+/// The endings of fields whose values a difference does not show.
+const SECRET_FIELDS: [&str; 5] = [".token", "Token", ".password", ".manifests", "proxy.url"];
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Patch(Value);
+
+impl fmt::Debug for Patch {
+    /// Omits the values, which may be secret.
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_list().entries(self.list_fields()).finish()
+    }
+}
+
+/// One changed field. The values are JSON.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Difference {
+    pub field: String,
+    pub old: Option<String>,
+    pub new: Option<String>,
+}
+
+impl From<Problem> for ConfigError {
+    fn from(problem: Problem) -> Self {
+        Self { problems: vec![problem] }
+    }
+}
+
+/// Parses YAML in which only `true` and `false` are booleans.
+pub fn parse_yaml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Problem> {
+    let options = serde_saphyr::options! { strict_booleans: true };
+    let documents = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|error| yaml::problem(&error, &SourceMap::of(text)))?;
+    let [document] = <[T; 1]>::try_from(documents)
+        .map_err(|_| reject("", "must have exactly one YAML document"))?;
+    Ok(document)
+}
+
+impl Patch {
+    pub fn parse(text: &str) -> Result<Self, Problem> {
+        let fields = parse_yaml(text)?;
+        check_numbers(&fields, text)?;
+        Self::new(fields)
+    }
+
+    pub fn new(fields: Value) -> Result<Self, Problem> {
+        if !fields.is_object() {
+            return Err(reject("", "must be a mapping with fields of a machine config"));
+        }
+        // No field is fractional, and `1.10` would become the text `1.1`.
+        let fraction =
+            flatten(&fields).into_iter().find_map(|(field, value)| value.is_f64().then_some(field));
+        match fraction {
+            Some(field) => Err(reject(&field, "looks like a fraction; quote it if it is text")),
+            None => Ok(Self(fields)),
+        }
+    }
+
+    /// Returns the paths of the values that the patch sets.
+    pub fn list_fields(&self) -> Vec<String> {
+        flatten(&self.0).into_keys().collect()
+    }
+}
+
+/// Rejects a number that is not written in plain decimal form, because a text field would lose its spelling: `007` would become `7`.
+pub fn check_numbers(fields: &Value, text: &str) -> Result<(), Problem> {
+    let words: BTreeSet<&str> = text
+        .split(|character: char| character.is_whitespace() || ",:[]{}".contains(character))
+        .collect();
+    match flatten(fields)
+        .into_iter()
+        .find(|(_, value)| value.is_number() && !words.contains(value.to_string().as_str()))
+    {
+        Some((field, _)) => Err(reject(
+            &field,
+            "looks like a number; quote it if it is text, or write it with plain decimal digits",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the config after the patches, and validates it. Comments are not kept.
+pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
+    let mut fields = parse_config(config)?;
+    for patch in patches {
+        merge(&mut fields, &patch.0, "")?;
+    }
+    let format = || {
+        let text = Document::from_yaml(&format!("{fields:#}"))?
+            .to_yaml()
+            .map_err(|error| reject("", &error.to_string()))?;
+        decode(&text).map(|_| text)
+    };
+    // The lines are those of a text that the user has not seen.
+    format().map_err(|error| ConfigError {
+        problems: error
+            .problems
+            .into_iter()
+            .map(|problem| Problem { line: None, ..problem })
+            .collect(),
+    })
+}
+
+/// Compares two configs field by field.
+pub fn compare(old: &str, new: &str) -> Result<Vec<Difference>, Problem> {
+    let (old, new) = (parse_config(old)?, parse_config(new)?);
+    let (old, new) = (flatten(&old), flatten(&new));
+    let changed: BTreeSet<&String> =
+        old.keys().chain(new.keys()).filter(|field| old.get(*field) != new.get(*field)).collect();
+    let describe = |field: &String| {
+        let is_secret = SECRET_FIELDS.iter().any(|ending| field.ends_with(ending));
+        let show =
+            |value: &&Value| if is_secret { "(hidden)".to_owned() } else { value.to_string() };
+        Difference {
+            field: field.clone(),
+            old: old.get(field).map(show),
+            new: new.get(field).map(show),
+        }
+    };
+    Ok(changed.into_iter().map(describe).collect())
+}
+
+fn parse_config(text: &str) -> Result<Value, Problem> {
+    serde_json::to_value(Document::from_yaml(text)?).map_err(|error| reject("", &error.to_string()))
+}
+
+fn find_merge_key(path: &str) -> Option<&'static str> {
+    MERGE_KEYS.iter().find(|(list, _)| *list == path).map(|(_, key)| *key)
+}
+
+fn merge(target: &mut Value, patch: &Value, path: &str) -> Result<(), Problem> {
+    *target = match (target.take(), patch, find_merge_key(path)) {
+        (old, Value::Object(changes), _) => {
+            let mut fields = if let Value::Object(fields) = old { fields } else { Map::new() };
+            for (name, change) in changes {
+                if change.is_null() {
+                    fields.remove(name);
+                } else {
+                    merge(fields.entry(name).or_insert(Value::Null), change, &child(path, name))?;
+                }
+            }
+            fields.into()
+        }
+        (old, Value::Array(changes), Some(key)) if !changes.is_empty() => {
+            let mut items = if let Value::Array(items) = old { items } else { Vec::new() };
+            for (index, change) in changes.iter().enumerate() {
+                merge_item(&mut items, change, key, &format!("{path}[{index}]"))?;
+            }
+            items.into()
+        }
+        _ => patch.clone(),
+    };
+    Ok(())
+}
+
+fn merge_item(
+    items: &mut Vec<Value>,
+    change: &Value,
+    key: &str,
+    path: &str,
+) -> Result<(), Problem> {
+    let name = change
+        .get(key)
+        .and_then(Value::as_str)
+        .ok_or_else(|| reject(&child(path, key), "is missing"))?;
+    let is_same = |item: &Value| {
+        item.get(key).and_then(Value::as_str).is_some_and(|other| other.eq_ignore_ascii_case(name))
+    };
+    if change.get("$patch").is_some_and(|directive| directive == "delete") {
+        items.retain(|item| !is_same(item));
+    } else if let Some(item) = items.iter_mut().find(|item| is_same(item)) {
+        merge(item, change, path)?;
+    } else {
+        let mut item = Value::Null;
+        merge(&mut item, change, path)?;
+        items.push(item);
+    }
+    Ok(())
+}
+
+/// Returns the scalar values by path.
+fn flatten(fields: &Value) -> BTreeMap<String, &Value> {
+    let mut scalars = BTreeMap::new();
+    let mut pending = vec![(String::new(), fields)];
+    while let Some((path, value)) = pending.pop() {
+        match value {
+            Value::Object(fields) => {
+                pending.extend(fields.iter().map(|(name, value)| (child(&path, name), value)));
+            }
+            Value::Array(items) => pending.extend(items.iter().enumerate().map(|(index, item)| {
+                let name = find_merge_key(&path).and_then(|key| item.get(key)?.as_str());
+                (
+                    name.map_or_else(
+                        || format!("{path}[{index}]"),
+                        |name| format!("{path}[{name}]"),
+                    ),
+                    item,
+                )
+            })),
+            Value::Null => {}
+            _ => drop(scalars.insert(path, value)),
+        }
+    }
+    scalars
+}
+
+fn reject(field: &str, reason: &str) -> Problem {
+    Problem { field: field.to_owned(), line: None, reason: reason.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn merge_text(mut fields: Value, patch: &str) -> Result<Value, Problem> {
+        merge(&mut fields, &Patch::parse(patch)?.0, "")?;
+        Ok(fields)
+    }
+
+    #[test]
+    fn registries_are_merged_by_host_and_other_lists_are_replaced() {
+        let old = json!({"registries": [{"host": "a", "ca": "pem"}, {"host": "b"}], "cluster": {"peers": ["x"], "voters": 3}});
+        let patch = "registries:\n- {host: a, plainHTTP: true}\n- {host: B, $patch: delete}\n- {host: c}\ncluster: {peers: [y], voters: null}\n";
+        let expected = json!({"registries": [{"host": "a", "ca": "pem", "plainHTTP": true}, {"host": "c"}], "cluster": {"peers": ["y"]}});
+        for patch in
+            [patch.to_owned(), patch.replace('\n', "\r\n"), format!("---\n# mirrors\n{patch}")]
+        {
+            assert_eq!(merge_text(old.clone(), &patch).unwrap(), expected);
+            assert_eq!(
+                merge_text(expected.clone(), &patch).unwrap(),
+                expected,
+                "a repeated patch changes nothing"
+            );
+        }
+    }
+
+    #[test]
+    fn invalid_patch_names_the_field() {
+        for (patch, field) in [
+            ("registries: [{ca: pem}]", "registries[0].host"),
+            ("machine: {labels: {rack: 1.10}}", "machine.labels.rack"),
+            ("- a", ""),
+        ] {
+            assert_eq!(merge_text(json!({}), patch).unwrap_err().field, field, "{patch}");
+        }
+    }
+
+    #[test]
+    fn text_that_looks_like_a_number_is_not_altered() {
+        for written in ["007", "0x10", "1_000", "no", "+1"] {
+            let patch = format!("machine: {{labels: {{rack: {written}}}}}");
+            match merge_text(json!({}), &patch) {
+                Ok(fields) => assert_eq!(fields["machine"]["labels"]["rack"], written),
+                Err(problem) => assert_eq!(problem.field, "machine.labels.rack"),
+            }
+        }
+    }
+}

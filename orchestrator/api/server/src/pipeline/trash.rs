@@ -1,0 +1,185 @@
+//! The trash: copies of deleted objects, outside `/registry/` and therefore invisible to the Kubernetes API.
+//!
+//! An *entry* is one deletion that a user requested, with everything that it took along. Its ID is the UID of the deleted object.
+//!
+//! ```text
+//!   /trash/entries/ID                        who deleted it, and when
+//!   /trash/objects/UID/ID/registry/…         an object, as it was stored before its deletion began
+//! ```
+//!
+//! An object is copied by the transaction that begins its deletion ([`capture`]), so power loss cannot separate the two. An entry is removed
+//! header first ([`eviction`]), so one with a header is complete. Restoring is the client's job, and uses ordinary requests.
+
+mod capture;
+mod eviction;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_store::{Record, View};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, namespace, object, trash};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::Pipeline;
+use crate::status::Status;
+use crate::stored::parse;
+use crate::stored_objects::lookup;
+
+const ROOT: &str = "/trash/";
+const ENTRIES: &str = "/trash/entries/";
+const OBJECTS: &str = "/trash/objects/";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct EntryHeader {
+    user: String,
+    /// Unix time in seconds.
+    time: i64,
+}
+
+/// An object in the trash.
+struct Member<'a> {
+    uid: &'a str,
+    entry: &'a str,
+    /// The key that the object had in the store.
+    storage_key: &'a str,
+    record: &'a Arc<Record>,
+}
+
+impl<'a> Member<'a> {
+    fn read(record: &'a Arc<Record>) -> Option<Self> {
+        let (uid, rest) = record.key.strip_prefix(OBJECTS)?.split_once('/')?;
+        let (entry, storage_key) = rest.split_at(rest.find('/')?);
+        Some(Self { uid, entry, storage_key, record })
+    }
+}
+
+struct Entry<'a> {
+    id: &'a str,
+    /// `None` if the entry's removal was interrupted.
+    header: Option<&'a Arc<Record>>,
+    members: Vec<Member<'a>>,
+}
+
+impl Entry<'_> {
+    fn records(&self) -> impl Iterator<Item = &Arc<Record>> {
+        self.header.into_iter().chain(self.members.iter().map(|member| member.record))
+    }
+
+    fn bytes(&self) -> u64 {
+        self.records().map(measure).sum()
+    }
+
+    fn read_header(&self) -> Option<EntryHeader> {
+        serde_json::from_slice(&self.header?.value).ok()
+    }
+}
+
+fn measure(record: &Arc<Record>) -> u64 {
+    (record.key.len() + record.value.len()) as u64
+}
+
+/// Returns the space that the trash takes in the store.
+pub(super) fn measure_all(view: &View) -> u64 {
+    view.range(ROOT).map(measure).sum()
+}
+
+/// Returns the entries, oldest first.
+fn list_entries(view: &View) -> Vec<Entry<'_>> {
+    let mut members = BTreeMap::<&str, Vec<Member<'_>>>::new();
+    for member in view.range(OBJECTS).filter_map(Member::read) {
+        members.entry(member.entry).or_default().push(member);
+    }
+    let complete =
+        |(id, members)| Entry { id, header: view.get(&format!("{ENTRIES}{id}")), members };
+    let mut entries: Vec<Entry<'_>> = members.into_iter().map(complete).collect();
+    entries.sort_by_key(|entry| entry.header.map(|header| header.create_revision));
+    entries
+}
+
+/// Returns the ID of the entry that has the object with this UID.
+fn find_entry(view: &View, uid: &str) -> Option<String> {
+    let prefix = format!("{OBJECTS}{uid}/");
+    let member = view.range(&prefix).find_map(Member::read)?;
+    Some(member.entry.to_owned())
+}
+
+/// Returns the retention, which is zero if the trash is off.
+fn read_retention(view: &View) -> Duration {
+    let system = lookup(view)(&ObjectKey::of_namespace(namespace::SYSTEM)).unwrap_or_default();
+    object::annotation(&system, trash::RETENTION)
+        .and_then(trash::parse_retention)
+        .unwrap_or_default()
+}
+
+impl Pipeline {
+    /// Lists the entries, newest first, with the keys of their objects. The caller authorizes the request.
+    pub async fn list_trash(&self) -> Result<Value, Status> {
+        let view = self.view().await?;
+        let describe = |entry: &Entry<'_>| {
+            let header = entry.read_header();
+            let root = entry.members.iter().find(|member| member.uid == entry.id);
+            json!({
+                "id": entry.id,
+                "deletedBy": header.as_ref().map(|header| &header.user),
+                "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
+                "key": root.map(|member| member.storage_key),
+                "objects": entry.members.iter().map(|member| member.storage_key).collect::<Value>(),
+            })
+        };
+        let entries: Value = list_entries(&view)
+            .iter()
+            .rev()
+            .filter(|entry| entry.header.is_some())
+            .map(describe)
+            .collect();
+        Ok(json!({"retentionSeconds": read_retention(&view).as_secs(), "entries": entries}))
+    }
+
+    /// Returns an entry's `objects` by store key. While the deletion is in progress, `waitsFor` names a remaining object instead.
+    pub async fn read_trash(&self, id: &str) -> Result<Value, Status> {
+        let view = self.view().await?;
+        let entry =
+            list_entries(&view).into_iter().find(|entry| entry.id == id && entry.header.is_some());
+        let entry = entry
+            .ok_or_else(|| Status::path_not_found(format!("the trash has no entry {id:?}")))?;
+        if let Some(remaining) =
+            find_terminating(&view, &entry).or_else(|| find_dependent(&view, &entry))
+        {
+            return Ok(json!({"waitsFor": remaining.to_string()}));
+        }
+        let objects: Value =
+            entry.members.iter().map(|member| (member.storage_key, parse(member.record))).collect();
+        Ok(json!({"objects": objects}))
+    }
+}
+
+fn find_terminating(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
+    entry.members.iter().find_map(|member| {
+        let live = parse(view.get(member.storage_key)?);
+        let key = ObjectKey::parse(member.storage_key)?;
+        let is_reclaimed = key.resource == resources::PERSISTENT_VOLUMES
+            && capture::find_erased_storage(&live).is_some();
+        let is_terminating = is_reclaimed || object::deletion_timestamp(&live).is_some();
+        (object::uid(&live) == member.uid && is_terminating).then_some(key)
+    })
+}
+
+/// Finds an object that the garbage collector has yet to process.
+fn find_dependent(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
+    let deleted = entry.members.iter().filter(|member| view.get(member.storage_key).is_none());
+    let uids: BTreeSet<&str> = deleted.map(|member| member.uid).collect();
+    let finder = memchr::memmem::Finder::new("\"ownerReferences\"");
+    let dependent = view
+        .range("/registry/")
+        .filter(|record| finder.find(&record.value).is_some())
+        .find(|record| {
+            let object = parse(record);
+            object::deletion_timestamp(&object).is_none()
+                && object::owner_references(&object).any(|owner| uids.contains(owner.uid))
+        })?;
+    ObjectKey::parse(&dependent.key)
+}

@@ -1,0 +1,88 @@
+//! MachineConfigPatch (`podium.dev/v1`, cluster-scoped): a change that the leader applies once to the config of each selected machine.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::GroupResource;
+use crate::object::{self, list_at};
+use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::selector::LabelSelector;
+use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, text};
+
+/// The API resource `machineconfigpatches.podium.dev`.
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machineconfigpatches");
+/// The Machine annotation with its [`PatchProgress`] as JSON.
+pub const PROGRESS: &str = "podium.dev/config-patches";
+
+/// What the leader knows about the patches of one machine. Patches are identified by UID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PatchProgress {
+    /// The config digest at the last check.
+    pub digest: String,
+    /// The patches that selected the machine at the last check.
+    pub checked: Vec<String>,
+    pub applied: Vec<String>,
+    /// The fields that have since been changed away from the applied patches.
+    pub drift: Vec<String>,
+    /// Why the remaining patches were not applied.
+    pub failure: Option<String>,
+    pub trial: Option<PatchTrial>,
+}
+
+/// A patched config that has not been confirmed. It is stored because applying it may restart the leader itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PatchTrial {
+    pub digest: String,
+    /// The connectivity checks that already failed with the old config.
+    pub failed_before: Vec<String>,
+}
+
+impl PatchProgress {
+    /// Reads a Machine's annotation.
+    pub fn read(machine: &Value) -> serde_json::Result<Self> {
+        serde_json::from_str(object::annotation(machine, PROGRESS).unwrap_or("{}"))
+    }
+}
+
+/// Whether a patch applies to the machine with this Node.
+#[must_use]
+pub fn selects(patch: &Value, node: &Value) -> bool {
+    let names = list_at(patch, &["spec", "machines"]);
+    let is_named = names.is_empty() || names.iter().any(|name| name == object::name(node));
+    is_named && LabelSelector::parse(text(&patch["spec"], "selector")).is_ok_and(|selector| selector.matches(node))
+}
+
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "MachineConfigPatch", PatchRules) }
+}
+
+struct PatchRules;
+
+impl Rules for PatchRules {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        if text(spec, "patch").is_empty() {
+            report.required(&path.child("patch"), "");
+        }
+        if let Err(error) = LabelSelector::parse(text(spec, "selector")) {
+            report.invalid(&path.child("selector"), text(spec, "selector"), &error.to_string());
+        }
+        if old.is_some_and(|old| old["spec"] != *spec) {
+            report.forbidden(&path, "may not change: create another patch");
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![NAME, string("Machines", "Selected machine names."), string("Selector", "Selected Node labels."), AGE]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let names: Vec<&str> = list_at(object, &["spec", "machines"]).iter().filter_map(Value::as_str).collect();
+        let names = if names.is_empty() { "<any>".to_owned() } else { names.join(",") };
+        vec![name(object), names.into(), table::text(object, &["spec", "selector"], "<any>"), since_creation(object, now)]
+    }
+}

@@ -1,0 +1,101 @@
+//! The trash, which keeps deleted objects and volumes for `podium undelete`: its setting, and the rules for what it keeps.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::kind::resources;
+use crate::kinds::podium::allotment::LOCAL_DRIVER;
+use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use crate::object::{self, list_at, str_at};
+use crate::{GroupResource, ObjectKey, time};
+
+/// GET lists the entries, and DELETE purges all. Below it, `/ID` has the objects of one entry. For administrators only.
+pub const PATH: &str = "/podium/v1/trash";
+/// The annotation of `kube-system` that says how long deleted objects are kept. Without it, the trash is off.
+pub const RETENTION: &str = "podium.dev/trash-retention";
+/// The value of [`RETENTION`] in a new cluster.
+pub const DEFAULT_RETENTION: &str = "24h";
+/// The label of an Allotment or ReplicatedVolume whose claim is in the trash. Its value is that claim's UID.
+pub const VOLUME_LABEL: &str = "podium.dev/trash";
+/// The annotation that accompanies [`VOLUME_LABEL`] with the time of the deletion.
+pub const VOLUME_DELETED_AT: &str = "podium.dev/deleted-at";
+/// The annotation of a restored object. Its value starts with the UID of the original.
+pub const RESTORED_FROM: &str = "podium.dev/restored-from";
+
+/// Credentials, whose deletion revokes them, and records that the cluster maintains.
+const NEVER_RESTORED: [GroupResource; 19] = [
+    resources::MACHINE_CONFIG_PATCHES,
+    resources::ALLOTMENTS,
+    resources::ANNOUNCEMENTS,
+    resources::CERTIFICATE_SIGNING_REQUESTS,
+    resources::CLUSTER_UPGRADES,
+    resources::CSI_NODES,
+    resources::CSI_STORAGE_CAPACITIES,
+    resources::EVENTS,
+    resources::IP_ADDRESSES,
+    resources::JOIN_TOKENS,
+    resources::LEASES,
+    resources::MACHINES,
+    resources::NODES,
+    resources::PEOPLE,
+    resources::POD_CERTIFICATE_REQUESTS,
+    resources::POD_ROSTERS,
+    resources::REPLICATED_VOLUMES,
+    resources::RESOURCE_SLICES,
+    resources::VOLUME_ATTACHMENTS,
+];
+/// Resources whose objects are recreated by their controller, if they have one.
+const RECREATED: [GroupResource; 6] = [
+    resources::CONTROLLER_REVISIONS,
+    resources::ENDPOINT_SLICES,
+    resources::JOBS,
+    resources::PODS,
+    resources::REPLICA_SETS,
+    resources::RESOURCE_CLAIMS,
+];
+
+/// Parses a value of [`RETENTION`]. `off` is zero.
+#[must_use]
+pub fn parse_retention(text: &str) -> Option<Duration> {
+    if text.eq_ignore_ascii_case("off") { Some(Duration::ZERO) } else { time::parse_period(text) }
+}
+
+/// Whether the trash keeps an object, and whether a partial restore or an import creates it.
+#[must_use]
+pub fn is_restorable(resource: &GroupResource, object: &Value) -> bool {
+    let is_recreated = object::controller_of(object).is_some_and(|owner| {
+        RECREATED.contains(resource) || (owner.api_version, owner.kind) == ("v1", "Pod")
+    });
+    let is_generated = (*resource == resources::CONFIG_MAPS
+        && object::name(object) == "kube-root-ca.crt")
+        || (*resource == resources::ENDPOINTS
+            && object::label(object, "endpoints.kubernetes.io/managed-by").is_some());
+    !(NEVER_RESTORED.contains(resource)
+        || is_recreated
+        || is_generated
+        || has_finished(resource, object))
+}
+
+/// A finished Job or pod would run a second time.
+fn has_finished(resource: &GroupResource, object: &Value) -> bool {
+    if *resource == resources::PODS {
+        return matches!(str_at(object, &["status", "phase"]), Some("Succeeded" | "Failed"));
+    }
+    let is_final = |condition: &Value| {
+        matches!(condition["type"].as_str(), Some("Complete" | "Failed"))
+            && condition["status"] == "True"
+    };
+    *resource == resources::JOBS && list_at(object, &["status", "conditions"]).iter().any(is_final)
+}
+
+/// Returns the key of the Allotment or ReplicatedVolume that has a PersistentVolume's data on the machines' disks.
+#[must_use]
+pub fn find_storage(volume: &Value) -> Option<ObjectKey> {
+    let resource = match str_at(volume, &["spec", "csi", "driver"])? {
+        LOCAL_DRIVER => resources::ALLOTMENTS,
+        REPLICATED_DRIVER => resources::REPLICATED_VOLUMES,
+        _ => return None,
+    };
+    Some(ObjectKey::new(resource, "", str_at(volume, &["spec", "csi", "volumeHandle"])?))
+}

@@ -1,0 +1,151 @@
+//! Volumes in the trash. Their space counts as free, and the oldest one on a node is erased when another volume fails for lack of it.
+//!
+//! The API server labels a volume when its claim is deleted, and deletes the volume when the claim leaves the trash.
+
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::trash::{VOLUME_DELETED_AT, VOLUME_LABEL};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
+use serde_json::json;
+
+use super::backing::VolumeFile;
+use super::{BackingVolume, capacity, deleter, handle_of, replicated, volumes_of};
+use crate::cache::{Cache, Change};
+use crate::controller::Controller;
+use crate::object::{Object, Typed};
+use crate::plan::Plan;
+use crate::volumes::storage::{IndexKey, Volume};
+
+/// Erases volumes in the trash to make room. Keyed by Machine.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TrashReclaimer;
+
+impl Controller for TrashReclaimer {
+    fn name(&self) -> &'static str {
+        "trash-reclaimer"
+    }
+
+    fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
+        let files =
+            change.after.iter().filter_map(BackingVolume::of).flat_map(BackingVolume::files);
+        let mut nodes = find_changed_nodes(cache, change);
+        nodes.extend(files.filter(|file| file.has_error).map(|file| file.node));
+        nodes.extend(capacity::capacity_changed(change).then_some(change.key.name.as_str()));
+        nodes.into_iter().map(|node| ObjectKey::new(Machine::RESOURCE, "", node)).collect()
+    }
+
+    fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
+        let node = key.name.as_str();
+        let mut plan = Plan::nothing();
+        if list_on_node(cache, node, "").next().is_none() {
+            return plan;
+        }
+        let singles =
+            cache.all::<Allotment>().map(|(_, allotment)| BackingVolume::Single(allotment));
+        let volumes =
+            singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
+        let mut waiting = volumes.flat_map(|volume| list_waiting_files(cache, volume));
+        let Some(file) = waiting.find(|file| file.node == node) else { return plan };
+        // One at a time: the node reports its free space before it reports the erasure.
+        let oldest = list_on_node(cache, node, file.disk).min_by_key(|(object, volume, _)| {
+            (
+                !object.terminating(),
+                volume
+                    .metadata()
+                    .annotations
+                    .as_ref()
+                    .and_then(|annotations| annotations.get(VOLUME_DELETED_AT)),
+            )
+        });
+        if let Some((object, volume, _)) = oldest.filter(|(object, ..)| !object.terminating()) {
+            let message = format!(
+                "Erasing the data of the deleted claim {}, because {node} needs the space",
+                volume.claim()
+            );
+            plan.push_with_event(
+                object.delete(Propagation::Background),
+                object.notice(self.name(), Severity::Warning, "TrashEvicted", message),
+            );
+        }
+        plan
+    }
+}
+
+/// Returns the UID of the deleted claim for which the trash keeps this storage.
+pub(super) fn find_claim_uid(storage: BackingVolume<'_>) -> Option<&str> {
+    storage.metadata().labels.as_ref()?.get(VOLUME_LABEL).map(String::as_str)
+}
+
+/// Takes storage out of the trash if it has a new claim, or its reclaim policy no longer erases it.
+pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>) -> Option<Step> {
+    let uid = find_claim_uid(storage)?;
+    let is_unchanged = |volume: &Volume| {
+        deleter::may_become_due(volume)
+            && volume.claim_ref.as_ref().and_then(|claim| claim.1.as_deref()) == Some(uid)
+    };
+    let volume = volumes_of(cache, &object.key.name).find(|volume| !is_unchanged(volume))?;
+    let mut patch = json!({"metadata": {"labels": {VOLUME_LABEL: null}, "annotations": {VOLUME_DELETED_AT: null}}});
+    if let Some((claim, _)) = &volume.claim_ref {
+        patch["spec"] = json!({"claim": format!("{}/{}", claim.namespace, claim.name)});
+    }
+    Some(object.patch(None, patch))
+}
+
+/// Returns the nodes on which a change may alter [`measure`].
+pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Vec<&'a str> {
+    let of_volumes = change
+        .sides_of::<Volume>()
+        .filter_map(|volume| Some(BackingVolume::named(cache, handle_of(volume)?)?.1));
+    let storage = change.sides().filter_map(BackingVolume::of).chain(of_volumes);
+    storage
+        .filter(|storage| find_claim_uid(*storage).is_some())
+        .flat_map(BackingVolume::files)
+        .map(|file| file.node)
+        .collect()
+}
+
+/// Returns the bytes that emptying the trash would free on a node's disk, or on all of its disks if `disk` is empty.
+pub(super) fn measure(cache: &Cache, node: &str, disk: &str) -> u64 {
+    list_on_node(cache, node, disk).map(|(.., bytes)| bytes).fold(0, u64::saturating_add)
+}
+
+/// Returns the files of a volume that failed for lack of space, and that fit once the trash has given way.
+pub(super) fn list_waiting_files<'a>(
+    cache: &'a Cache,
+    volume: BackingVolume<'a>,
+) -> impl Iterator<Item = VolumeFile<'a>> {
+    let is_wanted = find_claim_uid(volume).is_none() && !volume.is_to_be_erased();
+    volume.files().into_iter().filter(move |file| is_wanted && file.has_error).filter(move |file| {
+        let source = BackingVolume::named(cache, volume.source()).filter(|_| volume.needs_source());
+        let size = volume.bytes().0.max(source.map_or(0, |(_, source)| source.bytes().1));
+        let needed = size.saturating_sub(file.bytes);
+        let free = cache
+            .named::<Machine>("", file.node)
+            .and_then(|machine| capacity::free_bytes(machine, file.disk).max());
+        free.is_some_and(|free| {
+            free < needed && needed <= free.saturating_add(measure(cache, file.node, file.disk))
+        })
+    })
+}
+
+/// Lists the volumes in the trash that take space on a node, with that space. One that names no disk may be on any.
+fn list_on_node<'a>(
+    cache: &'a Cache,
+    node: &'a str,
+    disk: &'a str,
+) -> impl Iterator<Item = (&'a Object, BackingVolume<'a>, u64)> {
+    let singles =
+        cache.linked::<Allotment>(&IndexKey::TrashOn(node.to_owned())).map(BackingVolume::Single);
+    let volumes =
+        singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
+    volumes.filter_map(move |volume| {
+        find_claim_uid(volume)?;
+        let name = volume.metadata().name.as_deref()?;
+        let file = volume.files().into_iter().find(|file| file.node == node && file.bytes > 0)?;
+        let is_on_disk = disk.is_empty() || file.disk.is_empty() || file.disk == disk;
+        (is_on_disk && volumes_of(cache, name).next().is_none()).then_some((
+            BackingVolume::named(cache, name)?.0,
+            volume,
+            file.bytes,
+        ))
+    })
+}

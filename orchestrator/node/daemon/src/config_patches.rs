@@ -1,0 +1,289 @@
+//! The leader applies MachineConfigPatches to the machines that lack them, one machine at a time, and records later drift.
+//!
+//! ```text
+//!   pending ──► trial recorded ──► config tried ──► confirmed ──► applied
+//!                                       └──► reverted by the machine ──► failed, which stops that patch for all machines
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use podium_api::machines::{MachineCommand, MachineStreams};
+use podium_api::{Pipeline, Status, User, step_executor};
+use podium_init::config::ConfigError;
+use podium_init::config::patch::{self, Patch};
+use podium_store::View;
+use podium_types::kind::resources;
+use podium_types::kinds::podium::machine_config_patch::{
+    PROGRESS, PatchProgress, PatchTrial, selects,
+};
+use podium_types::{GroupResource, ObjectKey, Step, object};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Enough for the node to restart and, if it was the leader, for its successor to continue.
+const TRIAL_SECONDS: u32 = 60;
+/// By then the machine has reverted the config and responds again.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(150);
+
+pub(crate) struct PatchController {
+    pub(crate) pipeline: Pipeline,
+    pub(crate) machines: Arc<dyn MachineStreams>,
+}
+
+/// A machine that needs attention, with the patches that select it.
+struct Work {
+    machine: Value,
+    progress: PatchProgress,
+    patches: Vec<Value>,
+}
+
+impl PatchController {
+    pub(crate) async fn run(self) {
+        let store = self.pipeline.store();
+        loop {
+            let standing = store.standing();
+            tokio::select! {
+                () = self.lead(), if standing.leads => {}
+                _ = store.standing_other_than(standing) => {}
+            }
+        }
+    }
+
+    async fn lead(&self) {
+        loop {
+            sleep(RESYNC_INTERVAL).await;
+            let all_work = find_work(&self.pipeline.store().local()).unwrap_or_else(|error| {
+                tracing::error!(%error, "cannot read the machines and their config patches");
+                Vec::new()
+            });
+            for mut work in all_work {
+                if let Err(error) = self.reconcile(&mut work).await {
+                    tracing::warn!(
+                        machine = object::name(&work.machine),
+                        "cannot reconcile config patches; retrying: {error:#}"
+                    );
+                }
+                if work.progress.trial.is_some() || work.progress.failure.is_some() {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn reconcile(&self, work: &mut Work) -> anyhow::Result<()> {
+        if work.progress.trial.is_none() {
+            self.begin(work).await?;
+        }
+        let Some(trial) = work.progress.trial.clone() else { return Ok(()) };
+        let mut progress = PatchProgress { trial: None, ..work.progress.clone() };
+        match self.confirm(work, &trial).await {
+            TrialOutcome::Confirmed => progress.applied.clone_from(&progress.checked),
+            TrialOutcome::NotStarted => progress.checked.clear(),
+            TrialOutcome::Failed(reason) => progress.failure = Some(reason),
+        }
+        self.save(work, progress).await
+    }
+
+    /// Checks the machine's config, and starts a trial if a pending patch changes it.
+    async fn begin(&self, work: &mut Work) -> anyhow::Result<()> {
+        let active = self.send(work, MachineCommand::ShowConfig).await?;
+        if active["onTrial"] == true {
+            return Ok(());
+        }
+        let digest = active["digest"].as_str().context("the machine sent no digest")?.to_owned();
+        let mut progress =
+            PatchProgress { digest, checked: list_uids(&work.patches), ..PatchProgress::default() };
+        progress.applied = work
+            .progress
+            .applied
+            .iter()
+            .filter(|uid| progress.checked.contains(uid))
+            .cloned()
+            .collect();
+        let text = match plan(
+            active["text"].as_str().context("the machine sent no config")?,
+            &work.patches,
+            &mut progress,
+        ) {
+            Ok(Some(text)) => text,
+            Ok(None) => return self.save(work, progress).await,
+            Err(error) => {
+                // The reasons may quote secrets.
+                let fields: Vec<&str> =
+                    error.problems.iter().map(|problem| problem.field.as_str()).collect();
+                progress.failure =
+                    Some(format!("the patched config is invalid at [{}]", fields.join(", ")));
+                return self.save(work, progress).await;
+            }
+        };
+        let try_config = |dry_run| MachineCommand::TryConfig {
+            text: text.clone(),
+            seconds: TRIAL_SECONDS,
+            dry_run,
+        };
+        let accepted = match self.send(work, try_config(true)).await {
+            Err(status) if status.code == 400 => {
+                return self
+                    .save(work, PatchProgress { failure: Some(status.message), ..progress })
+                    .await;
+            }
+            accepted => accepted?,
+        };
+        if object::list_at(&accepted, &["changes"]).is_empty() {
+            return self
+                .save(work, PatchProgress { applied: progress.checked.clone(), ..progress })
+                .await;
+        }
+        let digest = accepted["digest"].as_str().context("the machine sent no digest")?.to_owned();
+        progress.trial =
+            Some(PatchTrial { digest, failed_before: list_failed_checks(&active).collect() });
+        self.save(work, progress).await?;
+        self.send(work, try_config(false)).await?;
+        Ok(())
+    }
+
+    async fn confirm(&self, work: &Work, trial: &PatchTrial) -> TrialOutcome {
+        let started = Instant::now();
+        let mut obstacle = "the machine did not respond with the patched config".to_owned();
+        while started.elapsed() < TRIAL_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+            let Ok(active) = self.send(work, MachineCommand::ShowConfig).await else { continue };
+            if active["digest"] != trial.digest {
+                match active["undone"].as_str() {
+                    _ if active["onTrial"] == true => continue,
+                    Some(reason) => return TrialOutcome::Failed(format!("{obstacle}; {reason}")),
+                    None => return TrialOutcome::NotStarted,
+                }
+            }
+            let lost = list_failed_checks(&active)
+                .find(|check| check == "cluster" || !trial.failed_before.contains(check));
+            if let Some(check) = lost.filter(|_| active["onTrial"] == true) {
+                obstacle = format!("the machine cannot reach its {check}");
+            } else if self
+                .send(work, MachineCommand::KeepConfig { digest: trial.digest.clone() })
+                .await
+                .is_ok()
+            {
+                return TrialOutcome::Confirmed;
+            }
+        }
+        TrialOutcome::Failed(obstacle)
+    }
+
+    async fn send(&self, work: &Work, command: MachineCommand) -> Result<Value, Status> {
+        let response =
+            timeout(COMMAND_TIMEOUT, self.machines.order(object::name(&work.machine), command))
+                .await;
+        response.map_err(|_| Status::timeout("the machine did not respond"))?
+    }
+
+    async fn save(&self, work: &mut Work, progress: PatchProgress) -> anyhow::Result<()> {
+        let patch = json!({"metadata": {"uid": object::uid(&work.machine), "annotations": {PROGRESS: json!(progress).to_string()}}});
+        let step = Step::Patch {
+            key: object::key_of(resources::MACHINES, &work.machine),
+            subresource: None,
+            patch,
+        };
+        step_executor::make(&self.pipeline, &User::system("config-patches"), step).await?;
+        work.progress = progress;
+        Ok(())
+    }
+}
+
+enum TrialOutcome {
+    Confirmed,
+    /// The previous leader recorded the trial, but did not send the config.
+    NotStarted,
+    Failed(String),
+}
+
+/// Returns the machines whose config or patches changed since their last check. An unfinished trial comes first.
+fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
+    let patches = list_objects(view, &resources::MACHINE_CONFIG_PATCHES)?;
+    let mut all_work = Vec::new();
+    if patches.is_empty() {
+        return Ok(all_work);
+    }
+    let mut failed = Vec::new();
+    for machine in list_objects(view, &resources::MACHINES)? {
+        let node =
+            view.get(&ObjectKey::new(resources::NODES, "", object::name(&machine)).storage_key());
+        // `podium why` reports unreadable progress.
+        let (Some(node), Ok(progress)) = (node, PatchProgress::read(&machine)) else { continue };
+        let node: Value = serde_json::from_slice(&node.value)?;
+        let patches: Vec<Value> =
+            patches.iter().filter(|patch| selects(patch, &node)).cloned().collect();
+        if progress.failure.is_some() {
+            failed.extend(
+                progress.checked.iter().filter(|uid| !progress.applied.contains(uid)).cloned(),
+            );
+        }
+        let is_ready = object::list_at(&node, &["status", "conditions"])
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        // A machine that has just reverted a patch may still report the digest of the trial.
+        let has_new_config = progress.failure.is_none()
+            && !patches.is_empty()
+            && machine["status"]["configDigest"] != progress.digest;
+        if progress.trial.is_some()
+            || (is_ready && (has_new_config || progress.checked != list_uids(&patches)))
+        {
+            all_work.push(Work { machine, progress, patches });
+        }
+    }
+    all_work.retain(|Work { progress, patches, .. }| {
+        let is_stopped = list_uids(patches)
+            .iter()
+            .any(|uid| failed.contains(uid) && !progress.applied.contains(uid));
+        progress.trial.is_some() || progress.failure.is_some() || !is_stopped
+    });
+    all_work.sort_by_key(|work| work.progress.trial.is_none());
+    Ok(all_work)
+}
+
+/// Returns the config that the pending patches lead to. If they change nothing, records them as applied, and records any drift.
+fn plan(
+    config: &str,
+    objects: &[Value],
+    progress: &mut PatchProgress,
+) -> Result<Option<String>, ConfigError> {
+    let patches = objects
+        .iter()
+        .map(|object| Patch::parse(object["spec"]["patch"].as_str().unwrap_or_default()))
+        .collect::<Result<Vec<_>, _>>()?;
+    // Later patches are repeated, because they take precedence.
+    if let Some(first) = progress.checked.iter().position(|uid| !progress.applied.contains(uid)) {
+        let patched = patch::apply(config, &patches[first..])?;
+        if !patch::compare(config, &patched)?.is_empty() {
+            return Ok(Some(patched));
+        }
+    }
+    progress.applied.clone_from(&progress.checked);
+    progress.drift = match patch::apply(config, &patches) {
+        Ok(patched) => patch::compare(config, &patched)?
+            .into_iter()
+            .map(|difference| difference.field)
+            .collect(),
+        Err(error) => error.problems.into_iter().map(|problem| problem.field).collect(),
+    };
+    Ok(None)
+}
+
+fn list_objects(view: &View, resource: &GroupResource) -> serde_json::Result<Vec<Value>> {
+    view.range(&ObjectKey::prefix(resource, None))
+        .map(|record| serde_json::from_slice(&record.value))
+        .collect()
+}
+
+fn list_uids(patches: &[Value]) -> Vec<String> {
+    patches.iter().map(|patch| object::uid(patch).to_owned()).collect()
+}
+
+fn list_failed_checks(config: &Value) -> impl Iterator<Item = String> {
+    config["lacks"].as_object().into_iter().flat_map(|checks| checks.keys().cloned())
+}

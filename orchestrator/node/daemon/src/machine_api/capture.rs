@@ -1,0 +1,67 @@
+//! Streams a packet capture to an administrator.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use podium_api::Status;
+use podium_init::config::PEER_PORT;
+use podium_link::capture::{Capture, Filter, file_header};
+use podium_link::netlink::Netlink;
+use tokio::sync::{Semaphore, mpsc};
+
+/// Each capture has a thread, and gets a copy of every packet.
+static CAPTURES: Semaphore = Semaphore::const_new(4);
+const API_PORT: u16 = 6443;
+const QUEUED_PACKETS: usize = 64;
+
+pub(super) fn build_filter(
+    link: Option<&str>,
+    host: Option<&str>,
+    port: Option<u16>,
+) -> Result<Filter, Status> {
+    let find_index = |name: &str| {
+        let link =
+            Netlink::open().and_then(|mut netlink| netlink.link(name)).map_err(Status::internal)?;
+        link.map(|link| link.index)
+            .ok_or_else(|| Status::bad_request(format!("link: there is no link {name:?}")))
+    };
+    Ok(Filter {
+        link: link.map(find_index).transpose()?,
+        host: host
+            .map(str::parse)
+            .transpose()
+            .map_err(|_| Status::bad_request("host: must be an IP address"))?,
+        port,
+        // These carry the capture itself.
+        ignored_tcp_ports: if port.is_some() { Vec::new() } else { vec![API_PORT, PEER_PORT] },
+    })
+}
+
+pub(super) fn start(
+    filter: Filter,
+    duration: Duration,
+    mut count: u32,
+) -> Result<BoxStream<'static, io::Result<Bytes>>, Status> {
+    let permit = CAPTURES
+        .try_acquire()
+        .map_err(|_| Status::too_many_requests("too many captures are running on this machine"))?;
+    let mut capture = Capture::open(filter).map_err(Status::internal)?;
+    let (sender, mut receiver) = mpsc::channel(QUEUED_PACKETS);
+    let run = move || {
+        let _permit = permit;
+        let started = Instant::now();
+        while count > 0 && started.elapsed() < duration && !sender.is_closed() {
+            if let Some(record) = capture.receive().transpose() {
+                count = if record.is_ok() { count.saturating_sub(1) } else { 0 };
+                // The loop ends if the client has gone.
+                let _ = sender.blocking_send(record);
+            }
+        }
+    };
+    std::thread::Builder::new().name("capture".to_owned()).spawn(run).map_err(Status::internal)?;
+    let records = stream::iter([Ok(file_header())])
+        .chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
+    Ok(records.map(|record| record.map(Bytes::from)).boxed())
+}

@@ -1,0 +1,246 @@
+//! Tests of the commands that configure, restart and inspect several machines.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::ensure;
+use podium_local_cluster::boot::Firmware;
+use podium_local_cluster::cluster::GATEWAY;
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::{ClusterOptions, debian};
+use podium_qemu_tests::postgres::{CLAIM, Database};
+use podium_qemu_tests::scenario::{Rig, blank, native_options, podium, refused};
+use podium_qemu_tests::service_probe::ServiceProbe;
+use serde_json::json;
+
+fn write_file(rig: &Rig, name: &str, text: &str) -> anyhow::Result<String> {
+    let path = rig.cluster.layout().cluster().join(name);
+    fs::write(&path, text)?;
+    Ok(path.display().to_string())
+}
+
+mod native {
+    use super::*;
+
+    #[test]
+    fn machine_is_inspected_without_quorum_by_administrators_only() -> anyhow::Result<()> {
+        let rig = &mut Rig::boot(&native_options("inspection", 3)?)?;
+        rig.wait_for_voters(&[0, 1, 2])?;
+        rig.kubectl.run(&[
+            "create",
+            "rolebinding",
+            "owner",
+            "--clusterrole=cluster-admin",
+            "--user=owner",
+        ])?;
+        for subresource in ["inspect?what=mounts", "capture"] {
+            let path = format!("/apis/podium.dev/v1/machines/n1/{subresource}");
+            refused(rig.kubectl.run(&["get", "--raw", &path, "--as=owner"]), "Forbidden")?;
+        }
+        rig.cluster.machine(2).cut_power()?;
+        rig.wait_for_ready(&[0, 1])?;
+        refused(rig.podium(&["machine", "shutdown", "n2", "--drain"]), "quorum")?;
+        rig.cluster.machine(1).cut_power()?;
+
+        let [address, gateway] =
+            [rig.cluster.address(0), GATEWAY].map(|address| address.to_string());
+        for (table, expected) in [
+            ("disks", "SIZE"),
+            ("mounts", "/var/lib/podium"),
+            ("processes", "node"),
+            ("links", &address),
+            ("routes", &gateway),
+            ("sockets", ":6443"),
+            ("dmesg", "MESSAGE"),
+        ] {
+            let output = rig.podium(&["machine", "get", "n1", table])?;
+            ensure!(output.contains(expected), "{table}: {output}");
+        }
+        let log = rig.podium(&["logs", "n1", "--since", "1h", "--timestamps"])?;
+        let time: jiff::Timestamp = log
+            .lines()
+            .last()
+            .and_then(|line| line.split(' ').next())
+            .unwrap_or_default()
+            .parse()?;
+        assert!(jiff::Timestamp::now().duration_since(time).as_mins().abs() < 30, "{log}");
+
+        let capture = write_file(rig, "n1.pcap", "")?;
+        rig.podium(&[
+            "machine", "capture", "n1", "--port", "6443", "--count", "2", "--out", &capture,
+        ])?;
+        let tree = debian::unpack(
+            &rig.cluster.layout().cache(),
+            "tcpdump",
+            &["tcpdump", "libpcap0.8", "libdbus-1-3"],
+        )?;
+        let mut tcpdump = Command::new(tree.join("usr/bin/tcpdump"));
+        tcpdump.env(
+            "LD_LIBRARY_PATH",
+            std::env::join_paths(
+                ["lib", "usr/lib"].map(|base| tree.join(base).join("x86_64-linux-gnu")),
+            )?,
+        );
+        tcpdump.args(["-Z", "root", "-nr", &capture]);
+        let packets = String::from_utf8(debian::run(tcpdump)?)?;
+        assert_eq!(packets.matches(&format!("{address}.6443")).count(), 2, "{packets}");
+        Ok(())
+    }
+
+    mod extended {
+        use super::*;
+
+        fn patch_all(rig: &Rig, patch: &str) -> anyhow::Result<String> {
+            rig.podium(&[
+                "machine",
+                "patch",
+                "--all",
+                "--yes",
+                "-f",
+                &write_file(rig, "patch.yaml", patch)?,
+            ])
+        }
+
+        fn has_setting(rig: &Rig, machine: u16, text: &str) -> anyhow::Result<bool> {
+            Ok(rig.podium(&["machine", "config", &machine_name(machine)])?.contains(text))
+        }
+
+        #[test]
+        fn patch_reaches_absent_and_new_machines_and_a_bad_one_stops() -> anyhow::Result<()> {
+            let probe = ServiceProbe::listen()?;
+            let rig = &mut Rig::prepare(&ClusterOptions {
+                outside: vec![probe.port()],
+                ..native_options("machine-patch", 6)?
+            })?;
+            (0..5).try_for_each(|machine| rig.cluster.machine(machine).power_on())?;
+            rig.wait_ready()?;
+            rig.cluster.machine(4).cut_power()?;
+            rig.wait_for_ready(&[0, 1, 2, 3])?;
+            probe.deploy(rig, Duration::from_millis(50))?;
+
+            let mut registry = json!(rig.cluster.registry().unwrap().mirrors()[0]);
+            registry["host"] = json!("images.example");
+            patch_all(rig, &json!({"registries": [registry]}).to_string())?;
+            for machine in 0..6 {
+                if machine >= 4 {
+                    rig.cluster.machine(machine).power_on()?;
+                }
+                rig.until("the mirror", |rig| {
+                    Ok(has_setting(rig, machine, "images.example")?.then_some(()))
+                })?;
+            }
+            rig.wait_for_ready(&[0, 1, 2, 3, 4, 5])?;
+
+            println!(
+                "{}",
+                refused(
+                    patch_all(rig, "machine: {network: {nameservers: [10.77.0.250]}}"),
+                    "revert"
+                )?
+            );
+            for machine in 0..6 {
+                assert!(!rig.until("the config", |rig| {
+                    has_setting(rig, machine, "10.77.0.250").map(Some)
+                })?);
+            }
+            assert_eq!(rig.list("/apis/podium.dev/v1/machineconfigpatches")?.len(), 1);
+            println!("{} Service requests succeeded", probe.succeeded());
+            assert_eq!(probe.failed(), 0);
+            Ok(())
+        }
+    }
+}
+
+#[test]
+fn reboot_of_all_machines_fails_no_request() -> anyhow::Result<()> {
+    let probe = ServiceProbe::listen()?;
+    let rig = &mut Rig::boot(&ClusterOptions {
+        machines: 3,
+        outside: vec![probe.port()],
+        ..blank("reboot-all")?
+    })?;
+    probe.deploy(rig, Duration::from_millis(500))?;
+    let read_boot_ids = |rig: &Rig| rig.field("default", "machines", ".items[*].status.bootID");
+    let before = read_boot_ids(rig)?;
+    rig.podium(&["machine", "reboot", "--all", "--yes"])?;
+    assert!(read_boot_ids(rig)?.split(' ').all(|id| !before.contains(id)));
+    rig.wait_for_open_nodes()?;
+    println!("{} Service requests succeeded", probe.succeeded());
+    assert_eq!(probe.failed(), 0);
+    Ok(())
+}
+
+#[test]
+fn cluster_returns_from_a_shutdown_with_its_replicas_in_sync() -> anyhow::Result<()> {
+    let rig = &mut Rig::boot(&Database::machines("shutdown-all")?)?;
+    let database = Database::start(rig)?;
+    let before = rig.wait_for_copies(CLAIM)?;
+    rig.podium(&["machine", "shutdown", "--all", "--yes"])?;
+    rig.until("all machines to be off", |rig| Ok(rig.cluster.on().is_empty().then_some(())))?;
+    rig.cluster.power_on()?;
+    let powered_on = std::time::Instant::now();
+    let resync = rig.until("the database", |rig| {
+        let volume = rig.wait_for_volume(CLAIM, "its status", |_| true)?;
+        let is_resyncing = volume.in_sync != before.in_sync;
+        Ok((is_resyncing || database.acknowledged_since(powered_on) > 0)
+            .then(|| is_resyncing.then_some(volume)))
+    })?;
+    assert!(resync.is_none(), "{resync:?}");
+    database.settle(rig)?;
+
+    rig.kubectl.run(&["annotate", "replicatedvolumes", "--all", "podium.dev/compare-every=1m"])?;
+    let status = rig.until("a comparison", |rig| {
+        Ok(Some(rig.list("/apis/podium.dev/v1/replicatedvolumes")?[0]["status"].take())
+            .filter(|status| status["comparedAt"].is_string()))
+    })?;
+    assert_eq!(status["differingBytes"].as_u64().unwrap_or_default(), 0);
+    Ok(())
+}
+
+#[test]
+fn disks_generated_from_one_file_form_a_cluster() -> anyhow::Result<()> {
+    let mut options =
+        ClusterOptions { machines: 3, firmware: Firmware::Uefi, ..blank("generated")? };
+    options.board.offers_config = false;
+    let rig = &mut Rig::prepare(&options)?;
+    let machines = [0, 1, 2].map(|machine| json!({"name": machine_name(machine), "address": format!("{}/24", rig.cluster.address(machine))}));
+    let credentials = rig.cluster.layout().cluster();
+    let name =
+        podium_init::config::decode(&fs::read_to_string(rig.cluster.layout().machine_config())?)?
+            .cluster
+            .name;
+    let config = json!({
+        "apiVersion": podium_init::config::API_VERSION, "kind": "ClusterConfig", "name": name,
+        "common": {"machine": {"network": {"gateway": GATEWAY}}}, "machines": machines,
+    });
+    let file = write_file(rig, "cluster.yaml", &config.to_string())?;
+    let [out, credentials, image] = [&credentials.join("media"), &credentials, &options.image]
+        .map(|path| path.display().to_string());
+    podium(&[
+        "cluster",
+        "generate",
+        "-f",
+        &file,
+        "--out",
+        &out,
+        "--credentials",
+        &credentials,
+        "--image",
+        &image,
+        "--disk",
+        "raw",
+    ])?;
+    for machine in 0..3 {
+        let disk = format!("{out}/{}.raw", machine_name(machine));
+        assert_eq!(fs::metadata(&disk)?.permissions().mode() & 0o777, 0o600);
+        fs::rename(disk, rig.cluster.machine(machine).disk())?;
+    }
+    rig.cluster.power_on()?;
+    rig.wait_ready()?;
+    rig.wait_for_voters(&[0, 1, 2])?;
+    let disks = rig.podium(&["machine", "get", "n2", "disks"])?;
+    ensure!(disks.contains("vda"), "{disks}");
+    Ok(())
+}
