@@ -15,6 +15,7 @@ mod backup;
 pub(crate) mod bootstrap;
 mod dashboard;
 pub(crate) mod generate;
+mod import;
 mod kubeconfig;
 pub(crate) mod load_image;
 mod logs;
@@ -101,6 +102,8 @@ pub(crate) enum Command {
     Restore(backup::restore::Options),
     /// List deleted objects, or bring them back with their volumes.
     Undelete(trash::UndeleteArgs),
+    /// Check what of another Kubernetes cluster runs here, and copy its namespaces and volumes.
+    Import(import::ImportArgs),
     /// Set how long deleted objects are kept, or purge them.
     #[command(subcommand)]
     Trash(trash::Command),
@@ -143,6 +146,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Backup(command) => backup::run(dir, &command),
         Command::Restore(options) => backup::restore::run(dir, &options),
         Command::Undelete(arguments) => trash::undelete(dir, &arguments),
+        Command::Import(arguments) => import::run(dir, &arguments),
         Command::Trash(command) => trash::run(dir, &command),
         Command::Version(options) => version::run(dir, &options),
         Command::Recover(options) => recover::run(dir, &options),

@@ -149,9 +149,9 @@ pub(crate) struct IsoArgs {
 pub(crate) struct DiskArgs {
     #[command(flatten)]
     export: ExportArgs,
-    /// Disk image format. By default, the one that the file's extension names, or else qcow2.
-    #[arg(long, value_enum)]
-    format: Option<Format>,
+    /// Disk image format.
+    #[arg(long, value_enum, default_value_t = Format::Qcow2)]
+    format: Format,
     /// Disk size, such as 20G. A plain number means GiB.
     #[arg(long, default_value_t = 8, value_parser = parse_gibibytes)]
     size: u64,
@@ -286,7 +286,15 @@ impl Format {
 
 impl DiskArgs {
     fn write(&self, raw: &Path, config: Option<&str>, out: &Path) -> anyhow::Result<()> {
-        let format = self.format.unwrap_or_else(|| Format::infer(out));
+        let format = self.format;
+        if let (Format::Qcow2, named) = (format, Format::infer(out))
+            && !matches!(named, Format::Qcow2)
+        {
+            anyhow::bail!(
+                "--format: a qcow2 image would be written to a .{} file; pass the format that you want",
+                named.extension()
+            );
+        }
         let write = |raw: &Path| export::disk(raw, (format.into(), self.size), config, out);
         if self.sector_size == SectorSize::default() {
             return write(raw);

@@ -98,6 +98,7 @@ enum Command {
 }
 
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "there is one value per process")]
 enum Cluster {
     /// Generate a join token, an admin key and machine configs for a new cluster.
     New(new::Options),

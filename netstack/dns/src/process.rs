@@ -12,7 +12,9 @@ use podium_sandbox::{DNS_USER, Privileges, Sandbox, frame, service};
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::{DnsResolver, Outcome, Server, Service, Source, Upstream, Upstreams, Zone};
+use crate::{
+    CustomNames, DnsResolver, Outcome, Server, Service, Source, Upstream, Upstreams, Zone,
+};
 
 /// The first argument of the process.
 pub const ROLE: &str = "dns";
@@ -33,6 +35,7 @@ pub enum Update {
     Upstreams(Upstreams),
     /// The earlier updates of this connection form a complete zone.
     Synced,
+    Custom(CustomNames),
 }
 
 /// The statistics since the process started.
@@ -120,6 +123,7 @@ impl Session {
         match update {
             Update::Replace(service) => zone.replace(service),
             Update::Remove { namespace, name } => zone.remove(&namespace, &name),
+            Update::Custom(names) => zone.set_custom(names),
             Update::Ranges(ranges) => zone.set_ranges(ranges),
             Update::Upstreams(upstreams) => match &mut self.staged {
                 Some((_, staged)) => *staged = upstreams,

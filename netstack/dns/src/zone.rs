@@ -14,6 +14,7 @@
 //! Records are not stored: each query is parsed and costs one Service lookup. The parent domains of an existing name never get NXDOMAIN
 //! (RFC 8020). Names are lower case, without the trailing dot.
 
+mod custom;
 mod reverse;
 mod service;
 
@@ -22,6 +23,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use self::custom::CustomNames;
 use self::service::Entry;
 pub use self::service::{Backend, Port, Service, ServiceKind};
 
@@ -91,6 +93,7 @@ pub struct Zone {
     pointers: BTreeSet<(IpAddr, Box<str>)>,
     /// The cluster's CIDRs as network and prefix length.
     ranges: Vec<(IpAddr, u8)>,
+    custom: CustomNames,
     own: Vec<IpAddr>,
     is_synced: bool,
 }
@@ -106,6 +109,7 @@ impl Zone {
             pointers: BTreeSet::new(),
             ranges: Vec::new(),
             own: sorted(own.to_vec()),
+            custom: CustomNames::default(),
             is_synced: false,
         }
     }
@@ -127,6 +131,10 @@ impl Zone {
     /// Sets the cluster's CIDRs. Reverse lookups within them are never forwarded.
     pub fn set_ranges(&mut self, ranges: Vec<(IpAddr, u8)>) {
         self.ranges = ranges;
+    }
+
+    pub fn set_custom(&mut self, custom: CustomNames) {
+        self.custom = custom;
     }
 
     /// Adds a Service, or replaces the Service with the same namespace and name.
@@ -171,6 +179,9 @@ impl Zone {
         };
         match answer {
             Answer::NoSuchName if !self.is_synced => Answer::NotKnownYet,
+            Answer::NoSuchName | Answer::Elsewhere => {
+                self.custom.lookup(name, kind).unwrap_or(answer)
+            }
             answer => answer,
         }
     }

@@ -22,7 +22,7 @@ const CLIENT_CLOSED: u16 = 499;
 pub(crate) struct AccessLogEntry {
     began: Instant,
     took: Duration,
-    client: IpAddr,
+    pub(crate) client: IpAddr,
     request_line: String,
     pub(crate) status: u16,
     pub(crate) bytes: u64,

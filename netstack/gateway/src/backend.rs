@@ -34,6 +34,15 @@ const IDLE_MAX: usize = 256;
 /// The lifetime of an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What a connection carries.
+#[derive(Debug, Clone, Copy)]
+enum Traffic {
+    /// Requests that fit in the endpoint's receive buffer, or that HTTP/2 paces.
+    Bounded,
+    /// Uploads and tunnels. [`UNACKNOWLEDGED_LIMIT`] would also close these when the endpoint is only slow to read.
+    Unbounded,
+}
+
 /// A failure to get a response from a backend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Failure {
@@ -71,6 +80,10 @@ impl Pool {
         lock(&self.endpoints).binary_search_by_key(&address, |it| it.address).is_ok()
     }
 
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        lock(&self.endpoints).iter().map(|endpoint| endpoint.address).collect()
+    }
+
     /// Selects an endpoint without connecting to it.
     pub(crate) fn next_address(&self) -> Option<SocketAddr> {
         self.next().ok().map(|endpoint| endpoint.address)
@@ -94,8 +107,17 @@ impl Pool {
     /// Closes expired idle connections.
     pub(crate) fn sweep(&self) {
         for endpoint in lock(&self.endpoints).iter() {
-            lock(&endpoint.idle).retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+            for idle in &endpoint.idle {
+                lock(idle).retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+            }
         }
+    }
+
+    fn find_reachable(&self, address: SocketAddr) -> Option<Arc<Endpoint>> {
+        lock(&self.endpoints)
+            .iter()
+            .find(|endpoint| endpoint.address == address && !endpoint.is_shunned())
+            .cloned()
     }
 
     fn next(&self) -> Result<Arc<Endpoint>, Failure> {
@@ -111,7 +133,7 @@ impl Pool {
     pub(crate) async fn connect(&self) -> Result<(TcpStream, SocketAddr), Failure> {
         for _ in 0..ATTEMPTS {
             let endpoint = self.next()?;
-            if let Ok(stream) = endpoint.connect().await {
+            if let Ok(stream) = endpoint.connect(Traffic::Unbounded).await {
                 return Ok((stream, endpoint.address));
             }
         }
@@ -122,6 +144,7 @@ impl Pool {
     pub(crate) async fn send(
         &self,
         mut request: Request<Body>,
+        preferred: Option<SocketAddr>,
     ) -> Result<BackendResponse, Failure> {
         if self.tls.is_some() && request.uri().scheme().is_some() {
             let mut parts = request.uri().clone().into_parts();
@@ -129,7 +152,9 @@ impl Pool {
             *request.uri_mut() = Uri::from_parts(parts).map_err(|_| Failure::Broken)?;
         }
         for _ in 0..ATTEMPTS {
-            let endpoint = self.next()?;
+            let endpoint = preferred
+                .and_then(|address| self.find_reachable(address))
+                .map_or_else(|| self.next(), Ok)?;
             let sent = match request.version() {
                 http::Version::HTTP_2 => Box::pin(endpoint.send_http2(request)).await,
                 _ => endpoint.send_http1(request).await,
@@ -153,6 +178,8 @@ pub(crate) fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     Some(copy)
 }
 
+type IdleConnections = Mutex<Vec<(http1::SendRequest<Body>, Instant)>>;
+
 /// The failed request, if it may be retried on another endpoint.
 type RetryableRequest = Option<Box<Request<Body>>>;
 
@@ -173,8 +200,8 @@ struct Endpoint {
     tls: Option<Arc<Connector>>,
     /// The time of the last connection failure.
     failed: Mutex<Option<Instant>>,
-    /// Idle HTTP/1.1 connections, most recently used last.
-    idle: Mutex<Vec<(http1::SendRequest<Body>, Instant)>>,
+    /// Idle HTTP/1.1 connections by [`Traffic`], most recently used last.
+    idle: [IdleConnections; 2],
     /// The connection shared by all HTTP/2 requests; locked while connecting.
     shared: tokio::sync::Mutex<Option<http2::SendRequest<Body>>>,
 }
@@ -189,38 +216,41 @@ impl Endpoint {
         lock(&self.failed).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
     }
 
-    async fn connect(&self) -> io::Result<TcpStream> {
+    async fn connect(&self, traffic: Traffic) -> io::Result<TcpStream> {
         let connected =
             tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await;
         let connected = connected.unwrap_or_else(|late| Err(late.into()));
         *lock(&self.failed) = connected.is_err().then(Instant::now);
         let stream = connected?;
         stream.set_nodelay(true)?;
-        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_LIMIT))?;
+        if matches!(traffic, Traffic::Bounded) {
+            socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_LIMIT))?;
+        }
         Ok(stream)
     }
 
-    async fn socket(&self, protocol: &[u8]) -> Option<Socket> {
-        let stream = self.connect().await.ok()?;
+    async fn socket(&self, protocol: &[u8], traffic: Traffic) -> Option<Socket> {
+        let stream = self.connect(traffic).await.ok()?;
         let Some(tls) = &self.tls else { return Some(TokioIo::new(Box::new(stream))) };
         let stream = Box::pin(tls.connect(stream, protocol)).await;
         *lock(&self.failed) = stream.is_err().then(Instant::now);
         Some(TokioIo::new(Box::new(stream.ok()?)))
     }
 
-    async fn used_http1(&self) -> Option<http1::SendRequest<Body>> {
+    async fn used_http1(&self, traffic: Traffic) -> Option<http1::SendRequest<Body>> {
         loop {
-            let (mut sender, _) = lock(&self.idle).pop()?;
+            let (mut sender, _) = lock(&self.idle[traffic as usize]).pop()?;
             if sender.ready().await.is_ok() {
                 return Some(sender);
             }
         }
     }
 
-    async fn new_http1(&self) -> Option<http1::SendRequest<Body>> {
+    async fn new_http1(&self, traffic: Traffic) -> Option<http1::SendRequest<Body>> {
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_BYTES);
-        let (sender, connection) = builder.handshake(self.socket(b"http/1.1").await?).await.ok()?;
+        let (sender, connection) =
+            builder.handshake(self.socket(b"http/1.1", traffic).await?).await.ok()?;
         podium_tasks::spawn(connection.with_upgrades());
         Some(sender)
     }
@@ -229,11 +259,21 @@ impl Endpoint {
         self: Arc<Self>,
         request: Request<Body>,
     ) -> Result<BackendResponse, RetryableRequest> {
-        let used = self.used_http1().await;
+        let is_small = request
+            .body()
+            .size_hint()
+            .upper()
+            .is_some_and(|bytes| bytes <= BUFFER_BYTES as u64 / 2);
+        let traffic = if is_small && !request.headers().contains_key(http::header::UPGRADE) {
+            Traffic::Bounded
+        } else {
+            Traffic::Unbounded
+        };
+        let used = self.used_http1(traffic).await;
         let spare = retry_copy(&request, used.is_some());
         let sender = match used {
             Some(sender) => Some(sender),
-            None => Box::pin(self.new_http1()).await,
+            None => Box::pin(self.new_http1(traffic)).await,
         };
         let Some(mut sender) = sender else { return Err(Some(Box::new(request))) };
         let is_sent = request.body().is_end_stream();
@@ -242,7 +282,7 @@ impl Endpoint {
         Ok(BackendResponse {
             response,
             from,
-            lease: Some(PooledConnection { endpoint: self, sender, is_sent }),
+            lease: Some(PooledConnection { endpoint: self, sender, is_sent, traffic }),
         })
     }
 
@@ -261,7 +301,8 @@ impl Endpoint {
         builder.initial_stream_window_size(WINDOW_BYTES).max_send_buf_size(BUFFER_BYTES);
         // Many clients share this connection, so a stalled one must not exhaust its flow control window.
         builder.initial_connection_window_size(1 << 30).max_header_list_size(HEAD_BYTES_MAX);
-        let (sender, connection) = builder.handshake(self.socket(b"h2").await?).await.ok()?;
+        let (sender, connection) =
+            builder.handshake(self.socket(b"h2", Traffic::Bounded).await?).await.ok()?;
         podium_tasks::spawn(connection);
         Some((shared.insert(sender).clone(), false))
     }
@@ -285,6 +326,7 @@ pub(crate) struct PooledConnection {
     sender: http1::SendRequest<Body>,
     /// True if the request is known to have been fully sent before the response.
     is_sent: bool,
+    traffic: Traffic,
 }
 
 impl PooledConnection {
@@ -304,7 +346,7 @@ impl PooledConnection {
     }
 
     fn put_back(self) {
-        let mut idle = lock(&self.endpoint.idle);
+        let mut idle = lock(&self.endpoint.idle[self.traffic as usize]);
         if idle.len() < IDLE_MAX {
             idle.push((self.sender, Instant::now()));
         }

@@ -1,4 +1,4 @@
-//! TLS connections from the gateway to backends (BackendTLSPolicy).
+//! TLS connections from the gateway to backends.
 
 use std::io;
 use std::sync::{Arc, LazyLock};
@@ -29,10 +29,20 @@ pub(crate) struct Connector {
 impl Connector {
     pub(crate) fn new(spec: BackendTls) -> Self {
         let trust = match &spec.ca_bundle {
+            _ if spec.skips_verification => TrustStore::skip_verify(),
             Some(bundle) => TrustStore::default().and(bundle),
             None => SYSTEM_CAS.clone(),
         };
-        let config = trust.with_subject_alt_names(spec.subject_alt_names.clone()).client_config();
+        let builder = trust.with_subject_alt_names(spec.subject_alt_names.clone()).builder();
+        let config = match spec
+            .client_certificate
+            .as_ref()
+            .and_then(|certificate| crate::tls::certified(certificate).ok())
+        {
+            Some(key) => builder
+                .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(key))),
+            None => builder.with_no_client_auth(),
+        };
         Self { spec, config: Arc::new(config) }
     }
 

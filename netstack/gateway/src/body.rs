@@ -2,11 +2,12 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::backend::PooledConnection;
 use crate::connection::InFlightRequest;
@@ -20,6 +21,16 @@ pub(crate) enum Body {
     Buffered(Bytes),
     /// A streaming body.
     Streaming(Incoming),
+    /// A streaming request body whose size and progress are tracked.
+    Tracked(Box<Incoming>, Arc<Mutex<Upload>>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Upload {
+    /// `None` once the body has exceeded its limit.
+    pub(crate) bytes_left: Option<u64>,
+    /// When the backend last took data. `None` while the gateway waits for the client.
+    pub(crate) progressed_at: Option<Instant>,
 }
 
 impl Body {
@@ -33,7 +44,7 @@ impl Body {
     pub(crate) fn copy(&self) -> Option<Self> {
         match self {
             Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
-            Self::Streaming(_) => None,
+            Self::Streaming(_) | Self::Tracked(..) => None,
         }
     }
 
@@ -64,6 +75,21 @@ impl hyper::body::Body for Body {
             Self::Streaming(incoming) => {
                 Pin::new(incoming).poll_frame(context).map_err(Error::from)
             }
+            Self::Tracked(incoming, upload) => {
+                let poll = Pin::new(incoming).poll_frame(context).map_err(Error::from);
+                let mut upload = crate::lock(upload);
+                upload.progressed_at = poll.is_ready().then(Instant::now);
+                if let Poll::Ready(Some(Ok(frame))) = &poll {
+                    let bytes = frame.data_ref().map_or(0, Bytes::len);
+                    upload.bytes_left =
+                        upload.bytes_left.and_then(|left| left.checked_sub(bytes as u64));
+                }
+                if upload.bytes_left.is_some() {
+                    poll
+                } else {
+                    Poll::Ready(Some(Err("the request body is too large".into())))
+                }
+            }
         }
     }
 
@@ -71,6 +97,7 @@ impl hyper::body::Body for Body {
         match self {
             Self::Buffered(bytes) => bytes.is_empty(),
             Self::Streaming(incoming) => incoming.is_end_stream(),
+            Self::Tracked(incoming, _) => incoming.is_end_stream(),
         }
     }
 
@@ -78,6 +105,7 @@ impl hyper::body::Body for Body {
         match self {
             Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Self::Streaming(incoming) => incoming.size_hint(),
+            Self::Tracked(incoming, _) => incoming.size_hint(),
         }
     }
 }

@@ -17,11 +17,13 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::StartHandshake;
 
 use crate::access_log::AccessLogEntry;
+use crate::client_certificate::PeerCertificate;
 use crate::idle_timeout::{Activity, Closer, MonitoredSocket};
 use crate::proxy::Shared;
+use crate::rate_limit::Permit;
 use crate::routing::Action;
 use crate::table::TlsMode;
-use crate::{lock, request, tls};
+use crate::{lock, policy, proxy_protocol, request, tls};
 
 /// The body buffer size, which also limits HTTP/1.1 headers.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
@@ -51,8 +53,10 @@ pub(crate) struct Client {
     pub(crate) forwarded_values: [HeaderValue; 2],
     /// The SNI name, which may be empty; `None` without TLS.
     pub(crate) server_name: Option<String>,
-    activity: Arc<Activity>,
-    /// The client and backend sides of an accepted WebSocket upgrade.
+    pub(crate) certificate: Option<Box<PeerCertificate>>,
+    pub(crate) is_trusted_proxy: bool,
+    pub(crate) activity: Arc<Activity>,
+    /// The client and backend sides of an accepted upgrade.
     pub(crate) upgrade: Mutex<Option<[OnUpgrade; 2]>>,
 }
 
@@ -62,13 +66,14 @@ pub(crate) struct InFlightRequest {
     line: Option<AccessLogEntry>,
     /// The request's slot in the HTTP/2 stream limit.
     slot: Option<ConnectionSlot<Closer>>,
+    pub(crate) permit: Option<Permit>,
 }
 
 impl InFlightRequest {
     pub(crate) fn begin(client: &Arc<Client>, asked: [&str; 3]) -> Self {
         client.activity.begin();
         let line = Some(AccessLogEntry::begin(client.address, asked));
-        Self { client: Arc::clone(client), line, slot: None }
+        Self { client: Arc::clone(client), line, slot: None, permit: None }
     }
 
     /// Counts the request as an HTTP/2 stream. At the limit an old stream is evicted; rejecting new ones would let a few stalled clients
@@ -110,6 +115,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
         public_port,
         forwarded_values: [address_header, public_port.into()],
         server_name: None,
+        certificate: None,
+        is_trusted_proxy: false,
         activity: Arc::clone(&activity),
         upgrade: Mutex::default(),
     };
@@ -120,7 +127,15 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
     }
 }
 
-async fn open(mut client: Client, stream: MonitoredSocket) -> io::Result<()> {
+async fn open(mut client: Client, mut stream: MonitoredSocket) -> io::Result<()> {
+    let has_header =
+        policy::contains(&client.shared.routing().proxy_protocol_sources, client.address);
+    if has_header && let Some(address) = Box::pin(proxy_protocol::read(&mut stream)).await? {
+        client.address = address;
+        client.forwarded_values[0] = address.to_string().try_into().map_err(io::Error::other)?;
+    }
+    client.is_trusted_proxy =
+        policy::contains(&client.shared.routing().trusted_proxies, client.address);
     let tcp_action = client.shared.routing().tcp_ports.get(&client.port).cloned();
     if let Some(action) = tcp_action {
         let port = format!(":{}", client.port);
@@ -147,7 +162,7 @@ fn way(client: &Client, name: &str) -> Option<TlsHandling> {
     let routing = client.shared.routing();
     let site = routing.virtual_host(client.port, name)?;
     match &site.tls_mode {
-        TlsMode::Terminate(shown) => routing.tls_config(shown).map(TlsHandling::Terminated),
+        TlsMode::Terminate(shown) => routing.tls_config(site, shown).map(TlsHandling::Terminated),
         TlsMode::Pass => routing.first(site).map(TlsHandling::Passthrough),
         TlsMode::Plain => None,
     }
@@ -166,6 +181,8 @@ async fn open_secure(
         Some(TlsHandling::Terminated(config)) => {
             client.server_name = Some(name);
             let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
+            client.certificate =
+                stream.get_ref().1.peer_certificates().and_then(PeerCertificate::parse);
             return Ok(Some(Box::new(stream)));
         }
         Some(TlsHandling::Passthrough(action)) => {
@@ -185,13 +202,21 @@ async fn pass(
     (read, mut stream): (&[u8], MonitoredSocket),
 ) -> io::Result<()> {
     let mut line = AccessLogEntry::begin(client.address, request_line);
-    let connected = match action.next_pool() {
+    let is_admitted =
+        action.policy.as_ref().is_none_or(|policy| policy.admits_tunnel(client.address));
+    let connected = match action.next_pool().filter(|_| is_admitted) {
         Some(pool) => pool.connect().await.ok(),
         None => None,
     };
     (line.route, line.endpoint) =
         (Some(Arc::clone(&action.route)), connected.as_ref().map(|it| it.1));
-    line.status = if connected.is_some() { 200 } else { 502 };
+    line.status = if connected.is_some() {
+        200
+    } else if is_admitted {
+        502
+    } else {
+        403
+    };
     client.shared.access_log.note(line);
     let Some((mut endpoint, _)) = connected else { return Ok(()) };
     client.activity.tunnel();

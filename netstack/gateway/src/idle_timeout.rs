@@ -4,7 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ pub(crate) struct Activity {
     has_worked: AtomicBool,
     had_traffic: AtomicBool,
     is_tunnel: AtomicBool,
+    /// The longest backend timeout among the routes that the connection has used.
+    backend_seconds: AtomicU32,
     displaced: Notify,
 }
 
@@ -55,6 +57,10 @@ impl Activity {
     pub(crate) fn end(&self) {
         self.has_worked.store(true, Relaxed);
         self.in_flight.fetch_sub(1, Relaxed);
+    }
+
+    pub(crate) fn allow_silence(&self, time: Duration) {
+        self.backend_seconds.fetch_max(time.as_secs().try_into().unwrap_or(u32::MAX), Relaxed);
     }
 
     /// Marks the connection as an opaque tunnel.
@@ -95,9 +101,11 @@ impl IdleTimeouts {
         }
         self.without_request = self.without_request.saturating_add(STEP);
         self.without_byte = self.without_byte.saturating_add(STEP);
+        // The margin lets the route respond with 504 first.
+        let of_routes = activity.backend_seconds.load(Relaxed).saturating_add(2 * STEP);
         match (activity.is_tunnel.load(Relaxed), is_busy) {
-            (true, _) => self.without_byte <= QUIET,
-            (false, true) => self.without_byte <= STALLED,
+            (true, _) => self.without_byte <= QUIET.max(of_routes),
+            (false, true) => self.without_byte <= STALLED.max(of_routes),
             (false, false) => self.without_request <= if self.has_served { IDLE } else { FIRST },
         }
     }

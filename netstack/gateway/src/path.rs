@@ -1,5 +1,5 @@
 //! URL path normalization (RFC 3986, 6.2.2): letters and digits are unescaped, dot segments are removed, and only the last segment may be
-//! empty. The normalized path is both matched and forwarded, so a backend cannot interpret it differently.
+//! empty. Rules match the normalized path.
 
 use std::borrow::Cow;
 
@@ -24,6 +24,24 @@ pub fn normal(path: &str) -> Option<Cow<'_, str>> {
     }
     segments.extend(is_folder.then_some(""));
     Some(format!("/{}", segments.join("/")).into())
+}
+
+/// Normalizes a path but keeps `//`. Returns `None` if it has dot segments, whose meaning depends on the empty ones.
+pub(crate) fn keep_empty_segments(path: &str) -> Option<String> {
+    unescape_letters(path)
+        .filter(|path| !path.split('/').any(|segment| segment == "." || hides_a_step_back(segment)))
+}
+
+/// Percent-encodes all but unreserved characters.
+pub(crate) fn escape(text: &str) -> String {
+    let escape_byte = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    text.bytes().map(escape_byte).collect()
 }
 
 fn unescape_letters(text: &str) -> Option<String> {

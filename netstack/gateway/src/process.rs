@@ -19,8 +19,8 @@ use crate::{Options, Proxy, backend_tls, control};
 /// The first argument, which selects gateway mode.
 pub const ROLE: &str = "gateway";
 
-/// Threads for control requests.
-const BLOCKING_THREADS_MAX: usize = 2;
+/// Two threads for control requests, and one for password hashes.
+const BLOCKING_THREADS_MAX: usize = 3;
 /// The interval between calls of [`Proxy::maintain`].
 const ROUND: Duration = Duration::from_secs(2);
 /// The number of maintenance intervals for which connections may drain after the last route is removed.

@@ -18,6 +18,8 @@ use tokio::task::JoinHandle;
 
 use crate::access_log::AccessLog;
 use crate::idle_timeout::Closer;
+use crate::rate_limit::RateLimiter;
+use crate::request::PasswordChecker;
 use crate::routing::Routing;
 use crate::table::{Endpoints, Table};
 use crate::{connection, lock, udp};
@@ -81,6 +83,8 @@ pub(crate) struct Shared {
     /// The limit on mirrored requests.
     pub(crate) mirror_quota: Quota<IpAddr>,
     pub(crate) access_log: AccessLog,
+    pub(crate) rate_limiter: Mutex<RateLimiter>,
+    pub(crate) passwords: PasswordChecker,
 }
 
 impl Shared {
@@ -124,6 +128,8 @@ impl Proxy {
                 QuotaLimits { all: all / 4, each: all / 8 },
             ),
             access_log: AccessLog::default(),
+            rate_limiter: Mutex::default(),
+            passwords: PasswordChecker::default(),
         };
         let sessions = ServerSessionMemoryCache::new(SESSIONS);
         Self { shared: Arc::new(shared), sessions, ports: Mutex::default() }

@@ -1,9 +1,15 @@
 //! HTTP request handling in the gateway: normalization, route matching, filters and forwarding.
 
+mod authentication;
+mod cors;
 mod filters;
 mod head;
+mod lookup;
+mod policy;
+mod selection;
 
-use std::pin::pin;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +18,7 @@ use http::header::{CONTENT_TYPE, LOCATION};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
+
 use podium_limits::source;
 
 use crate::backend::{self, BackendResponse, Failure, PooledConnection};
@@ -20,7 +26,9 @@ use crate::body::{Body, ResponseBody};
 use crate::connection::{BUFFER_BYTES, Client, InFlightRequest};
 use crate::lock;
 use crate::routing::{Action, below};
-use crate::table::{ACME_PATH, ACME_PORT, Backend, Filter, TlsMode};
+use crate::table::{ACME_PATH, ACME_PORT, Backend, Filter};
+pub(crate) use authentication::PasswordChecker;
+pub(crate) use policy::CompiledPolicy;
 
 /// The timeout of a mirrored request.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,8 +42,11 @@ struct MatchedRequest<'a> {
     action: &'a Action,
     /// The length of the matched path prefix.
     prefix_bytes: usize,
-    /// The client side of a requested WebSocket upgrade.
-    upgrade: Option<OnUpgrade>,
+    upgrade: Option<Box<head::Upgrade>>,
+    /// The index of the target, if the request has chosen one.
+    target: Option<usize>,
+    /// The preferred endpoint, and later the one that responded.
+    endpoint: Option<SocketAddr>,
 }
 
 type Outcome = Result<(Response<Body>, Option<PooledConnection>), StatusCode>;
@@ -63,16 +74,28 @@ pub(crate) async fn answer(
         if let Some(response) = acme_response(&client, &host, head.uri.path()) {
             return Ok((response, None));
         }
-        let (action, prefix_bytes) = find(&client, &host, &head)?;
-        in_flight.note(|line| line.route = Some(Arc::clone(&action.route)));
-        let matched = MatchedRequest { client: &client, action: &action, prefix_bytes, upgrade };
+        let (action, prefix_bytes) = lookup::find(&client, &host, &mut head)?;
+        let origin = head::forward(&mut head, &client)?;
+        in_flight.note(|line| {
+            (line.route, line.client) = (Some(Arc::clone(&action.route)), origin.address);
+        });
+        let mut matched = MatchedRequest {
+            client: &client,
+            action: &action,
+            prefix_bytes,
+            upgrade,
+            target: None,
+            endpoint: None,
+        };
         deadline = action.spec.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
-        let mut followed = pin!(matched.follow(head, Body::of(body), &mut in_flight));
-        let Some(deadline) = &mut deadline else { return followed.await };
-        tokio::select! {
-            outcome = &mut followed => outcome,
-            () = deadline => Err(StatusCode::GATEWAY_TIMEOUT),
+        if let Some(policy) = &action.policy {
+            let request = Request::from_parts(head, body);
+            let mut applied =
+                Box::pin(policy.apply(matched, request, (&host, origin), &mut in_flight));
+            return finish_before(deadline.as_mut(), applied.as_mut()).await;
         }
+        finish_before(deadline.as_mut(), pin!(matched.follow(head, Body::of(body), &mut in_flight)))
+            .await
     };
     let outcome: Outcome = outcome.await;
     let status = outcome.as_ref().map_or_else(|status| *status, |(it, _)| it.status());
@@ -91,46 +114,40 @@ fn acme_response(client: &Client, host: &str, path: &str) -> Option<Response<Bod
     Response::builder().header(CONTENT_TYPE, "text/plain").body(Body::Buffered(text.into())).ok()
 }
 
-fn find(client: &Client, host: &str, head: &Parts) -> Result<(Arc<Action>, usize), StatusCode> {
-    let routing = client.shared.routing();
-    let site = routing.virtual_host(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
-    // Never serve a host under another host's certificate, or a TLS host in plaintext.
-    let fits = match (&client.server_name, &site.tls_mode) {
-        (Some(name), TlsMode::Terminate(_)) => {
-            name == host
-                || routing
-                    .virtual_host(client.port, name)
-                    .is_some_and(|it| it.tls_mode == site.tls_mode)
-        }
-        (None, TlsMode::Plain) => true,
-        _ => false,
-    };
-    if !fits {
-        return Err(StatusCode::MISDIRECTED_REQUEST);
+async fn finish_before(
+    deadline: Option<&mut Pin<Box<tokio::time::Sleep>>>,
+    work: Pin<&mut impl Future<Output = Outcome>>,
+) -> Outcome {
+    let Some(deadline) = deadline else { return work.await };
+    tokio::select! {
+        outcome = work => outcome,
+        () = deadline => Err(StatusCode::GATEWAY_TIMEOUT),
     }
-    routing.find(site, host, head).ok_or(StatusCode::NOT_FOUND)
+}
+
+fn redirect_response(status: StatusCode, location: HeaderValue) -> Response<Body> {
+    let mut response = Response::new(Body::EMPTY);
+    *response.status_mut() = status;
+    response.headers_mut().insert(LOCATION, location);
+    response
 }
 
 impl MatchedRequest<'_> {
     async fn follow(
-        mut self,
+        &mut self,
         mut head: Parts,
         body: Body,
         in_flight: &mut InFlightRequest,
     ) -> Outcome {
         let (action, drawn) = (self.action, self.action.draw());
-        let target = action.target(drawn);
+        let target = self
+            .target
+            .map_or_else(|| action.target(drawn), |index| action.spec.targets.get(index));
         let of_target = target.map(|target| target.filters.as_slice()).unwrap_or_default();
         let all = [action.spec.filters.as_slice(), of_target];
-        head::forward(&mut head, self.client);
         let redirect = filters::apply_to_request(all, &mut head, self.client, self.prefix_bytes)?;
         let (mut response, lease) = match redirect {
-            Some((status, location)) => {
-                let mut response = Response::new(Body::EMPTY);
-                *response.status_mut() = status;
-                response.headers_mut().insert(LOCATION, location);
-                (response, None)
-            }
+            Some((status, location)) => (redirect_response(status, location), None),
             None => {
                 let backend = target.and_then(|target| target.backend.as_ref());
                 let backend = backend.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
@@ -163,7 +180,7 @@ impl MatchedRequest<'_> {
         if let (Some(mut copy), Some(share), Some(pool)) = (backend::copy(request), share, pool) {
             head::address(&mut copy, to.is_http2)?;
             podium_tasks::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
-                let (_share, answer) = (share, pool.send(copy).await.ok()?);
+                let (_share, answer) = (share, pool.send(copy, None).await.ok()?);
                 Body::of(answer.response.into_body()).buffer(BUFFER_BYTES as u64).await.ok()?;
                 answer.lease.map(PooledConnection::release)
             }));
@@ -179,22 +196,26 @@ impl MatchedRequest<'_> {
     ) -> Outcome {
         let pool = self.action.pool(to).ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         let upgrade = self.upgrade.take().filter(|_| !to.is_http2);
-        if upgrade.is_some() {
-            head::set_websocket_headers(request.headers_mut());
+        if let Some(upgrade) = &upgrade {
+            head::set_upgrade_headers(request.headers_mut(), upgrade.protocol.clone());
         }
         head::address(&mut request, to.is_http2)?;
         let BackendResponse { mut response, from, mut lease } =
-            pool.send(request).await.map_err(|failure| match failure {
+            pool.send(request, self.endpoint).await.map_err(|failure| match failure {
                 Failure::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
                 Failure::Broken => StatusCode::BAD_GATEWAY,
             })?;
         in_flight.note(|line| line.endpoint = Some(from));
+        self.endpoint = Some(from);
+        let protocol =
+            upgrade.as_ref().and_then(|_| response.headers().get(http::header::UPGRADE).cloned());
         head::drop_hop_by_hop(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let near = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
-            *lock(&self.client.upgrade) = Some([near, hyper::upgrade::on(&mut response)]);
-            head::set_websocket_headers(response.headers_mut());
+            *lock(&self.client.upgrade) =
+                Some([near.connection, hyper::upgrade::on(&mut response)]);
+            head::set_upgrade_headers(response.headers_mut(), protocol.unwrap_or(near.protocol));
             lease = None;
         }
         Ok((response.map(Body::of), lease))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use http::request::Parts;
+use ipnet::IpNet;
 use regex_automata::meta::Regex;
 use rustls::ServerConfig;
 use rustls::server::StoresServerSessions;
@@ -16,6 +17,7 @@ use rustls::sign::CertifiedKey;
 
 use crate::backend::Pool;
 use crate::backend_tls::Connector;
+use crate::request::CompiledPolicy;
 use crate::table::{
     self, Backend, Certificate, Condition, Filter, StringMatch, Table, Target, TlsMode,
     VirtualHost, covering,
@@ -30,6 +32,9 @@ pub(crate) struct Routing {
     pub(crate) udp_ports: BTreeMap<u16, Arc<Action>>,
     pub(crate) public_ports: BTreeMap<u16, u16>,
     acme_hosts: BTreeMap<String, String>,
+    pub(crate) trusted_proxies: Vec<IpNet>,
+    pub(crate) proxy_protocol_sources: Vec<IpNet>,
+    uses_client_certificates: bool,
     rules: Vec<table::Rule>,
     actions: Vec<Arc<Action>>,
     /// Connection pools by backend name.
@@ -43,6 +48,7 @@ pub(crate) struct Routing {
 pub(crate) struct Action {
     pub(crate) route: Arc<str>,
     pub(crate) spec: table::Action,
+    pub(crate) policy: Option<Box<CompiledPolicy>>,
     pools: BTreeMap<String, Arc<Pool>>,
     sequence: AtomicU32,
 }
@@ -60,11 +66,13 @@ impl Routing {
             certificates,
             backend_tls,
             acme_hosts,
+            trusted_proxies,
+            proxy_protocol_sources,
         } = table;
         let connectors: Vec<_> =
             backend_tls.into_iter().map(Connector::new).map(Arc::new).collect();
         let mut next = Self::default();
-        for spec in actions {
+        for mut spec in actions {
             let mut pools = BTreeMap::new();
             for Backend { name, tls, .. } in backends(&spec) {
                 let tls = tls.map(|at| &connectors[at]);
@@ -74,7 +82,10 @@ impl Routing {
                 pools.insert(name.clone(), Arc::clone(pool));
             }
             let (route, sequence) = (spec.route.as_str().into(), AtomicU32::new(0));
-            next.actions.push(Arc::new(Action { route, spec, pools, sequence }));
+            let policy = spec.policy.take().map(|policy| Box::new(CompiledPolicy::new(*policy)));
+            next.uses_client_certificates |=
+                policy.as_ref().is_some_and(|policy| policy.spec.client_certificate.is_some());
+            next.actions.push(Arc::new(Action { route, spec, policy, pools, sequence }));
         }
         for pattern in rules.iter().flat_map(|rule| &rule.conditions).filter_map(pattern) {
             let made = self.expressions.get(pattern).cloned();
@@ -99,7 +110,17 @@ impl Routing {
         let resolve = |(port, at): (u16, usize)| Some((port, Arc::clone(next.actions.get(at)?)));
         let [tcp_ports, udp_ports] =
             [tcp_ports, udp_ports].map(|it| it.into_iter().filter_map(resolve).collect());
-        Self { ports, tcp_ports, udp_ports, public_ports, acme_hosts, rules, ..next }
+        Self {
+            ports,
+            tcp_ports,
+            udp_ports,
+            public_ports,
+            acme_hosts,
+            trusted_proxies,
+            proxy_protocol_sources,
+            rules,
+            ..next
+        }
     }
 
     /// Returns the key authorization if the request is an HTTP-01 challenge for a host that uses ACME. Any token is answered, because the
@@ -130,8 +151,22 @@ impl Routing {
     }
 
     /// The TLS server config for this list of certificates.
-    pub(crate) fn tls_config(&self, certificate_ids: &[usize]) -> Option<Arc<ServerConfig>> {
-        self.tls_configs.get(certificate_ids).cloned()
+    pub(crate) fn tls_config(
+        &self,
+        virtual_host: &VirtualHost,
+        certificate_ids: &[usize],
+    ) -> Option<Arc<ServerConfig>> {
+        let config = self.tls_configs.get(certificate_ids)?;
+        let mut policies = virtual_host
+            .rules
+            .iter()
+            .filter_map(|rule| self.actions.get(self.rules.get(*rule)?.action)?.policy.as_ref());
+        if self.uses_client_certificates
+            && policies.any(|policy| policy.spec.client_certificate.is_some())
+        {
+            return tls::request_client_certificate(config);
+        }
+        Some(Arc::clone(config))
     }
 
     /// The action of a virtual host's first rule, which handles TLS passthrough connections.
@@ -169,6 +204,7 @@ impl Routing {
                 let rest = head.uri.path().strip_prefix(prefix.as_str());
                 rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
+            Condition::StartsWithExactly(start) => head.uri.path().starts_with(start),
             Condition::Method(method) => head.method.as_str() == method,
             Condition::Header(name, text) => {
                 // Repeated headers form one list (RFC 9110, 5.3).
@@ -196,6 +232,12 @@ impl Routing {
 }
 
 impl Action {
+    /// Whether the action has an access rule, or is closed.
+    pub(crate) fn restricts_access(&self) -> bool {
+        self.policy.as_ref().is_some_and(|policy| policy.spec.restricts_access())
+            || self.spec.targets.iter().any(|target| target.backend.is_none())
+    }
+
     /// Returns the next sample for weighted backend selection. The samples form a golden-ratio sequence, which is evenly distributed even
     /// when short.
     pub(crate) fn draw(&self) -> u32 {
@@ -239,7 +281,14 @@ fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {
         Filter::Mirror(backend, ..) => Some(backend),
         _ => None,
     });
-    action.targets.iter().filter_map(|target| target.backend.as_ref()).chain(mirrors)
+    let authentication =
+        action.policy.iter().filter_map(|policy| Some(&policy.forward_auth.as_ref()?.backend));
+    action
+        .targets
+        .iter()
+        .filter_map(|target| target.backend.as_ref())
+        .chain(mirrors)
+        .chain(authentication)
 }
 
 fn pattern(condition: &Condition) -> Option<&str> {

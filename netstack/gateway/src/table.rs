@@ -5,9 +5,12 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
 use serde::{Deserialize, Serialize};
+
+use crate::policy::Policy;
 
 /// The size limit of a compiled regular expression: a few hundred states. That suffices for handwritten patterns, and matching time grows
 /// with it.
@@ -35,6 +38,10 @@ pub struct Table {
     pub backend_tls: Vec<BackendTls>,
     /// The hosts whose HTTP-01 challenges the gateway answers, each with the thumbprint of the ACME account key.
     pub acme_hosts: BTreeMap<String, String>,
+    /// The peers whose `X-Forwarded-For` and `X-Forwarded-Proto` count.
+    pub trusted_proxies: Vec<IpNet>,
+    /// The peers whose connections start with a header of the PROXY protocol.
+    pub proxy_protocol_sources: Vec<IpNet>,
 }
 
 impl Table {
@@ -69,7 +76,7 @@ pub struct VirtualHost {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TlsMode {
     Plain,
-    /// Terminates TLS with whichever of these certificates suits the client.
+    /// Terminates TLS with whichever of these certificates suits the client. Without any, it uses a self-signed one.
     Terminate(Vec<usize>),
     /// Passes TLS through to a target of the first rule.
     Pass,
@@ -95,6 +102,8 @@ pub enum Condition {
     Prefix(String),
     /// Matches the first characters of the path, in any case.
     StartsWith(String),
+    /// Matches the first characters of the path, in the same case.
+    StartsWithExactly(String),
     Method(String),
     /// Matches a header, given its lower-case name.
     Header(String, StringMatch),
@@ -120,6 +129,7 @@ pub struct Action {
     pub targets: Vec<Target>,
     /// The time limit until the response is complete.
     pub timeout: Option<Duration>,
+    pub policy: Option<Box<Policy>>,
 }
 
 /// A weighted backend of an action.
@@ -144,7 +154,7 @@ pub struct Backend {
 }
 
 /// The settings for TLS connections to a backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendTls {
     /// The SNI name. The backend's certificate must be valid for it, unless there are `subject_alt_names`.
     pub server_name: String,
@@ -152,6 +162,8 @@ pub struct BackendTls {
     pub subject_alt_names: Vec<String>,
     /// The trusted CAs in PEM, or `None` for those of the operating system.
     pub ca_bundle: Option<String>,
+    pub skips_verification: bool,
+    pub client_certificate: Option<Certificate>,
 }
 
 /// Returns whether the text contains a PEM certificate.
@@ -260,10 +272,23 @@ pub fn is_hop_by_hop(name: &str) -> bool {
 
 /// Compiles an anchored, linear-time regular expression. An invalid or oversized pattern yields a message for users.
 pub fn expression(pattern: &str) -> Result<Regex, String> {
-    let config = Regex::config().nfa_size_limit(Some(EXPRESSION_BYTES_MAX));
-    let config = config.hybrid(false).dfa(false).onepass(false).backtrack(false);
     // Capture groups would need memory in every state, adding up to megabytes.
-    let config = config.which_captures(WhichCaptures::Implicit);
+    compile(pattern, WhichCaptures::Implicit)
+}
+
+/// Like [`expression`], but it captures up to nine groups.
+pub fn expression_with_groups(pattern: &str) -> Result<Regex, String> {
+    let regex = compile(pattern, WhichCaptures::All)?;
+    if regex.captures_len() > 10 {
+        return Err("a regular expression may have at most nine groups".to_owned());
+    }
+    Ok(regex)
+}
+
+fn compile(pattern: &str, captures: WhichCaptures) -> Result<Regex, String> {
+    let config = Regex::config().nfa_size_limit(Some(EXPRESSION_BYTES_MAX));
+    let config =
+        config.hybrid(false).dfa(false).onepass(false).backtrack(false).which_captures(captures);
     let built = Regex::builder().configure(config).build(&format!("^(?:{pattern})$"));
     built.map_err(|error| match error.size_limit() {
         Some(_) => format!("regular expression {pattern:?} is too large"),

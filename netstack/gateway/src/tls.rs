@@ -1,8 +1,11 @@
 //! TLS ClientHello parsing and certificate selection by SNI.
 
-use std::io;
-use std::sync::Arc;
+mod p521_key;
 
+use std::io;
+use std::sync::{Arc, LazyLock};
+
+use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
@@ -11,9 +14,9 @@ use rustls::server::{
     Accepted, Acceptor, ClientHello, ParsedCertificate, ResolvesServerCert, StoresServerSessions,
 };
 use rustls::sign::CertifiedKey;
-use rustls::{InconsistentKeys, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use crate::client_certificate::KeyPossession;
 use crate::table::Certificate;
 
 /// The ClientHello size limit. A ClientHello with post-quantum key shares takes 2 KiB.
@@ -25,12 +28,44 @@ pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, Strin
         chain.ok().filter(|it| !it.is_empty()).ok_or("tls.crt contains no PEM certificate")?;
     let key = PrivateKeyDer::from_pem_slice(&certificate.key)
         .map_err(|_| "tls.key contains no PEM private key")?;
-    CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-            "tls.key is not the key of tls.crt".to_owned()
-        }
-        error => error.to_string(),
-    })
+    let key =
+        rustls::crypto::ring::sign::any_supported_type(&key).ok().or_else(|| p521_key::load(&key));
+    let key = key.ok_or(
+        "tls.key must be an RSA key of 2048 to 4096 bits, or a P-256, P-384, P-521 or Ed25519 key",
+    )?;
+    // rustls would refuse the X.509 v1 certificates of `openssl x509 -req`.
+    let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0])
+        .map_err(|_| "tls.crt is not an X.509 certificate")?;
+    if key.public_key().as_deref() != Some(leaf.public_key().raw) {
+        return Err("tls.key is not the key of tls.crt".to_owned());
+    }
+    Ok(CertifiedKey::new(chain, key))
+}
+
+/// The certificate of hosts that have no other.
+static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let key = rcgen::KeyPair::generate().ok()?;
+    let mut parameters = rcgen::CertificateParams::new(["gateway.invalid".to_owned()]).ok()?;
+    parameters.distinguished_name.push(rcgen::DnType::CommonName, "Podium default certificate");
+    let chain = parameters.self_signed(&key).ok()?.pem();
+    certified(&Certificate { chain: chain.into(), key: key.serialize_pem().into() })
+        .ok()
+        .map(Arc::new)
+});
+
+/// Returns a config that also asks for a client certificate. It stores no sessions, because each would hold an unverified chain.
+pub(crate) fn request_client_certificate(base: &ServerConfig) -> Option<Arc<ServerConfig>> {
+    let verifier =
+        Arc::new(KeyPossession(base.crypto_provider().signature_verification_algorithms));
+    let builder = ServerConfig::builder_with_provider(Arc::clone(base.crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .ok()?;
+    let mut config = builder
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::clone(&base.cert_resolver));
+    config.alpn_protocols.clone_from(&base.alpn_protocols);
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    Some(Arc::new(config))
 }
 
 /// Builds a TLS server config with these certificates.
@@ -59,7 +94,7 @@ impl ResolvesServerCert for CertificateResolver {
             key.key.choose_scheme(hello.signature_schemes()).map(|_| Arc::clone(key))
         };
         let chosen = if self.0.len() > 1 { self.0.iter().find_map(suits) } else { None };
-        chosen.or_else(|| self.0.first().cloned())
+        chosen.or_else(|| self.0.first().cloned()).or_else(|| SELF_SIGNED.clone())
     }
 }
 

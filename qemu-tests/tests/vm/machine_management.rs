@@ -136,7 +136,7 @@ mod native {
             println!(
                 "{}",
                 refused(
-                    patch_all(rig, "machine: {network: {nameservers: [10.77.0.250]}}"),
+                    patch_all(rig, "machine: {network: {dhcp: true, nameservers: [10.77.0.250]}}"),
                     "revert"
                 )?
             );

@@ -19,6 +19,7 @@ mod error_reporting;
 mod extended;
 mod hardening;
 mod image_builders;
+mod import;
 mod kernel;
 mod machine_config;
 mod machine_management;

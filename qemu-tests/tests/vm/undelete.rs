@@ -176,7 +176,11 @@ fn upgrade_release(rig: &Rig, value: &str) -> anyhow::Result<String> {
     let chart = layout.cluster().join("chart");
     fs::create_dir_all(chart.join("templates"))?;
     fs::write(chart.join("Chart.yaml"), "{apiVersion: v2, name: shop, version: 1.0.0}")?;
-    fs::write(chart.join("templates/all.yaml"), format!("{DATABASE}---{TEMPLATES}"))?;
+    // A native machine may be unable to grow a file system, so the size is that of a template.
+    fs::write(
+        chart.join("templates/all.yaml"),
+        format!("{}---{TEMPLATES}", DATABASE.replace("128Mi", "256Mi")),
+    )?;
     let helm = Tool::helm(&layout.cache(), 37, &layout.kubeconfig())?;
     helm.run(&[
         "upgrade",

@@ -236,6 +236,23 @@ impl Events {
     }
 }
 
+/// The connection after a protocol upgrade.
+impl std::io::Read for Session {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.stream.read(buffer)
+    }
+}
+
+impl std::io::Write for Session {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.stream.get_mut().write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        self.stream.get_mut().flush()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::served;

@@ -136,6 +136,19 @@ pub fn pebble(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/pebble", &["pebble", "libc6"], ("usr/bin/pebble", "bin/pebble"))
 }
 
+/// Test image with busybox and the name server BIND. Not preloaded.
+pub fn bind(cache: &Path) -> anyhow::Result<Image> {
+    const PACKAGES: &str = "bind9 bind9-libs libc6 libcap2 libcom-err2 libfstrm0 libgcc-s1 libgcrypt20 libgpg-error0 libgssapi-krb5-2 \
+        libicu72 libjemalloc2 libjson-c5 libk5crypto3 libkeyutils1 libkrb5-3 libkrb5support0 liblmdb0 liblz4-1 liblzma5 libmaxminddb0 \
+        libnghttp2-14 libprotobuf-c1 libssl3 libstdc++6 libsystemd0 libuv1 libxml2 libzstd1 zlib1g";
+    busybox_with(
+        cache,
+        "library/bind",
+        &PACKAGES.split(' ').collect::<Vec<_>>(),
+        ("usr/sbin/named", "bin/named"),
+    )
+}
+
 /// Benchmark image with busybox and iperf3. Not preloaded.
 pub fn iperf(cache: &Path) -> anyhow::Result<Image> {
     busybox_with(cache, "library/iperf3", &IPERF_PACKAGES, ("usr/bin/iperf3", "usr/bin/iperf3"))

@@ -3,6 +3,8 @@
 //! [`host`] converts a request of any HTTP version to one form: a single `Host` header, and a URI without scheme and host (origin form).
 //! The request keeps that form until [`address`] prepares it for the backend.
 
+use std::net::{IpAddr, SocketAddr};
+
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE,
 };
@@ -11,9 +13,11 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, Version};
 use hyper::body::Body as _;
 use hyper::upgrade::OnUpgrade;
+use ipnet::IpNet;
 
 use crate::body::Body;
 use crate::connection::Client;
+use crate::policy::contains;
 use crate::table::is_hop_by_hop;
 
 /// The maximum length of a DNS name.
@@ -53,27 +57,40 @@ pub(super) fn name(authority: &str) -> Option<&str> {
     (is_valid && name.len() <= HOST_BYTES_MAX).then(|| name.strip_suffix('.').unwrap_or(name))
 }
 
-/// Removes hop-by-hop headers and normalizes the path. Returns the client side of a requested WebSocket upgrade.
-pub(super) fn normalize(head: &mut Parts) -> Result<Option<OnUpgrade>, StatusCode> {
+/// A requested protocol upgrade.
+pub(super) struct Upgrade {
+    pub(super) protocol: HeaderValue,
+    pub(super) connection: OnUpgrade,
+}
+
+/// Removes hop-by-hop headers, and the scheme and host of the URI.
+pub(super) fn normalize(head: &mut Parts) -> Result<Option<Box<Upgrade>>, StatusCode> {
     let mut codings = head.headers.get_all(TRANSFER_ENCODING).into_iter();
     if head.method == Method::CONNECT || codings.any(|it| !is(it, "chunked")) {
         return Err(StatusCode::NOT_IMPLEMENTED);
     }
-    // Other upgrades, especially h2c, would let requests bypass the rules.
-    let wants_websocket = head.headers.get(UPGRADE).is_some_and(|it| is(it, "websocket"));
-    let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| wants_websocket);
+    let upgrade = head.extensions.remove::<OnUpgrade>().and_then(|connection| {
+        let protocol =
+            head.headers.get(UPGRADE).filter(|protocols| !carries_http(protocols))?.clone();
+        Some(Box::new(Upgrade { protocol, connection }))
+    });
     let takes_trailers = head.headers.get(TE).is_some_and(|it| is(it, "trailers"));
     drop_hop_by_hop(&mut head.headers);
     if takes_trailers {
         head.headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    let path = crate::path::normal(head.uri.path()).ok_or(StatusCode::BAD_REQUEST)?;
-    if path != head.uri.path() {
-        head.uri = with_path(&head.uri, &path)?;
-    } else if head.uri.authority().is_some() {
+    if head.uri.authority().is_some() {
         head.uri = path_and_query(&head.uri).into();
     }
     Ok(upgrade)
+}
+
+/// Whether requests on the upgraded connection would bypass the rules.
+fn carries_http(protocols: &HeaderValue) -> bool {
+    let protocols = protocols.as_bytes().to_ascii_lowercase();
+    protocols
+        .split(|byte| !byte.is_ascii_alphanumeric())
+        .any(|word| matches!(word, b"h2" | b"h2c" | b"http" | b"tls"))
 }
 
 fn is(value: &HeaderValue, word: &str) -> bool {
@@ -108,9 +125,73 @@ pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Sets the forwarding headers that describe the client connection.
-pub(super) fn forward(head: &mut Parts, client: &Client) {
-    let ([address, port], headers) = (&client.forwarded_values, &mut head.headers);
+/// The client, which may be behind trusted proxies.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    pub(super) address: IpAddr,
+    pub(super) is_secure: bool,
+}
+
+/// Determines the client, and sets the forwarding headers that describe it.
+pub(super) fn forward(head: &mut Parts, client: &Client) -> Result<Origin, StatusCode> {
+    let peer = Origin { address: client.address, is_secure: client.server_name.is_some() };
+    if !client.is_trusted_proxy {
+        set_forwarded(&mut head.headers, &client.forwarded_values, peer.is_secure);
+        return Ok(peer);
+    }
+    let origin = read_origin(&head.headers, peer, &client.shared.routing().trusted_proxies)
+        .ok_or(StatusCode::BAD_REQUEST)?;
+    let port = match (peer.is_secure, origin.is_secure) {
+        (false, true) => 443,
+        (true, false) => 80,
+        _ => client.public_port,
+    };
+    let address = origin.address.to_string().try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+    set_forwarded(&mut head.headers, &[address, port.into()], origin.is_secure);
+    Ok(origin)
+}
+
+/// Takes the last address that is not a trusted proxy, because the client can forge those before it.
+fn read_origin(headers: &HeaderMap, mut origin: Origin, trusted: &[IpNet]) -> Option<Origin> {
+    let list_backwards = |name: &'static str| {
+        headers
+            .get_all(name)
+            .into_iter()
+            .rev()
+            .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','))
+            .map(<[u8]>::trim_ascii)
+    };
+    if contains(trusted, origin.address)
+        && let Some(scheme) = list_backwards("x-forwarded-proto").next()
+    {
+        origin.is_secure =
+            scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
+    }
+    for hop in list_backwards("x-forwarded-for") {
+        if !contains(trusted, origin.address) {
+            break;
+        }
+        let hop = str::from_utf8(hop).ok()?;
+        origin.address = hop
+            .parse()
+            .or_else(|_| hop.parse().map(|socket: SocketAddr| socket.ip()))
+            .ok()?
+            .to_canonical();
+    }
+    Some(origin)
+}
+
+/// Removes a header, and the spellings with underscores that CGI servers take for it.
+pub(super) fn remove_all_spellings(headers: &mut HeaderMap, name: &str) {
+    let name = name.replace('_', "-");
+    let spellings: Vec<HeaderName> =
+        headers.keys().filter(|other| other.as_str().replace('_', "-") == name).cloned().collect();
+    for spelling in spellings {
+        headers.remove(spelling);
+    }
+}
+
+fn set_forwarded(headers: &mut HeaderMap, [address, port]: &[HeaderValue; 2], is_secure: bool) {
     // CGI servers treat underscores as hyphens, and use `Proxy` as their outbound proxy (httpoxy).
     let is_claim = |name: &&HeaderName| {
         let name = name.as_str();
@@ -121,7 +202,7 @@ pub(super) fn forward(head: &mut Parts, client: &Client) {
     for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }
-    let scheme = if client.server_name.is_some() { "https" } else { "http" };
+    let scheme = if is_secure { "https" } else { "http" };
     let host = headers.entry(HOST).or_insert_with(|| HeaderValue::from_static("")).clone();
     let scheme = HeaderValue::from_static(scheme);
     let values = [address.clone(), address.clone(), port.clone(), scheme, host];
@@ -131,10 +212,10 @@ pub(super) fn forward(head: &mut Parts, client: &Client) {
     }
 }
 
-/// Sets the WebSocket upgrade headers of a request or response.
-pub(super) fn set_websocket_headers(headers: &mut HeaderMap) {
+/// Sets the upgrade headers of a request or response.
+pub(super) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(UPGRADE, protocol);
 }
 
 /// Converts a request to the backend's HTTP version.

@@ -63,10 +63,10 @@ fn no_address(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
 
 fn unannounced(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
     let given = |entry| view.cache.get(resources::ANNOUNCEMENTS, "", text(entry, &["ip"]));
-    let given = ingress(service).iter().filter_map(given).find(|given| {
-        given["spec"]["service"]["uid"] == object::uid(service)
-            && list_at(given, &["spec", "nodes"]).is_empty()
-    })?;
+    let given = ingress(service)
+        .iter()
+        .filter_map(given)
+        .find(|given| list_at(given, &["spec", "nodes"]).is_empty())?;
     let (lacks, next) = match text(&given, &["spec", "announce"]) {
         "BGP" => (
             "a BGP session with a router",

@@ -7,6 +7,8 @@ pub mod annotations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -36,6 +38,10 @@ pub const CLASS: &str = "podium";
 pub const SECRET_TYPE: &str = "kubernetes.io/tls";
 /// The ConfigMap key from which CA certificates are read.
 pub const CA_KEY: &str = "ca.crt";
+/// The ConfigMap in `kube-system` with the gateway's settings.
+pub const SETTINGS: &str = "gateway-settings";
+/// The Secret in `kube-system` for Ingress hosts without a certificate of their own.
+pub const DEFAULT_CERTIFICATE: &str = "gateway-default-certificate";
 /// Annotation with a JSON map from each hostname added after the object's creation to the time it was added. Only the API server writes it.
 pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 
@@ -111,8 +117,8 @@ impl GatewayScope {
             || self.grants.get(&to.namespace).is_some_and(|all| all.iter().any(grants))
     }
 
-    /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs those of them that have the
-    /// [`SECRET_TYPE`] or the [`CA_KEY`].
+    /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs the Secrets that pass
+    /// [`is_gateway_secret`], and the ConfigMaps that have the [`CA_KEY`].
     #[must_use]
     pub fn certificates(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
         let namespace = object::namespace(object);
@@ -127,12 +133,56 @@ impl GatewayScope {
             let listeners = list_at(object, &["spec", "listeners"]).iter();
             let named = listeners.flat_map(|it| list_at(it, &["tls", "certificateRefs"]));
             let named = named.filter_map(|it| target(it, "Secret", namespace));
-            return named.filter(|key| self.allows("Gateway", namespace, key)).collect();
+            let frontend = &object["spec"]["tls"]["frontend"];
+            let configs = list_at(frontend, &["perPort"])
+                .iter()
+                .map(|entry| &entry["tls"])
+                .chain([&frontend["default"]]);
+            let client_cas = configs
+                .flat_map(|tls| list_at(tls, &["validation", "caCertificateRefs"]))
+                .filter_map(|reference| ca_config_map(reference, namespace));
+            return named
+                .filter(|key| self.allows("Gateway", namespace, key))
+                .chain(client_cas)
+                .collect();
         }
         let names = list_at(object, &["spec", "tls"]).iter();
         let names = names.filter_map(|tls| tls["secretName"].as_str());
-        names.map(|name| ObjectKey::new(resources::SECRETS, namespace, name)).collect()
+        let annotated = ["auth-secret", "auth-tls-secret", "proxy-ssl-secret"]
+            .into_iter()
+            .filter_map(|name| find_own_secret(annotations::find_nginx(object, name)?, namespace));
+        names
+            .map(|name| ObjectKey::new(resources::SECRETS, namespace, name))
+            .chain(annotated)
+            .collect()
     }
+}
+
+/// Resolves `NAME` or `NAMESPACE/NAME`, unless that is in another namespace.
+#[must_use]
+pub fn find_own_secret(reference: &str, namespace: &str) -> Option<ObjectKey> {
+    let (owner, name) = reference.split_once('/').unwrap_or((namespace, reference));
+    (owner == namespace).then(|| ObjectKey::new(resources::SECRETS, namespace, name))
+}
+
+/// Whether a Secret has only certificates or password hashes. No other may be sent to every node just because an Ingress names it.
+#[must_use]
+pub fn is_gateway_secret(secret: &Value) -> bool {
+    let is_hash = |value: &Value| {
+        let bytes = STANDARD.decode(value.as_str().unwrap_or_default()).unwrap_or_default();
+        ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"]
+            .iter()
+            .any(|scheme| bytes.starts_with(scheme.as_bytes()))
+    };
+    let is_needed = |(key, value): (&String, &Value)| {
+        ["auth", CA_KEY, "ca.crl", "tls.crt", "tls.key"].contains(&key.as_str()) || is_hash(value)
+    };
+    let is_key_pair = !secret["data"]["tls.key"].is_null() && secret["data"][CA_KEY].is_null();
+    secret["type"] == SECRET_TYPE
+        || (!is_key_pair
+            && secret["data"]
+                .as_object()
+                .is_some_and(|data| !data.is_empty() && data.iter().all(is_needed)))
 }
 
 /// Resolves a reference from an object in `namespace`, if it refers to `kind` (`Secret` or `Service`).
@@ -145,10 +195,12 @@ pub fn target(reference: &Value, kind: &str, namespace: &str) -> Option<ObjectKe
     fits.then(|| ObjectKey::new(resource, namespace, field("name").unwrap_or_default()))
 }
 
-/// Resolves one of a BackendTLSPolicy's `caCertificateRefs`, if it refers to a ConfigMap.
+/// Resolves an item of `caCertificateRefs`, if it refers to a ConfigMap in the same namespace.
 #[must_use]
 pub fn ca_config_map(reference: &Value, namespace: &str) -> Option<ObjectKey> {
-    let is_config_map = reference["group"] == "" && reference["kind"] == "ConfigMap";
+    let is_config_map = reference["group"] == ""
+        && reference["kind"] == "ConfigMap"
+        && reference["namespace"].as_str().is_none_or(|other| other == namespace);
     let name = reference["name"].as_str().filter(|_| is_config_map)?;
     Some(ObjectKey::new(resources::CONFIG_MAPS, namespace, name))
 }

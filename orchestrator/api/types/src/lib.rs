@@ -17,6 +17,7 @@ pub mod backends;
 pub mod canonical;
 pub mod cidr;
 pub mod crd;
+pub mod custom_dns;
 mod defaults;
 pub mod event_record;
 pub mod feature_annotations;

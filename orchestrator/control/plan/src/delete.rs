@@ -68,7 +68,7 @@ pub(crate) fn run(
             simulation.findings.block(
                 "DataDeleted",
                 describe("PersistentVolumeClaim", &claim),
-                "is deleted together with its data".to_owned(),
+                "is deleted together with its data, which only the trash or a backup can bring back".to_owned(),
             );
         }
     }

@@ -15,6 +15,7 @@ use crate::builder::{items, text};
 use crate::gateway::Gateway;
 use crate::host_ownership::HostOwners;
 use crate::ingress::Ingress;
+use crate::settings::split_list;
 use crate::status::{regarding, warning};
 use crate::{Cluster, Plan};
 
@@ -36,6 +37,54 @@ pub struct Issuer {
     pub email: String,
     /// Additional CAs in PEM for the connection to the server.
     pub ca_bundle: String,
+    pub dns: DnsSettings,
+}
+
+/// Where DNS-01 challenges are used instead of HTTP-01.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DnsSettings {
+    zones: Vec<String>,
+    /// These namespaces can get a certificate for any name in the zones, also one that the cluster does not serve.
+    namespaces: Vec<String>,
+    /// The time that a record needs to reach all name servers.
+    pub propagation_seconds: u64,
+}
+
+impl DnsSettings {
+    #[must_use]
+    pub fn find_zone(&self, namespace: &str, host: &str) -> Option<&str> {
+        self.namespaces.iter().find(|allowed| *allowed == "*" || *allowed == namespace)?;
+        let zones = self.zones.iter().map(String::as_str);
+        zones
+            .filter(|zone| {
+                host.strip_suffix(zone).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+            })
+            .max_by_key(|zone| zone.len())
+    }
+
+    fn parse(data: &Value) -> Result<Self, &'static str> {
+        let [zones, namespaces]: [Vec<String>; 2] = ["dnsZones", "dnsNamespaces"].map(|key| {
+            split_list(text(data, key))
+                .map(|name| name.trim_end_matches('.').to_ascii_lowercase())
+                .collect()
+        });
+        if zones.is_empty() != namespaces.is_empty() {
+            return Err("needs both data.dnsZones and data.dnsNamespaces, or neither");
+        }
+        let seconds = data["dnsPropagationSeconds"]
+            .as_str()
+            .unwrap_or("60")
+            .trim()
+            .parse()
+            .ok()
+            .filter(|seconds| *seconds <= 600);
+        Ok(Self {
+            zones,
+            namespaces,
+            propagation_seconds: seconds
+                .ok_or("needs a number up to 600 in data.dnsPropagationSeconds")?,
+        })
+    }
 }
 
 /// A request for an ACME certificate to be stored in one Secret.
@@ -86,8 +135,8 @@ impl Requests {
                         Some(format!("ACME needs a Secret name in this namespace for {host:?}"));
                     continue;
                 };
-                if host.is_empty() || host.starts_with('*') {
-                    problem = Some(format!("ACME HTTP-01 needs an exact hostname, not {host:?}"));
+                if host.is_empty() {
+                    problem = Some("ACME needs a hostname".to_owned());
                     continue;
                 }
                 let request = requests.by_secret.entry(secret).or_default();
@@ -95,7 +144,7 @@ impl Requests {
                 if request.requesters.last() != Some(&requester) {
                     request.requesters.push(requester.clone());
                 }
-                if let Some(thumbprint) = thumbprint {
+                if let Some(thumbprint) = thumbprint.filter(|_| !host.starts_with('*')) {
                     table
                         .acme_hosts
                         .entry(host.to_owned())
@@ -116,7 +165,26 @@ impl Requests {
             return;
         }
         match issuer(cluster) {
-            Ok(issuer) => (plan.issuer, plan.certificates) = (Some(issuer), self.by_secret.clone()),
+            Ok(issuer) => {
+                plan.certificates = self.by_secret.clone();
+                for (key, request) in &mut plan.certificates {
+                    let is_possible = |host: &String| {
+                        !host.starts_with('*')
+                            || issuer.dns.find_zone(&key.namespace, host).is_some()
+                    };
+                    if let Some(host) = request.hosts.iter().find(|host| !is_possible(host)) {
+                        let why = format!(
+                            "{host} needs DNS-01: see dnsZones and dnsNamespaces in the ConfigMap kube-system/{CONFIG_MAP}"
+                        );
+                        plan.events.extend(request.requesters.iter().map(|requester| {
+                            warning(requester, ("UnsupportedValue", why.clone()))
+                        }));
+                    }
+                    request.hosts.retain(is_possible);
+                }
+                plan.certificates.retain(|_, request| !request.hosts.is_empty());
+                plan.issuer = Some(issuer);
+            }
             Err(why) => {
                 let why = format!(
                     "cannot request a certificate: ConfigMap kube-system/{CONFIG_MAP} {why}"
@@ -145,7 +213,7 @@ fn issuer(cluster: &dyn Cluster) -> Result<Issuer, &'static str> {
     if !ca_bundle.is_empty() && !is_ca_bundle(&ca_bundle) {
         return Err("has no PEM certificate in ca.crt");
     }
-    Ok(Issuer { directory, email, ca_bundle })
+    Ok(Issuer { directory, email, ca_bundle, dns: DnsSettings::parse(data)? })
 }
 
 fn gateway_hosts(gateway: &Gateway) -> Vec<TlsHost<'_>> {

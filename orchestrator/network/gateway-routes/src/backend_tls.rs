@@ -127,6 +127,7 @@ impl Policy {
             server_name: text(validation, "hostname").to_owned(),
             subject_alt_names,
             ca_bundle,
+            ..BackendTls::default()
         })
     }
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_gateway::table::{Action, Backend, Certificate, Condition, Rule, Table};
-use podium_types::gateway::{GatewayScope, SECRET_TYPE};
+use podium_types::gateway::{GatewayScope, SECRET_TYPE, SETTINGS};
+use podium_types::kind::resources::CONFIG_MAPS;
 use podium_types::object::{self, list_at};
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ use crate::backend_tls::Policies;
 use crate::host_ownership::HostClaim;
 use crate::quota::{self, TableQuota};
 use crate::virtual_hosts::{Entry, Listener};
-use crate::{Cluster, ServicePort};
+use crate::{Cluster, ExternalBackends, ServicePort, Settings};
 
 /// A Gateway API condition reason and a human-readable message.
 pub(crate) type RouteProblem = (&'static str, String);
@@ -28,6 +29,10 @@ pub(crate) struct TableBuilder<'a> {
     pub(crate) scope: &'a GatewayScope,
     pub(crate) table: Table,
     pub(crate) backends: BTreeMap<String, ServicePort>,
+    pub(crate) external_backends: ExternalBackends,
+    /// Indexes of TLS settings, by backend name.
+    pub(crate) tls_indexes: BTreeMap<String, usize>,
+    allows_external_names: bool,
     pub(crate) listeners: Vec<Listener>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) host_claims: Vec<HostClaim>,
@@ -56,10 +61,18 @@ impl<'a> TableBuilder<'a> {
         scope: &'a GatewayScope,
         checked: CertificateCache,
     ) -> Self {
+        let settings =
+            cluster.get(&ObjectKey::new(CONFIG_MAPS, podium_types::namespace::SYSTEM, SETTINGS));
+        // Admission refuses invalid settings, and the defaults trust nobody.
+        let Settings { trusted_proxies, proxy_protocol_sources, allows_external_names } =
+            Settings::parse(&settings.unwrap_or_default()).unwrap_or_default();
         Self {
             cluster,
             scope,
-            table: Table::default(),
+            table: Table { trusted_proxies, proxy_protocol_sources, ..Table::default() },
+            allows_external_names,
+            external_backends: BTreeMap::new(),
+            tls_indexes: BTreeMap::new(),
             backends: BTreeMap::new(),
             listeners: Vec::new(),
             entries: Vec::new(),
@@ -93,8 +106,62 @@ impl<'a> TableBuilder<'a> {
         self.table.rules.len() - 1
     }
 
+    /// Returns the parts of a Service that routing needs. `traefik` has Traefik's annotations without their prefix.
+    pub(crate) fn service(&mut self, key: &ObjectKey) -> Option<&Value> {
+        let summarize = |service: Value| {
+            let traefik: Value = object::annotations(&service)
+                .filter_map(|(name, value)| {
+                    Some((
+                        name.strip_prefix("traefik.ingress.kubernetes.io/service.")?
+                            .to_ascii_lowercase(),
+                        format!("{:.256}", value.trim()),
+                    ))
+                })
+                .take(32)
+                .collect();
+            let spec = &service["spec"];
+            json!({"type": spec["type"], "ports": spec["ports"], "externalName": spec["externalName"], "traefik": traefik})
+        };
+        self.resolved
+            .services
+            .entry(key.clone())
+            .or_insert_with(|| self.cluster.get(key).map(summarize))
+            .as_ref()
+    }
+
+    /// Resolves an Ingress's Service port, given by number or name. It may be that of an ExternalName.
+    pub(crate) fn ingress_backend(
+        &mut self,
+        key: &ObjectKey,
+        port: &Value,
+    ) -> Result<Backend, RouteProblem> {
+        let Some(service) = self.service(key).filter(|service| service["type"] == "ExternalName")
+        else {
+            return self.pod_backend(key, port, "TCP");
+        };
+        let listed = items(service, "ports")
+            .iter()
+            .find(|listed| listed["name"] == *port || listed["port"] == *port);
+        let number = listed.map_or(port.as_u64(), |listed| {
+            listed["targetPort"].as_u64().or(listed["port"].as_u64())
+        });
+        let host = text(service, "externalName").to_owned();
+        let reject = |what: String| {
+            ("BackendNotFound", format!("backend Service {}/{} {what}", key.namespace, key.name))
+        };
+        if !self.allows_external_names {
+            return Err(reject(format!(
+                "has type ExternalName, which needs allowExternalNames in the ConfigMap kube-system/{SETTINGS}"
+            )));
+        }
+        let number = number
+            .and_then(|number| number.try_into().ok())
+            .ok_or_else(|| reject(format!("has no port {port}")))?;
+        self.named_backend(&key.namespace, &host, number)
+    }
+
     /// Resolves a Service port, given by number or name, to a backend. `transport` is `TCP` or `UDP`.
-    pub(crate) fn backend(
+    pub(crate) fn pod_backend(
         &mut self,
         key: &ObjectKey,
         port: &Value,
@@ -102,10 +169,7 @@ impl<'a> TableBuilder<'a> {
     ) -> Result<Backend, RouteProblem> {
         let name = format!("{}/{}", key.namespace, key.name);
         let missing = |what: String| ("BackendNotFound", format!("backend Service {name} {what}"));
-        let brief = |it: Value| json!({"type": it["spec"]["type"], "ports": it["spec"]["ports"]});
-        let (cluster, known) = (self.cluster, self.resolved.services.entry(key.clone()));
-        let service = known.or_insert_with(|| cluster.get(key).map(brief)).as_ref();
-        let service = service.ok_or_else(|| missing("does not exist".into()))?;
+        let service = self.service(key).ok_or_else(|| missing("does not exist".into()))?;
         if service["type"] == "ExternalName" {
             return Err(missing("has type ExternalName, which has no endpoints".into()));
         }

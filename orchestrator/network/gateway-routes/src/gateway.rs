@@ -190,7 +190,7 @@ fn rejection(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
             "InvalidParameters",
             "infrastructure.parametersRef",
         ),
-        (is_non_empty(&spec["tls"]), "Invalid", "tls"),
+        (is_non_empty(&spec["tls"]["backend"]), "Invalid", "tls.backend"),
     ];
     let first = unsupported.into_iter().find(|(is_set, ..)| *is_set);
     let first = first.map(|(_, reason, field)| (reason, format!("spec.{field} is not supported")));

@@ -19,11 +19,14 @@ mod backend_tls;
 mod builder;
 mod dedicated;
 mod endpoints;
+mod frontend_tls;
 mod gateway;
 mod host_ownership;
 mod ingress;
+mod named_backends;
 mod quota;
 mod route;
+mod settings;
 mod status;
 mod virtual_hosts;
 
@@ -36,6 +39,10 @@ use serde_json::Value;
 
 pub use builder::CertificateCache;
 pub use endpoints::ServicePort;
+pub use settings::Settings;
+
+/// The host and port of each backend that the node must resolve, by backend name.
+pub type ExternalBackends = BTreeMap<String, (String, u16)>;
 
 /// Read access to cluster state. Objects include their `resourceVersion`.
 pub trait Cluster {
@@ -55,6 +62,7 @@ pub struct Translation {
     pub table: Table,
     /// The Service port of each backend, by backend name.
     pub backends: BTreeMap<String, ServicePort>,
+    pub external_backends: ExternalBackends,
     /// True if Podium serves any Ingress or Gateway. If false, only a change to those kinds or their classes can make it true.
     pub is_in_use: bool,
     /// The per-object results from which [`RouteStatuses::plan`] computes statuses and Events.
@@ -91,6 +99,7 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     let mut table_builder = builder::TableBuilder::new(cluster, &scope, std::mem::take(checked));
     let mut gateways = gateway::read_all(&mut table_builder);
     let routes = route::read_all(&mut table_builder, &mut gateways);
+    frontend_tls::apply(&mut table_builder, &mut gateways);
     let ingresses = ingress::read_all(&mut table_builder);
     let hosts = host_ownership::HostOwners::resolve(
         table_builder.host_claims,
@@ -103,6 +112,7 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     Translation {
         table: if table_builder.table.is_empty() { Table::default() } else { table_builder.table },
         backends: table_builder.backends,
+        external_backends: table_builder.external_backends,
         is_in_use: !gateways.is_empty() || !ingresses.is_empty(),
         statuses: RouteStatuses {
             gateways,

@@ -228,3 +228,18 @@ impl Route {
 fn unsupported(field: &str, why: impl std::fmt::Display) -> RouteProblem {
     ("UnsupportedValue", format!("{field}: {why}"))
 }
+
+impl TableBuilder<'_> {
+    /// Translates a pattern for the proxy, and counts it against the namespace's limit.
+    pub(crate) fn add_expression(
+        &mut self,
+        namespace: &str,
+        pattern: &str,
+    ) -> Result<String, String> {
+        let used = self.expressions.entry(namespace.to_owned()).or_default();
+        let mut left = EXPRESSIONS_MAX - *used;
+        let translated = matches::check_expression(pattern, &mut left);
+        *used = EXPRESSIONS_MAX - left;
+        translated
+    }
+}

@@ -14,12 +14,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_dns::Upstreams;
 use podium_dns::process::Update;
+use podium_dns::{CustomNames, Upstreams};
 use podium_link::Cidr;
 use podium_node_common::quarantine;
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
+use podium_types::custom_dns::{self, CustomDns};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr::POD_CIDR;
 use podium_types::kinds::podium::stub_domain;
@@ -50,9 +51,17 @@ async fn sync_zone(
     let mut ranges = follow(resources::SERVICE_CIDRS);
     let mut pod_networks = follow(resources::POD_NETWORKS);
     let mut stubs = follow(resources::STUB_DOMAINS);
+    let custom_key = ObjectKey::new(
+        resources::CONFIG_MAPS,
+        podium_types::namespace::SYSTEM,
+        custom_dns::CONFIG_MAP,
+    )
+    .storage_key();
+    let mut custom_changes = Informer::new(Arc::clone(&store), custom_key.clone());
+    let mut custom = CustomDns::default();
     let (mut dns_index, mut known_ranges, mut known_stubs) =
         (DnsIndex::default(), BTreeMap::new(), BTreeMap::new());
-    let mut updates = vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs)];
+    let mut updates = vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs, &custom)];
     let (mut first, mut is_synced) = (Revision::ZERO, false);
     loop {
         process.send(updates).await?;
@@ -66,9 +75,15 @@ async fn sync_zone(
             _ = pod_networks.next() => vec![claim_ranges(&known_ranges, ip_families::network(&store.local(), pods))],
             news = stubs.next() => {
                 take(&mut known_stubs, &news, |it: Value| stub_domain::nameservers(&it));
-                vec![set_upstreams(&nameservers.borrow(), &known_stubs)]
+                vec![set_upstreams(&nameservers.borrow(), &known_stubs, &custom)]
             }
-            Ok(()) = nameservers.changed() => vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs)],
+            _ = custom_changes.next() => {
+                let config_map = store.local().get(&custom_key).and_then(|record| serde_json::from_slice(&record.value).ok());
+                custom = CustomDns::parse(&config_map.unwrap_or_default());
+                let names = CustomNames { hosts: custom.hosts.clone(), aliases: custom.aliases.clone() };
+                vec![Update::Custom(names), set_upstreams(&nameservers.borrow(), &known_stubs, &custom)]
+            }
+            Ok(()) = nameservers.changed() => vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs, &custom)],
             () = tokio::time::sleep(REPORT_INTERVAL) => Vec::new(),
             () = process.connection.ended() => return Err(io::ErrorKind::BrokenPipe.into()),
         };
@@ -76,7 +91,11 @@ async fn sync_zone(
         if first == Revision::ZERO {
             first = store.local().revision();
         }
-        let progress = services.progress().min(slices.progress()).min(stubs.progress());
+        let progress = services
+            .progress()
+            .min(slices.progress())
+            .min(stubs.progress())
+            .min(custom_changes.progress());
         if !is_synced && first > Revision::ZERO && progress >= first {
             updates.push(Update::Synced);
             is_synced = true;
@@ -107,10 +126,19 @@ fn networks(range: &Value) -> Vec<Cidr> {
     services.chain(annotation(range, POD_CIDR)).filter_map(|it| it.parse().ok()).collect()
 }
 
-fn set_upstreams(machine: &[IpAddr], stubs: &BTreeMap<Id, Vec<SocketAddr>>) -> Update {
+fn set_upstreams(
+    machine: &[IpAddr],
+    stubs: &BTreeMap<Id, Vec<SocketAddr>>,
+    custom: &CustomDns,
+) -> Update {
     Update::Upstreams(Upstreams {
         machine: machine.iter().map(|server| SocketAddr::new(*server, PORT)).collect(),
-        stubs: stubs.iter().map(|((_, domain), all)| (domain.clone(), all.clone())).collect(),
+        stubs: custom
+            .stubs
+            .clone()
+            .into_iter()
+            .chain(stubs.iter().map(|((_, domain), all)| (domain.clone(), all.clone())))
+            .collect(),
     })
 }
 

@@ -11,6 +11,7 @@
 //! object that it read changes. An EndpointSlice change updates only the affected backends.
 
 mod acme;
+mod external_names;
 mod panic_containment;
 pub mod process;
 pub mod status_writer;
@@ -24,7 +25,9 @@ use futures::future::BoxFuture;
 use futures::future::select_all;
 use podium_api::host_traits::Clock;
 use podium_gateway::table::{Endpoints, Table};
-use podium_gateway_routes::{CertificateCache, ServicePort, Translation, translate};
+use podium_gateway_routes::{
+    CertificateCache, ExternalBackends, ServicePort, Translation, translate,
+};
 use podium_node_common::quarantine;
 use podium_store::{LeaderState, StoreHandle};
 use podium_types::ObjectKey;
@@ -32,6 +35,7 @@ use podium_types::gateway::{CHARTERING, WITH_CERTIFICATES};
 use podium_uplink::endpoint_draining::DrainProgress;
 use podium_uplink::informer::{Informer, InformerEvent};
 
+use external_names::ExternalNames;
 use process::Process;
 use status_writer::Leader;
 use store_reader::{ReadSet, Slices, TrackingReader};
@@ -54,6 +58,7 @@ pub struct Gateway {
 struct AppliedRoutes {
     is_in_use: bool,
     backends: BTreeMap<String, ServicePort>,
+    external_backends: ExternalBackends,
     read: ReadSet,
     checked: CertificateCache,
 }
@@ -95,6 +100,7 @@ impl Gateway {
 
     /// Serves routes until no Ingress or Gateway remains.
     async fn serve(&mut self) {
+        let mut names = ExternalNames::start();
         let mut all = Informer::new(Arc::clone(&self.store), ROOT.to_owned());
         let (mut served, mut slices) = (AppliedRoutes::default(), Slices::default());
         let (mut event, mut leader_state) = (Some(all.next().await), self.store.standing());
@@ -114,7 +120,9 @@ impl Gateway {
                 if !served.is_in_use {
                     return;
                 }
-                let endpoints = self.endpoints(&served, &slices, |_| true);
+                names.set(std::mem::take(&mut served.external_backends));
+                let mut endpoints = self.endpoints(&served, &slices, |_| true);
+                endpoints.extend(names.endpoints());
                 self.process.serve(table, endpoints).await;
             } else if !touched.is_empty() {
                 let endpoints = self.endpoints(&served, &slices, |it| touched.contains(it));
@@ -125,9 +133,9 @@ impl Gateway {
                 tokio::select! {
                     event = all.next() => break Some(event),
                     () = replan_needed(&*self.store, self.leader.as_ref(), leader_state) => break None,
-                    () = self.process.is_missing() => {}
+                    () = self.process.is_missing() => self.process.restart().await,
+                    Some(()) = names.changed() => self.process.update_endpoints(names.endpoints()).await,
                 }
-                self.process.restart().await;
             };
         }
     }
@@ -146,11 +154,22 @@ impl Gateway {
                 let reader = TrackingReader::new(&view, None).without(hidden);
                 // A panic drops the cache, which may be half updated.
                 let mut cache = std::mem::take(&mut checked);
-                let Translation { table, backends, is_in_use, statuses: findings } =
-                    translate(&reader, &mut cache);
+                let Translation {
+                    table,
+                    backends,
+                    external_backends,
+                    is_in_use,
+                    statuses: findings,
+                } = translate(&reader, &mut cache);
                 let plan = leader.is_some().then(|| findings.plan(&reader, now));
                 (
-                    AppliedRoutes { is_in_use, backends, read: reader.into_read(), checked: cache },
+                    AppliedRoutes {
+                        is_in_use,
+                        backends,
+                        external_backends,
+                        read: reader.into_read(),
+                        checked: cache,
+                    },
                     table,
                     plan,
                 )

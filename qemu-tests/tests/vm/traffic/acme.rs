@@ -1,5 +1,7 @@
 //! Tests of automatic certificates against Pebble, the ACME test server of Let's Encrypt.
 
+mod dns_challenge;
+
 use anyhow::{Context as _, ensure};
 use podium_client::https::HttpsClient;
 use podium_local_cluster::registry::content;
@@ -15,14 +17,18 @@ const DIRECTORY_PORT: u16 = 14000;
 const MANAGEMENT_PORT: u16 = 15000;
 
 /// Runs Pebble on n1, where it validates challenges against n2, and selects it as the cluster's CA. Returns its root certificate.
-fn start_pebble(rig: &mut Rig) -> anyhow::Result<CertificateDer<'static>> {
+fn start_pebble(
+    rig: &mut Rig,
+    arguments: &[&str],
+    validity_seconds: u32,
+) -> anyhow::Result<CertificateDer<'static>> {
     let image = content::pebble(&rig.cluster.layout().cache())?;
     rig.cluster.registry().context("the cluster has no registry")?.push(&image)?;
     let address = rig.cluster.address(0).to_string();
     let tls = rcgen::generate_simple_self_signed([address.clone()])?;
     let config = json!({"pebble": {
         "listenAddress": format!(":{DIRECTORY_PORT}"), "managementListenAddress": format!(":{MANAGEMENT_PORT}"),
-        "certificate": "/pebble/tls.crt", "privateKey": "/pebble/tls.key", "httpPort": 80,
+        "certificate": "/pebble/tls.crt", "privateKey": "/pebble/tls.key", "httpPort": 80, "certificateValidityPeriod": validity_seconds,
     }});
     let metadata = json!({"name": "pebble", "namespace": "gateway"});
     let items = json!([
@@ -33,7 +39,7 @@ fn start_pebble(rig: &mut Rig) -> anyhow::Result<CertificateDer<'static>> {
             "hostAliases": [{"ip": rig.cluster.address(1), "hostnames": ["shop.example.org"]}],
             "volumes": [{"name": "config", "secret": {"secretName": "pebble"}}],
             "containers": [{
-                "name": "pebble", "image": "pebble", "command": ["/bin/pebble", "-strict", "-config", "/pebble/config.json"],
+                "name": "pebble", "image": "pebble", "command": ["/bin/pebble", "-strict", "-config", "/pebble/config.json"], "args": arguments,
                 // By default, Pebble delays validation and rejects nonces at random.
                 "env": [{"name": "PEBBLE_VA_NOSLEEP", "value": "1"}, {"name": "PEBBLE_WFE_NONCEREJECT", "value": "0"},
                         {"name": "PEBBLE_AUTHZREUSE", "value": "100"}],
@@ -70,7 +76,7 @@ fn wait_for_certificate(rig: &mut Rig) -> anyhow::Result<String> {
 fn certificate_is_issued(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "namespace/gateway", "--ignore-not-found", POD_LIMIT])?;
     rig.apply(SHOP)?;
-    let root = start_pebble(rig)?;
+    let root = start_pebble(rig, &[], 86_400)?;
     rig.kubectl_in("gateway", &["annotate", "ingress/shop", "gateway.podium.dev/acme=true"])?;
     let first = wait_for_certificate(rig)?;
     for machine in [0, 1] {

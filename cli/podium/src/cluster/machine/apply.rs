@@ -100,7 +100,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if dry_run => format!(
             "{name} would change {changes}\n{}",
-            super::patch::format_differences(text(&before, "/text"), &new)?
+            super::patch::format_differences(text(&before, "/text"), &new).unwrap_or_else(
+                |error| format!("  cannot compare with the active config: {error}\n")
+            )
         ),
         changes => format!("{name} confirmed the config: {changes}"),
     };

@@ -99,7 +99,7 @@ impl<'a> Drain<'a> {
                     obstacle = Some(format!(
                         "a PodDisruptionBudget does not allow evicting {}",
                         describe(pod)
-                    ))
+                    ));
                 }
                 _ => drop(api::text(&response)?),
             }

@@ -1,11 +1,13 @@
 //! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes' DefaultIngressClass plugin,
-//! records on each object the time at which it first listed each hostname, and warns about unsupported annotations.
+//! records on each object the time at which it first listed each hostname, and warns about unsupported annotations. Also checks the
+//! ConfigMaps that configure the gateway and DNS.
 
 use futures::future::BoxFuture;
-use podium_types::gateway::{GatewayScope, WITH_HOSTS, annotations, note_hosts};
+use podium_types::custom_dns::{self, CustomDns};
+use podium_types::gateway::{GatewayScope, SETTINGS, WITH_HOSTS, annotations, note_hosts};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ingress, ingress_class};
-use podium_types::{ObjectKey, object};
+use podium_types::{ObjectKey, namespace, object};
 use serde_json::Value;
 
 use super::{AdmissionRequest, MutatingPlugin, Operation};
@@ -35,6 +37,12 @@ impl MutatingPlugin for IngressAdmission {
             if writes && *review.resource.stored_as() == resources::INGRESSES {
                 warn_about_annotations(&review, object);
             }
+            if writes
+                && *review.resource.stored_as() == resources::CONFIG_MAPS
+                && object::namespace(object) == namespace::SYSTEM
+            {
+                check_settings(&review, object)?;
+            }
             Ok(())
         })
     }
@@ -60,4 +68,18 @@ fn warn_about_annotations(review: &AdmissionRequest<'_>, ingress: &Value) {
             review.warnings.say(warning);
         }
     }
+}
+
+fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(), Status> {
+    match object::name(config_map) {
+        SETTINGS => {
+            drop(podium_gateway_routes::Settings::parse(config_map).map_err(Status::bad_request)?);
+        }
+        custom_dns::CONFIG_MAP => CustomDns::parse(config_map)
+            .warnings
+            .into_iter()
+            .for_each(|warning| review.warnings.say(warning)),
+        _ => {}
+    }
+    Ok(())
 }

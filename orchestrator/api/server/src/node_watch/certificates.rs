@@ -1,19 +1,28 @@
 //! Selects the TLS Secrets that the API server streams to every worker node for the built-in Ingress and Gateway API proxy. A Secret is
 //! selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use it.
 //!
-//! Only Secrets of type [`SECRET_TYPE`] are ever included. The ConfigMaps that BackendTLSPolicies reference are tracked in the same way,
-//! if they have a [`CA_KEY`].
+//! Only Secrets that pass [`is_gateway_secret`] are ever included. Referenced ConfigMaps are tracked in the same way if they have a
+//! [`CA_KEY`], as are the settings of the gateway and of DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use podium_store::{Record, View};
-use podium_types::gateway::{CA_KEY, CHARTERING, GatewayScope, SECRET_TYPE, WITH_CERTIFICATES};
-use podium_types::kind::resources::CONFIG_MAPS;
-use podium_types::{GroupResource, ObjectKey};
+use podium_types::gateway::{
+    CA_KEY, CHARTERING, DEFAULT_CERTIFICATE, GatewayScope, SETTINGS, WITH_CERTIFICATES,
+    is_gateway_secret,
+};
+use podium_types::kind::resources::{CONFIG_MAPS, SECRETS};
+use podium_types::{GroupResource, ObjectKey, custom_dns, namespace};
 
 use crate::stored::parse;
 
+static ALWAYS_NAMED: LazyLock<[Arc<str>; 3]> = LazyLock::new(|| {
+    [(CONFIG_MAPS, SETTINGS), (CONFIG_MAPS, custom_dns::CONFIG_MAP), (SECRETS, DEFAULT_CERTIFICATE)]
+        .map(|(resource, name)| {
+            ObjectKey::new(resource, namespace::SYSTEM, name).storage_key().into()
+        })
+});
 static OF_NAMERS: LazyLock<[String; 3]> =
     LazyLock::new(|| WITH_CERTIFICATES.each_ref().map(prefix));
 static OF_CHARTER: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
@@ -83,7 +92,7 @@ impl Certificates {
 
     fn settle(&mut self, view: &View) {
         let known = std::mem::take(&mut self.named);
-        for key in self.named_by.values().flatten() {
+        for key in self.named_by.values().flatten().chain(&*ALWAYS_NAMED) {
             let counts = known.get(key).copied().unwrap_or_else(|| is_certificate(view, key));
             self.named.insert(Arc::clone(key), counts);
         }
@@ -97,8 +106,8 @@ fn prefix(resource: &GroupResource) -> String {
 fn is_certificate(view: &View, key: &str) -> bool {
     let Some(object) = view.get(key).map(|it| parse(it)) else { return false };
     if key.starts_with(&prefix(&CONFIG_MAPS)) {
-        object["data"][CA_KEY].is_string()
+        object["data"][CA_KEY].is_string() || ALWAYS_NAMED.iter().any(|named| **named == *key)
     } else {
-        object["type"] == SECRET_TYPE
+        is_gateway_secret(&object)
     }
 }

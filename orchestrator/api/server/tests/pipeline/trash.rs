@@ -5,6 +5,12 @@ use podium_types::trash::RETENTION;
 
 use super::*;
 
+async fn with_trash(store_bytes: Option<u64>) -> Fixture {
+    let world = Fixture::with(Config { store_bytes, ..Config::default() }).await;
+    set_retention(&world, json!("24h")).await.unwrap();
+    world
+}
+
 async fn set_retention(world: &Fixture, retention: Value) -> Result<(), Status> {
     let patch = json!({"metadata": {"annotations": {RETENTION: retention}}});
     world.merge(&ObjectKey::of_namespace("kube-system"), "", patch).await.map(drop)
@@ -30,7 +36,7 @@ async fn list_names(world: &Fixture) -> Vec<String> {
 #[test]
 fn deleted_object_is_kept_outside_the_api_until_it_expires() {
     block_on(async {
-        let world = Fixture::new().await;
+        let world = with_trash(None).await;
         discard(&world, resources::CONFIG_MAPS, config_map("settings")).await;
         assert_eq!(error_of(world.get(&config_key("settings")).await).0, 404);
         let entry = world.pipeline.list_trash().await.unwrap()["entries"][0].take();
@@ -52,7 +58,7 @@ fn deleted_object_is_kept_outside_the_api_until_it_expires() {
 #[test]
 fn trash_is_off_without_the_setting_and_an_invalid_one_is_refused() {
     block_on(async {
-        let world = Fixture::new().await;
+        let world = with_trash(None).await;
         assert!(error_of(set_retention(&world, json!("tomorrow")).await).2.contains(RETENTION));
         for retention in [Value::Null, json!("Off")] {
             set_retention(&world, retention).await.unwrap();
@@ -65,7 +71,7 @@ fn trash_is_off_without_the_setting_and_an_invalid_one_is_refused() {
 #[test]
 fn leases_and_pods_of_controllers_are_not_kept() {
     block_on(async {
-        let world = Fixture::new().await;
+        let world = with_trash(None).await;
         discard(
             &world,
             resources::LEASES,
@@ -83,8 +89,7 @@ fn leases_and_pods_of_controllers_are_not_kept() {
 #[test]
 fn oldest_entries_give_way_to_writes() {
     block_on(async {
-        let world =
-            Fixture::with(Config { store_bytes: Some(256 * 1024), ..Config::default() }).await;
+        let world = with_trash(Some(256 * 1024)).await;
         for number in 0..100 {
             let mut large = config_map(&number.to_string());
             large["data"]["a"] = json!("x".repeat(10_000));
@@ -98,7 +103,7 @@ fn oldest_entries_give_way_to_writes() {
 #[test]
 fn ten_thousand_jobs_do_not_push_out_a_namespace() {
     block_on(async {
-        let world = Fixture::with(Config { store_bytes: Some(1 << 20), ..Config::default() }).await;
+        let world = with_trash(Some(1 << 20)).await;
         world.create(resources::NAMESPACES, json!({"metadata": {"name": "shop"}})).await.unwrap();
         world
             .create(

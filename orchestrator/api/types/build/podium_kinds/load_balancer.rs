@@ -24,6 +24,7 @@ fn pool() -> [(&'static str, Value); 3] {
     let parts = ["Addresses, and the Services that may use them.", "Pool usage. Read-only."];
     let spec = json!({
         "addresses": texts("IPv4 or IPv6 ranges (192.0.2.200-192.0.2.249), CIDRs (192.0.2.128/28) or single addresses."),
+        "nodeAddresses": flag("Publishes Services on the nodes' own addresses instead of assigning any."),
         "onRequest": flag("Restricts the pool to Services that request it or one of its addresses."),
         "namespaceSelector": selector("Restricts the pool to Services in matching namespaces."),
         "serviceSelector": selector("Restricts the pool to Services with matching labels."),

@@ -1,11 +1,32 @@
 //! What the gateway does with the annotations of other Ingress controllers.
 //!
-//! Any of them may restrict access, so one that is not known to be harmless closes the Ingress. Annotations of other software are ignored.
+//! Any of them may restrict access, so one that is neither implemented nor known to be harmless closes the Ingress. Annotations of other
+//! software are ignored.
 
 use serde_json::Value;
 
 use crate::object;
 
+/// The prefix of ingress-nginx's annotations.
+pub const NGINX: &str = "nginx.ingress.kubernetes.io/";
+/// The access rules of ingress-nginx that the gateway enforces.
+const NGINX_ACCESS_RULES: &str = "allowlist-source-range auth-always-set-cookie auth-method auth-realm auth-request-redirect \
+    auth-response-headers auth-secret auth-secret-type auth-signin auth-signin-redirect-param auth-tls-error-page auth-tls-match-cn \
+    auth-tls-pass-certificate-to-upstream auth-tls-secret auth-tls-verify-client auth-tls-verify-depth auth-type auth-url \
+    denylist-source-range satisfy ssl-passthrough whitelist-source-range";
+/// The other annotations of ingress-nginx that the gateway implements.
+const NGINX_FEATURES: &str = "affinity affinity-mode app-root backend-protocol canary canary-by-cookie canary-by-header \
+    canary-by-header-pattern canary-by-header-value canary-weight canary-weight-total cors-allow-credentials cors-allow-headers \
+    cors-allow-methods cors-allow-origin cors-expose-headers cors-max-age enable-cors from-to-www-redirect limit-allowlist \
+    limit-burst-multiplier limit-connections limit-rpm limit-rps limit-whitelist permanent-redirect permanent-redirect-code \
+    proxy-body-size proxy-read-timeout proxy-send-timeout proxy-ssl-name proxy-ssl-secret proxy-ssl-server-name proxy-ssl-verify \
+    rewrite-target session-cookie-domain session-cookie-expires session-cookie-max-age session-cookie-name session-cookie-path \
+    session-cookie-samesite session-cookie-secure temporal-redirect temporal-redirect-code upstream-hash-by upstream-vhost use-regex \
+    x-forwarded-prefix";
+/// Tuning of nginx's buffers and connections, which the gateway does not need.
+const NGINX_TUNING: &str = "auth-cache-* auth-keepalive* client-body-buffer-size preserve-trailing-slash proxy-buffer* proxy-busy-* \
+    proxy-connect-timeout proxy-http-version proxy-max-temp-file-size proxy-request-buffering service-upstream \
+    session-cookie-change-on-failure";
 /// Words in the annotation prefixes of Ingress controllers.
 const CONTROLLERS: &str = "apisix caddy contour getambassador haproxy higress ingress konghq nginx ngrok pomerium projectcontour traefik";
 /// Other controllers' annotations, by their start.
@@ -27,7 +48,7 @@ const HARMLESS: &str = "add-base-url affinity* app-root backend-protocol* backen
     secure-backends send-timeout server-alias server-tokens service-upstream service.* session-cookie-* ssl-cert ssl-ciphers \
     ssl-policy ssl-prefer-server-ciphers ssl-redirect-* ssl-services static-ip strip-path subnets success-codes tags \
     target-group-attributes target-proxy target-type timeout* tls-acme upstream-* url-map use-port-in-redirects websocket-* \
-    write-timeout x-forwarded-prefix";
+    write-timeout x-forwarded-prefix enable-brotli enable-gzip gzip-* rate-limit* use-forwarded-headers use-gzip";
 /// Names whose controllers apply them to every path of the host, including those of other Ingresses.
 const HOST_WIDE: &str = "auth-tls-* server-snippet* ssl-passthrough";
 /// Switches that restrict nothing while they are `false`.
@@ -36,6 +57,8 @@ const SWITCHES: &str = "auth-tls-pass-certificate-to-upstream canary enable-mods
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
+    /// The gateway implements it, and it restricts access.
+    Enforced,
     Ignored,
     /// The backend expects TLS or gRPC, and gets plain HTTP.
     BackendProtocol,
@@ -54,7 +77,7 @@ impl Effect {
     #[must_use]
     pub fn warning(self, annotation: &str) -> Option<String> {
         let consequence = match self {
-            Self::HttpsOnly | Self::HttpsIfTls => return None,
+            Self::Enforced | Self::HttpsOnly | Self::HttpsIfTls => return None,
             Self::Ignored | Self::BackendProtocol | Self::RegexPaths => "has no effect",
             Self::Canary => "is not supported, so this Ingress receives no requests",
             Self::ClosesPaths => {
@@ -64,7 +87,12 @@ impl Effect {
                 "is not supported and may restrict access, so all requests to this Ingress's hosts are rejected"
             }
         };
-        Some(format!("the annotation {annotation} {consequence}"))
+        let advice = if annotation.contains("snippet") || annotation.ends_with("middlewares") {
+            "; use ingress-nginx's annotations for authentication, allowlists, redirects and rewrites, or an HTTPRoute to change headers"
+        } else {
+            ""
+        };
+        Some(format!("the annotation {annotation} {consequence}{advice}"))
     }
 }
 
@@ -75,12 +103,29 @@ pub fn effects(ingress: &Value) -> impl Iterator<Item = (&str, Effect)> {
     })
 }
 
+/// Returns the value of an ingress-nginx annotation, given its name without the prefix.
+#[must_use]
+pub fn find_nginx<'a>(ingress: &'a Value, name: &str) -> Option<&'a str> {
+    let key = format!("{NGINX}{name}");
+    let in_any_case = || {
+        object::annotations(ingress)
+            .find(|(other, _)| other.eq_ignore_ascii_case(&key))
+            .map(|(_, value)| value)
+    };
+    object::annotation(ingress, &key).or_else(in_any_case).map(str::trim)
+}
+
+#[must_use]
+pub fn is_false(value: &str) -> bool {
+    ["false", "f", "0", "off", "no", "disabled"].iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
 fn classify(key: &str, value: &str) -> Option<Effect> {
     let (prefix, name) = key.split_once('/').unwrap_or(("", key));
     let is_of_controller =
         prefix.split('.').any(|label| label.ends_with("-ingress") || is_listed(CONTROLLERS, label))
             || CONTROLLER_NAMES.split(' ').any(|start| key.starts_with(start));
-    let is_false = matches!(value, "false" | "f" | "0" | "off" | "no" | "disabled");
+    let is_false = is_false(value);
     if key == "gateway.podium.dev/https-only" {
         return (!is_false).then_some(Effect::HttpsOnly);
     }
@@ -115,6 +160,14 @@ fn classify(key: &str, value: &str) -> Option<Effect> {
         // cert-manager puts this on its solver Ingresses.
         "allowlist-source-range" | "whitelist-source-range"
             if ["0.0.0.0/0", "::/0"].iter().all(|all| values().any(|range| range == *all)) =>
+        {
+            None
+        }
+        _ if key.starts_with(NGINX) && is_listed(NGINX_ACCESS_RULES, name) => {
+            Some(Effect::Enforced)
+        }
+        _ if key.starts_with(NGINX)
+            && (is_listed(NGINX_FEATURES, name) || is_listed(NGINX_TUNING, name)) =>
         {
             None
         }
@@ -165,6 +218,17 @@ mod tests {
                 expected,
                 "{key}: {value}"
             );
+        }
+    }
+
+    #[test]
+    fn reference_lists_every_implemented_annotation() {
+        let page = include_str!("../../../../../docs/reference/ingress-annotations.md");
+        for name in [NGINX_ACCESS_RULES, NGINX_FEATURES, NGINX_TUNING]
+            .iter()
+            .flat_map(|names| names.split(' '))
+        {
+            assert!(page.contains(&format!("`{name}`")), "{name}");
         }
     }
 }

@@ -11,6 +11,7 @@
 //! # Invariants
 //!
 //! - An address has one holder: its Announcement is created before it appears in a Service's status, and deleted once no status lists it.
+//!   Other Services may [share](sharing) it, and one of them takes it over when the holder leaves.
 //! - A Service keeps its address while the pool contains it and the Service requests no other. Pool selectors apply only at allocation.
 //! - A Service that matches no pool is never written to, because a cloud load balancer may manage it.
 
@@ -18,6 +19,7 @@ mod allocator;
 mod announcers;
 mod pools;
 mod request;
+mod sharing;
 mod status;
 
 use std::net::IpAddr;

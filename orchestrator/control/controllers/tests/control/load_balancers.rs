@@ -225,3 +225,59 @@ fn pool_under_a_restore_hold_is_not_announced() {
         assert_eq!(announcers(&cluster, "192.0.2.200").len(), count);
     }
 }
+
+fn with_port(cluster: &mut Cluster, name: &str, annotations: &Value, port: u16) -> ObjectKey {
+    balanced(
+        cluster,
+        name,
+        annotations.clone(),
+        json!({"ports": [{"port": port, "protocol": "TCP"}]}),
+    )
+}
+
+#[test]
+fn metallb_annotations_choose_and_share_an_address_that_outlives_its_holder() {
+    let mut cluster = cluster();
+    let unknown_pool =
+        with_port(&mut cluster, "db", &json!({"metallb.io/address-pool": "internal"}), 53);
+    assert_eq!(has(&cluster, &unknown_pool), "");
+    let shared = json!({"metallb.io/loadBalancerIPs": "192.0.2.202", "metallb.universe.tf/allow-shared-ip": "dns"});
+    let services = [("a", 53), ("b", 80), ("c", 80)]
+        .map(|(name, port)| with_port(&mut cluster, name, &shared, port));
+    assert_eq!(
+        services.each_ref().map(|key| has(&cluster, key)),
+        ["192.0.2.202", "192.0.2.202", "AddressNotAvailable"]
+    );
+    let stranger =
+        with_port(&mut cluster, "d", &json!({"metallb.io/loadBalancerIPs": "192.0.2.202"}), 25);
+    cluster.delete(&services[0], Propagation::Background);
+    cluster.settle();
+    assert_eq!(
+        [&services[1], &stranger].map(|key| has(&cluster, key)),
+        ["192.0.2.202", "AddressNotAvailable"]
+    );
+    assert_eq!(announcers(&cluster, "192.0.2.202").len(), 1);
+    assert_at_rest(&cluster);
+}
+
+#[test]
+fn node_addresses_serve_each_free_port_once() {
+    let mut cluster = crate::cluster(1);
+    cluster.put(own("AddressPool", "nodes", json!({"nodeAddresses": true})));
+    let services = [("a", 1883), ("b", 8080), ("c", 1883), ("d", 443), ("e", 6443)]
+        .map(|(name, port)| with_port(&mut cluster, name, &json!({}), port));
+    cluster.patch(
+        &node_key("n1"),
+        Some("status"),
+        json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
+    );
+    cluster.settle();
+    assert_eq!(
+        services.each_ref().map(|key| has(&cluster, key) == "192.0.2.1"),
+        [true, true, false, false, false]
+    );
+    cluster.delete(&ObjectKey::new(resources::ADDRESS_POOLS, "", "nodes"), Propagation::Background);
+    cluster.settle();
+    assert_eq!(services.each_ref().map(|key| has(&cluster, key)), [""; 5]);
+    assert_at_rest(&cluster);
+}

@@ -10,8 +10,50 @@ use crate::virtual_hosts::{PathKind, Specificity};
 /// Characters that some controller reads as part of a pattern. A dot alone is more often meant literally.
 const PATTERN_CHARACTERS: &str = "*+?()[]{}|^$\\~:";
 
+pub(super) type Matcher = (Condition, Specificity);
+
+pub(super) fn has_pattern_characters(item: &Value) -> bool {
+    text(item, "path").contains(|character| PATTERN_CHARACTERS.contains(character))
+}
+
+pub(super) fn match_all(path: PathKind) -> Matcher {
+    (Condition::Prefix(String::new()), Specificity { path, ..Specificity::default() })
+}
+
+/// Reads a path as a prefix location of nginx, which compares characters instead of segments.
+pub(super) fn match_start(item: &Value) -> Option<Matcher> {
+    match match_literal(item)? {
+        (Condition::Prefix(prefix), specificity) if !text(item, "path").ends_with('/') => {
+            Some((Condition::StartsWithExactly(prefix), specificity))
+        }
+        literal => Some(literal),
+    }
+}
+
+/// Reads a path as a regex location of ingress-nginx: it matches the start of a path in any case, and the longest expression wins.
+pub(super) fn match_regex(
+    item: &Value,
+    translate: impl FnOnce(&str) -> Result<String, String>,
+) -> Result<Matcher, String> {
+    let written = text(item, "path");
+    let condition = if has_pattern_characters(item) || written.contains('.') {
+        // Only the first alternative is anchored.
+        let skipped = if find_literal_start(written).is_empty() { ".*?" } else { "" };
+        Condition::Path(StringMatch::Like(translate(&format!("{skipped}(?i:^{written}).*"))?))
+    } else {
+        Condition::StartsWith(written.to_owned())
+    };
+    Ok((
+        condition,
+        Specificity {
+            path_bytes: if written == "/" { 0 } else { written.len() },
+            ..Specificity::default()
+        },
+    ))
+}
+
 /// Reads a path as Kubernetes defines it. Returns `None` if no request can have it.
-pub(super) fn match_literal(item: &Value) -> Option<(Condition, Specificity)> {
+pub(super) fn match_literal(item: &Value) -> Option<Matcher> {
     let written = Some(text(item, "path")).filter(|path| !path.is_empty()).unwrap_or("/");
     let path = path::normal(written)?;
     let prefix = path.trim_end_matches('/');
@@ -26,10 +68,9 @@ pub(super) fn match_literal(item: &Value) -> Option<(Condition, Specificity)> {
 }
 
 /// Matches every request that the path could mean to the controller that it was written for.
-pub(super) fn match_closed(item: &Value, uses_regex: bool) -> (Condition, Specificity) {
+pub(super) fn match_closed(item: &Value, uses_regex: bool) -> Matcher {
     let written = text(item, "path");
-    let is_pattern = written.contains(|character| PATTERN_CHARACTERS.contains(character))
-        || uses_regex && written.contains('.');
+    let is_pattern = has_pattern_characters(item) || uses_regex && written.contains('.');
     match match_literal(item).filter(|_| !is_pattern) {
         // nginx and Traefik compare characters, not path segments.
         Some((Condition::Prefix(prefix), specificity))

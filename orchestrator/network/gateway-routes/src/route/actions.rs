@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
+use podium_gateway::policy::{Cors, CorsDialect, Policy};
 use podium_gateway::table::{
     Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, is_hop_by_hop,
 };
@@ -48,7 +49,11 @@ impl Reader<'_, '_> {
         let limits = ["request", "backendRequest"].map(|it| limit(text(&rule["timeouts"], it)));
         let limits = limits.into_iter().collect::<Result<Vec<_>, _>>()?;
         let timeout = limits.into_iter().filter(|limit| !limit.is_zero()).min();
-        Ok(Action { route, filters, targets, timeout })
+        let cors = items(rule, "filters").iter().find(|filter| filter["type"] == "CORS");
+        let policy = cors.map(|filter| {
+            Box::new(Policy { cors: Some(read_cors(&filter["cors"])), ..Policy::default() })
+        });
+        Ok(Action { route, filters, targets, timeout, policy })
     }
 
     fn backend(&mut self, reference: &Value) -> Option<Backend> {
@@ -60,7 +65,7 @@ impl Reader<'_, '_> {
             )),
             Some(key) if self.builder.scope.allows(self.kind, namespace, &key) => {
                 let transport = if self.kind == "UDPRoute" { "UDP" } else { "TCP" };
-                self.builder.backend(&key, &reference["port"], transport)
+                self.builder.pod_backend(&key, &reference["port"], transport)
             }
             Some(key) => Err(not_granted(&key)),
         };
@@ -95,6 +100,8 @@ impl Reader<'_, '_> {
                     Some(Filter::Redirect(redirect(part("requestRedirect")?, rule)?))
                 }
                 "RequestMirror" => self.mirror(part("requestMirror")?),
+                // It becomes the policy of the whole rule.
+                "CORS" if std::ptr::eq(of, rule) => part("cors").map(|_| None)?,
                 "ExtensionRef" => {
                     let why = "ExtensionRef filters are not supported".to_owned();
                     self.unresolved.get_or_insert(("InvalidKind", why));
@@ -179,4 +186,29 @@ fn redirect(spec: &Value, rule: &Value) -> Result<Redirect, RouteProblem> {
         port: number(&spec["port"]),
         place: place(spec, rule)?,
     })
+}
+
+fn read_cors(spec: &Value) -> Cors {
+    let list = |field: &str| -> Vec<&str> {
+        items(spec, field).iter().filter_map(Value::as_str).collect()
+    };
+    let headers = [
+        (
+            "allow-credentials",
+            if spec["allowCredentials"] == true { "true".to_owned() } else { String::new() },
+        ),
+        ("allow-methods", list("allowMethods").join(", ")),
+        ("allow-headers", list("allowHeaders").join(", ")),
+        ("expose-headers", list("exposeHeaders").join(", ")),
+        ("max-age", spec["maxAge"].as_u64().unwrap_or(5).to_string()),
+    ];
+    Cors {
+        origins: list("allowOrigins").into_iter().map(str::to_ascii_lowercase).collect(),
+        headers: headers
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(name, value)| (format!("access-control-{name}"), value))
+            .collect(),
+        dialect: CorsDialect::GatewayApi,
+    }
 }

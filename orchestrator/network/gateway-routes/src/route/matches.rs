@@ -108,18 +108,21 @@ impl Match<'_> {
     }
 
     fn regex_match(&mut self, pattern: &str) -> Result<StringMatch, String> {
-        if pattern.len() > PATTERN_BYTES_MAX {
-            return Err(format!("a regular expression may have at most {PATTERN_BYTES_MAX} bytes"));
-        }
-        *self.left = self.left.checked_sub(weight(pattern)).ok_or_else(|| {
-            format!(
-                "the routes of a namespace may have at most {EXPRESSIONS_MAX} regular expressions"
-            )
-        })?;
-        let pattern = podium_types::re2::translate(pattern)?;
-        expression(&pattern)?;
-        Ok(StringMatch::Like(pattern))
+        check_expression(pattern, self.left).map(StringMatch::Like)
     }
+}
+
+/// Translates a pattern for the proxy, and takes its cost from `left`.
+pub(super) fn check_expression(pattern: &str, left: &mut usize) -> Result<String, String> {
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(format!("a regular expression may have at most {PATTERN_BYTES_MAX} bytes"));
+    }
+    *left = left.checked_sub(weight(pattern)).ok_or_else(|| {
+        format!("the routes of a namespace may have at most {EXPRESSIONS_MAX} regular expressions")
+    })?;
+    let pattern = podium_types::re2::translate(pattern)?;
+    expression(&pattern)?;
+    Ok(pattern)
 }
 
 /// The quota cost of a regular expression. A case-insensitive non-ASCII class takes milliseconds to compile.

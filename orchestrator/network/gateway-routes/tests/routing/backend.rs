@@ -1,4 +1,5 @@
 //! Test backend that returns its name and the request. It adds a trailer for gRPC, echoes WebSockets, and never responds to `/never`.
+//! `/verify` responds with the status in the header `verdict`.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -67,6 +68,11 @@ async fn respond(
         });
         response = response.status(StatusCode::SWITCHING_PROTOCOLS).header("upgrade", "websocket");
         return Ok(response.body(BoxBody::default()).expect("an answer"));
+    }
+    if request.uri().path() == "/verify" {
+        let status =
+            request.headers().get("verdict").map_or(&b"401"[..], |verdict| verdict.as_bytes());
+        response = response.status(status).header("x-user", "verified");
     }
     if request.uri().path() == "/never" {
         std::future::pending::<()>().await;

@@ -38,6 +38,7 @@ pub(crate) struct Fixture {
     pub(crate) seen: BTreeMap<String, watch::Receiver<BackendStats>>,
     /// The certificates that the client trusts.
     pub(crate) trusted: Vec<CertificateDer<'static>>,
+    pub(crate) client_key: Option<rcgen::CertifiedKey<rcgen::KeyPair>>,
     checked: CertificateCache,
 }
 
@@ -75,7 +76,8 @@ impl Fixture {
         change(&mut options);
         let (objects, notices, seen, trusted, checked) = Default::default();
         let proxy = Proxy::new(options);
-        let mut rig = Self { objects, proxy, address, notices, seen, trusted, checked };
+        let mut rig =
+            Self { objects, proxy, address, notices, seen, trusted, checked, client_key: None };
         rig.apply("GatewayClass", "podium", "{spec: {controllerName: podium.dev/gateway}}");
         let default =
             "metadata: {annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}}";
@@ -111,7 +113,7 @@ impl Fixture {
         self.apply("Service", name, "{spec: {ports: [{name: web, port: 8080}]}}");
     }
 
-    fn certify(&mut self, hosts: &str) -> rcgen::CertifiedKey<rcgen::KeyPair> {
+    pub(crate) fn certify(&mut self, hosts: &str) -> rcgen::CertifiedKey<rcgen::KeyPair> {
         let signing_key = rcgen::KeyPair::generate().expect("a key");
         let hosts: Vec<String> = hosts.split(' ').map(str::to_owned).collect();
         let mut params = rcgen::CertificateParams::new(hosts).expect("names");
@@ -225,7 +227,16 @@ impl Fixture {
             roots.add_parsable_certificates(self.trusted.clone());
             let config = ClientConfig::builder_with_provider(default_provider().into());
             let config = config.with_safe_default_protocol_versions().expect("versions");
-            let config = Arc::new(config.with_root_certificates(roots).with_no_client_auth());
+            let config = config.with_root_certificates(roots);
+            let config = Arc::new(match &self.client_key {
+                Some(pair) => config
+                    .with_client_auth_cert(
+                        vec![pair.cert.der().clone()],
+                        PrivateKeyDer::Pkcs8(pair.signing_key.serialize_der().into()),
+                    )
+                    .expect("a key"),
+                None => config.with_no_client_auth(),
+            });
             let name = url.host().expect("a host").to_owned().try_into().expect("a name");
             stream = Box::new(TlsConnector::from(config).connect(name, stream).await?);
         }
@@ -284,7 +295,7 @@ pub(crate) fn conditions(status: &Value) -> String {
 }
 
 impl Connection {
-    /// Sends a request written as `POST http://host/path name=value`. The method and headers are optional.
+    /// Sends a request written as `POST http://host/path name=value`. The method and headers are optional. `~` is a space.
     pub(crate) async fn ask(&mut self, words: &str, body: &str) -> io::Result<TestResponse> {
         let mut request = Request::builder();
         for word in words.split(' ') {
@@ -295,7 +306,7 @@ impl Connection {
                     let host = url.authority().expect("a host").as_str();
                     request.header("host", host).uri(url.path_and_query().expect("a path").clone())
                 }
-                Some((name, value)) => request.header(name, value),
+                Some((name, value)) => request.header(name, value.replace('~', " ")),
                 None => request.method(word),
             };
         }

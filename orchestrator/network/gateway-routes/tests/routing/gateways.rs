@@ -201,7 +201,7 @@ async fn invalid_listeners_report_a_reason() {
         assert_eq!(rig.listener(0), format!("{expected} Programmed:Invalid"), "{listeners}");
         assert!(rig.proxy.is_unused());
     }
-    let asks = "tls: {frontend: {default: {validation: {}}}}";
+    let asks = "tls: {backend: {clientCertificateRef: {name: client}}}";
     rig.apply(
         "Gateway",
         "gate",

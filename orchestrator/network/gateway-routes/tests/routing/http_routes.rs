@@ -325,7 +325,7 @@ async fn unsupported_route_reports_a_condition() {
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;
     for rule in [
-        "filters: [{type: CORS, cors: {}}]",
+        "filters: [{type: ExternalAuth, externalAuth: {}}]",
         "filters: [{type: URLRewrite}]",
         "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: Content-Length, value: '0'}]}}]",
         "matches: [{path: {type: RegularExpression, value: '('}}]",

@@ -11,11 +11,11 @@ fn backend(service: &str) -> String {
     format!("{{service: {{name: {service}, port: {{name: web}}}}}}")
 }
 
-fn path(kind: &str, path: &str, service: &str) -> String {
+pub(crate) fn path(kind: &str, path: &str, service: &str) -> String {
     format!("{{pathType: {kind}, path: '{path}', backend: {}}}", backend(service))
 }
 
-fn with_paths(host: &str, paths: &[String], more: &str) -> String {
+pub(crate) fn with_paths(host: &str, paths: &[String], more: &str) -> String {
     format!(
         "{{spec: {{rules: [{{host: '{host}', http: {{paths: [{}]}}}}], {more}}}}}",
         paths.join(",")
@@ -27,11 +27,11 @@ pub(crate) fn ingress(host: &str, service: &str, more: &str) -> String {
     with_paths(host, &[path("Prefix", "/", service)], more)
 }
 
-fn annotated(ingress: &str, annotation: &str) -> String {
+pub(crate) fn annotated(ingress: &str, annotation: &str) -> String {
     ingress.replacen('{', &format!("{{metadata: {{annotations: {{{annotation}}}}}, "), 1)
 }
 
-fn event_reasons(rig: &Fixture) -> Vec<String> {
+pub(crate) fn event_reasons(rig: &Fixture) -> Vec<String> {
     rig.notices.iter().map(|it| format!("{} {}", it.regarding.key.name, it.reason)).collect()
 }
 

@@ -1,6 +1,7 @@
 //! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and request routing.
 
 mod acme;
+mod annotations;
 mod backend;
 mod backend_tls;
 mod cluster;

@@ -3,6 +3,8 @@
 //!
 //! Only the account and the certificates are stored. After a leader change, an unfinished order is placed again.
 
+mod attempt;
+mod dns;
 mod order;
 mod schedule;
 
@@ -11,27 +13,29 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::StreamExt as _;
 use instant_acme::{Account, NewAccount};
 use podium_api::client::{ApiError, SharedClient};
+use podium_api::patch::Patch;
+use podium_api::pipeline::WriteOptions;
 use podium_api::{Pipeline, User, step_executor};
 use podium_gateway::table::{ACME_PATH, ACME_PORT};
-use podium_gateway_routes::acme::{CertificateRequest, Issuer, THUMBPRINT};
+use podium_gateway_routes::acme::{CertificateRequest, Issuer};
 use podium_gateway_routes::{Cluster as _, Plan};
 use podium_node_common::{events, http_client};
 use podium_tls::{Proxy, TrustStore};
-use podium_types::gateway::SECRET_TYPE;
 use podium_types::kind::resources::{NODES, SECRETS};
 use podium_types::object::{self, list_at};
 use podium_types::{EventRecord, ObjectKey, Severity, Step, namespace};
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::store_reader::TrackingReader;
+use order::RetryAfter;
 use schedule::Schedule;
 
 /// Annotation with the URL of the ACME directory that a Secret came from. A Secret without it is never overwritten.
@@ -39,10 +43,10 @@ const DIRECTORY: &str = "gateway.podium.dev/acme-directory";
 /// The Secret in `kube-system` with the account's credentials.
 const ACCOUNT_SECRET: &str = "gateway-acme-account";
 const ACCOUNT_KEY: &str = "account.json";
+const USER: &str = "controller:gateway";
 /// The interval between checks for due renewals and retries, which is well below the shortest backoff.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The time limit of one attempt to obtain a certificate. Other certificates wait meanwhile.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// How long to wait for all nodes to start their gateway process. The ACME order then proceeds anyway, because the server may not contact
 /// the remaining nodes.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -61,19 +65,40 @@ impl AcmeController {
     /// Obtains and renews the certificates that the latest plan requests, until the sender of `plans` is dropped.
     pub(super) async fn run(self, mut plans: watch::Receiver<Arc<Plan>>) {
         let mut schedule = Schedule::default();
+        let mut unstored = attempt::Unstored::new();
         loop {
             let plan = Arc::clone(&plans.borrow_and_update());
             let issuer = plan.issuer.as_ref().filter(|_| self.pipeline.store().standing().leads);
-            let now = self.pipeline.clock().now().wall.as_second();
+            let now = self.now_seconds();
             if let Some(issuer) = issuer
                 && let Some((key, request)) =
                     schedule.next(issuer, &plan.certificates, |key| self.get(key), now)
             {
+                unstored.retain(|key, _| plan.certificates.contains_key(key));
+                let retry_after = RetryAfter::default();
                 let result =
-                    timeout(ATTEMPT_TIMEOUT, Box::pin(self.obtain(issuer, key, request))).await;
-                let result =
-                    result.unwrap_or_else(|_| Err(anyhow!("the ACME certificate order timed out")));
+                    Box::pin(self.obtain(issuer, (key, request), &mut unstored, &retry_after))
+                        .await;
+                if result.is_ok() {
+                    schedule.forget_advice(key);
+                } else if let Some(header) = retry_after.get() {
+                    schedule.postpone(key, header, self.now_seconds());
+                }
                 self.report(key, request, result).await;
+                continue;
+            }
+            if let Some(issuer) = issuer
+                && let Some(key) = schedule.next_question(&plan.certificates, now)
+            {
+                match Box::pin(self.ask_renewal_window(issuer, key)).await {
+                    Ok(Some((window, valid_seconds))) => {
+                        schedule.follow_advice(key, window, valid_seconds, now);
+                    }
+                    Ok(None) => {}
+                    Err(error) => tracing::warn!(
+                        "gateway: cannot get renewal information for {key}: {error:#}"
+                    ),
+                }
                 continue;
             }
             tokio::select! {
@@ -83,35 +108,15 @@ impl AcmeController {
         }
     }
 
-    async fn obtain(
-        &self,
-        issuer: &Issuer,
-        key: &ObjectKey,
-        request: &CertificateRequest,
-    ) -> anyhow::Result<()> {
-        self.managed_secret(key, SECRET_TYPE)?;
-        let account = self
-            .account(issuer)
-            .await
-            .with_context(|| format!("cannot use the ACME account at {}", issuer.directory))?;
-        let thumbprint = account.key_thumbprint();
-        for requester in &request.requesters {
-            let patch = json!({"metadata": {"uid": requester.uid, "annotations": {THUMBPRINT: thumbprint}}});
-            self.write(Step::Patch { key: requester.key.clone(), subresource: None, patch })
-                .await?;
-        }
-        timeout(SELF_CHECK_TIMEOUT, self.self_check(request, thumbprint))
-            .await
-            .unwrap_or(Ok(()))?;
-        let (chain, private_key) = order::place(&account, &request.hosts).await?;
-        self.store(issuer, key, SECRET_TYPE, &[("tls.crt", &chain), ("tls.key", &private_key)])
-            .await
+    fn now_seconds(&self) -> i64 {
+        self.pipeline.clock().now().wall.as_second()
     }
 
     /// Loads the account, or registers one if there is none for this directory.
-    async fn account(&self, issuer: &Issuer) -> anyhow::Result<Account> {
+    async fn account(&self, issuer: &Issuer, retry_after: RetryAfter) -> anyhow::Result<Account> {
         let builder = order::account_builder(
             http_client::trust(Some(&self.extra_cas)).and(&issuer.ca_bundle),
+            retry_after,
         )?;
         let key = ObjectKey::new(SECRETS, namespace::SYSTEM, ACCOUNT_SECRET);
         let stored = self.managed_secret(&key, "Opaque")?;
@@ -127,23 +132,19 @@ impl AcmeController {
             NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
         let (account, credentials) = builder.create(&new, issuer.directory.clone(), None).await?;
         let credentials = serde_json::to_string(&credentials)?;
-        self.store(issuer, &key, "Opaque", &[(ACCOUNT_KEY, &credentials)]).await?;
+        self.store(issuer, &key, "Opaque", &[(ACCOUNT_KEY, &credentials)], false).await?;
         Ok(account)
     }
 
     /// Waits until every Ready node answers challenges for the hosts. ACME servers validate only once, and limit the rate of failures.
-    async fn self_check(
-        &self,
-        request: &CertificateRequest,
-        thumbprint: &str,
-    ) -> anyhow::Result<()> {
+    async fn self_check(&self, hosts: &[&str], thumbprint: &str) -> anyhow::Result<()> {
         let client = podium_tls::http_client(TrustStore::default(), &Proxy::default());
         let client = &client.redirect(reqwest::redirect::Policy::none()).build()?;
         let expected = &format!("self-check.{thumbprint}").into_bytes();
         let check = |address: IpAddr| async move {
             let url =
                 format!("http://{}{ACME_PATH}self-check", SocketAddr::new(address, ACME_PORT));
-            for host in &request.hosts {
+            for &host in hosts {
                 let fetch =
                     || http_client::body(client.get(&url).header("host", host), expected.len());
                 while !fetch().await.is_ok_and(|body| body.as_ref() == Some(expected)) {
@@ -192,6 +193,7 @@ impl AcmeController {
         key: &ObjectKey,
         kind: &str,
         data: &[(&str, &str)],
+        dry_run: bool,
     ) -> anyhow::Result<()> {
         let data: BTreeMap<_, _> =
             data.iter().map(|(key, it)| (key, STANDARD.encode(it))).collect();
@@ -199,18 +201,28 @@ impl AcmeController {
             "apiVersion": "v1", "kind": "Secret", "type": kind, "data": data,
             "metadata": {"name": key.name, "namespace": key.namespace, "annotations": {DIRECTORY: issuer.directory}},
         });
-        let step = match self.managed_secret(key, kind)? {
-            Some(present) => {
-                secret["metadata"]["uid"] = object::uid(&present).into();
-                Step::Patch { key: key.clone(), subresource: None, patch: secret }
-            }
-            None => Step::Create { resource: SECRETS, object: secret },
-        };
-        Ok(self.write(step).await?)
+        let (user, options) =
+            (User::system(USER), WriteOptions { dry_run, ..WriteOptions::default() });
+        if let Some(present) = self.managed_secret(key, kind)? {
+            secret["metadata"]["uid"] = object::uid(&present).into();
+            self.pipeline
+                .patch(&user, &self.pipeline.target(key)?, &Patch::Merge(secret), &options)
+                .await?;
+        } else {
+            self.pipeline
+                .create(
+                    &user,
+                    &self.pipeline.collection(&SECRETS, &key.namespace)?,
+                    secret.into(),
+                    &options,
+                )
+                .await?;
+        }
+        Ok(())
     }
 
     async fn write(&self, step: Step) -> Result<(), ApiError> {
-        step_executor::make(&self.pipeline, &User::system("controller:gateway"), step).await?;
+        step_executor::make(&self.pipeline, &User::system(USER), step).await?;
         Ok(())
     }
 

@@ -62,7 +62,13 @@ impl Server {
         if *context.method != method {
             return Err(Status::method_not_allowed_on_path());
         }
-        self.pipeline.object_for_stream(context.user, verb, &path.target()).await?;
+        let target = path.target();
+        // Looking at a known machine must not wait for a quorum that was lost a moment ago.
+        if method == Method::GET && self.pipeline.store().local().get(&target.key()).is_some() {
+            self.pipeline.authorize_target(context.user, verb, &target).await?;
+        } else {
+            self.pipeline.object_for_stream(context.user, verb, &target).await?;
+        }
         let machines = self.reached_machines()?;
         let order = match action {
             Some(Action::MachineImage) => {

@@ -56,6 +56,8 @@ pub struct AddressPool {
 pub struct AddressPoolSpec {
     /// The address ranges as written; [`AddressPoolSpec::spans`] parses them.
     pub addresses: Vec<String>,
+    /// Whether Services are published on the nodes' own addresses instead.
+    pub node_addresses: bool,
     /// If true, the pool serves only Services that request it by name or request one of its addresses.
     pub on_request: bool,
     /// Selects the namespaces of eligible Services.
@@ -140,7 +142,15 @@ impl Rules for PoolRules {
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
-        let spans = check_spans(report, &path.child("addresses"), items(spec, "addresses"));
+        let mut spans = Vec::new();
+        if spec["nodeAddresses"] != true {
+            spans = check_spans(report, &path.child("addresses"), items(spec, "addresses"));
+        } else if !items(spec, "addresses").is_empty() {
+            report.forbidden(
+                &path.child("addresses"),
+                "may not be set together with `nodeAddresses`",
+            );
+        }
         for field in ["namespaceSelector", "serviceSelector", "nodeSelector"] {
             label_selector(report, &path.child(field), &spec[field]);
         }
@@ -166,7 +176,11 @@ impl Rules for PoolRules {
         let spans = list_at(object, &["spec", "addresses"]).iter().filter_map(Value::as_str);
         vec![
             name(object),
-            spans.collect::<Vec<_>>().join(",").into(),
+            spans
+                .chain((object["spec"]["nodeAddresses"] == true).then_some("<nodes>"))
+                .collect::<Vec<_>>()
+                .join(",")
+                .into(),
             table::text(object, &["spec", "announce"], ""),
             table::number(object, &["status", "used"]),
             table::number(object, &["status", "size"]),

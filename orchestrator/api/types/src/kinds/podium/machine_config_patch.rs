@@ -53,11 +53,16 @@ impl PatchProgress {
 pub fn selects(patch: &Value, node: &Value) -> bool {
     let names = list_at(patch, &["spec", "machines"]);
     let is_named = names.is_empty() || names.iter().any(|name| name == object::name(node));
-    is_named && LabelSelector::parse(text(&patch["spec"], "selector")).is_ok_and(|selector| selector.matches(node))
+    is_named
+        && LabelSelector::parse(text(&patch["spec"], "selector"))
+            .is_ok_and(|selector| selector.matches(node))
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition { scope: Scope::Cluster, ..ResourceDefinition::new(RESOURCE, "MachineConfigPatch", PatchRules) }
+    ResourceDefinition {
+        scope: Scope::Cluster,
+        ..ResourceDefinition::new(RESOURCE, "MachineConfigPatch", PatchRules)
+    }
 }
 
 struct PatchRules;
@@ -77,12 +82,23 @@ impl Rules for PatchRules {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![NAME, string("Machines", "Selected machine names."), string("Selector", "Selected Node labels."), AGE]
+        vec![
+            NAME,
+            string("Machines", "Selected machine names."),
+            string("Selector", "Selected Node labels."),
+            AGE,
+        ]
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let names: Vec<&str> = list_at(object, &["spec", "machines"]).iter().filter_map(Value::as_str).collect();
+        let names: Vec<&str> =
+            list_at(object, &["spec", "machines"]).iter().filter_map(Value::as_str).collect();
         let names = if names.is_empty() { "<any>".to_owned() } else { names.join(",") };
-        vec![name(object), names.into(), table::text(object, &["spec", "selector"], "<any>"), since_creation(object, now)]
+        vec![
+            name(object),
+            names.into(),
+            table::text(object, &["spec", "selector"], "<any>"),
+            since_creation(object, now),
+        ]
     }
 }

@@ -1,6 +1,7 @@
 //! Load balancer IP allocator: allocates pool addresses, publishes them in Service status, and releases them.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{
     LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, Service, ServiceStatus,
@@ -13,10 +14,11 @@ use serde_json::json;
 
 use super::pools::{self, AllocationFailure, NO_POOL, NOT_AVAILABLE};
 use super::request::{AddressRequest, Family};
+use super::sharing::{self, SHARED, is_sharing};
 use super::{
     COMPONENT, allocated_to, is_load_balancer, key_of, pool_changed, pool_of, status_addresses,
 };
-use crate::cache::{Cache, Change};
+use crate::cache::{Cache, Change, SERVICE_NAME};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
@@ -46,10 +48,19 @@ impl Controller for AddressAllocator {
         }
         let holder = |given: &Announcement| given.spec.service.as_ref().map_or_else(api, key_of);
         keys.extend(change.sides_of::<Announcement>().map(|given| holder(given)));
+        let of_slices = change
+            .sides()
+            .filter_map(|side| side.metadata.labels.get(SERVICE_NAME))
+            .map(|name| ObjectKey::new(Service::RESOURCE, &change.key.namespace, name));
+        keys.extend(of_slices.filter(|key| {
+            cache.get::<Service>(key).is_some_and(|service| super::announcers::is_local(service))
+        }));
         if pool_changed(change) {
             keys.extend(services(&|_, _| true));
-        } else if frees(change) {
-            keys.extend(services(&|_, service| condition(service).is_some()));
+        } else if frees(change) || affects_sharing(change) {
+            keys.extend(services(&|_, service| {
+                condition(service).is_some() || is_sharing(service)
+            }));
         } else if let (Some(before), Some(after)) = (change.before::<Namespace>(), &change.after)
             && before.metadata.labels.as_ref() != Some(&*after.metadata.labels)
         {
@@ -106,11 +117,24 @@ fn want(cache: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
     };
     let is_of_pools =
         |address: IpAddr| held.contains(&address) || pool_of(cache, address).is_some();
-    let is_served_by_others =
-        status_addresses(service).any(|address| !address.is_some_and(is_of_pools));
+    let is_served_by_others = !is_sharing(service)
+        && status_addresses(service).any(|address| !address.is_some_and(is_of_pools));
     if !wish.is_explicit && (is_served_by_others || (held.is_empty() && !wish.is_for_pools(cache)))
     {
         return DesiredAddresses::default();
+    }
+    if let Some(pool) = wish
+        .find_node_pool(cache)
+        .filter(|_| !held.iter().any(|address| wish.keeps(cache, *address)))
+    {
+        let chosen =
+            sharing::choose_node_addresses(cache, (&object.key, service), pool, &wish.families);
+        return DesiredAddresses {
+            is_ours: true,
+            lack: chosen.clone().err(),
+            kept: chosen.unwrap_or_default(),
+            new: Vec::new(),
+        };
     }
     let senseless = wish.invalid_entry().map(|text| AllocationFailure {
         reason: NOT_AVAILABLE,
@@ -124,6 +148,9 @@ fn want(cache: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
             Some(address) => want.kept.push(*address),
             None if senseless.is_some() => {}
             None => match pools::choose(cache, &object.key, &wish, *family) {
+                Ok(address) if cache.object(&Announcement::key(address)).is_some() => {
+                    want.kept.push(address);
+                }
                 Ok(address) => want.new.push(address),
                 Err(lack) => lacks.push(lack),
             },
@@ -146,18 +173,32 @@ fn publish_status(
     let mut ingress = before.load_balancer.clone().and_then(|it| it.ingress).unwrap_or_default();
     let old = ingress.clone();
     let is_held = |ip: &String| ip.parse::<IpAddr>().is_ok_and(|it| held.contains(&it));
-    ingress.retain(|entry| !want.is_ours && !entry.ip.as_ref().is_some_and(is_held));
+    ingress.retain(|entry| {
+        !want.is_ours && !is_sharing(service) && !entry.ip.as_ref().is_some_and(is_held)
+    });
     ingress.extend(want.kept.iter().map(|address| LoadBalancerIngress {
         ip: Some(address.to_string()),
         ip_mode: Some("VIP".to_owned()),
         ..LoadBalancerIngress::default()
     }));
     let told = condition(service).map(|it| (&*it.reason, &*it.message));
-    if ingress == old && told == want.lack.as_ref().map(|it| (it.reason, &*it.message)) {
+    let shares = want.kept.iter().any(|address| !held.contains(address));
+    if ingress == old
+        && shares == is_sharing(service)
+        && told == want.lack.as_ref().map(|it| (it.reason, &*it.message))
+    {
         return None;
     }
     let mut conditions = before.conditions.clone().unwrap_or_default();
-    conditions.retain(|it| it.type_ != ADDRESS_ASSIGNED);
+    conditions.retain(|it| it.type_ != ADDRESS_ASSIGNED && it.type_ != SHARED);
+    conditions.extend(shares.then(|| Condition {
+        type_: SHARED.to_owned(),
+        status: "True".to_owned(),
+        reason: "Shared".to_owned(),
+        message: "other Services may use other ports of the address".to_owned(),
+        last_transition_time: Time(now.wall),
+        observed_generation: None,
+    }));
     conditions.extend(want.lack.iter().map(|lack| Condition {
         type_: ADDRESS_ASSIGNED.to_owned(),
         status: "False".to_owned(),
@@ -239,6 +280,17 @@ fn frees(change: &Change) -> bool {
     } else {
         change.before::<Announcement>().is_some() && change.after.is_none()
     }
+}
+
+/// Whether a change may alter the usable node addresses, or which Services can share an address.
+fn affects_sharing(change: &Change) -> bool {
+    let of_node = |node: &Arc<Node>| sharing::list_usable_addresses(node).collect::<Vec<_>>();
+    change.before().map(of_node) != change.after().map(of_node)
+        || change.before::<Node>().map(|node| &node.metadata.labels)
+            != change.after::<Node>().map(|node| &node.metadata.labels)
+        || change
+            .sides_of::<Service>()
+            .any(|service| is_sharing(service) || sharing::find_sharing_key(service).is_some())
 }
 
 fn condition(service: &Service) -> Option<&Condition> {

@@ -32,7 +32,7 @@ use crate::planted_bugs::{self, Bug};
 use crate::selector::selects;
 
 /// The Kubernetes label that excludes a node from load balancers.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+pub(super) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The maximum number of ECMP paths that routers use.
 const ROUTES_MAX: usize = 32;
 
@@ -201,7 +201,7 @@ fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
 
 /// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the Service's external
 /// traffic policy is Local.
-fn endpoints<'a>(
+pub(super) fn endpoints<'a>(
     cache: &'a Cache,
     service: &ObjectKey,
     address: IpAddr,
@@ -249,7 +249,7 @@ pub(super) fn node_eligibility_changed(change: &Change) -> bool {
     change.before().and_then(facts) != change.after().and_then(facts)
 }
 
-fn is_local(service: &Service) -> bool {
+pub(super) fn is_local(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|it| it.external_traffic_policy.as_deref() == Some("Local"))
 }
 

@@ -10,7 +10,8 @@ use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
 use podium_types::kinds::podium::announcement::Announcement;
 
 use super::request::{AddressRequest, Family};
-use super::{pool_of, status_addresses};
+use super::sharing::{can_share, is_sharing};
+use super::{key_of, pool_of, status_addresses};
 use crate::cache::Cache;
 
 /// An address allocation failure.
@@ -67,7 +68,12 @@ pub(super) fn choose(
     let spans: Vec<AddressRange> =
         spans.filter(|span| Family::of(span.first()) == family).collect();
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
-    let known = cache.get::<Service>(key).into_iter().flat_map(|it| status_addresses(it)).flatten();
+    let own = cache.get::<Service>(key);
+    let partners = cache
+        .all::<Service>()
+        .map(|(_, other)| other)
+        .filter(|other| own.is_some_and(|own| can_share(own, other)));
+    let known = own.into_iter().chain(partners).flat_map(|it| status_addresses(it)).flatten();
     let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
     let taken = taken(cache, key);
     let mut all = known.chain(spans.iter().flat_map(|span| span.addresses()));
@@ -76,11 +82,26 @@ pub(super) fn choose(
     })
 }
 
-/// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service other than `key`.
+/// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service that `key` cannot share with.
 fn taken(cache: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
-    let given = cache.all::<Announcement>().filter_map(|(_, given)| given.address());
+    let own = cache.get::<Service>(key);
+    let is_partner = |other: &Service| own.is_some_and(|own| can_share(own, other));
+    // The holder's status decides, so that a Service keeps a shared address while the Announcement of a holder that has left is replaced.
+    let is_shared = |given: &Announcement| {
+        let holder =
+            given.spec.service.as_ref().and_then(|holder| cache.get::<Service>(&key_of(holder)));
+        holder.is_some_and(|holder| is_partner(holder))
+            || own.is_some_and(|own| {
+                is_sharing(own) && status_addresses(own).any(|address| address == given.address())
+            })
+    };
+    let given = cache
+        .all::<Announcement>()
+        .filter(|(_, given)| !is_shared(given))
+        .filter_map(|(_, given)| given.address());
     let kept = cache.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
-    let others = cache.all::<Service>().filter(|(other, _)| ***other != *key);
+    let others =
+        cache.all::<Service>().filter(|(other, service)| ***other != *key && !is_partner(service));
     let others = others.flat_map(|(_, service)| status_addresses(service)).flatten();
     given.chain(kept).chain(of_nodes(cache)).chain(others).collect()
 }

@@ -61,6 +61,10 @@ impl<'a> AddressRequest<'a> {
         let annotation =
             |name: &str| service.metadata.annotations.as_ref()?.get(name).map(String::as_str);
         let (pool, addresses) = (annotation(WANTED_POOL), annotation(WANTED_ADDRESSES));
+        // MetalLB itself may be running, so its annotations do not make a request explicit.
+        let is_explicit = class.is_some() || pool.is_some() || addresses.is_some();
+        let pool = pool.or_else(|| find_metallb_annotation(service, "address-pool"));
+        let addresses = addresses.or_else(|| find_metallb_annotation(service, "loadBalancerIPs"));
         let named = addresses.or(spec.load_balancer_ip.as_deref()).unwrap_or_default();
         let family = |name: &String| if name == "IPv6" { Family::IPv6 } else { Family::IPv4 };
         let mut families: Vec<Family> = spec.ip_families.iter().flatten().map(family).collect();
@@ -72,7 +76,7 @@ impl<'a> AddressRequest<'a> {
             families,
             needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             pool,
-            is_explicit: class.is_some() || pool.is_some() || addresses.is_some(),
+            is_explicit,
             named: named.split(',').map(str::trim).filter(|it| !it.is_empty()).collect(),
             labels: &object.metadata.labels,
             namespace_labels: namespace.map(|it| &*it.metadata.labels),
@@ -109,13 +113,28 @@ impl<'a> AddressRequest<'a> {
         cache.all().filter(|(key, pool)| is_meant(key, pool)).map(|(_, pool)| &**pool).collect()
     }
 
+    /// The pool of node addresses that serves the Service, unless another pool does.
+    pub(super) fn find_node_pool<'w>(&self, cache: &'w Cache) -> Option<&'w AddressPool> {
+        let is_meant = |key: &ObjectKey, pool: &AddressPool| {
+            pool.spec.node_addresses
+                && self.pool.map_or(!pool.spec.on_request, |name| name == key.name)
+                && self.is_selected_by(pool)
+        };
+        let (_, pool) = cache.all::<AddressPool>().find(|(key, pool)| is_meant(key, pool))?;
+        (self.named.is_empty()
+            && self.families.iter().all(|family| self.pools(cache, *family).is_empty()))
+        .then_some(&**pool)
+    }
+
     /// Whether the pools are responsible for the Service, even if allocation fails.
     pub(super) fn is_for_pools(&self, cache: &Cache) -> bool {
         let is_served = |family: &Family| match self.named.is_empty() {
             true => !self.pools(cache, *family).is_empty(),
             false => self.address(*family).is_some_and(|it| pool_of(cache, it).is_some()),
         };
-        self.is_explicit || self.families.iter().any(is_served)
+        self.is_explicit
+            || self.families.iter().any(is_served)
+            || self.find_node_pool(cache).is_some()
     }
 
     /// Whether the Service keeps an address that it already holds.
@@ -126,4 +145,12 @@ impl<'a> AddressRequest<'a> {
             && pool_of(cache, address)
                 .is_some_and(|(pool, _)| self.pool.is_none_or(|it| it == pool))
     }
+}
+
+pub(super) fn find_metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
+    let annotations = service.metadata.annotations.as_ref()?;
+    let value = ["metallb.io", "metallb.universe.tf"]
+        .iter()
+        .find_map(|prefix| annotations.get(&format!("{prefix}/{name}")))?;
+    Some(value.trim()).filter(|value| !value.is_empty())
 }

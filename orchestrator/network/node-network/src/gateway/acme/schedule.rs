@@ -13,12 +13,21 @@ use super::{is_from, secret_data};
 /// hour.
 const BACKOFF_SECONDS_MIN: i64 = 150;
 const BACKOFF_SECONDS_MAX: i64 = 6 * 3600;
+const DAY_SECONDS: i64 = 24 * 3600;
 
 /// The most recent attempt for each Secret. Successful attempts back off too, in case another controller keeps deleting the Secret.
 #[derive(Default)]
 pub(super) struct Schedule {
     issuer: Option<Issuer>,
     attempts: BTreeMap<ObjectKey, Attempt>,
+    advice: BTreeMap<ObjectKey, Advice>,
+}
+
+/// What the server has said about a certificate (ARI, RFC 9773).
+#[derive(Default)]
+struct Advice {
+    renew_at: Option<i64>,
+    ask_at: i64,
 }
 
 struct Attempt {
@@ -38,6 +47,7 @@ impl Schedule {
     ) -> Option<(&'a ObjectKey, &'a CertificateRequest)> {
         if self.issuer.replace(issuer.clone()).as_ref() != Some(issuer) {
             self.attempts.clear();
+            self.advice.clear();
         }
         self.attempts
             .retain(|key, last| requests.get(key).is_some_and(|it| it.hosts == last.hosts));
@@ -49,6 +59,9 @@ impl Schedule {
             }
             let current = secret(key).filter(|it| is_from(it, issuer));
             let renew_at = current.and_then(|it| renewal_time(&it, &request.hosts));
+            let renew_at = renew_at.map(|default| {
+                self.advice.get(key).and_then(|advice| advice.renew_at).unwrap_or(default)
+            });
             if renew_at > Some(now) {
                 self.attempts.remove(key);
             } else {
@@ -63,6 +76,59 @@ impl Schedule {
         let (hosts, retry_at) = (request.hosts.clone(), now.saturating_add(backoff_seconds));
         self.attempts.insert(key.clone(), Attempt { hosts, backoff_seconds, retry_at });
         Some((key, request))
+    }
+
+    /// Selects a certificate about which to ask the server now.
+    pub(super) fn next_question<'a>(
+        &mut self,
+        requests: &'a BTreeMap<ObjectKey, CertificateRequest>,
+        now: i64,
+    ) -> Option<&'a ObjectKey> {
+        self.advice.retain(|key, _| requests.contains_key(key));
+        let key = requests
+            .keys()
+            .find(|key| self.advice.get(key).is_none_or(|advice| advice.ask_at <= now))?;
+        self.advice.entry(key.clone()).or_default().ask_at =
+            now.saturating_add(BACKOFF_SECONDS_MAX);
+        Some(key)
+    }
+
+    /// Plans the renewal for the middle of the window that the server suggests.
+    pub(super) fn follow_advice(
+        &mut self,
+        key: &ObjectKey,
+        [start, end]: [i64; 2],
+        valid_seconds: i64,
+        now: i64,
+    ) {
+        let advice = Advice {
+            renew_at: (start < end).then(|| start.midpoint(end)),
+            ask_at: now.saturating_add(valid_seconds.clamp(60, DAY_SECONDS)),
+        };
+        self.advice.insert(key.clone(), advice);
+    }
+
+    pub(super) fn forget_advice(&mut self, key: &ObjectKey) {
+        self.advice.remove(key);
+    }
+
+    /// Delays the next attempt as a `Retry-After` header asks, by a week at most.
+    pub(super) fn postpone(&mut self, key: &ObjectKey, header: &str, now: i64) {
+        let by_date = || {
+            Some(
+                jiff::fmt::rfc2822::DateTimeParser::new()
+                    .parse_timestamp(header)
+                    .ok()?
+                    .as_second()
+                    .saturating_sub(now),
+            )
+        };
+        if let Some((attempt, seconds)) =
+            self.attempts.get_mut(key).zip(header.parse::<i64>().ok().or_else(by_date))
+        {
+            attempt.retry_at =
+                attempt.retry_at.max(now.saturating_add(seconds.min(7 * DAY_SECONDS)));
+        }
     }
 }
 
@@ -97,6 +163,7 @@ mod tests {
         now: i64,
     ) -> bool {
         let issuer = Issuer {
+            dns: podium_gateway_routes::acme::DnsSettings::default(),
             directory: directory.to_owned(),
             email: String::new(),
             ca_bundle: String::new(),
@@ -132,5 +199,39 @@ mod tests {
         assert_eq!(attempts.collect::<Vec<_>>(), [0, 150, 450, 1050, 2250]);
         assert!(orders(&mut schedule, "one", "b.test", None, 3600));
         assert!(orders(&mut schedule, "two", "b.test", None, 3600));
+    }
+
+    #[test]
+    fn renewal_follows_the_suggested_window_and_retry_after() {
+        use base64::Engine as _;
+        let (directory, email, ca_bundle, dns) = Default::default();
+        let issuer = Issuer { directory, email, ca_bundle, dns };
+        let key = ObjectKey::new(podium_types::kind::resources::SECRETS, "shop", "tls");
+        let requests = BTreeMap::from([(
+            key.clone(),
+            CertificateRequest { hosts: ["a.test".to_owned()].into(), requesters: Vec::new() },
+        )]);
+        let chain = super::super::STANDARD
+            .encode(rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap().cert.pem());
+        let secret = serde_json::json!({"metadata": {"annotations": {super::super::DIRECTORY: ""}}, "data": {"tls.crt": chain}});
+        let is_due = |schedule: &mut Schedule, now| {
+            schedule.next(&issuer, &requests, |_| Some(secret.clone()), now).is_some()
+        };
+        let schedule = &mut Schedule::default();
+        assert!(!is_due(schedule, 5000));
+        schedule.follow_advice(&key, [1000, 3000], 600, 0);
+        assert_eq!(
+            [599, 600, 601].map(|now| schedule.next_question(&requests, now).is_some()),
+            [false, true, false]
+        );
+        assert_eq!([1999, 2000].map(|now| is_due(schedule, now)), [false, true]);
+        for (header, time) in [("5000", 7000), ("Fri, 02 Jan 1970 00:00:00 GMT", DAY_SECONDS)] {
+            schedule.postpone(&key, header, 2000);
+            assert_eq!(
+                [time - 1, time].map(|now| is_due(schedule, now)),
+                [false, true],
+                "{header}"
+            );
+        }
     }
 }

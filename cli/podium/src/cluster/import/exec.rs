@@ -1,0 +1,106 @@
+//! Runs a command in a pod over a WebSocket, as `kubectl exec` does.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use podium_client::https::Session;
+use serde_json::Value;
+use tungstenite::protocol::Role;
+use tungstenite::{Message, WebSocket};
+
+use crate::cluster::objects::text;
+use crate::connect::Api;
+use crate::connect::api::{self, escaped};
+
+const STDIN: u8 = 0;
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const STATUS: u8 = 3;
+/// Closes the channel that the next byte names. Version 5 of the protocol added it.
+const CLOSE: u8 = 255;
+const SILENCE_MAX: Duration = Duration::from_secs(600);
+const STDERR_BYTES_MAX: usize = 4096;
+
+pub(super) struct Exec {
+    socket: WebSocket<Session>,
+    stderr: Vec<u8>,
+}
+
+impl Exec {
+    pub(super) fn start(
+        api: &Api,
+        pod_path: &str,
+        script: &str,
+        has_input: bool,
+    ) -> anyhow::Result<Self> {
+        let mut nonce = [0; 16];
+        getrandom::fill(&mut nonce).ok().context("no random numbers")?;
+        let (key, version) = (STANDARD.encode(nonce), if has_input { 5 } else { 4 });
+        let headers = format!(
+            "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n\
+             Sec-WebSocket-Protocol: v{version}.channel.k8s.io\r\n"
+        );
+        let command = format!("command=sh&command=-c&command={}", escaped(script));
+        let path = format!(
+            "{pod_path}/exec?container=copy&stdin={has_input}&stdout=true&stderr=true&{command}"
+        );
+        let mut session = api.begin("GET", &path, &headers, Some(SILENCE_MAX))?;
+        let response = session.answer()?;
+        if response.status != 101 {
+            api::text(&response)?;
+            bail!("the API server did not open a WebSocket");
+        }
+        Ok(Self {
+            socket: WebSocket::from_raw_socket(session, Role::Client, None),
+            stderr: Vec::new(),
+        })
+    }
+
+    /// Returns `None` once the command has succeeded. A connection that ends without the exit status is an error.
+    pub(super) fn read_output(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+        loop {
+            let Message::Binary(frame) =
+                self.socket.read().context("the connection ended before the command did")?
+            else {
+                continue;
+            };
+            match frame.split_first().filter(|(_, data)| !data.is_empty()) {
+                Some((&STDOUT, data)) => return Ok(Some(data.to_vec())),
+                Some((&STDERR, data)) if self.stderr.len() < STDERR_BYTES_MAX => {
+                    self.stderr.extend(data)
+                }
+                Some((&STATUS, data)) => {
+                    let status: Value = serde_json::from_slice(data)?;
+                    ensure!(
+                        status["status"] == "Success",
+                        "{} ({})",
+                        String::from_utf8_lossy(&self.stderr).trim(),
+                        text(&status, "/message")
+                    );
+                    return Ok(None);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn write_input(&mut self, data: &[u8]) -> anyhow::Result<()> {
+        // If the command has exited, its own error says more.
+        self.socket
+            .send(Message::binary([&[STDIN], data].concat()))
+            .or_else(|error| self.wait().and(Err(error.into())))
+    }
+
+    pub(super) fn finish_input(mut self) -> anyhow::Result<()> {
+        // The exit status tells whether a failure here matters.
+        drop(self.socket.send(Message::binary(vec![CLOSE, STDIN])));
+        self.wait()
+    }
+
+    fn wait(&mut self) -> anyhow::Result<()> {
+        while self.read_output()?.is_some() {}
+        Ok(())
+    }
+}

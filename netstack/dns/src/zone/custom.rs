@@ -1,0 +1,61 @@
+//! Names that an administrator has defined. They apply where the cluster has no record.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, QueryType, RecordData, owned};
+
+/// A name that starts with `*.` stands for all subdomains.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomNames {
+    pub hosts: BTreeMap<String, Vec<IpAddr>>,
+    pub aliases: BTreeMap<String, String>,
+}
+
+impl CustomNames {
+    pub(super) fn lookup(&self, name: &str, kind: QueryType) -> Option<Answer<'_>> {
+        if self.hosts.is_empty() && self.aliases.is_empty() {
+            return None;
+        }
+        let wildcards = name.match_indices('.').map(|(dot, _)| format!("*{}", &name[dot..]));
+        std::iter::once(name.to_owned()).chain(wildcards).find_map(|key| {
+            match self.aliases.get(&key).filter(|target| *target != name) {
+                Some(target) if kind == QueryType::Alias => {
+                    Some(Answer::Records(vec![RecordData::Alias(target.clone())]))
+                }
+                Some(target) => Some(Answer::Alias(target)),
+                None => match owned(self.hosts.get(&key)?.iter().copied(), kind) {
+                    // The cluster's SOA record does not cover the name.
+                    Answer::NoData => Some(Answer::Records(Vec::new())),
+                    addresses => Some(addresses),
+                },
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exact_name_precedes_a_wildcard_which_skips_its_own_target() {
+        let address = IpAddr::from([192, 0, 2, 9]);
+        let custom = CustomNames {
+            hosts: [("git.a.test".into(), vec![address])].into(),
+            aliases: [("*.a.test".into(), "proxy.a.test".into())].into(),
+        };
+        assert_eq!(
+            custom.lookup("git.a.test", QueryType::V4),
+            Some(Answer::Addresses(vec![address].into()))
+        );
+        assert_eq!(custom.lookup("git.a.test", QueryType::V6), Some(Answer::Records(Vec::new())));
+        assert_eq!(custom.lookup("x.y.a.test", QueryType::V4), Some(Answer::Alias("proxy.a.test")));
+        assert_eq!(
+            ["proxy.a.test", "a.test"].map(|name| custom.lookup(name, QueryType::V4)),
+            [None, None]
+        );
+    }
+}

@@ -1,0 +1,157 @@
+//! Client certificates. The handshake only proves that the client has the key, and each route verifies the chain. A connection or a session
+//! that was established for one host therefore gains nothing at another.
+
+use std::sync::{Arc, Mutex};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::ring::default_provider;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use x509_parser::objects::{oid_registry, oid2abbrev};
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
+
+use crate::lock;
+use crate::policy::ClientCertificate;
+
+/// How long a verification counts for later requests on the connection.
+const CACHE_SECONDS: u64 = 60;
+
+pub(crate) type Verifier = Arc<dyn ClientCertVerifier>;
+
+impl ClientCertificate {
+    /// Whether it has a CA certificate, and all its revocation lists can be read.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.build_verifier().is_some()
+    }
+
+    pub(crate) fn build_verifier(&self) -> Option<Verifier> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(
+            CertificateDer::pem_slice_iter(self.trust.as_bytes()).flatten(),
+        );
+        let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(self.trust.as_bytes())
+            .collect::<Result<_, _>>()
+            .ok()?;
+        let builder =
+            WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into());
+        builder.with_crls(lists).enforce_revocation_expiration().build().ok()
+    }
+}
+
+/// The chain that a client presented.
+pub(crate) struct PeerCertificate {
+    leaf: CertificateDer<'static>,
+    intermediates: Vec<CertificateDer<'static>>,
+    pub(crate) subject: String,
+    pub(crate) issuer: String,
+    last_result: Mutex<Option<(Verifier, UnixTime, bool)>>,
+}
+
+impl PeerCertificate {
+    pub(crate) fn parse(chain: &[CertificateDer<'static>]) -> Option<Box<Self>> {
+        let (leaf, intermediates) = chain.split_first()?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
+        let [subject, issuer] = [parsed.subject(), parsed.issuer()].map(format_name);
+        Some(Box::new(Self {
+            leaf: leaf.clone(),
+            intermediates: intermediates.to_vec(),
+            subject,
+            issuer,
+            last_result: Mutex::default(),
+        }))
+    }
+
+    pub(crate) fn verify(&self, verifier: &Verifier, intermediates_max: usize) -> bool {
+        let (now, mut last_result) = (UnixTime::now(), lock(&self.last_result));
+        if let Some((last_verifier, time, is_valid)) = &*last_result
+            && Arc::ptr_eq(last_verifier, verifier)
+            && now.as_secs().abs_diff(time.as_secs()) < CACHE_SECONDS
+        {
+            return *is_valid;
+        }
+        let intermediates =
+            self.intermediates.get(..intermediates_max).unwrap_or(&self.intermediates);
+        let is_valid = verifier.verify_client_cert(&self.leaf, intermediates, now).is_ok();
+        *last_result = Some((Arc::clone(verifier), now, is_valid));
+        is_valid
+    }
+
+    pub(crate) fn format_pem(&self) -> String {
+        let lines: Vec<String> = self.leaf.chunks(48).map(|line| STANDARD.encode(line)).collect();
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    }
+}
+
+/// Formats a name as in RFC 2253, so that no value can pose as another attribute.
+fn format_name(name: &X509Name<'_>) -> String {
+    let format_attribute = |attribute: &AttributeTypeAndValue<'_>| {
+        let mut text = oid2abbrev(attribute.attr_type(), oid_registry())
+            .map_or_else(|_| attribute.attr_type().to_id_string(), str::to_owned);
+        text.push('=');
+        for byte in attribute.attr_value().data {
+            match byte {
+                b',' | b'+' | b'"' | b'\\' | b'<' | b'>' | b';' | b'=' => {
+                    text.extend(['\\', char::from(*byte)]);
+                }
+                b' '..=b'~' => text.push(char::from(*byte)),
+                _ => text += &format!("\\{byte:02X}"),
+            }
+        }
+        text
+    };
+    let mut attributes: Vec<String> = name.iter_attributes().map(format_attribute).collect();
+    attributes.reverse();
+    attributes.join(",")
+}
+
+/// Asks for a certificate, and checks only the handshake's signature.
+#[derive(Debug)]
+pub(crate) struct KeyPossession(pub(crate) WebPkiSupportedAlgorithms);
+
+impl ClientCertVerifier for KeyPossession {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

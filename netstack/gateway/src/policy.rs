@@ -1,0 +1,152 @@
+//! The optional features of a route, as plain data. A route without a [`Policy`] pays nothing for them.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::passwords::Users;
+use crate::table::{Backend, StringMatch};
+use crate::template::Template;
+
+/// The fields are in the order in which they apply.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    pub is_https_only: bool,
+    pub client_certificate: Option<ClientCertificate>,
+    pub denied_sources: Vec<IpNet>,
+    pub allowed_sources: Option<Vec<IpNet>>,
+    pub cors: Option<Cors>,
+
+    /// The status and location with which all requests are answered.
+    pub redirect: Option<(u16, Template)>,
+    pub body_bytes_max: Option<u64>,
+    pub limits: Limits,
+    pub basic_auth: Option<BasicAuth>,
+    pub forward_auth: Option<ForwardAuth>,
+    /// Whether it is enough to pass one of `allowed_sources`, `basic_auth` and `forward_auth`.
+    pub satisfies_any: bool,
+    pub sticky_cookie: Option<StickyCookie>,
+    pub canary: Option<Canary>,
+    /// Requests with equal values go to the same endpoint.
+    pub hash_key: Option<Template>,
+    /// The expression whose groups templates refer to.
+    pub path_pattern: Option<String>,
+    pub request_headers: Vec<(String, Template)>,
+    /// The path that the backend sees. It may have a query.
+    pub rewrite: Option<Template>,
+    /// How long the backend may be silent before it responds.
+    pub backend_timeout: Option<Duration>,
+}
+
+impl Policy {
+    #[must_use]
+    pub fn authenticates(&self) -> bool {
+        self.client_certificate.is_some()
+            || self.basic_auth.is_some()
+            || self.forward_auth.is_some()
+    }
+
+    #[must_use]
+    pub fn restricts_access(&self) -> bool {
+        self.authenticates() || self.allowed_sources.is_some() || !self.denied_sources.is_empty()
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientCertificate {
+    /// CA certificates and revocation lists in PEM.
+    pub trust: String,
+    pub requirement: Requirement,
+    pub intermediates_max: usize,
+    /// An expression for the subject in the form of RFC 2253.
+    pub subject_pattern: Option<String>,
+    /// Whether the backend gets the certificate in a header.
+    pub is_forwarded: bool,
+    pub error_page: Option<Template>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Requirement {
+    #[default]
+    Valid,
+    ValidOrAbsent,
+    /// The backend decides.
+    None,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cors {
+    /// In lower case. Each may have one `*`.
+    pub origins: Vec<String>,
+    /// The other response headers.
+    pub headers: Vec<(String, String)>,
+    pub dialect: CorsDialect,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CorsDialect {
+    /// A wildcard stands for one label, `*` is sent as it is, and every OPTIONS request is a preflight.
+    Nginx,
+    /// A wildcard stands for any labels, and `*` is answered with what the client asked for.
+    GatewayApi,
+}
+
+/// Limits for each client address on each node, shared by the paths of a route.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    pub rates: [Option<Rate>; 2],
+    pub in_flight_max: Option<usize>,
+    pub exempt_sources: Vec<IpNet>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rate {
+    pub interval: Duration,
+    /// How many requests may be ahead of the rate.
+    pub burst: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BasicAuth {
+    pub realm: String,
+    pub users: Users,
+}
+
+/// Asks another server about each request. Only a 2xx response admits it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardAuth {
+    pub backend: Backend,
+    pub method: String,
+    pub path: Template,
+    /// Sent in addition to the client's headers.
+    pub request_headers: Vec<(String, Template)>,
+    /// The lower-case names of the headers that are copied from the response to the request.
+    pub response_headers: Vec<String>,
+    /// Where a 401 response redirects the client.
+    pub sign_in: Option<Template>,
+    /// Whether error responses carry the server's cookies too.
+    pub always_sets_cookies: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StickyCookie {
+    pub name: String,
+    /// The text that follows the value in `Set-Cookie`.
+    pub attributes: String,
+    /// Keeps clients from deriving pod addresses from the value.
+    pub salt: String,
+}
+
+/// Lets a request choose between an action's first target and its second, the canary. Otherwise the weights decide.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Canary {
+    /// A header whose value is `always` or `never`, or else matches `header_value`.
+    pub header: Option<String>,
+    pub header_value: Option<StringMatch>,
+    pub cookie: Option<String>,
+}
+
+pub(crate) fn contains(ranges: &[IpNet], address: std::net::IpAddr) -> bool {
+    ranges.iter().any(|range| range.contains(&address))
+}

@@ -1,0 +1,213 @@
+//! Authentication by client certificate, by password and by another server. Every failure denies the request.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::header::{AUTHORIZATION, CONTENT_LENGTH, SET_COOKIE, WWW_AUTHENTICATE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
+use hyper::body::Body as _;
+use ring::digest::{SHA256, digest};
+
+use super::policy::{BROKEN, Reply, expand_headers};
+use super::{CompiledPolicy, head};
+use crate::body::Body;
+use crate::connection::{BUFFER_BYTES, Client};
+use crate::policy::{BasicAuth, ClientCertificate, ForwardAuth, Requirement};
+use crate::routing::Action;
+use crate::template::Variables;
+use crate::{lock, passwords, path, table};
+
+const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+const CREDENTIAL_BYTES_MAX: usize = 1024;
+const REMEMBERED_MAX: usize = 4096;
+
+/// Computes one password hash at a time, and remembers the passwords that were right.
+#[derive(Default)]
+pub(crate) struct PasswordChecker {
+    verified: Mutex<HashSet<Vec<u8>>>,
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl CompiledPolicy {
+    pub(super) fn check_certificate(
+        &self,
+        rule: &ClientCertificate,
+        client: &Client,
+        head: &mut Parts,
+        variables: &Variables<'_>,
+    ) -> Result<(), Reply> {
+        let verifier =
+            self.verifier.get_or_init(|| rule.build_verifier()).as_ref().ok_or(BROKEN)?;
+        let peer = client.certificate.as_deref();
+        // The handshake for another host may not have asked for a certificate.
+        if peer.is_none()
+            && client
+                .server_name
+                .as_ref()
+                .is_some_and(|name| !name.is_empty() && name != variables.host)
+        {
+            return Err(StatusCode::MISDIRECTED_REQUEST.into());
+        }
+        let result = match (
+            peer.map(|peer| peer.verify(verifier, rule.intermediates_max)),
+            rule.requirement,
+        ) {
+            (Some(true), _) => "SUCCESS",
+            (None, Requirement::ValidOrAbsent | Requirement::None) => "NONE",
+            (Some(false), Requirement::None) => "FAILED:unable to verify the certificate",
+            _ => {
+                let page = rule.error_page.as_ref().ok_or(StatusCode::BAD_REQUEST)?;
+                return Err(Reply::redirect(
+                    StatusCode::FOUND,
+                    page.expand_header(head, variables)?,
+                ));
+            }
+        };
+        if let Some(pattern) = &rule.subject_pattern {
+            let regex = self
+                .subject_regex
+                .get_or_init(|| table::expression(pattern).ok())
+                .as_ref()
+                .ok_or(BROKEN)?;
+            peer.filter(|peer| regex.is_match(&peer.subject)).ok_or(StatusCode::FORBIDDEN)?;
+        }
+        for (name, value) in [
+            ("ssl-client-verify", Some(result.to_owned())),
+            ("ssl-client-subject-dn", peer.map(|peer| peer.subject.clone())),
+            ("ssl-client-issuer-dn", peer.map(|peer| peer.issuer.clone())),
+            (
+                "ssl-client-cert",
+                peer.filter(|_| rule.is_forwarded).map(|peer| path::escape(&peer.format_pem())),
+            ),
+        ] {
+            head::remove_all_spellings(&mut head.headers, name);
+            if let Some(value) = value {
+                head.headers.insert(name, value.try_into().map_err(|_| BROKEN)?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn check_password(
+        &self,
+        rule: &BasicAuth,
+        checker: &PasswordChecker,
+        headers: &HeaderMap,
+    ) -> Result<(), Reply> {
+        if self.verify_password(rule, checker, headers).await == Some(true) {
+            return Ok(());
+        }
+        let challenge =
+            format!("Basic realm=\"{}\"", rule.realm.replace('\\', "\\\\").replace('"', "\\\""));
+        Err(Reply {
+            status: StatusCode::UNAUTHORIZED,
+            headers: vec![(WWW_AUTHENTICATE, challenge.try_into().map_err(|_| BROKEN)?)],
+        })
+    }
+
+    async fn verify_password(
+        &self,
+        rule: &BasicAuth,
+        checker: &PasswordChecker,
+        headers: &HeaderMap,
+    ) -> Option<bool> {
+        let header =
+            headers.get(AUTHORIZATION).filter(|header| header.len() <= CREDENTIAL_BYTES_MAX)?;
+        let (_, encoded) = header
+            .to_str()
+            .ok()?
+            .split_once(' ')
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+        let credentials = STANDARD.decode(encoded.trim()).ok()?;
+        let mut fields = credentials.splitn(2, |byte| *byte == b':');
+        let hash = rule.users.0.get(str::from_utf8(fields.next()?).ok()?)?.clone();
+        let password = fields.next()?.to_vec();
+        let key = digest(&SHA256, &[hash.as_bytes(), b"\n", &password].concat()).as_ref().to_vec();
+        if lock(&checker.verified).contains(&key) {
+            return Some(true);
+        }
+        // Each route has one place in the queue, so that guesses at one do not lock out the users of others.
+        let _place = self.password_turn.lock().await;
+        let turn = Arc::clone(&checker.turn).lock_owned().await;
+        let (is_right, _) =
+            podium_tasks::spawn_blocking(move || (passwords::verify(&password, &hash), turn))
+                .await
+                .ok()?;
+        let mut verified = lock(&checker.verified);
+        if verified.len() >= REMEMBERED_MAX {
+            verified.clear();
+        }
+        verified.extend(is_right.then_some(key));
+        Some(is_right)
+    }
+}
+
+impl ForwardAuth {
+    /// Returns the cookies that the server sets.
+    pub(super) async fn check(
+        &self,
+        action: &Action,
+        head: &mut Parts,
+        variables: &Variables<'_>,
+    ) -> Result<Vec<(HeaderName, HeaderValue)>, Reply> {
+        let request = Request::builder()
+            .method(self.method.as_str())
+            .uri(self.path.expand(head, variables))
+            .version(head.version);
+        let mut request = request.body(Body::EMPTY).map_err(|_| BROKEN)?;
+        *request.headers_mut() = head.headers.clone();
+        request.headers_mut().remove(CONTENT_LENGTH);
+        request.headers_mut().extend(expand_headers(&self.request_headers, head, variables)?);
+        head::address(&mut request, false)?;
+        let response = tokio::time::timeout(SERVER_TIMEOUT, self.send(action, request))
+            .await
+            .ok()
+            .flatten()
+            .ok_or(BROKEN)?;
+        let copy = |name: HeaderName| -> Vec<_> {
+            response
+                .headers
+                .get_all(&name)
+                .iter()
+                .map(|value| (name.clone(), value.clone()))
+                .collect()
+        };
+        let mut reply = match (response.status, &self.sign_in) {
+            (status, _) if status.is_success() => {
+                for name in &self.response_headers {
+                    head::remove_all_spellings(&mut head.headers, name);
+                    head.headers.extend(copy(name.parse().map_err(|_| BROKEN)?));
+                }
+                return Ok(copy(SET_COOKIE));
+            }
+            (StatusCode::UNAUTHORIZED, Some(page)) => {
+                Reply::redirect(StatusCode::FOUND, page.expand_header(head, variables)?)
+            }
+            (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
+                Reply { status, headers: copy(WWW_AUTHENTICATE) }
+            }
+            _ => return Err(BROKEN.into()),
+        };
+        if reply.status.is_redirection() || self.always_sets_cookies {
+            reply.headers.extend(copy(SET_COOKIE));
+        }
+        Err(reply)
+    }
+
+    async fn send(&self, action: &Action, request: Request<Body>) -> Option<http::response::Parts> {
+        let answer = action.pool(&self.backend)?.send(request, None).await.ok()?;
+        let (response, mut body) = answer.response.map(Body::of).into_parts();
+        let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= BUFFER_BYTES as u64);
+        if is_small
+            && body.buffer(BUFFER_BYTES as u64).await.is_ok()
+            && let Some(lease) = answer.lease
+        {
+            lease.release();
+        }
+        Some(response)
+    }
+}

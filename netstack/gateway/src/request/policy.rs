@@ -1,0 +1,310 @@
+//! Applies a route's [`Policy`] to a request.
+
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use http::header::{AUTHORIZATION, LOCATION, SET_COOKIE, VARY};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
+use hyper::body::{Body as _, Incoming};
+use regex_automata::meta::Regex;
+use tokio::time::{Instant, timeout};
+
+use super::head::{self, Origin};
+use super::{MatchedRequest, Outcome, error_response};
+use crate::backend::PooledConnection;
+use crate::body::{Body, Upload};
+use crate::client_certificate::Verifier;
+use crate::connection::InFlightRequest;
+use crate::policy::{Limits, Policy, contains};
+use crate::template::{Template, Variables};
+use crate::{lock, path, table};
+
+/// The status for a setting that cannot be applied.
+pub(super) const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
+
+/// A policy with the parts that are built at their first use.
+#[derive(Default)]
+pub(crate) struct CompiledPolicy {
+    pub(crate) spec: Policy,
+    path_regex: OnceLock<Option<Regex>>,
+    pub(super) canary_regex: OnceLock<Option<Regex>>,
+    pub(super) subject_regex: OnceLock<Option<Regex>>,
+    pub(super) verifier: OnceLock<Option<Verifier>>,
+    pub(super) password_turn: tokio::sync::Mutex<()>,
+}
+
+/// The gateway's own response to a request that it does not forward.
+pub(super) struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+impl From<StatusCode> for Reply {
+    fn from(status: StatusCode) -> Self {
+        Self { status, headers: Vec::new() }
+    }
+}
+
+impl Reply {
+    pub(super) fn redirect(status: StatusCode, location: HeaderValue) -> Self {
+        Self { status, headers: vec![(LOCATION, location)] }
+    }
+
+    fn into_response(self) -> Response<Body> {
+        let mut response = if self.status.as_u16() < 400 {
+            Response::new(Body::EMPTY)
+        } else {
+            error_response(self.status, false)
+        };
+        *response.status_mut() = self.status;
+        response.headers_mut().extend(self.headers);
+        response
+    }
+}
+
+impl CompiledPolicy {
+    pub(crate) fn new(spec: Policy) -> Self {
+        Self { spec, ..Self::default() }
+    }
+
+    /// Whether a connection may pass although the gateway cannot read its requests.
+    pub(crate) fn admits_tunnel(&self, address: IpAddr) -> bool {
+        !self.spec.authenticates()
+            && !contains(&self.spec.denied_sources, address)
+            && self.is_listed(address) != Some(false)
+    }
+
+    /// Returns `None` if there is no allowlist.
+    fn is_listed(&self, address: IpAddr) -> Option<bool> {
+        self.spec.allowed_sources.as_ref().map(|ranges| contains(ranges, address))
+    }
+
+    pub(super) async fn apply(
+        &self,
+        matched: MatchedRequest<'_>,
+        request: Request<Incoming>,
+        (host, origin): (&str, Origin),
+        in_flight: &mut InFlightRequest,
+    ) -> Outcome {
+        let (head, body) = request.into_parts();
+        let variables = Variables {
+            host,
+            address: origin.address,
+            is_secure: origin.is_secure,
+            groups: self.capture_groups(&head).ok_or(BROKEN)?,
+        };
+        let cors_headers = self.spec.cors.as_ref().map(|cors| cors.build_headers(&head));
+        let served = self.serve(matched, head, body, &variables, in_flight).await;
+        let (mut response, lease) = served.unwrap_or_else(|reply| (reply.into_response(), None));
+        if let Some(headers) = cors_headers {
+            response.headers_mut().extend(headers);
+            response.headers_mut().append(VARY, HeaderValue::from_static("Origin"));
+        }
+        Ok((response, lease))
+    }
+
+    async fn serve(
+        &self,
+        mut matched: MatchedRequest<'_>,
+        mut head: Parts,
+        body: Incoming,
+        variables: &Variables<'_>,
+        in_flight: &mut InFlightRequest,
+    ) -> Result<(Response<Body>, Option<PooledConnection>), Reply> {
+        let policy = &self.spec;
+        self.check_connection(&matched, &mut head, variables)?;
+        self.answer_directly(&head, variables)?;
+        if policy.body_bytes_max.is_some_and(|limit| body.size_hint().lower() > limit) {
+            return Err(StatusCode::PAYLOAD_TOO_LARGE.into());
+        }
+        if policy.limits != Limits::default()
+            && !contains(&policy.limits.exempt_sources, variables.address)
+        {
+            let permit = lock(&matched.client.shared.rate_limiter).admit(
+                &matched.action.route,
+                variables.address,
+                &policy.limits,
+                Instant::now().into_std(),
+            );
+            in_flight.permit = Some(permit.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
+        }
+        let cookies = self.authenticate(&matched, &mut head, variables).await?;
+
+        (matched.target, matched.endpoint) = self.select(matched.action, &head, variables);
+        let preferred = matched.endpoint;
+        let headers = expand_headers(&policy.request_headers, &head, variables)?;
+        if let Some(target) = &policy.rewrite {
+            head.uri = rewrite(&target.expand(&head, variables), head.uri.query())
+                .ok_or(StatusCode::BAD_REQUEST)?;
+        }
+        head.headers.extend(headers);
+        let (mut response, lease) = self.forward(&mut matched, head, body, in_flight).await?;
+
+        if response.status().as_u16() < 400
+            || policy.forward_auth.as_ref().is_some_and(|server| server.always_sets_cookies)
+        {
+            response.headers_mut().extend(cookies);
+        }
+        if let Some((cookie, endpoint)) = policy.sticky_cookie.as_ref().zip(matched.endpoint)
+            && preferred != Some(endpoint)
+        {
+            response
+                .headers_mut()
+                .append(SET_COOKIE, cookie.format(endpoint, variables.is_secure).ok_or(BROKEN)?);
+        }
+        Ok((response, lease))
+    }
+
+    fn capture_groups(&self, head: &Parts) -> Option<Vec<String>> {
+        let Some(pattern) = &self.spec.path_pattern else { return Some(Vec::new()) };
+        let regex =
+            self.path_regex.get_or_init(|| table::expression_with_groups(pattern).ok()).as_ref()?;
+        let (path, mut captures) = (path::normal(head.uri.path())?, regex.create_captures());
+        regex.captures(&*path, &mut captures);
+        Some(
+            captures
+                .iter()
+                .map(|span| {
+                    span.and_then(|span| path.get(span.range())).unwrap_or_default().to_owned()
+                })
+                .collect(),
+        )
+    }
+
+    fn check_connection(
+        &self,
+        matched: &MatchedRequest<'_>,
+        head: &mut Parts,
+        variables: &Variables<'_>,
+    ) -> Result<(), Reply> {
+        let policy = &self.spec;
+        if policy.is_https_only && !variables.is_secure {
+            let location = format!("https://{}{}", variables.host, head.uri)
+                .try_into()
+                .ok()
+                .filter(|_| !variables.host.is_empty());
+            return Err(Reply::redirect(
+                StatusCode::PERMANENT_REDIRECT,
+                location.ok_or(StatusCode::BAD_REQUEST)?,
+            ));
+        }
+        if let Some(rule) = &policy.client_certificate {
+            self.check_certificate(rule, matched.client, head, variables)?;
+        }
+        let may_authenticate =
+            policy.satisfies_any && (policy.basic_auth.is_some() || policy.forward_auth.is_some());
+        if contains(&policy.denied_sources, variables.address)
+            || (self.is_listed(variables.address) == Some(false) && !may_authenticate)
+        {
+            return Err(StatusCode::FORBIDDEN.into());
+        }
+        Ok(())
+    }
+
+    fn answer_directly(&self, head: &Parts, variables: &Variables<'_>) -> Result<(), Reply> {
+        if self.spec.cors.as_ref().is_some_and(|cors| cors.is_preflight(head)) {
+            return Err(StatusCode::NO_CONTENT.into());
+        }
+
+        let Some((status, location)) = &self.spec.redirect else { return Ok(()) };
+        Err(Reply::redirect(
+            StatusCode::from_u16(*status).map_err(|_| BROKEN)?,
+            location.expand_header(head, variables)?,
+        ))
+    }
+
+    /// Returns the cookies that the authentication server sets.
+    async fn authenticate(
+        &self,
+        matched: &MatchedRequest<'_>,
+        head: &mut Parts,
+        variables: &Variables<'_>,
+    ) -> Result<Vec<(HeaderName, HeaderValue)>, Reply> {
+        let policy = &self.spec;
+        let mut is_satisfied =
+            policy.satisfies_any && self.is_listed(variables.address) == Some(true);
+        if let Some(rule) = policy.basic_auth.as_ref().filter(|_| !is_satisfied) {
+            match self.check_password(rule, &matched.client.shared.passwords, &head.headers).await {
+                Ok(()) => is_satisfied = policy.satisfies_any,
+                Err(_) if policy.satisfies_any && policy.forward_auth.is_some() => {}
+                Err(reply) => return Err(reply),
+            }
+        }
+        let mut cookies = Vec::new();
+        match &policy.forward_auth {
+            Some(server) if is_satisfied => server
+                .response_headers
+                .iter()
+                .for_each(|name| head::remove_all_spellings(&mut head.headers, name)),
+            Some(server) => cookies = server.check(matched.action, head, variables).await?,
+            None => {}
+        }
+        if policy.basic_auth.is_some() {
+            head.headers.remove(AUTHORIZATION);
+        }
+        Ok(cookies)
+    }
+
+    /// Forwards the request within the limits on its size and on the backend's silence.
+    async fn forward(
+        &self,
+        matched: &mut MatchedRequest<'_>,
+        head: Parts,
+        body: Incoming,
+        in_flight: &mut InFlightRequest,
+    ) -> Outcome {
+        let upload = Arc::new(Mutex::new(Upload {
+            bytes_left: self.spec.body_bytes_max.or(Some(u64::MAX)),
+            progressed_at: Some(Instant::now()),
+        }));
+        let body = if body.is_end_stream() {
+            Body::EMPTY
+        } else {
+            Body::Tracked(Box::new(body), Arc::clone(&upload))
+        };
+        matched.client.activity.allow_silence(self.spec.backend_timeout.unwrap_or_default());
+        let mut response = pin!(matched.follow(head, body, in_flight));
+        let outcome = loop {
+            let Some(limit) = self.spec.backend_timeout else { break response.await };
+            let silence =
+                lock(&upload).progressed_at.map(|time| time.elapsed()).unwrap_or_default();
+            let left = limit.checked_sub(silence).ok_or(StatusCode::GATEWAY_TIMEOUT)?;
+            if let Ok(outcome) = timeout(left, &mut response).await {
+                break outcome;
+            }
+        };
+        lock(&upload).bytes_left.ok_or(StatusCode::PAYLOAD_TOO_LARGE)?;
+        outcome
+    }
+}
+
+pub(super) fn expand_headers(
+    templates: &[(String, Template)],
+    head: &Parts,
+    variables: &Variables<'_>,
+) -> Result<HeaderMap, StatusCode> {
+    templates
+        .iter()
+        .map(|(name, value)| {
+            Ok((
+                name.parse::<HeaderName>().map_err(|_| BROKEN)?,
+                value.expand_header(head, variables)?,
+            ))
+        })
+        .collect()
+}
+
+/// Appends the request's query, unless the target ends with `?`. Refuses dot segments that a group has brought about.
+fn rewrite(target: &str, query: Option<&str>) -> Option<Uri> {
+    let slash = if target.starts_with('/') { "" } else { "/" };
+    let mut text = format!("{slash}{}", target.trim_end_matches('?'));
+    if let Some(query) = query.filter(|_| !target.ends_with('?')) {
+        text.push(if target.contains('?') { '&' } else { '?' });
+        text += query;
+    }
+    let uri = PathAndQuery::try_from(text).ok()?;
+    path::keep_empty_segments(uri.path()).map(|_| uri.into())
+}

@@ -1,0 +1,103 @@
+//! Chooses a request's target and endpoint by its session cookie, its canary settings and its hash key. All nodes choose alike.
+
+use std::net::SocketAddr;
+
+use http::HeaderValue;
+use http::request::Parts;
+use ring::digest::{SHA256, digest};
+
+use super::CompiledPolicy;
+use crate::policy::StickyCookie;
+use crate::routing::Action;
+use crate::table::{self, StringMatch};
+use crate::template::{Variables, find_cookies};
+
+const PRIMARY: usize = 0;
+const CANARY: usize = 1;
+
+impl CompiledPolicy {
+    /// Returns the index of the target and the endpoint, as far as the request determines them.
+    pub(super) fn select(
+        &self,
+        action: &Action,
+        head: &Parts,
+        variables: &Variables<'_>,
+    ) -> (Option<usize>, Option<SocketAddr>) {
+        if let Some((target, endpoint)) =
+            self.spec.sticky_cookie.as_ref().and_then(|cookie| cookie.find_session(action, head))
+        {
+            return (Some(target), Some(endpoint));
+        }
+        let target = self.select_canary(action, head);
+        let key = self.spec.hash_key.as_ref().map(|key| key.expand(head, variables));
+        let endpoint = key.and_then(|key| {
+            list_endpoints(action, target.unwrap_or(PRIMARY))
+                .into_iter()
+                .max_by_key(|endpoint| hash(&key, *endpoint))
+        });
+        (target, endpoint)
+    }
+
+    fn select_canary(&self, action: &Action, head: &Parts) -> Option<usize> {
+        let canary = self.spec.canary.as_ref()?;
+        if list_endpoints(action, CANARY).is_empty() {
+            return Some(PRIMARY);
+        }
+        let parse_choice = |value: &str| match value {
+            "always" => Some(CANARY),
+            "never" => Some(PRIMARY),
+            _ => None,
+        };
+        let header = canary.header.as_ref().and_then(|name| head.headers.get(name)?.to_str().ok());
+        let by_header = header.and_then(|value| match &canary.header_value {
+            None => parse_choice(value),
+            Some(StringMatch::Exact(wanted)) => (value == wanted).then_some(CANARY),
+            Some(StringMatch::Like(pattern)) => self
+                .canary_regex
+                .get_or_init(|| table::expression(pattern).ok())
+                .as_ref()?
+                .is_match(value)
+                .then_some(CANARY),
+        });
+        by_header
+            .or_else(|| find_cookies(&head.headers, canary.cookie.as_ref()?).find_map(parse_choice))
+    }
+}
+
+impl StickyCookie {
+    pub(super) fn find_session(
+        &self,
+        action: &Action,
+        head: &Parts,
+    ) -> Option<(usize, SocketAddr)> {
+        let values: Vec<u64> = find_cookies(&head.headers, &self.name)
+            .filter_map(|value| u64::from_str_radix(value, 16).ok())
+            .collect();
+        values.first()?;
+        (0..action.spec.targets.len()).find_map(|target| {
+            let endpoint = list_endpoints(action, target)
+                .into_iter()
+                .find(|endpoint| values.contains(&hash(&self.salt, *endpoint)))?;
+            Some((target, endpoint))
+        })
+    }
+
+    pub(super) fn format(&self, endpoint: SocketAddr, is_secure: bool) -> Option<HeaderValue> {
+        let secure =
+            if is_secure && !self.attributes.contains("; Secure") { "; Secure" } else { "" };
+        format!("{}={:016x}{}{secure}", self.name, hash(&self.salt, endpoint), self.attributes)
+            .try_into()
+            .ok()
+    }
+}
+
+fn list_endpoints(action: &Action, target: usize) -> Vec<SocketAddr> {
+    let pool =
+        action.spec.targets.get(target).and_then(|target| action.pool(target.backend.as_ref()?));
+    pool.map(|pool| pool.addresses()).unwrap_or_default()
+}
+
+fn hash(key: &str, endpoint: SocketAddr) -> u64 {
+    let sum = digest(&SHA256, format!("{key:.1024} {endpoint}").as_bytes());
+    sum.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+}

@@ -1,0 +1,93 @@
+//! Client certificates for the HTTPS listeners of a Gateway with `spec.tls.frontend`.
+
+use podium_gateway::policy::{ClientCertificate, Requirement};
+use podium_gateway::table::{Action, Rule};
+use podium_types::gateway::{CA_KEY, ca_config_map};
+use podium_types::object;
+use serde_json::Value;
+
+use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::gateway::Gateway;
+use crate::quota;
+
+const INTERMEDIATES_MAX: usize = 6;
+
+/// Gives such listeners their own copies of their rules, which check the certificate, or are closed if they cannot.
+pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
+    let mut entries = std::mem::take(&mut builder.entries);
+    for Gateway { object, listeners, .. } in gateways {
+        let (namespace, frontend) = (object::namespace(object), &object["spec"]["tls"]["frontend"]);
+        let owner = (namespace.to_owned(), object::name(object).to_owned());
+        for (spec, listener) in items(&object["spec"], "listeners").iter().zip(listeners) {
+            let of_port =
+                items(frontend, "perPort").iter().find(|entry| entry["port"] == spec["port"]);
+            let validation =
+                &of_port.map_or(&frontend["default"], |entry| &entry["tls"])["validation"];
+            if spec["protocol"] != "HTTPS" || validation.is_null() {
+                continue;
+            }
+            let mut check = read_validation(builder, namespace, validation);
+            let attached = entries.iter_mut().filter(|entry| {
+                entry.owner == owner
+                    && Some(entry.port) == listener.node_port
+                    && entry.listener.as_ref() == Some(&listener.host)
+            });
+            for entry in attached {
+                check = check.and_then(|check| {
+                    builder
+                        .table_quota
+                        .take(namespace, quota::HOST + check.trust.len() / quota::CERTIFICATE_BYTES)
+                        .map(|()| check)
+                });
+                entry.rank.rule = copy_rule(builder, entry.rank.rule, check.as_ref().ok());
+                entry.rank.specificity.0.is_restricted = true;
+            }
+            listener.unresolved = check.err().or(listener.unresolved.take());
+        }
+    }
+    builder.entries = entries;
+}
+
+fn copy_rule(
+    builder: &mut TableBuilder<'_>,
+    rule: usize,
+    check: Option<&ClientCertificate>,
+) -> usize {
+    let Rule { conditions, action } = builder.table.rules[rule].clone();
+    let original = &builder.table.actions[action];
+    let mut action = Action { route: original.route.clone(), ..Action::default() };
+    if let Some(check) = check {
+        action = original.clone();
+        action.policy.get_or_insert_default().client_certificate = Some(check.clone());
+    }
+    let action = builder.add_action(action);
+    builder.add_rule(conditions, action)
+}
+
+fn read_validation(
+    builder: &TableBuilder<'_>,
+    namespace: &str,
+    validation: &Value,
+) -> Result<ClientCertificate, RouteProblem> {
+    let read_bundle = |reference: &Value| {
+        Some(format!(
+            "{}\n",
+            builder.cluster.get(&ca_config_map(reference, namespace)?)?["data"][CA_KEY].as_str()?
+        ))
+    };
+    let trust: Option<String> =
+        items(validation, "caCertificateRefs").iter().map(read_bundle).collect();
+    let requirement = if text(validation, "mode") == "AllowInsecureFallback" {
+        Requirement::None
+    } else {
+        Requirement::Valid
+    };
+    let check = trust.map(|trust| ClientCertificate {
+        trust,
+        requirement,
+        intermediates_max: INTERMEDIATES_MAX,
+        ..ClientCertificate::default()
+    });
+    let reason = "spec.tls.frontend: caCertificateRefs must name ConfigMaps in this namespace that have a certificate in ca.crt";
+    check.filter(ClientCertificate::is_valid).ok_or(("InvalidCACertificateRef", reason.to_owned()))
+}

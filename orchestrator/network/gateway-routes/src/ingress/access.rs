@@ -1,0 +1,182 @@
+//! The access rules among ingress-nginx's annotations. Any error here closes the Ingress.
+
+use http::uri::Authority;
+use http::{HeaderName, Method};
+use podium_gateway::passwords::Users;
+use podium_gateway::policy::{BasicAuth, ClientCertificate, ForwardAuth, Policy, Requirement};
+use podium_gateway::table::{BackendTls, is_hop_by_hop};
+use podium_gateway::template::Template;
+use podium_types::gateway::CA_KEY;
+
+use super::annotations::{Annotations, reject};
+use crate::builder::{RouteProblem, TableBuilder};
+use crate::settings::{parse_ranges, split_list};
+
+/// Sets the rules that are the same for all hosts, and returns the size of the password file.
+pub(super) fn read_rules(
+    builder: &TableBuilder<'_>,
+    annotations: &Annotations<'_>,
+    policy: &mut Policy,
+) -> Result<usize, RouteProblem> {
+    // The newer name wins.
+    for name in ["whitelist-source-range", "allowlist-source-range"] {
+        if annotations.has_any(&[name]) {
+            policy.allowed_sources = Some(
+                annotations
+                    .parse(name, parse_ranges)?
+                    .ok_or_else(|| reject(name, "it is empty"))?,
+            );
+        }
+    }
+    policy.denied_sources =
+        annotations.parse("denylist-source-range", parse_ranges)?.unwrap_or_default();
+    policy.satisfies_any = annotations.parse_word("satisfy", "all any")? == Some("any");
+    if !annotations.has_any(&["auth-type", "auth-secret"]) {
+        return Ok(0);
+    }
+    annotations.parse_word("auth-type", "basic")?;
+    let mut data = annotations.read_secret(builder.cluster, "auth-secret")?;
+    let file = match annotations.parse_word("auth-secret-type", "auth-file auth-map")? {
+        Some("auth-map") => data.iter().flat_map(|(user, hash)| [user, ":", hash, "\n"]).collect(),
+        _ => data
+            .remove("auth")
+            .ok_or_else(|| reject("auth-secret", "the Secret has no key `auth`"))?,
+    };
+    let users = Users::parse(&file).map_err(|error| reject("auth-secret", error))?;
+    policy.basic_auth = Some(BasicAuth {
+        realm: annotations.get("auth-realm").unwrap_or_default().replace(char::is_control, " "),
+        users,
+    });
+    Ok(file.len())
+}
+
+pub(super) fn read_forward_auth(
+    builder: &mut TableBuilder<'_>,
+    annotations: &Annotations<'_>,
+    host: &str,
+) -> Result<Option<ForwardAuth>, RouteProblem> {
+    if !annotations.has_any(&["auth-url", "auth-signin"]) {
+        return Ok(None);
+    }
+    let invalid = || {
+        reject(
+            "auth-url",
+            "it must be an HTTP or HTTPS URL whose host is fixed, or is $host in a rule with an exact host",
+        )
+    };
+    let (scheme, rest) =
+        annotations.get("auth-url").and_then(|url| url.split_once("://")).ok_or_else(invalid)?;
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let authority = Some(authority.replace("$host", host))
+        .filter(|authority| !authority.contains(['$', '*', '@']));
+    let authority: Authority =
+        authority.and_then(|authority| authority.parse().ok()).ok_or_else(invalid)?;
+    let default_port = match scheme.to_ascii_lowercase().as_str() {
+        "http" => 80,
+        "https" => 443,
+        _ => return Err(invalid()),
+    };
+    let mut backend = builder.named_backend(
+        annotations.namespace,
+        authority.host(),
+        authority.port_u16().unwrap_or(default_port),
+    )?;
+    if default_port == 443 {
+        let tls = BackendTls {
+            server_name: authority.host().to_owned(),
+            skips_verification: true,
+            ..BackendTls::default()
+        };
+        backend = builder.add_tls(&backend, annotations.namespace, authority.host(), tls)?;
+    }
+    let method =
+        annotations.parse("auth-method", |text| text.to_ascii_uppercase().parse::<Method>())?;
+    let request_headers = [
+        ("host", authority.host()),
+        ("x-original-url", "$scheme://$http_host$request_uri"),
+        ("x-original-uri", "$request_uri"),
+        ("x-original-method", "$request_method"),
+        ("x-scheme", "$scheme"),
+        ("x-sent-from", "nginx-ingress-controller"),
+        (
+            "x-auth-request-redirect",
+            annotations.get("auth-request-redirect").unwrap_or("$request_uri"),
+        ),
+    ];
+    let parse_header = |(name, value): (&str, &str)| {
+        Ok((
+            name.to_owned(),
+            Template::parse(value).map_err(|error| reject("auth-request-redirect", error))?,
+        ))
+    };
+    let parameter = annotations.get("auth-signin-redirect-param").unwrap_or("rd");
+    Ok(Some(ForwardAuth {
+        backend,
+        method: method.unwrap_or_default().to_string(),
+        path: Template::parse(&format!("/{path}")).map_err(|error| reject("auth-url", error))?,
+        request_headers: request_headers
+            .into_iter()
+            .map(parse_header)
+            .collect::<Result<_, RouteProblem>>()?,
+        response_headers: annotations
+            .parse("auth-response-headers", |text| {
+                split_list(text).map(parse_header_name).collect()
+            })?
+            .unwrap_or_default(),
+        sign_in: annotations
+            .parse("auth-signin", |url| Template::parse(&add_return_url(url, parameter)))?,
+        always_sets_cookies: annotations.is_on("auth-always-set-cookie"),
+    }))
+}
+
+fn parse_header_name(text: &str) -> Result<String, String> {
+    let name = text.parse::<HeaderName>().ok().map(|name| name.to_string());
+    name.filter(|name| !is_hop_by_hop(name) && name != "host" && name != "content-length")
+        .ok_or_else(|| format!("the header {text:?} cannot be copied"))
+}
+
+fn add_return_url(url: &str, parameter: &str) -> String {
+    if url.split(['?', '&']).skip(1).any(|pair| pair.split('=').next() == Some(parameter)) {
+        return url.to_owned();
+    }
+    let separator = if url.contains('?') { '&' } else { '?' };
+    format!("{url}{separator}{parameter}=$scheme://$http_host$escaped_request_uri")
+}
+
+pub(super) fn read_client_certificate(
+    builder: &mut TableBuilder<'_>,
+    annotations: &Annotations<'_>,
+) -> Result<Option<ClientCertificate>, RouteProblem> {
+    if !annotations.has_any(&["auth-tls-secret", "auth-tls-verify-client", "auth-tls-match-cn"]) {
+        return Ok(None);
+    }
+    let requirement =
+        match annotations.parse_word("auth-tls-verify-client", "on off optional optional_no_ca")? {
+            Some("off") if !annotations.has_any(&["auth-tls-match-cn"]) => return Ok(None),
+            Some("optional") => Requirement::ValidOrAbsent,
+            Some("optional_no_ca") => Requirement::None,
+            _ => Requirement::Valid,
+        };
+    let data = annotations.read_secret(builder.cluster, "auth-tls-secret")?;
+    let rule = ClientCertificate {
+        trust: [CA_KEY, "ca.crl"]
+            .iter()
+            .filter_map(|key| data.get(*key))
+            .flat_map(|pem| [pem, "\n"])
+            .collect(),
+        requirement,
+        intermediates_max: annotations.parse_number("auth-tls-verify-depth")?.unwrap_or(1) as usize,
+        subject_pattern: annotations.parse("auth-tls-match-cn", |pattern| {
+            builder.add_expression(annotations.namespace, &format!(".*(?:{pattern}).*"))
+        })?,
+        is_forwarded: annotations.is_on("auth-tls-pass-certificate-to-upstream"),
+        error_page: annotations.parse_template("auth-tls-error-page")?,
+    };
+    if !rule.is_valid() || data.get("ca.crl").is_some_and(|list| !list.contains("BEGIN X509 CRL")) {
+        return Err(reject(
+            "auth-tls-secret",
+            "ca.crt must have a PEM certificate, and ca.crl, if present, a PEM revocation list",
+        ));
+    }
+    Ok(Some(rule))
+}

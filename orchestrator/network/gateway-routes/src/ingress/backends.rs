@@ -1,0 +1,142 @@
+//! How an Ingress reaches a Service: protocol, `Host` header and session cookie. They come from ingress-nginx's annotations on the Ingress,
+//! or from Traefik's on the Service.
+
+use http::HeaderName;
+use podium_gateway::policy::{Policy, StickyCookie};
+use podium_gateway::table::{Backend, BackendTls, Certificate, is_ca_bundle};
+use podium_gateway::template::Template;
+use podium_types::gateway::CA_KEY;
+use podium_types::gateway::annotations::is_false;
+use podium_types::kind::resources::SERVICES;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use super::Source;
+use super::annotations::{Annotations, reject};
+use crate::builder::{RouteProblem, TableBuilder, route_name, text};
+
+/// Resolves the `backend` of a path, and adds the settings that depend on it to the policy.
+pub(super) fn resolve(
+    builder: &mut TableBuilder<'_>,
+    source: &Source<'_>,
+    item: &Value,
+    policy: &mut Policy,
+) -> Result<Backend, RouteProblem> {
+    let (annotations, reference) = (&source.annotations, &item["backend"]["service"]);
+    if !reference.is_object() {
+        return Err(("InvalidKind", "backend.resource is not supported".to_owned()));
+    }
+    let key = ObjectKey::new(SERVICES, annotations.namespace, text(reference, "name"));
+    let field = if text(&reference["port"], "name").is_empty() { "number" } else { "name" };
+    let mut backend = builder.ingress_backend(&key, &reference["port"][field])?;
+    let traefik =
+        builder.service(&key).map(|service| service["traefik"].clone()).unwrap_or_default();
+    let own_name = builder
+        .external_backends
+        .get(&backend.name)
+        .map_or_else(|| format!("{}.{}.svc", key.name, key.namespace), |(host, _)| host.clone());
+
+    let host = annotations
+        .get("upstream-vhost")
+        .or(is_false(text(&traefik, "passhostheader")).then_some(&own_name));
+    if let Some(host) = host {
+        let host = host.replace("$service_name", &key.name).replace("$namespace", &key.namespace);
+        policy.request_headers.push((
+            "host".to_owned(),
+            Template::parse(&host).map_err(|error| reject("upstream-vhost", error))?,
+        ));
+    }
+    policy.sticky_cookie = read_cookie(source, &traefik, text(item, "path"))?;
+
+    let scheme = text(&traefik, "serversscheme").to_ascii_uppercase();
+    let protocol =
+        annotations.parse_word("backend-protocol", "HTTP HTTPS GRPC GRPCS")?.unwrap_or(&scheme);
+    backend.is_http2 |= matches!(protocol, "GRPC" | "GRPCS" | "H2C");
+    if !matches!(protocol, "HTTPS" | "GRPCS") {
+        return Ok(backend);
+    }
+    let tls = source.backend_tls.get_or_init(|| read_tls(builder, annotations)).clone()?;
+    let server_name =
+        annotations.get("proxy-ssl-name").map_or(own_name, |name| format!("{name:.253}"));
+    builder.add_tls(
+        &backend,
+        annotations.namespace,
+        &route_name("Ingress", source.object),
+        BackendTls { server_name, ..tls },
+    )
+}
+
+fn read_tls(
+    builder: &TableBuilder<'_>,
+    annotations: &Annotations<'_>,
+) -> Result<BackendTls, RouteProblem> {
+    const SECRET: &str = "proxy-ssl-secret";
+    let mut tls = BackendTls {
+        skips_verification: !annotations.is_on("proxy-ssl-verify"),
+        ..BackendTls::default()
+    };
+    if annotations.has_any(&[SECRET]) {
+        let mut data = annotations.read_secret(builder.cluster, SECRET)?;
+        tls.ca_bundle = Some(
+            data.remove(CA_KEY)
+                .filter(|bundle| is_ca_bundle(bundle))
+                .ok_or_else(|| reject(SECRET, "ca.crt has no PEM certificate"))?,
+        );
+        tls.client_certificate = data
+            .remove("tls.crt")
+            .zip(data.remove("tls.key"))
+            .map(|(chain, key)| Certificate { chain: chain.into(), key: key.into() });
+        tls.client_certificate
+            .iter()
+            .try_for_each(Certificate::check)
+            .map_err(|reason| reject(SECRET, reason))?;
+    }
+    Ok(tls)
+}
+
+fn read_cookie(
+    source: &Source<'_>,
+    traefik: &Value,
+    path: &str,
+) -> Result<Option<StickyCookie>, RouteProblem> {
+    let annotations = &source.annotations;
+    let is_nginx =
+        annotations.get("affinity").is_some_and(|kind| kind.eq_ignore_ascii_case("cookie"));
+    if !is_nginx && traefik["sticky.cookie"].as_str().is_none_or(is_false) {
+        return Ok(None);
+    }
+    let find = |name: &str| {
+        if is_nginx {
+            annotations.get(&format!("session-cookie-{name}"))
+        } else {
+            traefik[format!("sticky.cookie.{}", name.replace('-', ""))].as_str()
+        }
+    };
+    let invalid = |what: &str| {
+        ("UnsupportedValue", format!("the {what} of the session cookie has invalid characters"))
+    };
+    let name = find("name").unwrap_or("INGRESSCOOKIE");
+    name.parse::<HeaderName>().map_err(|_| invalid("name"))?;
+    let default_path = if is_nginx && !source.uses_regex && !path.is_empty() { path } else { "/" };
+    let mut attributes = String::new();
+    for (attribute, value) in [
+        ("Max-Age", find("max-age").or_else(|| find("expires")).filter(|seconds| *seconds != "0")),
+        ("Domain", find("domain")),
+        ("Path", find("path").or(Some(default_path))),
+        ("SameSite", find("samesite")),
+    ] {
+        let Some(value) = value else { continue };
+        if value.contains(|character: char| character == ';' || !character.is_ascii_graphic()) {
+            return Err(invalid(attribute));
+        }
+        attributes += &format!("; {attribute}={value}");
+    }
+    let is_on = |name: &str| find(name).is_some_and(|value| !is_false(value));
+    attributes.extend(is_on("secure").then_some("; Secure"));
+    attributes.extend((is_nginx || is_on("httponly")).then_some("; HttpOnly"));
+    Ok(Some(StickyCookie {
+        name: name.to_owned(),
+        attributes,
+        salt: object::uid(source.object).to_owned(),
+    }))
+}

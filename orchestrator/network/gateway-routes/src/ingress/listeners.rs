@@ -1,0 +1,97 @@
+//! The listeners of Ingresses: port 80 for each namespace, and port 443 for hosts with TLS.
+
+use std::collections::BTreeSet;
+
+use podium_gateway::table::{TlsMode, covering};
+use podium_types::gateway::DEFAULT_CERTIFICATE;
+use podium_types::gateway::annotations::Effect;
+use podium_types::kind::resources::SECRETS;
+use podium_types::{ObjectKey, namespace, object};
+
+use super::hosts::Hosts;
+use super::{PLAIN, SECURE, Source, list_tls_hosts};
+use crate::builder::{TableBuilder, items};
+use crate::virtual_hosts::Listener;
+
+pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], hosts: &Hosts<'_>) {
+    let served = || sources.iter().filter(|source| source.is_served);
+    let mut namespaces = BTreeSet::new();
+    for source in served() {
+        if namespaces.insert(source.annotations.namespace) {
+            listen(builder, source, (PLAIN, ""), TlsMode::Plain);
+        }
+        add_own(builder, source, hosts);
+    }
+    let default_key = ObjectKey::new(SECRETS, namespace::SYSTEM, DEFAULT_CERTIFICATE);
+    let default = served()
+        .next()
+        .and_then(|_| builder.cluster.get(&default_key))
+        .map(|_| builder.certificate(&default_key));
+    let secure = builder.listeners.iter().filter(|listener| listener.port == SECURE);
+    let mut covered: BTreeSet<(String, String)> =
+        secure.map(|listener| (listener.owner.0.clone(), listener.host.clone())).collect();
+    for source in served() {
+        let namespace = source.annotations.namespace;
+        let wants_tls = default.is_some()
+            || source.has(Effect::HttpsOnly)
+            || !items(&source.object["spec"], "tls").is_empty();
+        // The oldest certificate for all hosts would displace that of another namespace.
+        for host in source.list_hosts().into_iter().filter(|host| wants_tls && !host.is_empty()) {
+            if !covering(host)
+                .any(|wider| covered.contains(&(namespace.to_owned(), wider.into_owned())))
+            {
+                let index = default.clone().and_then(|index| {
+                    source.report(index.map_err(|reason| ("InvalidCertificateRef", reason)))
+                });
+                listen(
+                    builder,
+                    source,
+                    (SECURE, host),
+                    TlsMode::Terminate(index.into_iter().collect()),
+                );
+                covered.insert((namespace.to_owned(), host.to_owned()));
+            }
+        }
+    }
+}
+
+fn add_own(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_>) {
+    let namespace = source.annotations.namespace;
+    if source.annotations.is_on("ssl-passthrough") {
+        return source
+            .list_hosts()
+            .into_iter()
+            .for_each(|host| listen(builder, source, (SECURE, host), TlsMode::Pass));
+    }
+    for tls in items(&source.object["spec"], "tls") {
+        // Without a secretName, the certificate of another Ingress in the namespace applies, or else the default.
+        let Some(name) = tls["secretName"].as_str().filter(|name| !name.is_empty()) else {
+            continue;
+        };
+        let index = builder.certificate(&ObjectKey::new(SECRETS, namespace, name));
+        let Some(index) = source.report(index.map_err(|reason| ("InvalidCertificateRef", reason)))
+        else {
+            continue;
+        };
+        for host in list_tls_hosts(tls) {
+            if !hosts.get(&(namespace, host)).is_some_and(|settings| settings.is_passthrough) {
+                listen(builder, source, (SECURE, host), TlsMode::Terminate(vec![index]));
+            }
+        }
+    }
+}
+
+fn listen(
+    builder: &mut TableBuilder<'_>,
+    source: &Source<'_>,
+    (port, host): (u16, &str),
+    tls_mode: TlsMode,
+) {
+    builder.listeners.push(Listener {
+        owner: source.owner(),
+        port,
+        host: host.to_owned(),
+        tls_mode,
+        created: object::creation_timestamp(source.object),
+    });
+}

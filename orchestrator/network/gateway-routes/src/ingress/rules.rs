@@ -1,0 +1,332 @@
+//! Turns the paths of an Ingress into rules. A path whose settings cannot be applied gets a rule without a backend, so that its requests
+//! do not fall through to another.
+
+use std::cmp::Reverse;
+
+use podium_gateway::policy::Policy;
+use podium_gateway::table::{
+    ACME_PATH, Action, Backend, Condition, StringMatch, Target, expression_with_groups,
+};
+use podium_gateway::template::Template;
+use podium_types::gateway::annotations::{self, Effect};
+use podium_types::object;
+use serde_json::{Value, json};
+
+use super::annotations::reject;
+use super::hosts::{HostSettings, Hosts};
+use super::paths::{self, Matcher};
+use super::{PLAIN, SECURE, Source, access, backends, features};
+use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
+use crate::quota;
+use crate::virtual_hosts::{Entry, PathKind, Rank, Specificity};
+
+/// Adds the rules of one Ingress for one host.
+struct HostRules<'a, 'b> {
+    builder: &'a mut TableBuilder<'b>,
+    source: &'a Source<'a>,
+    host: &'a str,
+    settings: &'a HostSettings<'a>,
+    /// What all paths have in common, and about its size in bytes. `None` if they are closed.
+    policy: Option<&'a (Policy, usize)>,
+}
+
+pub(super) fn add_all<'a>(
+    builder: &mut TableBuilder<'_>,
+    source: &'a Source<'a>,
+    hosts: &'a Hosts<'a>,
+) {
+    let spec = &source.object["spec"];
+    let is_closed = source.has(Effect::ClosesPaths) || source.has(Effect::ClosesHosts);
+    let policy = source.report(read_policy(builder, source)).filter(|_| !is_closed);
+    let find_settings = |host: &'a str| &hosts[&(source.annotations.namespace, host)];
+    for rule in items(spec, "rules") {
+        let host = text(rule, "host");
+        let mut rules = HostRules {
+            builder,
+            source,
+            host,
+            settings: find_settings(host),
+            policy: policy.as_ref(),
+        };
+        items(&rule["http"], "paths").iter().for_each(|item| rules.add_path(item));
+    }
+    for host in source.list_hosts() {
+        let mut rules = HostRules {
+            builder,
+            source,
+            host,
+            settings: find_settings(host),
+            policy: policy.as_ref(),
+        };
+        if source.has(Effect::ClosesHosts) {
+            rules.add(host, paths::match_all(PathKind::Prefix), None);
+        }
+        if spec["defaultBackend"].is_object() {
+            let action = rules.build_action(&json!({"backend": spec["defaultBackend"]}), None);
+            rules.add(host, paths::match_all(PathKind::Any), source.report(action).flatten());
+        }
+        source.report(rules.add_app_root());
+        source.report(rules.add_www_redirect(hosts));
+    }
+}
+
+fn read_policy(
+    builder: &TableBuilder<'_>,
+    source: &Source<'_>,
+) -> Result<(Policy, usize), RouteProblem> {
+    let (annotations, mut policy) = (&source.annotations, Policy::default());
+    source.problems.borrow_mut().extend(features::read_optional(annotations, &mut policy));
+    features::read_destination(annotations, &mut policy)?;
+    let secret_bytes = access::read_rules(builder, annotations, &mut policy)?;
+    Ok((policy, secret_bytes + annotations.values.values().map(|value| value.len()).sum::<usize>()))
+}
+
+impl HostRules<'_, '_> {
+    fn add_path(&mut self, item: &Value) {
+        let source = self.source;
+        let matcher = self.policy.and_then(|_| source.report(self.match_path(item)));
+        if let Some(matcher) = matcher {
+            let action = self.build_action(item, Some(&matcher.0));
+            self.add(self.host, matcher, source.report(action).flatten());
+        } else if self.policy.is_none() || source.has(Effect::Enforced) {
+            self.add(
+                self.host,
+                paths::match_closed(
+                    item,
+                    self.settings.uses_regex || source.has(Effect::RegexPaths),
+                ),
+                None,
+            );
+        }
+    }
+
+    fn match_path(&mut self, item: &Value) -> Result<Matcher, RouteProblem> {
+        let source = self.source;
+        // In ingress-nginx, one Ingress turns all paths of its host into expressions. Plain, open paths of others are not widened here.
+        let follows_host = source.has(Effect::Enforced) || paths::has_pattern_characters(item);
+        let matcher = if source.uses_regex || (self.settings.uses_regex && follows_host) {
+            paths::match_regex(item, |pattern| {
+                self.builder.add_expression(source.annotations.namespace, pattern)
+            })
+        } else if source.has(Effect::Enforced) && paths::has_pattern_characters(item) {
+            Err("it looks like a regular expression, but use-regex is not set".to_owned())
+        } else {
+            let matcher = if source.is_for_nginx && item["pathType"] == "ImplementationSpecific" {
+                paths::match_start(item)
+            } else {
+                paths::match_literal(item)
+            };
+            matcher.ok_or_else(|| "no request can have it".to_owned())
+        };
+        matcher.map_err(|reason| {
+            ("UnsupportedValue", format!("{} is not a valid path: {reason}", item["path"]))
+        })
+    }
+
+    fn build_action(
+        &mut self,
+        item: &Value,
+        condition: Option<&Condition>,
+    ) -> Result<Option<Action>, RouteProblem> {
+        let (source, host, path) = (self.source, self.host, text(item, "path"));
+        let Some((common, bytes)) = self.policy else { return Ok(None) };
+        if let Some(ingress) = self.settings.closed_by {
+            return Err((
+                "UnsupportedValue",
+                format!(
+                    "all requests to host {host:?} are rejected: Ingress {ingress} has an access rule that cannot be applied"
+                ),
+            ));
+        }
+        let is_challenge = path.starts_with(ACME_PATH);
+        let certificate = self.settings.client_certificate.as_deref().filter(|_| !is_challenge);
+        let bytes = bytes + certificate.map_or(0, |rule| rule.trust.len());
+        self.builder
+            .table_quota
+            .take(source.annotations.namespace, bytes / quota::CERTIFICATE_BYTES)?;
+        let mut policy = Policy {
+            is_https_only: self.is_https_only() && !is_challenge,
+            client_certificate: certificate.cloned(),
+            forward_auth: access::read_forward_auth(self.builder, &source.annotations, host)?,
+            ..common.clone()
+        };
+        if self.settings.is_passthrough && policy.authenticates() {
+            return Err(reject(
+                "ssl-passthrough",
+                "the gateway cannot authenticate requests that it does not decrypt",
+            ));
+        }
+        if condition.is_none() || source.annotations.get("rewrite-target") == Some(path) {
+            policy.rewrite = None;
+        }
+        if let Some(Condition::Path(StringMatch::Like(pattern))) = condition
+            && (policy.rewrite.is_some() || policy.redirect.is_some())
+        {
+            expression_with_groups(pattern).map_err(|reason| reject("rewrite-target", reason))?;
+            policy.path_pattern = Some(pattern.clone());
+        }
+        let mut targets = Vec::new();
+        if policy.redirect.is_none() {
+            targets.push(to_target(
+                1,
+                Some(backends::resolve(self.builder, source, item, &mut policy)?),
+            ));
+            if let Some((canary, item)) = self.settings.canaries.get(path) {
+                canary.has_primary.set(true);
+                canary.report(self.add_canary(canary, item, &mut policy, &mut targets));
+            }
+        }
+        Ok(Some(to_action(policy, targets)))
+    }
+
+    /// The canary gets the settings of the primary Ingress, so it must ask for no other access rule.
+    fn add_canary(
+        &mut self,
+        canary: &Source<'_>,
+        item: &Value,
+        policy: &mut Policy,
+        targets: &mut Vec<Target>,
+    ) -> Result<(), RouteProblem> {
+        let mut rules = annotations::effects(canary.object)
+            .filter(|(_, effect)| matches!(effect, Effect::Enforced | Effect::ClosesPaths));
+        if let Some((name, _)) = rules.find(|(name, _)| {
+            object::annotation(canary.object, name) != object::annotation(self.source.object, name)
+        }) {
+            return Err(reject(
+                "canary",
+                format!("{name} differs from that of the primary Ingress"),
+            ));
+        }
+        let (settings, [rest, weight]) = features::read_canary(self.builder, &canary.annotations)?;
+        let backend = backends::resolve(self.builder, self.source, item, &mut Policy::default())?;
+        policy.canary = Some(settings);
+        targets[0].weight = rest;
+        targets.push(to_target(weight, Some(backend)));
+        Ok(())
+    }
+
+    fn is_https_only(&self) -> bool {
+        let source = self.source;
+        let is_default = source.is_for_nginx
+            && !source.annotations.is_off("ssl-redirect")
+            && !self.host.is_empty();
+        source.has(Effect::HttpsOnly)
+            || (self.settings.has_tls && (is_default || source.has(Effect::HttpsIfTls)))
+    }
+
+    fn add_app_root(&mut self) -> Result<(), RouteProblem> {
+        let Some(root) = self.source.annotations.get("app-root").filter(|root| *root != "/") else {
+            return Ok(());
+        };
+        if !root.starts_with('/') {
+            return Err(reject("app-root", "it must start with /"));
+        }
+        let matcher = (
+            Condition::Path(StringMatch::Exact("/".to_owned())),
+            Specificity { path: PathKind::Exact, ..Specificity::default() },
+        );
+        self.add_redirect(
+            "app-root",
+            self.host,
+            matcher,
+            (302, &format!("$scheme://$http_host{root}")),
+        )
+    }
+
+    fn add_www_redirect(&mut self, hosts: &Hosts<'_>) -> Result<(), RouteProblem> {
+        const NAME: &str = "from-to-www-redirect";
+        let (source, host) = (self.source, self.host);
+        let other = host.strip_prefix("www.").map_or_else(|| format!("www.{host}"), str::to_owned);
+        if !source.annotations.is_on(NAME)
+            || hosts.contains_key(&(source.annotations.namespace, other.as_str()))
+        {
+            return Ok(());
+        }
+        if !source.claimed_hosts.contains(other.as_str()) {
+            return Err(reject(
+                NAME,
+                format!("{other} must be listed in spec.tls, so that the namespace owns it"),
+            ));
+        }
+        self.add_redirect(
+            NAME,
+            &other,
+            paths::match_all(PathKind::Prefix),
+            (308, &format!("$scheme://{host}$request_uri")),
+        )
+    }
+
+    fn add_redirect(
+        &mut self,
+        annotation: &str,
+        host: &str,
+        matcher: Matcher,
+        (status, location): (u16, &str),
+    ) -> Result<(), RouteProblem> {
+        self.builder.table_quota.take(
+            self.source.annotations.namespace,
+            2 * quota::rule(host) + location.len() / quota::CERTIFICATE_BYTES,
+        )?;
+        let location = Template::parse(location).map_err(|error| reject(annotation, error))?;
+        if self.policy.is_some() && !self.settings.is_passthrough {
+            self.add(
+                host,
+                matcher,
+                Some(to_action(
+                    Policy { redirect: Some((status, location)), ..Policy::default() },
+                    Vec::new(),
+                )),
+            );
+        }
+        Ok(())
+    }
+
+    /// Without an action, the rule is closed.
+    fn add(&mut self, host: &str, (condition, mut specificity): Matcher, action: Option<Action>) {
+        let source = self.source;
+        specificity.is_restricted = self.policy.is_none() || source.has(Effect::Enforced);
+        let mut conditions = vec![condition];
+        // An Ingress wildcard matches exactly one DNS label.
+        conditions
+            .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
+        let action = action.unwrap_or_else(|| {
+            to_action(
+                Policy { is_https_only: self.is_https_only(), ..Policy::default() },
+                vec![to_target(1, None)],
+            )
+        });
+        let action = self
+            .builder
+            .add_action(Action { route: route_name("Ingress", source.object), ..action });
+        let rule = self.builder.add_rule(conditions, action);
+        let rank = Rank {
+            specificity: Reverse(specificity),
+            created: object::creation_timestamp(source.object),
+            rule,
+        };
+        // A connection that is passed through goes to the first rule on its port.
+        let has_secure_port =
+            !self.settings.is_passthrough || source.annotations.is_on("ssl-passthrough");
+        for port in std::iter::once(PLAIN).chain(has_secure_port.then_some(SECURE)) {
+            self.builder.entries.push(Entry {
+                owner: source.owner(),
+                port,
+                listener: None,
+                host: host.to_owned(),
+                rank,
+            });
+        }
+    }
+}
+
+fn to_target(weight: u32, backend: Option<Backend>) -> Target {
+    Target { weight, backend, filters: Vec::new() }
+}
+
+fn to_action(policy: Policy, targets: Vec<Target>) -> Action {
+    Action {
+        targets,
+        policy: (policy != Policy::default()).then(|| Box::new(policy)),
+        ..Action::default()
+    }
+}

@@ -1,0 +1,246 @@
+//! Publishes the TXT records of DNS-01 challenges, by dynamic update (RFC 2136) or through Cloudflare's API.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hickory_proto::op::{Message, ResponseCode, update_message};
+use hickory_proto::rr::rdata::TXT;
+use hickory_proto::rr::rdata::tsig::TsigAlgorithm;
+use hickory_proto::rr::{Name, RData, Record, RecordSet, TSigner};
+use podium_node_common::http_client;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::secret_data;
+
+const CLOUDFLARE: &str = "https://api.cloudflare.com/client/v4";
+const TTL_SECONDS: u32 = 60;
+/// The clock difference that a TSIG signature tolerates (RFC 8945, 10).
+const FUDGE_SECONDS: u16 = 300;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) struct ChallengeRecord {
+    pub(super) zone: String,
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Add,
+    Remove,
+}
+
+pub(super) enum Provider {
+    DynamicUpdate { server: String, signer: TSigner },
+    Cloudflare(Cloudflare),
+}
+
+pub(super) struct Cloudflare {
+    client: reqwest::Client,
+    url: String,
+    token: String,
+}
+
+impl Provider {
+    pub(super) fn from_secret(secret: &Value, client: reqwest::Client) -> anyhow::Result<Self> {
+        let [token, server, key_name, key, algorithm] =
+            ["cloudflareToken", "nameserver", "tsigKeyName", "tsigSecret", "tsigAlgorithm"]
+                .map(|key| String::from_utf8_lossy(&secret_data(secret, key)).trim().to_owned());
+        ensure!(
+            token.is_empty() != server.is_empty(),
+            "it needs either cloudflareToken or nameserver"
+        );
+        if server.is_empty() {
+            return Ok(Self::Cloudflare(Cloudflare { client, url: CLOUDFLARE.to_owned(), token }));
+        }
+        ensure!(!key_name.is_empty() && !key.is_empty(), "it needs tsigKeyName and tsigSecret");
+        let algorithm = match algorithm.to_ascii_lowercase().replace(['-', '.'], "").as_str() {
+            "" | "hmacsha256" => TsigAlgorithm::HmacSha256,
+            "hmacsha384" => TsigAlgorithm::HmacSha384,
+            "hmacsha512" => TsigAlgorithm::HmacSha512,
+            _ => bail!("tsigAlgorithm must be hmac-sha256, hmac-sha384 or hmac-sha512"),
+        };
+        let key = STANDARD.decode(key).ok().context("tsigSecret is not base64")?;
+        let signer = TSigner::new(
+            key,
+            algorithm,
+            Name::from_ascii(key_name).context("tsigKeyName")?,
+            FUDGE_SECONDS,
+        )?;
+        let server = match server.parse::<IpAddr>() {
+            Ok(address) => SocketAddr::new(address, 53).to_string(),
+            Err(_) if server.contains(':') => server,
+            Err(_) => format!("{server}:53"),
+        };
+        Ok(Self::DynamicUpdate { server, signer })
+    }
+
+    /// Leaves other values of the name alone. Repeating a change has no effect.
+    pub(super) async fn apply(
+        &self,
+        change: Change,
+        record: &ChallengeRecord,
+        now_seconds: u64,
+    ) -> anyhow::Result<()> {
+        let update = async {
+            match self {
+                Self::DynamicUpdate { server, signer } => {
+                    send_update(server, signer, change, record, now_seconds).await
+                }
+                Self::Cloudflare(api) => api.apply(change, record).await,
+            }
+        };
+        let result =
+            tokio::time::timeout(TIMEOUT, update).await.unwrap_or_else(|late| Err(late.into()));
+        result.with_context(|| format!("cannot update the TXT record {}", record.name))
+    }
+}
+
+async fn send_update(
+    server: &str,
+    signer: &TSigner,
+    change: Change,
+    record: &ChallengeRecord,
+    now_seconds: u64,
+) -> anyhow::Result<()> {
+    let zone = Name::from_ascii(format!("{}.", record.zone))?;
+    let name = Name::from_ascii(format!("{}.", record.name))?;
+    ensure!(zone.zone_of(&name), "it is outside the zone {zone}");
+    let records = RecordSet::from(Record::from_rdata(
+        name,
+        TTL_SECONDS,
+        RData::TXT(TXT::new(vec![record.value.clone()])),
+    ));
+    let mut message = match change {
+        Change::Add => update_message::append(records, zone, false, false),
+        Change::Remove => update_message::delete_by_rdata(records, zone, false),
+    };
+    let mut verifier =
+        message.finalize(signer, now_seconds)?.context("the update was not signed")?;
+    let request = message.to_vec()?;
+    let mut stream =
+        TcpStream::connect(server).await.with_context(|| format!("cannot connect to {server}"))?;
+    stream.write_u16(request.len().try_into()?).await?;
+    stream.write_all(&request).await?;
+    let mut response = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut response).await?;
+    let code = Message::from_vec(&response)?.response_code;
+    ensure!(
+        code == ResponseCode::NoError,
+        "{server} responded \"{code}\"; check the zone, the TSIG key and the update policy"
+    );
+    verifier.verify(&response)?;
+    Ok(())
+}
+
+impl Cloudflare {
+    async fn apply(
+        &self,
+        change: Change,
+        ChallengeRecord { zone, name, value }: &ChallengeRecord,
+    ) -> anyhow::Result<()> {
+        let zones = self.call(Method::GET, &format!("/zones?name={zone}"), None).await?;
+        let zone_id = zones[0]["id"]
+            .as_str()
+            .with_context(|| format!("the Cloudflare token cannot read the zone {zone}"))?;
+        let path = format!("/zones/{zone_id}/dns_records");
+        let records = self.call(Method::GET, &format!("{path}?type=TXT&name={name}"), None).await?;
+        let is_same = |record: &&Value| {
+            record["content"].as_str().is_some_and(|content| content.trim_matches('"') == value)
+        };
+        let id = records
+            .as_array()
+            .context("Cloudflare sent no list of records")?
+            .iter()
+            .find(is_same)
+            .and_then(|record| record["id"].as_str());
+        let record = json!({"type": "TXT", "name": name, "content": format!("\"{value}\""), "ttl": TTL_SECONDS});
+        match (change, id) {
+            (Change::Add, None) => self.call(Method::POST, &path, Some(record)).await.map(drop),
+            (Change::Remove, Some(id)) => {
+                self.call(Method::DELETE, &format!("{path}/{id}"), None).await.map(drop)
+            }
+            (Change::Add, Some(_)) | (Change::Remove, None) => Ok(()),
+        }
+    }
+
+    async fn call(&self, method: Method, path: &str, body: Option<Value>) -> anyhow::Result<Value> {
+        let mut request =
+            self.client.request(method, format!("{}{path}", self.url)).bearer_auth(&self.token);
+        if let Some(body) = body {
+            request = request.header("content-type", "application/json").body(body.to_string());
+        }
+        let body = http_client::body(request, RESPONSE_BYTES_MAX)
+            .await
+            .context("Cloudflare's API failed")?;
+        let mut response: Value =
+            serde_json::from_slice(&body.context("Cloudflare responded with 404")?)?;
+        ensure!(response["success"] == true, "Cloudflare responded: {}", response["errors"]);
+        Ok(response["result"].take())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_tls::{Proxy, TrustStore};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_own_record_is_changed_at_a_mock_of_cloudflare() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client =
+            http_client::client_with_proxy(TrustStore::default(), &Proxy::default()).unwrap();
+        let api = Cloudflare {
+            client,
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            token: "t0ken".to_owned(),
+        };
+        let (zones, list) = (
+            "GET /zones?name=a.test ",
+            "GET /zones/z/dns_records?type=TXT&name=_acme-challenge.a.test ",
+        );
+        let other = json!({"id": "1", "content": "other"});
+        let server = async {
+            for (start, end, result) in [
+                (zones, "\r\n\r\n", json!([{"id": "z"}])),
+                (list, "\r\n\r\n", json!([other])),
+                ("POST /zones/z/dns_records ", "}", json!({})),
+                (zones, "\r\n\r\n", json!([{"id": "z"}])),
+                (list, "\r\n\r\n", json!([other, {"id": "2", "content": "\"proof\""}])),
+                ("DELETE /zones/z/dns_records/2 ", "\r\n\r\n", json!({})),
+            ] {
+                let (mut stream, mut request) = (listener.accept().await.unwrap().0, String::new());
+                while !request.ends_with(end) {
+                    request.push(stream.read_u8().await.unwrap().into());
+                }
+                assert!(
+                    request.starts_with(start) && request.contains("Bearer t0ken"),
+                    "{request}"
+                );
+                assert_eq!(request.contains("proof"), start.starts_with("POST"));
+                let response = format!(
+                    "HTTP/1.0 200 OK\r\n\r\n{}",
+                    json!({"success": true, "result": result})
+                );
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let record = ChallengeRecord {
+            zone: "a.test".into(),
+            name: "_acme-challenge.a.test".into(),
+            value: "proof".into(),
+        };
+        tokio::join!(server, async {
+            api.apply(Change::Add, &record).await.unwrap();
+            api.apply(Change::Remove, &record).await.unwrap();
+        });
+    }
+}
