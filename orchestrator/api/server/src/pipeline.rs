@@ -35,6 +35,7 @@ mod node_ports;
 mod options;
 pub(crate) mod pod_cidrs;
 mod read;
+mod read_basis;
 mod resource_quota;
 pub(crate) mod review;
 pub(crate) mod scale;
@@ -491,7 +492,13 @@ impl Pipeline {
 
     /// Returns a linearizable view, or a [`Status::is_leaderless`] error if there is no leader.
     async fn view(&self) -> Result<View, Status> {
-        let read = self.store.read();
+        self.read_unless_leaderless(self.store.read()).await
+    }
+
+    async fn read_unless_leaderless<T>(
+        &self,
+        read: futures::future::BoxFuture<'_, Result<T, podium_store::StoreError>>,
+    ) -> Result<T, Status> {
         let view = match &self.leaders {
             None => read.await,
             Some(leaders) => match select(read, leaders.leader_lost()).await {
@@ -511,6 +518,15 @@ impl Pipeline {
     }
 
     async fn commit(&self, write: PendingWrite) -> Result<Outcome, Status> {
+        self.commit_on(&mut read_basis::ReadBasis::default(), write).await
+    }
+
+    /// Commits a write, which also confirms the view that it is based on.
+    async fn commit_on(
+        &self,
+        basis: &mut read_basis::ReadBasis,
+        write: PendingWrite,
+    ) -> Result<Outcome, Status> {
         let PendingWrite { mut guards, operations, limit, turn: _turn, .. } = write;
         let (quota, others) = (self.store_quota(), guards.len());
         if let Some(limit) = limit {
@@ -525,7 +541,9 @@ impl Pipeline {
         }
         let id = TransactionId(self.ids.random());
         let transaction = Transaction { id, guards, operations };
-        let outcome = self.store.submit(transaction).await;
+        let Some(outcome) = basis.submit(&*self.store, transaction).await.transpose() else {
+            return Ok(Outcome::Refused { guard: 0, current: None });
+        };
         let view = self.store.local();
         match (outcome.map_err(|error| Status::from_store(&error))?, limit) {
             // While the trash has entries, the caller's next attempt can make room.

@@ -34,6 +34,27 @@ pub trait StoreHandle: Send + Sync {
     /// reach a leader with a quorum.
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>>;
 
+    /// Like [`StoreHandle::read`], but a leader may skip the round trip to its followers, and then also returns its term. Such a view is
+    /// linearizable only if [`StoreHandle::submit_in`] or [`StoreHandle::confirm_term`] later succeeds for that term.
+    fn read_unconfirmed(&self) -> BoxFuture<'_, Result<(View, Option<u64>), StoreError>> {
+        Box::pin(async move { Ok((self.read().await?, None)) })
+    }
+
+    /// Whether a quorum confirms now that this member still leads in `term`.
+    fn confirm_term(&self, _term: u64) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
+    /// Like [`StoreHandle::transact_in`], but it asks the next leader for the result if the term ends. `None` means that the transaction has
+    /// changed nothing and never will.
+    fn submit_in(
+        &self,
+        term: u64,
+        transaction: Transaction,
+    ) -> BoxFuture<'_, Result<Option<Outcome>, StoreError>> {
+        Box::pin(async move { self.transact_in(term, transaction).await.map(Some) })
+    }
+
     /// Returns the locally applied state without waiting. It may be stale, but is monotonic within a process.
     fn local(&self) -> View;
 

@@ -19,6 +19,7 @@ mod saved_membership;
 mod serve;
 mod snapshot_receiver;
 mod ticks;
+mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -278,6 +279,22 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
 
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>> {
         fatal::future(self.core.read())
+    }
+
+    fn read_unconfirmed(&self) -> BoxFuture<'_, Result<(View, Option<u64>), StoreError>> {
+        fatal::future(self.core.read_unconfirmed())
+    }
+
+    fn confirm_term(&self, term: u64) -> BoxFuture<'_, bool> {
+        fatal::future(self.core.confirm_term(term))
+    }
+
+    fn submit_in(
+        &self,
+        term: u64,
+        transaction: Transaction,
+    ) -> BoxFuture<'_, Result<Option<Outcome>, StoreError>> {
+        fatal::future(self.core.submit_in(term, transaction))
     }
 
     fn local(&self) -> View {

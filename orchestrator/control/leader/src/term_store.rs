@@ -42,6 +42,17 @@ impl StoreHandle for TermStore {
         self.store.read()
     }
 
+    fn read_unconfirmed(&self) -> BoxFuture<'_, Result<(View, Option<u64>), StoreError>> {
+        // A view of a later term is then never confirmed.
+        Box::pin(async move {
+            self.store.read_unconfirmed().await.map(|(view, term)| (view, term.map(|_| self.term)))
+        })
+    }
+
+    fn confirm_term(&self, term: u64) -> BoxFuture<'_, bool> {
+        self.store.confirm_term(term)
+    }
+
     fn local(&self) -> View {
         self.store.local()
     }

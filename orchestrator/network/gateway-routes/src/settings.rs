@@ -21,10 +21,10 @@ impl Settings {
             let reject = |reason: String| format!("data.{key}: {reason}");
             match key.as_str() {
                 "trustedProxies" => {
-                    settings.trusted_proxies = parse_ranges(value).map_err(reject)?
+                    settings.trusted_proxies = parse_ranges(value).map_err(reject)?;
                 }
                 "proxyProtocolSources" => {
-                    settings.proxy_protocol_sources = parse_ranges(value).map_err(reject)?
+                    settings.proxy_protocol_sources = parse_ranges(value).map_err(reject)?;
                 }
                 "allowExternalNames" => {
                     settings.allows_external_names = value

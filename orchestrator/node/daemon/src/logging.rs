@@ -94,11 +94,23 @@ mod tests {
 
     #[test]
     fn added_log_directives_keep_other_defaults() {
-        assert_eq!(directives(""), ["hickory_server=warn", "info", "openraft=error"]);
-        assert_eq!(directives("debug"), ["debug", "hickory_server=warn", "openraft=error"]);
+        assert_eq!(
+            directives(""),
+            ["hickory_server=warn", "info", "openraft::raft::raft_inner=off", "openraft=error"]
+        );
+        assert_eq!(
+            directives("debug"),
+            ["debug", "hickory_server=warn", "openraft::raft::raft_inner=off", "openraft=error"]
+        );
         assert_eq!(
             directives("podium_store=trace,openraft=info"),
-            ["hickory_server=warn", "info", "openraft=info", "podium_store=trace"]
+            [
+                "hickory_server=warn",
+                "info",
+                "openraft::raft::raft_inner=off",
+                "openraft=info",
+                "podium_store=trace"
+            ]
         );
     }
 

@@ -69,7 +69,7 @@ impl Exec {
             match frame.split_first().filter(|(_, data)| !data.is_empty()) {
                 Some((&STDOUT, data)) => return Ok(Some(data.to_vec())),
                 Some((&STDERR, data)) if self.stderr.len() < STDERR_BYTES_MAX => {
-                    self.stderr.extend(data)
+                    self.stderr.extend(data);
                 }
                 Some((&STATUS, data)) => {
                     let status: Value = serde_json::from_slice(data)?;

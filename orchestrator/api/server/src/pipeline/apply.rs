@@ -34,7 +34,9 @@ impl Pipeline {
         let said = configuration(user, target, input, options)?;
         let mut refused = Status::modified(&target.resource.names, target.name);
         for _ in 0..ATTEMPTS_MAX {
-            let present = self.view().await?.get(&target.key()).is_some();
+            // An update finds out by itself if the object has gone.
+            let present = self.store.local().get(&target.key()).is_some()
+                || self.view().await?.get(&target.key()).is_some();
             if present {
                 match self.apply_to_present(user, target, &said, force, options).await {
                     Err(status) if status.is_not_found() => refused = status,

@@ -12,6 +12,7 @@ use podium_types::{ObjectKey, Resource, object, schema, strategy, validation};
 use serde_json::{Value, json};
 
 use super::read::check_verb;
+use super::read_basis::ReadBasis;
 use super::served_object::parse;
 use super::store_capacity::Growth;
 use super::write::PendingWrite;
@@ -95,14 +96,31 @@ impl Pipeline {
         wanted: Decoded,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
-        let Decoded { object: wanted, mut warnings } = wanted;
-        let generated = object::name(&wanted).is_empty();
-        let (names, name) = (&target.resource.names, object::name(&wanted));
+        let mut basis = ReadBasis::default();
+        loop {
+            let result = self.try_make_object(user, target, &wanted, options, &mut basis).await;
+            if basis.confirm(self).await {
+                return result;
+            }
+        }
+    }
+
+    async fn try_make_object(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        wanted: &Decoded,
+        options: &WriteOptions,
+        basis: &mut ReadBasis,
+    ) -> Result<WriteResult, Status> {
+        let (wanted, mut warnings) = (&wanted.object, wanted.warnings.clone());
+        let generated = object::name(wanted).is_empty();
+        let (names, name) = (&target.resource.names, object::name(wanted));
         let mut busy = Status::conflict(names, name, "too many concurrent writes; try again");
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
+            let view = basis.read(self).await?;
             let mut write = PendingWrite::default();
-            let drafted = self.draft_new(user, target, &wanted, &view, options, &mut write).await;
+            let drafted = self.draft_new(user, target, wanted, &view, options, &mut write).await;
             let object = match drafted {
                 Err(status) if generated && status.is_already_exists() => {
                     busy = Status::no_unique_name(names, &status.details.name);
@@ -117,7 +135,7 @@ impl Pipeline {
                 object::set_metadata(
                     &mut result.object,
                     "resourceVersion",
-                    object::resource_version(&wanted).map(Value::from),
+                    object::resource_version(wanted).map(Value::from),
                 );
                 return Ok(result);
             }
@@ -130,7 +148,7 @@ impl Pipeline {
                 );
                 write.finish_with(&key.storage_key());
             }
-            if let Outcome::Committed { revision } = self.commit(write).await? {
+            if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 warnings.extend(said);
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::evict::DisruptionCheck;
 use super::read::check_verb;
+use super::read_basis::ReadBasis;
 use super::served_object::parse;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, DeleteOptions, ListOptions, Pipeline, ServedObject, Target};
@@ -153,13 +154,31 @@ impl Pipeline {
         options: &DeleteOptions,
         disrupt: Option<&DisruptionCheck<'_>>,
     ) -> Result<DeleteResult, Status> {
+        let mut basis = ReadBasis::default();
+        loop {
+            let result =
+                self.try_delete_disrupting(user, target, options, disrupt, &mut basis).await;
+            if basis.confirm(self).await {
+                return result;
+            }
+        }
+    }
+
+    async fn try_delete_disrupting(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        options: &DeleteOptions,
+        disrupt: Option<&DisruptionCheck<'_>>,
+        basis: &mut ReadBasis,
+    ) -> Result<DeleteResult, Status> {
         let resource = &target.resource;
         if resource.definition.deletion == Deletion::Namespace && IMMORTAL.contains(&target.name) {
             let why = "this namespace may not be deleted";
             return Err(Status::forbidden(&resource.names, target.name, why));
         }
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
+            let view = basis.read(self).await?;
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&resource.names, target.name));
             };
@@ -210,7 +229,7 @@ impl Pipeline {
                 return Ok(deleted(stored, present, gone));
             }
             write.finish_with(&record.key);
-            if let Outcome::Committed { revision } = self.commit(write).await? {
+            if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 let shown = if gone { present } else { revision.0 };
                 let deleted = deleted(stored, shown, gone);
                 return Ok(DeleteResult { revision: revision.0, ..deleted });

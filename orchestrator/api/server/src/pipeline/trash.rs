@@ -183,3 +183,11 @@ fn find_dependent(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
         })?;
     ObjectKey::parse(&dependent.key)
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn trash_entry_format_matches_its_fixtures() {
+        podium_formats::Format::new("trash-entry", 1).json::<super::EntryHeader>("header").check();
+    }
+}

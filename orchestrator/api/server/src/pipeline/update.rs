@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::create::{check_namespace, complete, other_name, set_defaults};
 use super::managed_fields::Owners;
 use super::read::check_verb;
+use super::read_basis::ReadBasis;
 use super::served_object::parse;
 use super::store_capacity::Growth;
 use super::version_skew::Skew;
@@ -162,8 +163,27 @@ impl Pipeline {
         wanted: &UpdateFn<'_>,
         undecoded: &Undecoded<'_>,
     ) -> Result<WriteResult, Status> {
+        let mut basis = ReadBasis::default();
+        loop {
+            let result =
+                self.try_change(user, target, verb, options, (wanted, undecoded), &mut basis).await;
+            if basis.confirm(self).await {
+                return result;
+            }
+        }
+    }
+
+    async fn try_change(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        verb: &str,
+        options: &WriteOptions,
+        (wanted, undecoded): (&UpdateFn<'_>, &Undecoded<'_>),
+        basis: &mut ReadBasis,
+    ) -> Result<WriteResult, Status> {
         for _ in 0..ATTEMPTS_MAX {
-            let view = self.view().await?;
+            let view = basis.read(self).await?;
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&target.resource.names, target.name));
             };
@@ -208,7 +228,7 @@ impl Pipeline {
                 return Ok(answer(self, draft, record.mod_revision.0));
             }
             write.finish_with(&record.key);
-            if let Outcome::Committed { revision } = self.commit(write).await? {
+            if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;
                 }

@@ -118,11 +118,23 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Submits a command through the current leader. The command must be idempotent.
     pub(super) async fn submit(&self, command: &Command) -> Result<Reply, StoreError> {
+        self.submit_with(|| self.attempt(command)).await
+    }
+
+    /// Repeats `send` until there is a result. An error says that nothing changed only if that holds for every attempt.
+    pub(super) async fn submit_with<F>(
+        &self,
+        send: impl Fn() -> F + Sync,
+    ) -> Result<Reply, StoreError>
+    where
+        F: Future<Output = Result<Reply, StoreError>> + Send,
+    {
+        let send = &send;
         // An attempt counts from its start until it is known to have changed nothing.
         let uncertain_attempts = &AtomicU32::new(0);
         let attempt = move || async move {
             uncertain_attempts.fetch_add(1, Ordering::Relaxed);
-            let result = self.attempt(command).await;
+            let result = send().await;
             if result.as_ref().is_err_and(|error| !error.outcome_is_unknown()) {
                 uncertain_attempts.fetch_sub(1, Ordering::Relaxed);
             }

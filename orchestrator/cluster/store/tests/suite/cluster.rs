@@ -146,6 +146,10 @@ impl Cluster {
         let members = (1..=count).map(member).collect();
         cluster.stores[&MemberId(1)].initialise(members).await.unwrap();
         cluster.leader().await;
+        // A member can know the leader before it has the membership, without which it would never start an election.
+        for store in cluster.stores.values() {
+            store.read().await.unwrap();
+        }
         cluster
     }
 

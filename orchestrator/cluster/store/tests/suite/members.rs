@@ -351,3 +351,20 @@ async fn member_probes_peers_for_a_confirmed_leader() {
     cluster.power_off(leads).await;
     assert!(follower.led().await.is_empty(), "nobody answers");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_of_an_ended_term_is_found_or_cancelled() {
+    let cluster = Cluster::start(3, LogLimits::default()).await;
+    let (old, new) = (cluster.leader().await, cluster.follower().await);
+    let term = old.standing().term;
+    let (early, late) = (put_one("/early", "1"), put_one("/late", "1"));
+    let revision = committed(old.submit(early.clone()).await.unwrap());
+    old.transfer_leadership(new.status().member).await.unwrap();
+    eventually("the term has ended", || old.standing().term > term).await;
+
+    assert!(!old.confirm_term(term).await);
+    assert_eq!(old.submit_in(term, early).await.unwrap().map(committed), Some(revision));
+    assert!(old.submit_in(term, late.clone()).await.unwrap().is_none());
+    assert!(matches!(new.submit(late).await.unwrap(), Outcome::Refused { .. }));
+    assert!(new.read().await.unwrap().get("/late").is_none());
+}

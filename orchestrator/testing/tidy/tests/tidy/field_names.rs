@@ -14,8 +14,11 @@ const SCHEMAS: [&str; 3] = [
 /// Lists the fields of Podium's own kinds too. Its own test compares it with their schemas.
 const FIELD_TABLE: &str = "types/src/version_gate/table.txt";
 /// The fields of documents whose schemas are not in the repository.
-const OTHER_FIELDS: [(&str, &str); 7] = [
-    ("ACME settings", "acceptTermsOfService"),
+const OTHER_FIELDS: [(&str, &str); 10] = [
+    ("ACME settings", "acceptTermsOfService dnsPropagationSeconds"),
+    ("Cloudflare's API", "errors result success"),
+    ("the config subresource of a Machine", "changes lacks onTrial text undone"),
+    ("the gateway's summary of a Service", "traefik"),
     ("audit events", "impersonatedUser objectRef requestURI responseStatus stage stageTimestamp"),
     ("CDI and OTLP", "containerEdits severityNumber severityText"),
     (

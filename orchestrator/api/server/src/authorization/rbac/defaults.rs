@@ -158,6 +158,8 @@ fn on(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
 }
 
 fn on_paths(paths: &[&str]) -> Value {
+    let mut paths = paths.to_vec();
+    paths.sort_unstable();
     json!({"verbs": ["get"], "nonResourceURLs": paths})
 }
 

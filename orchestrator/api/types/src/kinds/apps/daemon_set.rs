@@ -135,6 +135,7 @@ fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
     let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
         workload::bounded_amount(report, &path.child(field), &rolling[field]);
         !workload::is_none(&rolling[field])
+            && rolling[field].as_str().is_none_or(|text| text.ends_with('%'))
     });
     if unavailable && surge {
         let detail = "may not be set when maxUnavailable is non-zero";

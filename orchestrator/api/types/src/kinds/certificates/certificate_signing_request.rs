@@ -98,7 +98,10 @@ impl Rules for CertificateSigningRequest {
         } else {
             merge_signer_conditions(submitted, list_at(old, &["status", "conditions"]))
         };
-        child_mut(map_of(new), "status").insert("conditions".to_owned(), conditions.into());
+        let status = child_mut(map_of(new), "status");
+        status.remove("conditions");
+        status
+            .extend((!conditions.is_empty()).then(|| ("conditions".to_owned(), conditions.into())));
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -285,7 +288,7 @@ mod tests {
         let expected = request(&good(), &json!({"conditions": [approved()]}));
         assert_eq!(approved_now, expected, "whoever approves gives no certificate");
         let (signed, _) = write("status", &old, &certificate);
-        assert_eq!(signed["status"]["conditions"], json!([]), "whoever signs does not approve");
+        assert_eq!(signed["status"]["conditions"], Value::Null, "whoever signs does not approve");
         let (signed, _) = write("status", &approved_now, &json!({"certificate": "AA=="}));
         assert_eq!(signed, request(&good(), &certificate));
         assert_eq!(state(&signed), "Approved,Issued");

@@ -278,6 +278,15 @@ fn conversion(report: &mut Report, path: &Path<'_>, conversion: &Value) {
 fn stored_versions(report: &mut Report, crd: &Value) {
     let status = Path::Root.child("status");
     let versions = list_at(crd, &["spec", "versions"]);
+    if list_at(crd, &["status", "storedVersions"]).is_empty()
+        && !versions.iter().any(|version| version["storage"] == true)
+    {
+        report.invalid(
+            &status.child("storedVersions"),
+            Value::Null,
+            "must have at least one stored version",
+        );
+    }
     for (index, stored) in list_at(crd, &["status", "storedVersions"]).iter().enumerate() {
         if !versions.iter().any(|version| version["name"] == *stored) {
             let detail = format!(

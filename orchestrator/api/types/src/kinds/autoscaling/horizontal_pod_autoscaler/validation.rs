@@ -97,8 +97,7 @@ fn custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Val
     let known: &[&str] =
         if field == "pods" { &["AverageValue"] } else { &["AverageValue", "Value"] };
     metric_target(report, &path, target, known);
-    let has_no_value =
-        field == "external" && target["value"].is_null() && target["averageValue"].is_null();
+    let has_no_value = target["value"].is_null() && target["averageValue"].is_null();
     let wanted = if target["type"] == "Value" && !has_no_value { "value" } else { "averageValue" };
     if target[wanted].is_null() {
         report.required(&path.child(wanted), &format!("must specify a positive target {wanted}"));
