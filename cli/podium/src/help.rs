@@ -23,7 +23,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Access", &["kubeconfig", "user", "rotate"]),
     ("Machines", &["machine", "upgrade", "reset", "expel"]),
     ("Control plane", &["voters", "promote", "demote", "replace", "recover"]),
-    ("Storage and backups", &["volumes", "undelete", "trash", "backup", "restore"]),
+    ("Storage and backups", &["volumes", "undelete", "trash", "backup", "restore", "import"]),
     ("Container images", &["load", "unload"]),
     ("OS images", &["image", "bundle", "release"]),
     ("Other commands", &["version", "completion", "man"]),

@@ -48,12 +48,11 @@ mod native {
             [rig.cluster.address(0), GATEWAY].map(|address| address.to_string());
         for (table, expected) in [
             ("disks", "SIZE"),
-            ("mounts", "/var/lib/podium"),
+            ("mounts", "/dev/state"),
             ("processes", "node"),
             ("links", &address),
             ("routes", &gateway),
             ("sockets", ":6443"),
-            ("dmesg", "MESSAGE"),
         ] {
             let output = rig.podium(&["machine", "get", "n1", table])?;
             ensure!(output.contains(expected), "{table}: {output}");
@@ -91,6 +90,28 @@ mod native {
 
     mod extended {
         use super::*;
+
+        #[test]
+        fn dead_voter_is_replaced_by_reinstalling_it() -> anyhow::Result<()> {
+            let rig = &mut Rig::boot(&native_options("reinstall", 3)?)?;
+            rig.wait_for_voters(&[0, 1, 2])?;
+            rig.cluster.machine(2).cut_power()?;
+            rig.wait_for_ready(&[0, 1])?;
+            ensure!(rig.podium(&["voters"])?.contains("podium replace n3 --reinstall"));
+            rig.cluster.machine(2).blank_disk()?;
+            rig.cluster.machine(2).power_on()?;
+            rig.until("the refusal", |rig| {
+                Ok(rig
+                    .kubectl
+                    .run(&["get", "troubles", "-A"])?
+                    .contains("JoinRefused")
+                    .then_some(()))
+            })?;
+            rig.podium(&["replace", "n3", "--reinstall", "--yes"])?;
+            rig.until("three voters", |rig| {
+                Ok(rig.podium(&["voters"])?.contains("3 of 3 voters are Ready").then_some(()))
+            })
+        }
 
         fn patch_all(rig: &Rig, patch: &str) -> anyhow::Result<String> {
             rig.podium(&[
@@ -137,7 +158,7 @@ mod native {
                 "{}",
                 refused(
                     patch_all(rig, "machine: {network: {dhcp: true, nameservers: [10.77.0.250]}}"),
-                    "revert"
+                    "went to no further machine"
                 )?
             );
             for machine in 0..6 {
@@ -240,7 +261,12 @@ fn disks_generated_from_one_file_form_a_cluster() -> anyhow::Result<()> {
     rig.cluster.power_on()?;
     rig.wait_ready()?;
     rig.wait_for_voters(&[0, 1, 2])?;
-    let disks = rig.podium(&["machine", "get", "n2", "disks"])?;
-    ensure!(disks.contains("vda"), "{disks}");
+    // These need a real kernel, and must work without quorum too.
+    rig.cluster.machine(1).cut_power()?;
+    rig.cluster.machine(2).cut_power()?;
+    for table in ["disks", "dmesg"] {
+        let output = rig.podium(&["machine", "get", "n1", table])?;
+        ensure!(output.contains("vda"), "{output}");
+    }
     Ok(())
 }

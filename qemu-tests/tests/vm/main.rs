@@ -41,5 +41,6 @@ mod smoke;
 mod traffic;
 mod undelete;
 mod upgrade_validation;
+mod volume_repair;
 mod volumes;
 mod workloads;

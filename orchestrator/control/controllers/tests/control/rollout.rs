@@ -356,3 +356,23 @@ proptest! {
         assert_at_rest(&cluster);
     }
 }
+
+#[test]
+fn recreate_is_not_available_without_its_pods() {
+    let mut cluster = cluster(0);
+    let mut web = objects::deployment("web", 1, "image:1");
+    web["spec"]["strategy"] = json!({"type": "Recreate"});
+    cluster.put(web);
+    cluster.settle();
+    let status = cluster.status(&podium_types::ObjectKey::new(
+        podium_types::kind::resources::DEPLOYMENTS,
+        "default",
+        "web",
+    ));
+    let available = status["conditions"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|condition| condition["type"] == "Available");
+    assert_eq!(available.unwrap()["status"], "False");
+}

@@ -35,20 +35,23 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
         let wants_tls = default.is_some()
             || source.has(Effect::HttpsOnly)
             || !items(&source.object["spec"], "tls").is_empty();
-        // The oldest certificate for all hosts would displace that of another namespace.
-        for host in source.list_hosts().into_iter().filter(|host| wants_tls && !host.is_empty()) {
+
+        for host in source.list_hosts().into_iter().filter(|_| wants_tls) {
             if !covering(host)
                 .any(|wider| covered.contains(&(namespace.to_owned(), wider.into_owned())))
             {
                 let index = default.clone().and_then(|index| {
                     source.report(index.map_err(|reason| ("InvalidCertificateRef", reason)))
                 });
-                listen(
-                    builder,
-                    source,
-                    (SECURE, host),
-                    TlsMode::Terminate(index.into_iter().collect()),
-                );
+                let tls_mode = TlsMode::Terminate(index.into_iter().collect());
+                // It counts as the newest, so that it displaces no certificate of another namespace.
+                builder.listeners.push(Listener {
+                    owner: source.owner(),
+                    port: SECURE,
+                    host: host.to_owned(),
+                    tls_mode,
+                    created: Some(jiff::Timestamp::MAX),
+                });
                 covered.insert((namespace.to_owned(), host.to_owned()));
             }
         }

@@ -279,7 +279,7 @@ async fn backends_are_reached_by_tls_grpc_and_external_name() {
         serve(rig, "secure", "/", annotations);
         rig.expect(check).await;
     }
-    rig.delete("Ingress", "secure");
+    serve(rig, "secure", "/elsewhere", "");
     rig.apply("Service", "v1", "{spec: {type: ExternalName, externalName: web.other.svc.cluster.local, ports: [{name: web, port: 8080}]}}");
     serve(rig, "v1", "/", "");
     rig.expect("http://a.org/ -> 500").await;

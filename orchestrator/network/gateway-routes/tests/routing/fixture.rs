@@ -300,8 +300,10 @@ impl Connection {
         let mut request = Request::builder();
         for word in words.split(' ') {
             request = match word.split_once('=') {
-                _ if word.contains("://") && matches!(self, Self::Http2(_)) => request.uri(word),
-                _ if word.contains("://") => {
+                _ if word.starts_with("http") && matches!(self, Self::Http2(_)) => {
+                    request.uri(word)
+                }
+                _ if word.starts_with("http") => {
                     let url: Uri = word.parse().expect("a URL");
                     let host = url.authority().expect("a host").as_str();
                     request.header("host", host).uri(url.path_and_query().expect("a path").clone())

@@ -228,9 +228,13 @@ const RENAMED: [(&str, &str); 7] = [
 /// Converts an `events.k8s.io/v1` Event to core/v1.
 #[must_use]
 pub fn to_core(event: &Value) -> Value {
-    convert(event, "v1", |name| {
+    let mut core = convert(event, "v1", |name| {
         RENAMED.iter().find(|(_, theirs)| *theirs == name).map(|(core, _)| *core)
-    })
+    });
+    if derive_event_time(&core).is_some_and(|time| core["eventTime"] == time) {
+        crate::object::map_of(&mut core).remove("eventTime");
+    }
+    core
 }
 
 /// Converts a core/v1 Event to `events.k8s.io/v1`.
@@ -238,7 +242,20 @@ pub fn to_core(event: &Value) -> Value {
 pub fn from_core(event: &Value) -> Value {
     let renamed =
         |name: &str| RENAMED.iter().find(|(core, _)| *core == name).map(|(_, theirs)| *theirs);
-    convert(event, "events.k8s.io/v1", renamed)
+    let mut converted = convert(event, "events.k8s.io/v1", renamed);
+    if let Some(time) = derive_event_time(event).filter(|_| event["eventTime"].is_null()) {
+        converted["eventTime"] = time.into();
+    }
+    converted
+}
+
+/// The schema of `events.k8s.io` requires `eventTime`, and the Python client fails a whole list for one Event without it. Events from a
+/// recorder, which sets `source` and `reportingInstance`, therefore show their first timestamp there.
+fn derive_event_time(event: &Value) -> Option<String> {
+    let first = time::parse_time(text(event, "firstTimestamp"))?;
+    (!text(event, "reportingInstance").is_empty()
+        && !text(&event["source"], "component").is_empty())
+    .then(|| format!("{first:.6}"))
 }
 
 fn convert(
@@ -283,5 +300,12 @@ mod tests {
                 .expect("known fields only");
             assert_eq!(decoded.object, event);
         }
+    }
+
+    #[test]
+    fn recorded_event_has_an_event_time_only_in_the_events_group() {
+        let core = serde_json::json!({"apiVersion": "v1", "firstTimestamp": "2026-01-02T03:04:05Z", "reportingInstance": "n1", "source": {"component": "kubelet"}});
+        assert_eq!(from_core(&core)["eventTime"], "2026-01-02T03:04:05.000000Z");
+        assert_eq!(to_core(&from_core(&core)), core);
     }
 }

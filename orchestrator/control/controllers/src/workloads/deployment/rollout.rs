@@ -34,7 +34,7 @@ impl Limits {
         let recreate =
             strategy.is_some_and(|strategy| strategy.type_.as_deref() == Some("Recreate"));
         if recreate {
-            return Self { desired, surge: 0, unavailable: desired, recreate };
+            return Self { desired, surge: 0, unavailable: 0, recreate };
         }
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
         let quarter = IntOrString::String("25%".to_owned());
