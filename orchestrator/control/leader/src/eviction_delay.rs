@@ -7,16 +7,16 @@ use podium_types::kinds::core::namespace::{
     CLOUD_DEFAULTS, CLOUD_EVICTION_SECONDS, NODE_EVICTION_DEFAULTS, NODE_EVICTION_SECONDS,
     STANDARD_DEFAULTS,
 };
-use podium_types::namespace::SYSTEM;
+use podium_types::namespace::{PUBLIC, SYSTEM};
 use podium_types::{ObjectKey, Step, trash};
 use serde_json::json;
 
 /// Stores the configured pod eviction delay, or the default for a new cluster. Must run before the default objects are created: a cluster
-/// is new while it has no `kube-system`.
+/// is new while it has no `kube-public`. `kube-system` does not tell, because the DNS Service may have needed it already.
 pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<(), Status> {
     let key = ObjectKey::of_namespace(SYSTEM);
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
-    let is_new = state.get(&key.storage_key()).is_none();
+    let is_new = state.get(&ObjectKey::of_namespace(PUBLIC).storage_key()).is_none();
     let mut annotations = match settings.eviction_seconds {
         Some(seconds) => json!({NODE_EVICTION_SECONDS: seconds.to_string()}),
         None if !is_new => return Ok(()),
@@ -29,7 +29,7 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
         annotations[trash::RETENTION] = json!(trash::DEFAULT_RETENTION);
     }
     let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SYSTEM, "annotations": annotations}});
-    let step = match is_new {
+    let step = match state.get(&key.storage_key()).is_none() {
         true => Step::Create { resource: key.resource, object },
         false => Step::Patch { key, subresource: None, patch: object },
     };

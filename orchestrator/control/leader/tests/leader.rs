@@ -167,3 +167,23 @@ fn cloud_default_for_eviction_delay_applies_only_to_a_new_cluster() {
         }
     }
 }
+
+#[test]
+fn new_cluster_gets_a_trash_even_if_kube_system_was_created_first() {
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    let pipeline = pipeline(&store);
+    let object = serde_json::json!({"metadata": {"name": "kube-system"}});
+    let step = podium_types::Step::Create { resource: resources::NAMESPACES, object };
+    block_on(podium_api::step_executor::make(&pipeline, &podium_api::User::admin(), step))
+        .expect("created");
+    let mut leases = store
+        .watch(&ObjectKey::prefix(&resources::LEASES, None), store.local().revision())
+        .expect("a watch");
+    lead_with(
+        Settings { leader: "n1".to_owned(), ..Settings::default() },
+        &pipeline,
+        leases.next(),
+    )
+    .expect("the leader's Lease");
+    assert_eq!(block_on(pipeline.list_trash()).expect("a list")["retentionSeconds"], 86_400);
+}

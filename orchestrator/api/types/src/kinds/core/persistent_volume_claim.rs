@@ -122,6 +122,9 @@ impl Rules for Claim {
 /// Defaults the spec of a PVC or a PVC template.
 pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
     absent(spec, "volumeMode", "Filesystem");
+    if let Some(Value::Object(resources)) = spec.get_mut("resources") {
+        crate::defaults::round_quantities(resources, &["limits", "requests"]);
+    }
 }
 
 /// Validates the spec of a PVC or a PVC template.
