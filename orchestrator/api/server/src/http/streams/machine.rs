@@ -63,8 +63,9 @@ impl Server {
             return Err(Status::method_not_allowed_on_path());
         }
         let target = path.target();
-        // Looking at a known machine must not wait for a quorum that was lost a moment ago.
-        if method == Method::GET && self.pipeline.store().local().get(&target.key()).is_some() {
+        // These must not wait for a quorum that was lost a moment ago, as it is for the last voter of a cluster that shuts down.
+        let is_urgent = method == Method::GET || matches!(action, Some(Action::MachinePower));
+        if is_urgent && self.pipeline.store().local().get(&target.key()).is_some() {
             self.pipeline.authorize_target(context.user, verb, &target).await?;
         } else {
             self.pipeline.object_for_stream(context.user, verb, &target).await?;
