@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::rt::AsyncRuntime;
 use podium_bootstrap::{BootstrapState, MemberSet};
-use podium_store::MemberId;
+use podium_store::{MemberId, StoreHandle as _};
 
 use super::checker::BootstrapChecker;
 use crate::cluster::Cluster;
@@ -142,7 +142,11 @@ async fn prove(cluster: &Cluster) -> Result<(), Violation> {
     };
     let what = || format!("not every member takes writes and reads\n{}", describe(cluster));
     SimRuntime::timeout(LIMIT, prove).await.map_err(|_| Violation::Stuck(what()))?;
-    let target = cluster.applied();
+    // Raising the feature level may have added a revision without an event, which no watch delivers.
+    let views = cluster.numbers().into_iter().filter_map(|node| Some(cluster.store(node)?.local()));
+    let last_writes =
+        views.filter_map(|view| view.range("").map(|record| record.mod_revision.0).max());
+    let target = last_writes.max().unwrap_or_default();
     let told = |cluster: &Cluster| cluster.ledger().history().end() >= target;
     cluster.wait_until("the whole history is told", LIMIT, told).await
 }

@@ -250,9 +250,11 @@ pub fn from_core(event: &Value) -> Value {
 }
 
 /// The schema of `events.k8s.io` requires `eventTime`, and the Python client fails a whole list for one Event without it. Events from a
-/// recorder, which sets `source` and `reportingInstance`, therefore show their first timestamp there.
+/// recorder, which sets `source` and `reportingInstance`, therefore show their first timestamp there. An added microsecond tells it from an
+/// `eventTime` that the client set to the same second, which the conversion back must keep.
 fn derive_event_time(event: &Value) -> Option<String> {
     let first = time::parse_time(text(event, "firstTimestamp"))?;
+    let first = first.checked_add(std::time::Duration::from_micros(1)).ok()?;
     (!text(event, "reportingInstance").is_empty()
         && !text(&event["source"], "component").is_empty())
     .then(|| format!("{first:.6}"))
@@ -304,8 +306,8 @@ mod tests {
 
     #[test]
     fn recorded_event_has_an_event_time_only_in_the_events_group() {
-        let core = serde_json::json!({"apiVersion": "v1", "firstTimestamp": "2026-01-02T03:04:05Z", "reportingInstance": "n1", "source": {"component": "kubelet"}});
-        assert_eq!(from_core(&core)["eventTime"], "2026-01-02T03:04:05.000000Z");
+        let core = serde_json::json!({"apiVersion": "v1", "kind": "Event", "firstTimestamp": "2026-01-02T03:04:05Z", "reportingInstance": "n1", "source": {"component": "kubelet"}});
+        assert_eq!(from_core(&core)["eventTime"], "2026-01-02T03:04:05.000001Z");
         assert_eq!(to_core(&from_core(&core)), core);
     }
 }
