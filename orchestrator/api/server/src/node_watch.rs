@@ -38,7 +38,7 @@ mod targeting;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use batch::{BatchPart, SharedChanges, WatchBatch};
+pub use batch::{BatchPart, Checksum, SharedChanges, WatchBatch, compute_checksum};
 pub use image_peers::lenders;
 pub use stream::{FeedError, HEARTBEAT_INTERVAL, NodeWatch, NodeWatches, RETRY, STREAM_TIMEOUT};
 

@@ -17,6 +17,7 @@ mod client;
 mod concurrency;
 mod dial;
 mod members;
+mod resume;
 mod serve;
 mod watch_client;
 mod watch_server;

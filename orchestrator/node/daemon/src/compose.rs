@@ -525,7 +525,10 @@ impl NodeContext {
             drivers,
             storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),
             objects: Arc::new(Replica::new(store)),
-            statuses: Arc::new(StatusWriter::new(Arc::clone(&self.client))),
+            statuses: Arc::new(StatusWriter::new(
+                Arc::clone(&self.client),
+                Arc::clone(&self.state),
+            )),
             events: Arc::new(EventWriter::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(self.start_network_policy(network)?),
             images: Arc::new(LocalImages::new(images, neighbourhood)),

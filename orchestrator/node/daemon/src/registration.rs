@@ -166,80 +166,106 @@ impl Registration {
 
     async fn write(&self, facts: &NodeFacts) -> Result<(), ApiError> {
         let addresses = self.addresses.borrow().clone();
-        let node = ObjectKey::new(resources::NODES, "", self.name.clone());
-        let mut want = self.node(facts, &addresses);
-        self.ensure(&node, &want).await?;
-        // Apply labels and taints before the Node becomes Ready and receives pods.
-        self.update_metadata(&node, facts).await?;
-        self.keep_times(&node, &mut want).await?;
-        self.update_status(&node, want["status"].take()).await?;
-        let machine = ObjectKey::new(resources::MACHINES, "", self.name.clone());
-        let mut want = self.machine(facts, &addresses);
-        self.ensure(&machine, &want).await?;
-        self.keep_times(&machine, &mut want).await?;
-        self.publish(&machine, &addresses).await?;
-        if let Some(key) = self.store_key.borrow().as_ref() {
-            want["status"]["storeKey"] = json!(key);
-        }
-        self.update_status(&machine, want["status"].take()).await
+        // A Ready Node receives pods, so its Machine publishes the overlay endpoint at the same time.
+        let (node, machine) =
+            tokio::join!(self.write_node(facts, &addresses), self.write_machine(facts, &addresses));
+        node.and(machine)
     }
 
-    async fn update_metadata(&self, key: &ObjectKey, facts: &NodeFacts) -> Result<(), ApiError> {
-        let Some(mut node) = self.client.get(key).await? else { return Ok(()) };
+    async fn write_node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Result<(), ApiError> {
+        let key = ObjectKey::new(resources::NODES, "", self.name.clone());
+        let want = self.node(facts, addresses);
+        let node = self.ensure(&key, &want).await?;
+        // Apply labels and taints before the Node becomes Ready and receives pods.
+        let node = self.update_metadata(&key, node, facts).await?;
+        self.update_status(&key, node, want).await
+    }
+
+    async fn write_machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Result<(), ApiError> {
+        let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
+        let mut want = self.machine(facts, addresses);
+        let machine = self.ensure(&key, &want).await?;
+        let machine = self.publish(&key, machine, addresses).await?;
+        if let Some(store_key) = self.store_key.borrow().as_ref() {
+            want["status"]["storeKey"] = json!(store_key);
+        }
+        self.update_status(&key, machine, want).await
+    }
+
+    async fn read(&self, key: &ObjectKey) -> Result<Value, ApiError> {
+        self.client
+            .get(key)
+            .await?
+            .ok_or_else(|| Status::not_found(&key.resource, &key.name).into())
+    }
+
+    /// Updates an object, and returns it as stored.
+    async fn update(&self, key: &ObjectKey, object: Value) -> Result<Value, ApiError> {
+        self.client.call(Step::Update { key: key.clone(), subresource: None, object }).await?;
+        self.read(key).await
+    }
+
+    async fn update_metadata(
+        &self,
+        key: &ObjectKey,
+        mut node: Value,
+        facts: &NodeFacts,
+    ) -> Result<Value, ApiError> {
         // A separate write, because the API may reject the labels and taints of the machine config.
         if labels_and_taints::set_platform(&mut node, &facts.architecture) {
-            let step = Step::Update { key: key.clone(), subresource: None, object: node };
-            self.client.call(step).await?;
-            let Some(updated) = self.client.get(key).await? else { return Ok(()) };
-            node = updated;
+            node = self.update(key, node).await?;
         }
         let provided =
             self.in_cloud && cloud_provider::set_provided_ip(&mut node, &self.addresses.borrow());
         let marked = *self.config_committed.borrow() && self.marks.apply(&mut node);
         if !provided && !marked {
-            return Ok(());
+            return Ok(node);
         }
-        let step = Step::Update { key: key.clone(), subresource: None, object: node };
-        match self.client.call(step).await {
+        match self.update(key, node).await {
             Err(refusal) if refusal.is("Forbidden") || refusal.is("Invalid") => {
                 tracing::warn!("cannot set the Node's labels and taints: {refusal}");
-                Ok(())
+                self.read(key).await
             }
-            done => done.map(drop),
+            updated => updated,
         }
     }
 
     /// Updates the overlay endpoint in the Machine's spec if it is out of date.
-    async fn publish(&self, key: &ObjectKey, addresses: &[IpAddr]) -> Result<(), ApiError> {
-        let Some(mut present) = self.client.get(key).await? else {
-            return Err(Status::not_found(&key.resource, &key.name).into());
-        };
+    async fn publish(
+        &self,
+        key: &ObjectKey,
+        mut present: Value,
+        addresses: &[IpAddr],
+    ) -> Result<Value, ApiError> {
         let spec = object::map_of(&mut present).entry("spec").or_insert_with(|| json!({}));
         let path_mtu = *self.path_mtu.borrow();
         if !self.overlay.write(object::map_of(spec), addresses, path_mtu) {
-            return Ok(());
+            return Ok(present);
         }
-        let step = Step::Update { key: key.clone(), subresource: None, object: present };
-        self.client.call(step).await.map(drop)
+        self.update(key, present).await
     }
 
-    /// Creates the object if it does not exist.
-    async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<(), ApiError> {
-        if self.client.get(key).await?.is_some() {
-            return Ok(());
+    /// Returns the object, after creating it if it does not exist.
+    async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<Value, ApiError> {
+        if let Some(present) = self.client.get(key).await? {
+            return Ok(present);
         }
         let step = Step::Create { resource: key.resource.clone(), object: want.clone() };
         match self.client.call(step).await {
             Err(refusal) if !refusal.is("AlreadyExists") => Err(refusal),
-            _ => Ok(()),
+            _ => self.read(key).await,
         }
     }
 
     /// Writes the object's status if it differs from the current one.
-    async fn update_status(&self, key: &ObjectKey, mut status: Value) -> Result<(), ApiError> {
-        let Some(mut present) = self.client.get(key).await? else {
-            return Err(Status::not_found(&key.resource, &key.name).into());
-        };
+    async fn update_status(
+        &self,
+        key: &ObjectKey,
+        mut present: Value,
+        mut want: Value,
+    ) -> Result<(), ApiError> {
+        Self::keep_times(&present, &mut want);
+        let mut status = want["status"].take();
         keep_extended(&present["status"], &mut status);
         keep_volumes(&present["status"], &mut status);
         // `podium_node_storage` owns this field of the Machine status.
@@ -259,13 +285,12 @@ impl Registration {
     }
 
     /// Preserves the boot time and the timestamps of unchanged conditions.
-    async fn keep_times(&self, key: &ObjectKey, want: &mut Value) -> Result<(), ApiError> {
-        let Some(present) = self.client.get(key).await? else { return Ok(()) };
+    fn keep_times(present: &Value, want: &mut Value) {
         keep_boot(&present["status"], &mut want["status"]);
-        let known = object::list_at(&present, &["status", "conditions"]);
+        let known = object::list_at(present, &["status", "conditions"]);
         let Some(wanted) = want.pointer_mut("/status/conditions").and_then(Value::as_array_mut)
         else {
-            return Ok(());
+            return;
         };
         for condition in wanted {
             let Some(before) = known.iter().find(|it| it["type"] == condition["type"]) else {
@@ -279,7 +304,6 @@ impl Registration {
                 }
             }
         }
-        Ok(())
     }
 
     fn node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {

@@ -8,9 +8,11 @@ use podium_api::host_traits::Clock;
 use podium_limits::sizing;
 use podium_node_common::events::record;
 use podium_pod_lifecycle::{LifecycleEvent, merge_status};
+use podium_store::StoreHandle;
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
 use podium_types::kind::resources;
 use podium_types::{EventRecord, ObjectKey, Propagation, Regarding, Step, object};
+use serde_json::Value;
 use tokio::sync::mpsc;
 
 /// Maximum attempts to merge and write a status on conflict.
@@ -19,11 +21,24 @@ const ATTEMPTS: usize = 5;
 /// Writes pods' statuses.
 pub(crate) struct StatusWriter {
     client: SharedClient,
+    cache: Arc<dyn StoreHandle>,
 }
 
 impl StatusWriter {
-    pub(crate) fn new(client: SharedClient) -> Self {
-        Self { client }
+    pub(crate) fn new(client: SharedClient, cache: Arc<dyn StoreHandle>) -> Self {
+        Self { client, cache }
+    }
+
+    /// Writes the status on the basis of the cached pod, which saves a linearizable read. The cache may be stale, so only success counts.
+    async fn write_from_cache(&self, pod: &PodRef, ours: &PodStatus) -> Option<u64> {
+        let key = key_of(pod);
+        let record = self.cache.local().get(&key.storage_key()).cloned()?;
+        let mut cached: Value = serde_json::from_slice(&record.value).ok()?;
+        if object::uid(&cached) != pod.uid {
+            return None;
+        }
+        object::set_resource_version(&mut cached, Some(record.mod_revision.0));
+        self.client.call(plan_update(key, cached, ours).ok()??).await.ok()
     }
 
     async fn attempt(&self, pod: &PodRef, ours: &PodStatus) -> Result<(), Attempt> {
@@ -33,26 +48,31 @@ impl StatusWriter {
             Err(refusal) if refusal.is("Forbidden") => None,
             present => present.map_err(ended)?,
         };
-        let Some(mut present) = present.filter(|present| object::uid(present) == pod.uid) else {
+        let Some(present) = present.filter(|present| object::uid(present) == pod.uid) else {
             return Err(Attempt::Ended(SinkError::Gone));
         };
-        let misfit =
-            |error: &dyn std::fmt::Display| Attempt::Ended(SinkError::Refused(error.to_string()));
-        let known: Pod = object::from_value(&present).map_err(|error| misfit(&error))?;
-        let known = known.status.unwrap_or_default();
-        let merged = merge_status(&known, ours);
-        if merged == known {
-            return Ok(());
-        }
-        let status = object::to_value(&merged).map_err(|error| misfit(&error))?;
-        object::map_of(&mut present).insert("status".to_owned(), status);
-        let step = Step::Update { key, subresource: Some("status"), object: present };
+        let Some(step) = plan_update(key, present, ours)? else { return Ok(()) };
         match self.client.call(step).await {
             Ok(_) => Ok(()),
             Err(refusal) if refusal.is("Conflict") => Err(Attempt::Again),
             Err(refusal) => Err(ended(refusal)),
         }
     }
+}
+
+/// Returns the write that merges the agent's status into the pod, unless nothing would change.
+fn plan_update(key: ObjectKey, mut pod: Value, ours: &PodStatus) -> Result<Option<Step>, Attempt> {
+    let refuse =
+        |error: &dyn std::fmt::Display| Attempt::Ended(SinkError::Refused(error.to_string()));
+    let known: Pod = object::from_value(&pod).map_err(|error| refuse(&error))?;
+    let known = known.status.unwrap_or_default();
+    let merged = merge_status(&known, ours);
+    if merged == known {
+        return Ok(None);
+    }
+    let status = object::to_value(&merged).map_err(|error| refuse(&error))?;
+    object::map_of(&mut pod).insert("status".to_owned(), status);
+    Ok(Some(Step::Update { key, subresource: Some("status"), object: pod }))
 }
 
 enum Attempt {
@@ -83,6 +103,9 @@ impl StatusSink for StatusWriter {
         status: &'a PodStatus,
     ) -> BoxFuture<'a, Result<(), SinkError>> {
         Box::pin(async move {
+            if self.write_from_cache(pod, status).await.is_some() {
+                return Ok(());
+            }
             for _ in 0..ATTEMPTS {
                 match self.attempt(pod, status).await {
                     Err(Attempt::Again) => {}

@@ -91,8 +91,7 @@ async fn answer_for_pods(store: Arc<dyn StoreHandle>, pipeline: podium_api::Pipe
     let mut watch = store.watch(&prefix, Revision(0)).expect("a new store has forgotten nothing");
     while let Ok(event) = watch.next().await {
         let Some(record) = &event.record else { continue };
-        let (Some(pod), Some(key)) = (Pod::read(&record.value), ObjectKey::parse(&event.key))
-        else {
+        let (Some(pod), Some(key)) = (Pod::read(record), ObjectKey::parse(&event.key)) else {
             continue;
         };
         let object: Value = serde_json::from_slice(&record.value).unwrap_or_default();

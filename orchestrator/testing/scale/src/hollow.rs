@@ -1,6 +1,6 @@
 //! A hollow node, which as in Kubemark is a simulated node without containers: its Node object and its handling of bound pods.
 //!
-//! It makes the minimum writes of the real agent: one read-modify-write status update per running pod, and the final deletion. A real agent
+//! It makes the minimum writes of the real agent: one status update per running pod, and the final deletion. A real agent
 //! writes more statuses, and Events.
 
 use std::net::Ipv4Addr;
@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use podium_api::Pipeline;
 use podium_api::client::{ApiError, Client as Api};
 use podium_bootstrap::Fingerprint;
+use podium_store::Record;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, Propagation, Step};
 use serde::Deserialize;
@@ -128,6 +129,7 @@ pub struct Pod {
     /// The node name; empty if unscheduled.
     pub node: String,
     pub stage: Stage,
+    record: Record,
 }
 
 /// Partial pod decoder, because thousands of pods are each read several times.
@@ -163,15 +165,15 @@ struct Status {
 impl Pod {
     /// Decodes a stored pod, or returns `None` if it is invalid.
     #[must_use]
-    pub fn read(stored: &[u8]) -> Option<Self> {
-        let Fields { metadata, spec, status } = serde_json::from_slice(stored).ok()?;
+    pub fn read(record: &Record) -> Option<Self> {
+        let Fields { metadata, spec, status } = serde_json::from_slice(&record.value).ok()?;
         let stage = match (spec.node_name.as_str(), status.phase.as_str()) {
             ("", _) => Stage::Created,
             _ if metadata.deletion_timestamp.is_some() => Stage::Ending,
             (_, "Running") => Stage::Running,
             _ => Stage::Bound,
         };
-        Some(Self { uid: metadata.uid, node: spec.node_name, stage })
+        Some(Self { uid: metadata.uid, node: spec.node_name, stage, record: record.clone() })
     }
 
     /// Reports the pod as running, or deletes it if it is terminating. A missing pod is not an error.
@@ -193,7 +195,8 @@ impl Pod {
     async fn start(&self, key: &ObjectKey, api: &dyn Api, now: &str) -> Result<(), ApiError> {
         let mut attempt = 1;
         loop {
-            let Some(mut object) = api.get(key).await? else { return Ok(()) };
+            let present = if attempt == 1 { self.parse_cached() } else { api.get(key).await? };
+            let Some(mut object) = present else { return Ok(()) };
             object["status"] = self.running(&object, now);
             let step = Step::Update { key: key.clone(), subresource: Some("status"), object };
             match api.call(step).await {
@@ -201,6 +204,12 @@ impl Pod {
                 written => return written.map(drop),
             }
         }
+    }
+
+    fn parse_cached(&self) -> Option<Value> {
+        let mut pod = serde_json::from_slice(&self.record.value).ok()?;
+        podium_types::object::set_resource_version(&mut pod, Some(self.record.mod_revision.0));
+        Some(pod)
     }
 
     async fn end(&self, key: &ObjectKey, api: &dyn Api) -> Result<(), ApiError> {
@@ -256,7 +265,18 @@ mod tests {
 
     #[test]
     fn pod_stage_progresses_from_created_to_terminating() {
-        let read = |pod: Value| Pod::read(pod.to_string().as_bytes()).map(|pod| pod.stage);
+        let revision = podium_store::Revision(1);
+        let read = |pod: Value| {
+            let value = pod.to_string().into();
+            let record = Record {
+                key: "k".into(),
+                value,
+                create_revision: revision,
+                mod_revision: revision,
+                version: 1,
+            };
+            Pod::read(&record).map(|pod| pod.stage)
+        };
         let metadata = json!({"uid": "u", "name": "web"});
         let on_node = json!({"nodeName": "n1", "containers": []});
         assert_eq!(read(json!({"metadata": metadata, "spec": {}})), Some(Stage::Created));

@@ -174,7 +174,7 @@ impl Member {
             MemberCommand::Pod(prefix) => {
                 let view = self.plane.store.local();
                 let running = view.range(&prefix).find_map(|record| {
-                    let pod = Pod::read(&record.value).filter(|pod| pod.stage == Stage::Running)?;
+                    let pod = Pod::read(record).filter(|pod| pod.stage == Stage::Running)?;
                     Some((ObjectKey::parse(&record.key)?.name, pod.uid))
                 });
                 return Ok(json!(running.with_context(|| format!("no pod {prefix}… runs"))?));

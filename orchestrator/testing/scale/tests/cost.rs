@@ -226,7 +226,7 @@ impl Cluster {
         let view = self.pipeline.store().local();
         let prefix = ObjectKey::prefix(&resources::PODS, None);
         let pods = view.range(&prefix).map(|record| {
-            let pod = Pod::read(&record.value).expect("a pod");
+            let pod = Pod::read(record).expect("a pod");
             (ObjectKey::parse(&record.key).expect("a key"), pod)
         });
         pods.collect()

@@ -5,12 +5,16 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use podium_store::{CacheChange, CacheUpdate, Record, Revision};
+use sha2::{Digest as _, Sha256};
 
 use super::{Keys, projection};
 
 /// Size of a snapshot part, counting keys and values. It is a quarter of the frame limit, so that a part that ends with a large object
 /// still fits.
 const PART_BYTES: usize = 1024 * 1024;
+
+/// A SHA-256 hash.
+pub type Checksum = [u8; 32];
 
 /// An update that advances a node's watch cache to a store revision. The node applies it only after receiving all of it.
 #[derive(Debug, Clone)]
@@ -40,6 +44,7 @@ pub struct SharedChanges {
     /// The keys of the Nodes and Machines that the batch holds in trimmed form (with only some fields).
     digests: Keys,
     packed: OnceLock<Bytes>,
+    checksum: OnceLock<Checksum>,
 }
 
 impl WatchBatch {
@@ -99,6 +104,17 @@ impl SharedChanges {
         self.packed.get_or_init(|| pack(&self.changes))
     }
 
+    /// Returns the first key, the last key and the checksum of a snapshot's page.
+    #[must_use]
+    pub fn summarize(&self) -> Option<([Arc<str>; 2], Checksum)> {
+        let bounds = [self.changes.first()?, self.changes.last()?].map(key_of).map(Arc::clone);
+        let records = self.changes.iter().filter_map(|change| match change {
+            CacheChange::Put(record) => Some(record),
+            CacheChange::Delete(_) => None,
+        });
+        Some((bounds, *self.checksum.get_or_init(|| compute_checksum(records))))
+    }
+
     pub(super) fn changes(&self) -> &[CacheChange] {
         &self.changes
     }
@@ -113,6 +129,7 @@ impl SharedChanges {
 
     pub(super) fn insert(&mut self, index: usize, change: CacheChange) {
         self.packed.take();
+        self.checksum.take();
         self.bytes += size(&change);
         if projection::is_trimmed(key_of(&change)) {
             self.digests.insert(Arc::clone(key_of(&change)));
@@ -123,6 +140,7 @@ impl SharedChanges {
     /// Removes a change. Keys in the batch must be unique.
     pub(super) fn remove(&mut self, index: usize) -> CacheChange {
         self.packed.take();
+        self.checksum.take();
         let change = self.changes.remove(index);
         self.bytes -= size(&change);
         self.digests.remove(key_of(&change));
@@ -152,4 +170,21 @@ pub(super) fn size(change: &CacheChange) -> usize {
         CacheChange::Put(record) => record.key.len() + record.value.len(),
         CacheChange::Delete(key) => key.len(),
     }
+}
+
+/// Computes the checksum of records in key order. Voters and workers of all releases must agree on it.
+///
+/// It omits the revision of a trimmed object, which differs between voters.
+pub fn compute_checksum<'a>(records: impl Iterator<Item = &'a Arc<Record>>) -> Checksum {
+    let mut hash = Sha256::new();
+    for record in records {
+        let revision =
+            if projection::is_trimmed(&record.key) { Revision::ZERO } else { record.mod_revision };
+        for number in [revision.0, record.key.len() as u64, record.value.len() as u64] {
+            hash.update(number.to_le_bytes());
+        }
+        hash.update(record.key.as_bytes());
+        hash.update(&record.value);
+    }
+    hash.finalize().into()
 }

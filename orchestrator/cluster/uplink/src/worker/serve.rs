@@ -118,8 +118,9 @@ pub(crate) async fn serve_in(
         };
         // Box the handlers, because tens of thousands of sessions are idle.
         let answer = match ask {
-            WorkerRequest::Follow => {
-                return Box::pin(tell(stream, service, &peer.node, detail)).await;
+            WorkerRequest::Follow | WorkerRequest::Resume => {
+                let resumes = ask == WorkerRequest::Resume;
+                return Box::pin(tell(stream, service, &peer.node, detail, resumes)).await;
             }
             WorkerRequest::Members => VoterResponse::Members(service.members.borrow().clone()),
             ask => contain_future(COMPONENT, Box::pin(handle_limited(ask, service, peer)))

@@ -8,10 +8,12 @@ use podium_api::node_watch::{HEARTBEAT_INTERVAL, RETRY};
 use podium_bootstrap::MemberList;
 use podium_peer::frame;
 use podium_store::{
-    CacheChange, CacheUpdate, CacheWriter, NewsError, Record, Revision, WatchCache,
+    CacheChange, CacheUpdate, CacheWriter, NewsError, Record, Revision, StoreHandle as _,
+    WatchCache,
 };
 
 use super::batch_codec::unpack;
+use super::resume::{CACHE_BYTES_MIN, reuse_held_pages};
 use super::wire::{Change, FRAME_BYTES, STREAM_TIMEOUT, WatchMessage, WorkerRequest};
 use super::{Dial, Session};
 
@@ -22,9 +24,20 @@ pub async fn follow(
     mirror: WatchCache,
     mut members: impl FnMut(MemberList) + Send,
 ) -> ! {
+    let mut was_answered = true;
     loop {
         let ended = match dial.dial().await {
-            Ok(session) => run_session(session, &mirror, &mut members).await,
+            Ok(session) => {
+                // An older voter closes the session on a request to resume.
+                let resumes =
+                    std::mem::take(&mut was_answered) && mirror.local().bytes() >= CACHE_BYTES_MIN;
+                let request = if resumes { WorkerRequest::Resume } else { WorkerRequest::Follow };
+                let mut receive_members = |list| {
+                    was_answered = true;
+                    members(list);
+                };
+                run_session(session, &request, &mirror, &mut receive_members).await
+            }
             Err(reason) => reason,
         };
         tracing::warn!(reason = %ended, "cannot sync cluster state from a voter; pods keep running");
@@ -35,10 +48,11 @@ pub async fn follow(
 /// Syncs the watch cache from one voter and returns the reason why the session ended.
 async fn run_session(
     mut session: impl Session,
+    request: &WorkerRequest,
     mirror: &WatchCache,
     members: &mut (impl FnMut(MemberList) + Send),
 ) -> String {
-    if let Err(error) = frame::send(&mut session, &WorkerRequest::Follow, STREAM_TIMEOUT).await {
+    if let Err(error) = frame::send(&mut session, request, STREAM_TIMEOUT).await {
         return error.to_string();
     }
     let (mut intake, mut time_limit) = (CacheWriter::new(mirror.clone()), STREAM_TIMEOUT);
@@ -56,6 +70,12 @@ async fn run_session(
                 time_limit = STREAM_TIMEOUT
                     .saturating_sub(HEARTBEAT_INTERVAL)
                     .saturating_add(Duration::from_secs(seconds.into()));
+            }
+            WatchMessage::Pages(pages) => {
+                match reuse_held_pages(&mut session, &mirror.local(), &pages).await {
+                    Ok(records) => earlier.extend(records),
+                    Err(error) => return error.to_string(),
+                }
             }
             WatchMessage::More(changes) => earlier.extend(changes),
             WatchMessage::Packed(packed) => match unpack(&packed) {

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::concurrency::Permit;
+use super::resume::omit_held_pages;
 use super::serve::{NodeService, ServeError};
 use super::wire::{STREAM_TIMEOUT, WatchMessage};
 
@@ -37,20 +38,25 @@ pub(super) async fn tell(
     service: &NodeService,
     node: &str,
     detail: NodeDetail,
+    resumes: bool,
 ) -> Result<(), ServeError> {
     let (mut incoming, outgoing) = split(stream);
     let members = service.members.clone();
     let mut listener = Subscriber { outgoing, service, detail, members, pause: HEARTBEAT_INTERVAL };
+    let permit = tokio::select! {
+        permit = listener.queue() => permit?,
+        _ = incoming.read_u8() => return Ok(()),
+    };
+    let feed = Box::pin(permit.run(listener.begin(node, resumes.then_some(&mut incoming)))).await?;
     tokio::select! {
-        ended = listener.follow(node) => ended,
+        ended = listener.follow(feed) => ended,
         // The node sends nothing more, so this read detects a disconnect immediately.
         _ = incoming.read_u8() => Ok(()),
     }
 }
 
 impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
-    async fn follow(&mut self, node: &str) -> Result<(), ServeError> {
-        let mut feed = Box::pin(self.begin(node)).await?;
+    async fn follow(&mut self, mut feed: NodeWatch) -> Result<(), ServeError> {
         loop {
             self.send_idle_interval().await?;
             let (pause, members) = (self.pause, &mut self.members);
@@ -74,18 +80,25 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         }
     }
 
-    /// Starts a node's watch. Builds the initial list only after getting a permit, so that waiting nodes use no memory and do not fall
-    /// behind.
-    async fn begin(&mut self, node: &str) -> Result<NodeWatch, ServeError> {
+    /// Waits for the permit to build the initial list, so that waiting nodes use no memory and do not fall behind.
+    async fn queue(&mut self) -> Result<Permit<'a>, FrameError> {
         self.send_members().await?;
-        let turn = self.turn().await?;
-        let begin = async {
-            let mut feed = self.service.feeds.open(node, self.detail).await?;
-            let whole = feed.next(std::future::pending()).await?;
-            self.send_large(whole).await?;
-            Ok(feed)
-        };
-        turn.run(begin).await
+        self.turn().await
+    }
+
+    /// Starts a node's watch. `incoming` is given if the node resumes.
+    async fn begin(
+        &mut self,
+        node: &str,
+        incoming: Option<&mut (impl AsyncRead + Unpin)>,
+    ) -> Result<NodeWatch, ServeError> {
+        let mut feed = self.service.feeds.open(node, self.detail).await?;
+        let mut snapshot = feed.next(std::future::pending()).await?;
+        if let Some(incoming) = incoming {
+            omit_held_pages(incoming, &mut self.outgoing, &mut snapshot).await?;
+        }
+        self.send_large(snapshot).await?;
+        Ok(feed)
     }
 
     /// Waits for a transfer permit, sending keepalives meanwhile.

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use podium_api::node_watch::Checksum;
 pub(super) use podium_api::node_watch::STREAM_TIMEOUT;
 use podium_bootstrap::MemberList;
 use podium_store::{CacheChange, CacheUpdate, Record, Revision};
@@ -72,6 +73,8 @@ pub enum WorkerRequest {
     Lenders {
         image: String,
     },
+    /// Like [`Self::Follow`], for a node with a cache. The voter first sends [`WatchMessage::Pages`]. A voter before 0.3.0 closes the session.
+    Resume,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +126,16 @@ pub enum WatchMessage {
     Pause {
         seconds: u16,
     },
+    /// The pages of the snapshot that follows. The node answers with a `Vec<bool>` of those that it holds, and the snapshot omits them.
+    Pages(Vec<PageSummary>),
+}
+
+/// A key range of a snapshot, and the checksum of its records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PageSummary {
+    pub(super) first: Arc<str>,
+    pub(super) last: Arc<str>,
+    pub(super) checksum: Checksum,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,6 +300,7 @@ impl WorkerRequest {
                 propagation: Propagation::Background,
             },
             Self::Follow
+            | Self::Resume
             | Self::Get { .. }
             | Self::Certify { .. }
             | Self::Members

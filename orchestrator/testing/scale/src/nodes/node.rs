@@ -193,6 +193,7 @@ impl Node {
                     None
                 }
                 WatchMessage::Members(_) => None,
+                WatchMessage::Pages(_) => anyhow::bail!("a hollow node does not resume"),
                 WatchMessage::Part(_) => anyhow::bail!("the voter is of the version before"),
             };
             if let Some(revision) = reached {
@@ -208,7 +209,7 @@ impl Node {
             match change {
                 Change::Put(put) => {
                     bytes += put.key.len() + put.value.len();
-                    let pod = put.key.starts_with(&*PODS).then(|| Pod::read(&put.value));
+                    let pod = put.key.starts_with(&*PODS).then(|| Pod::read(&put.clone().into()));
                     if let Some(pod) = pod.flatten() {
                         self.see(put.key, pod);
                     }

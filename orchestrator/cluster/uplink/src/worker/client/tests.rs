@@ -1,3 +1,5 @@
+mod resumption;
+
 use podium_api::Pipeline;
 use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::Config;

@@ -64,7 +64,7 @@ fn voter_response_encoding_is_stable() {
 
 #[test]
 fn peer_node_format_matches_its_fixtures() {
-    podium_formats::Format::new("peer-node", 1)
+    podium_formats::Format::new("peer-node", 2)
         .postcard::<WorkerRequest>("request")
         .postcard::<VoterResponse>("response")
         .postcard::<WatchMessage>("event")
