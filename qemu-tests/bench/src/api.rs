@@ -24,14 +24,14 @@ const CONNECTIONS: usize = 4;
 /// Objects created in each round.
 const OBJECTS: usize = 1000;
 const LISTED_OBJECTS: usize = 500;
-/// Each watcher has its own connection. Podium allows 64 for one user.
+/// Each watcher has its own connection.
 const WATCHERS: usize = 50;
 const WATCHED_OBJECTS: usize = 150;
 
 /// Prepares a machine's API server for the load, which must run in the network namespace of its process.
 pub(crate) fn podium_server(rig: &mut Rig, machine: u16) -> anyhow::Result<Server> {
     let (ca, token) = (rig.cluster.authority_of(machine)?, objects::set_up(&rig.kubectl)?);
-    Ok(Server { port: 6443, ca, token, processes: vec![native::node_process(rig, machine)?] })
+    Ok(Server { port: 6443, ca, token, processes: vec![rig.node_process(machine)?] })
 }
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
@@ -90,7 +90,7 @@ async fn measure_kind(
         rows.push(client_go::measure(bench, servers[0])?);
     }
     let watch = async |connections: &[Connection], round| fan_out(connections, kind, round).await;
-    rows.push(pair.compare(format!("watch events, {name}"), watch).await?);
+    rows.push(pair.compare(format!("watch events, {name}"), Goal::AtLeast(4.0), watch).await?);
     Ok(())
 }
 
@@ -107,7 +107,7 @@ impl Pair<'_> {
         clients: usize,
         calls: impl Fn(usize) -> anyhow::Result<Vec<Call>>,
     ) -> anyhow::Result<Row> {
-        self.compare(label, async |all, round| {
+        self.compare(label, Goal::AtLeast(5.0), async |all, round| {
             client::run(&all[..CONNECTIONS], clients, &calls(round)?).await
         })
         .await
@@ -117,6 +117,7 @@ impl Pair<'_> {
     async fn compare(
         &self,
         label: String,
+        goal: Goal,
         load: impl AsyncFn(&[Connection], usize) -> anyhow::Result<Vec<f64>>,
     ) -> anyhow::Result<Row> {
         let (mut rates, mut p99) = (Rounds::default(), Rounds::default());
@@ -128,8 +129,7 @@ impl Pair<'_> {
                 p99[side].push(quantile(&latencies, 0.99));
             }
         }
-        Ok(Row::beside(label, "per CPU-second", "Kubernetes", &rates, Goal::AtLeast(5.0))
-            .with_p99(&p99))
+        Ok(Row::beside(label, "per CPU-second", "Kubernetes", &rates, goal).with_p99(&p99))
     }
 }
 

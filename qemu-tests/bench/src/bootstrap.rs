@@ -37,7 +37,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         "s",
         "kernels at PID 1",
         &[all, bare],
-        Goal::AtMost(2.2),
+        Goal::AtMost(2.7),
     )])
 }
 

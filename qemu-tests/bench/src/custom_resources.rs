@@ -44,7 +44,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
 
 fn round(bench: &Bench) -> anyhow::Result<[f64; ROWS.len()]> {
     let mut rig = Rig::boot(&bench.native_options("bench-custom", 1)?)?;
-    let (server, api) = (crate::native::node_process(&mut rig, 0)?, rig.cluster.api_of(0)?);
+    let (server, api) = (rig.node_process(0)?, rig.cluster.api_of(0)?);
     let kilobytes_each = |name: &str, fields: usize| {
         // The first CRD includes one-time shared costs.
         use_kind(&api, name, fields, None, 1)?;

@@ -3,13 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http2::{SendRequest, handshake};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use podium_types::protobuf::{Fields, Message, WireValue};
+use anyhow::{Context as _, bail};
+use podium_types::protobuf::{Message, WireValue};
 use tokio::net::TcpStream;
+
+use crate::grpc::{self, Sender, call, field};
 
 /// Connection limit. Clients share the connections, which are spread across the members.
 const CONNECTIONS_MAX: usize = 8;
@@ -46,8 +44,6 @@ pub(crate) fn put(load: &Load) -> anyhow::Result<Vec<f64>> {
     })
 }
 
-pub(crate) type Sender = SendRequest<Full<Bytes>>;
-
 async fn one_client(
     mut sender: Sender,
     client: usize,
@@ -71,9 +67,7 @@ pub(crate) async fn connect(port: u16) -> anyhow::Result<Sender> {
         let tried = async {
             let stream = TcpStream::connect(("127.0.0.1", port)).await?;
             stream.set_nodelay(true)?;
-            let (mut sender, connection) =
-                handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-            tokio::spawn(connection);
+            let mut sender = grpc::connect(stream).await?;
             put_one(&mut sender, "/ready").await?;
             anyhow::Ok(sender)
         };
@@ -91,12 +85,12 @@ pub(crate) async fn put_one(sender: &mut Sender, key: &str) -> anyhow::Result<()
     let mut message = Message::with_capacity(VALUE_BYTES + key.len() + 16);
     message.bytes(1, key.as_bytes());
     message.bytes(2, &[7; VALUE_BYTES]);
-    call(sender, "KV/Put", message.as_bytes()).await.map(drop)
+    call(sender, "etcdserverpb.KV/Put", message.as_bytes()).await.map(drop)
 }
 
 /// Returns the IDs of a member and of its leader.
 pub(crate) async fn status(sender: &mut Sender) -> anyhow::Result<(u64, u64)> {
-    let status = call(sender, "Maintenance/Status", &[]).await?;
+    let status = call(sender, "etcdserverpb.Maintenance/Status", &[]).await?;
     let Some(WireValue::Bytes(header)) = field(&status, 1) else { bail!("no ResponseHeader") };
     let Some(WireValue::Number(member)) = field(header, 2) else { bail!("no member_id") };
     // Protobuf omits the field when it is 0, which means no leader.
@@ -108,29 +102,5 @@ pub(crate) async fn status(sender: &mut Sender) -> anyhow::Result<(u64, u64)> {
 pub(crate) async fn move_leader(sender: &mut Sender, to: u64) -> anyhow::Result<()> {
     let mut message = Message::default();
     message.number(1, to);
-    call(sender, "Maintenance/MoveLeader", message.as_bytes()).await.map(drop)
-}
-
-/// Makes an uncompressed unary gRPC call.
-async fn call(sender: &mut Sender, method: &str, message: &[u8]) -> anyhow::Result<Bytes> {
-    let mut framed = vec![0];
-    framed.extend_from_slice(&(message.len() as u32).to_be_bytes());
-    framed.extend_from_slice(message);
-    let request = http::Request::post(format!("http://127.0.0.1/etcdserverpb.{method}"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers")
-        .body(Full::new(Bytes::from(framed)))?;
-    sender.ready().await?;
-    let response = sender.send_request(request).await?;
-    let early = response.headers().get("grpc-status").cloned();
-    let body = response.into_body().collect().await?;
-    let status = early.or_else(|| body.trailers()?.get("grpc-status").cloned());
-    ensure!(status.as_ref().is_some_and(|status| status == "0"), "etcd answered {status:?}");
-    let mut framed = body.to_bytes();
-    ensure!(framed.len() >= 5, "etcd answered nothing");
-    Ok(framed.split_off(5))
-}
-
-fn field(message: &[u8], number: u32) -> Option<WireValue<'_>> {
-    Fields::of(message).flatten().find(|it| it.0 == number).map(|it| it.1)
+    call(sender, "etcdserverpb.Maintenance/MoveLeader", message.as_bytes()).await.map(drop)
 }

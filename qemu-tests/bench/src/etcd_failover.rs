@@ -8,7 +8,8 @@ use anyhow::{Context as _, ensure};
 use podium_local_cluster::process::Child;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::etcd::{Sender, connect, move_leader, put_one, status};
+use super::etcd::{connect, move_leader, put_one, status};
+use super::grpc::Sender;
 
 /// Kinds of leader loss: the name in the store's benchmark, and the table label.
 pub(crate) const GAPS: [(&str, &str); 2] =

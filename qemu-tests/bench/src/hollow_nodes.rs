@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 
 use crate::Bench;
-use crate::api::client::{self, Call, JSON};
+use crate::api::client::{self, Call};
 use crate::api::objects;
 use crate::comparison::{Goal, Row};
 use crate::kubernetes::Kubernetes;
@@ -38,13 +38,15 @@ impl Report {
 }
 
 pub(crate) fn large_cluster(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
-    let report = Report::run(bench, "--nodes=10000 --pods=10000 --stories=idle,pods,busy")?;
+    let report = Report::run(bench, "--nodes=10000 --pods=30000 --stories=idle,pods,busy")?;
     let row = |label, unit, value, bound| {
         Row::alone(format!("10,000 nodes: {label}"), unit, value, Goal::AtMost(bound))
     };
     Ok(vec![
-        row("heartbeats", "% of a core", report.get("idle", "processor"), 15.0),
-        row("a pod until Running", "CPU ms", report.get("pods", "beyond_rest"), 0.6),
+        row("heartbeats", "% of a core", report.get("idle", "processor"), 25.0),
+        row("all connect", "s", report.get("connect", "wall_seconds"), 40.0),
+        row("a pod until Running", "CPU ms", report.get("pods", "beyond_rest"), 1.5),
+        row("marked down while 30,000 pods start", "nodes", report.get("pods", "doubted"), 0.0),
         row("marked down with a core busy", "nodes", report.get("busy", "doubted"), 0.0),
     ])
 }
@@ -63,7 +65,8 @@ pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         &format!("{flags} --controllers=deployment,replicaset"),
     )?;
     let [peer_seconds, peer_cpu] = client::block_on(async {
-        let nodes: Vec<_> = (0..NODES).map(|index| post("/api/v1/nodes", &node(index))).collect();
+        let nodes: Vec<_> =
+            (0..NODES).map(|index| Call::post("/api/v1/nodes", &node(index))).collect();
         client::run(&kubernetes.server.connect(1).await?, 16, &nodes).await?;
         // One bound pod shows that all components are running.
         deploy(&kubernetes, "listed", 1).await?;
@@ -99,17 +102,16 @@ async fn deploy(
     let expected = bound()? + replicas;
     let (began, before) = (Instant::now(), server.cpu_seconds()?);
     connection
-        .call(&post(&format!("/apis/apps/v1/namespaces/{namespace}/deployments"), &deployment))
+        .call(&Call::post(
+            &format!("/apis/apps/v1/namespaces/{namespace}/deployments"),
+            &deployment,
+        ))
         .await?;
     while bound()? < expected {
         ensure!(began.elapsed() < BIND_TIMEOUT, "kube-scheduler did not bind {replicas} pods");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     Ok([began.elapsed().as_secs_f64(), server.cpu_seconds()? - before])
-}
-
-fn post(path: &str, object: &Value) -> Call {
-    Call { body: object.to_string().into(), ..Call::get(path, JSON) }
 }
 
 fn node(index: usize) -> Value {

@@ -1,12 +1,13 @@
 //! Benchmark runner (`make bench`) for the results in docs/reference/benchmarks.md.
 //!
 //! Each benchmark starts what it needs. The comparisons with peers fill one table and plot. The other benchmarks run only on request, and
-//! each replaces its own section of the page.
+//! print their tables.
 
 mod api;
 mod boot;
 mod bootstrap;
 mod comparison;
+mod containerd;
 mod containers;
 mod custom_resources;
 mod distant_voters;
@@ -15,10 +16,13 @@ mod etcd;
 mod etcd_failover;
 mod failover;
 mod gateway;
+mod grpc;
 mod hollow_nodes;
+mod idle;
 mod kubernetes;
 mod memory;
 mod native;
+mod pod_starts;
 mod roles;
 mod single_node;
 mod sizes;
@@ -41,7 +45,7 @@ use podium_qemu_tests::docs;
 type Benchmark<T> = (&'static str, fn(&mut Bench) -> anyhow::Result<T>);
 
 /// The comparisons with peers, in table order.
-const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 10] = [
+const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
     ("api", api::measure),
     ("scheduling", hollow_nodes::scheduling),
     ("delay", distant_voters::measure),
@@ -49,6 +53,8 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 10] = [
     ("gateway", gateway::measure),
     ("names", dns::measure),
     ("containers", containers::measure),
+    ("pods", pod_starts::measure),
+    ("idle", idle::measure),
     ("roles", roles::measure),
     ("forming", bootstrap::measure),
     ("nodes", hollow_nodes::large_cluster),
@@ -155,7 +161,7 @@ fn main() -> anyhow::Result<()> {
         let (host, began) = (statistics::host(&bench)?, Instant::now());
         let tables =
             measure(&mut bench).with_context(|| format!("{name}\n{}", bench.cluster.consoles()))?;
-        publish(page, name, &(tables + &host), began)?;
+        publish(None, name, &(tables + &host), began)?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Keep-alive HTTPS client for gateway tests, and the `shop.example.org` application that it requests.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use rustls::pki_types::CertificateDer;
@@ -68,9 +69,14 @@ pub struct GatewayClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 impl Rig {
     /// Issues a new certificate for [`SHOP`].
     pub fn certify_shop(&self) -> anyhow::Result<CertificateDer<'static>> {
+        self.certify_shop_in("gateway")
+    }
+
+    /// Stores a new certificate for the shop's host in the Secret `shop` of a namespace.
+    pub fn certify_shop_in(&self, namespace: &str) -> anyhow::Result<CertificateDer<'static>> {
         let made = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
         let secret = json!({
-            "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "shop", "namespace": "gateway"},
+            "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "shop", "namespace": namespace},
             "stringData": {"tls.crt": made.cert.pem(), "tls.key": made.signing_key.serialize_pem()},
         });
         self.apply(&secret.to_string())?;
@@ -90,23 +96,31 @@ impl Rig {
         shown: &CertificateDer<'static>,
     ) -> anyhow::Result<GatewayClient> {
         let outside = self.forward_port(machine, 443)?;
-        let mut roots = RootCertStore::empty();
-        roots.add(shown.clone())?;
-        let config =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
-        let config = std::sync::Arc::new(config.with_no_client_auth());
         self.until("the shop, with its certificate", |_| {
-            let stream = TcpStream::connect(outside)?;
-            stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            let tls = ClientConnection::new(config.clone(), HOST.try_into()?)?;
-            let mut visitor = GatewayClient(BufReader::new(StreamOwned::new(tls, stream)));
+            let mut visitor = GatewayClient::connect(outside, shown, WAIT_TIMEOUT)?;
             visitor.ask().map(|_| Some(visitor))
         })
     }
 }
 
 impl GatewayClient {
+    /// Connects to a gateway, and trusts only this certificate.
+    pub fn connect(
+        gateway: SocketAddr,
+        certificate: &CertificateDer<'static>,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate.clone())?;
+        let config =
+            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+        let stream = TcpStream::connect(gateway)?;
+        stream.set_read_timeout(Some(timeout))?;
+        let tls = ClientConnection::new(config.with_no_client_auth().into(), HOST.try_into()?)?;
+        Ok(Self(BufReader::new(StreamOwned::new(tls, stream))))
+    }
+
     /// Sends a request and returns the body. Fails unless the status is 200.
     pub fn ask(&mut self) -> anyhow::Result<String> {
         self.0.get_mut().write_all(format!("GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n").as_bytes())?;

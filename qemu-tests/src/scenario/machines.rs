@@ -80,6 +80,18 @@ impl Rig {
         parse_machine(node.context("the pod is on no node")?)
     }
 
+    /// Returns the host's PID of a native machine's `node` process.
+    pub fn node_process(&mut self, machine: u16) -> anyhow::Result<u32> {
+        let init = self.cluster.machine(machine).process_id().context("the machine is off")?;
+        let is_node = |pid: &u32| {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            status.starts_with("Name:\tnode\n") && status.contains(&format!("\nPPid:\t{init}\n"))
+        };
+        let mut all = std::fs::read_dir("/proc")?
+            .filter_map(|it| it.ok()?.file_name().to_str()?.parse().ok());
+        all.find(is_node).context("the machine has no node process")
+    }
+
     /// Returns a machine's console output since its last power-on.
     pub fn console(&mut self, machine: u16) -> String {
         tail(&self.cluster.machine(machine).console(), CONSOLE_LINES)

@@ -202,14 +202,14 @@ fn cluster_returns_from_a_shutdown_with_its_replicas_in_sync() -> anyhow::Result
     rig.until("all machines to be off", |rig| Ok(rig.cluster.on().is_empty().then_some(())))?;
     rig.cluster.power_on()?;
     let powered_on = std::time::Instant::now();
-    let resync = rig.until("the database", |rig| {
-        let volume = rig.wait_for_volume(CLAIM, "its status", |_| true)?;
-        let is_resyncing = volume.in_sync != before.in_sync;
-        Ok((is_resyncing || database.acknowledged_since(powered_on) > 0)
-            .then(|| is_resyncing.then_some(volume)))
-    })?;
-    assert!(resync.is_none(), "{resync:?}");
+    rig.until("the database", |_| Ok((database.acknowledged_since(powered_on) > 0).then_some(())))?;
     database.settle(rig)?;
+    assert_eq!(rig.wait_for_copies(CLAIM)?.in_sync, before.in_sync);
+    let consoles = [0, 1, 2].map(|machine| rig.console(machine)).concat();
+    assert!(consoles.contains("add replica"), "{consoles}");
+    for full_copy in ["with a full resync", "seed replica", "create the replica"] {
+        assert!(!consoles.contains(full_copy), "{consoles}");
+    }
 
     rig.kubectl.run(&["annotate", "replicatedvolumes", "--all", "podium.dev/compare-every=1m"])?;
     let status = rig.until("a comparison", |rig| {

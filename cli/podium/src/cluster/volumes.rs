@@ -23,7 +23,7 @@ use crate::output;
 mod accept_loss;
 mod persistent;
 
-const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
+pub(super) const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 
 /// Options of `podium volumes`.
 #[derive(Debug, Args)]

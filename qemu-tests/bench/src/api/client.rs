@@ -82,6 +82,10 @@ impl Server {
 }
 
 impl Call {
+    pub(crate) fn post(path: &str, object: &serde_json::Value) -> Self {
+        Self { body: object.to_string().into(), ..Self::get(path, JSON) }
+    }
+
     pub(crate) fn get(path: impl Into<String>, media_type: &'static str) -> Self {
         Self { path: path.into(), media_type, body: Bytes::new() }
     }

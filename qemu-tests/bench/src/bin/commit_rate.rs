@@ -4,7 +4,7 @@
 //! Run `cargo run --release -p podium-bench --bin commit_rate -- [directory] [seconds]`. With COMMIT_RATE_PLAIN set, it prints only
 //! numbers, with times in milliseconds.
 //!
-//! The members share one disk and the same CPUs, as etcd's do in the comparison in docs/reference/benchmarks.md. The network is a function call.
+//! The members share one disk and the same CPUs, as etcd's do in the comparison. The network is a function call.
 
 use std::collections::BTreeMap;
 use std::future::pending;

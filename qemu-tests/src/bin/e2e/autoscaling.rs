@@ -1,5 +1,5 @@
 //! HorizontalPodAutoscaler suite: a web service whose load doubles and halves, and the accuracy and cost of resource metrics. `make
-//! campaign ONLY=autoscaling` runs it and updates `docs/reference/benchmarks.md`. It needs an idle host, because an emulated machine
+//! campaign ONLY=autoscaling` runs it. It needs an idle host, because an emulated machine
 //! counts stolen time as CPU usage.
 
 use std::fmt::Write as _;
@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::registry::content::static_bash;
-use podium_qemu_tests::docs;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, project, snapshot_options};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, snapshot_options};
 use serde_json::{Value, json};
 
 const WINDOW: Duration = Duration::from_secs(30);
@@ -43,8 +42,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
         writeln!(text, "{told}")?;
         rig.kubectl.run(&["delete", "hpa,deployments", "--all", "--cascade=foreground"])?;
     }
-    text.push('\n');
-    docs::fill(&project().join("docs/reference/benchmarks.md"), "autoscaling", &text)
+    println!("{text}");
+    Ok(())
 }
 
 fn deploy(

@@ -31,7 +31,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 35] = [
+const CAMPAIGNS: [Suite; 36] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -192,6 +192,13 @@ const CAMPAIGNS: [Suite; 35] = [
         round: 1,
         share: 1,
         program: Program::Suite("tutorials"),
+    },
+    Suite {
+        name: "stack",
+        case: "an hour of Argo CD, Patroni, Vault, Prometheus and a web application under faults",
+        round: 1,
+        share: 1,
+        program: Program::Suite("stack"),
     },
     Suite {
         name: "pages",

@@ -1,5 +1,4 @@
-//! Dashboard test in Debian's Chromium against three machines. `make campaign ONLY=page MINUTES=0` runs it and updates the screenshots and
-//! measurements in `docs/reference/benchmarks.md`.
+//! Dashboard test in Debian's Chromium against three machines. `make campaign ONLY=page MINUTES=0` runs it and updates the screenshots.
 //!
 //! `visit.mjs` drives the browser. To change the cluster, it prints a request and reads a one-line reply.
 
@@ -10,7 +9,6 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail, ensure};
 use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
-use podium_qemu_tests::docs;
 use podium_qemu_tests::scenario::{
     POD_LIMIT, Rig, WAIT_TIMEOUT, podium, project, snapshot_options,
 };
@@ -36,7 +34,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
         rig.kubectl.run(&["-n", namespace, "wait", "--for=condition=Ready", pod, POD_LIMIT])?;
     }
     let figures = visit(&mut rig, &script).with_context(|| rig.cluster.consoles())?;
-    docs::fill(&project().join("docs/reference/benchmarks.md"), "dashboard", &figures)
+    println!("{figures}");
+    Ok(())
 }
 
 /// Copies the script next to its library, because Node.js resolves imports relative to the module.

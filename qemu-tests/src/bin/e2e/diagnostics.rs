@@ -1,7 +1,7 @@
 //! Diagnostics suite: injects fifteen faults in turn into a three-machine cluster, and checks that Trouble objects and `podium why` report
 //! each one promptly and clear afterwards.
 //!
-//! `make campaign ONLY=troubles` runs it and updates `docs/reference/benchmarks.md`. A failing case does not stop the others.
+//! `make campaign ONLY=troubles` runs it. A failing case does not stop the others.
 
 mod cases;
 mod environment;
@@ -10,8 +10,6 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use podium_qemu_tests::docs;
-use podium_qemu_tests::scenario::project;
 use serde_json::Value;
 
 use cases::{CASES, Case, FaultAction};
@@ -67,13 +65,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         println!("   the case took {:.0} s", began.elapsed().as_secs_f64());
     }
     note("after", check_no_problems(&mut stage));
-    if arguments.cases.is_empty() {
-        docs::fill(
-            &project().join("docs/reference/benchmarks.md"),
-            "troubles",
-            &format!("{table}\n"),
-        )?;
-    }
+    println!("{table}");
     failed.dedup();
     let consoles = stage.rig.cluster.layout().cluster();
     ensure!(failed.is_empty(), "failed: {}; consoles: {}", failed.join(" "), consoles.display());

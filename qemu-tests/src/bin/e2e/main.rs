@@ -11,6 +11,7 @@ mod diagnostics;
 mod docs;
 mod extensions;
 mod failed_upgrades;
+mod image_recipe;
 mod isolation;
 mod native_bench;
 mod node_replacement;
@@ -20,6 +21,7 @@ mod releases;
 mod replicated_volumes;
 mod rolling_upgrade;
 mod shapes;
+mod stack;
 mod traffic;
 mod tutorials;
 mod upgrade_power_loss;
@@ -73,6 +75,8 @@ enum Command {
     RollingUpgrade,
     /// Installation on randomly varied hardware.
     Shapes(shapes::Arguments),
+    /// Argo CD, Patroni, Vault, Prometheus and a web application under faults, on native machines.
+    Stack(stack::Arguments),
     /// Subnets, dual stack, Services, load balancers, policies and the gateway.
     Traffic(Filter),
     /// Unmodified manifests of other projects.
@@ -114,6 +118,7 @@ fn main() -> anyhow::Result<()> {
         Command::ReplicatedVolumes(filter) => replicated_volumes::run(&filter.tests),
         Command::RollingUpgrade => rolling_upgrade::run(),
         Command::Shapes(arguments) => shapes::run(arguments),
+        Command::Stack(arguments) => stack::run(&arguments),
         Command::Traffic(filter) => traffic::run(&filter.tests),
         Command::Tutorials(arguments) => tutorials::run(arguments),
         Command::UpgradePowerLoss(arguments) => upgrade_power_loss::run(arguments),

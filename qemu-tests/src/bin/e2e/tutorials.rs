@@ -1,6 +1,6 @@
 //! Runs the example applications of `docs/internals/tutorials.md` on the shipped image (`make campaign ONLY=tutorials`).
 
-mod images;
+pub(crate) mod images;
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, project};

@@ -15,6 +15,7 @@ use super::impact::{Impact, list_losses};
 use super::read_machine;
 use super::selection::Selection;
 use crate::cluster::objects::{MACHINES, NODES, text, votes};
+use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs, api};
@@ -288,6 +289,21 @@ impl Power<'_> {
                 )?;
             }
             Ok(remaining.first().map(|pod| format!("pod {} still runs", object::name(pod))))
+        })?;
+        let mut claims = Vec::new();
+        for pod in &pods {
+            claims.extend(
+                storage::claims_of(pod)
+                    .iter()
+                    .map(|claim| json!(format!("{}/{claim}", object::namespace(pod)))),
+            );
+        }
+        self.wait("closing the replicated volumes", || {
+            let volumes = self.api.items(VOLUMES)?;
+            let in_use = volumes.iter().find(|volume| {
+                volume["status"]["serving"] == true && claims.contains(&volume["spec"]["claim"])
+            });
+            Ok(in_use.map(|volume| format!("volume {} is still in use", object::name(volume))))
         })
     }
 

@@ -1,29 +1,24 @@
-//! The images of the tutorial manifests, built from Debian packages and `fixtures/tutorial-images`.
+//! The images of the tutorial manifests.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
-use podium_local_cluster::debian;
-use podium_local_cluster::registry::content::busybox_and_libraries;
-use podium_qemu_tests::scenario::project;
+use crate::image_recipe::Recipe;
 
-/// An image definition. Lists are space-separated.
-struct Recipe {
-    /// Name of the archive and of the fixture directory.
-    name: &'static str,
-    /// The image reference in the manifest.
-    reference: &'static str,
-    /// Packages in addition to [`LIBRARIES`].
-    packages: &'static str,
-    /// Paths to copy from the packages, in addition to shared libraries.
-    paths: &'static str,
-    /// Paths to copy from the fixture directory.
-    ours: &'static str,
-    command: &'static str,
-}
-
-/// Common shared library packages.
-const LIBRARIES: &str = "libc6 libcap2 libgcc-s1 libgcrypt20 libgpg-error0 liblz4-1 liblzma5 libsystemd0 libzstd1 zlib1g";
+pub(crate) const PATRONI: Recipe = Recipe {
+    name: "patroni",
+    reference: "docker.io/podium-tutorial/patroni:1",
+    packages: "patroni postgresql-15 postgresql-client-15 python3.11-minimal libpython3.11-minimal libpython3.11-stdlib \
+        python3-dateutil python3-psutil python3-psycopg2 python3-six python3-urllib3 python3-yaml libaudit1 libcap-ng0 \
+        libcom-err2 libexpat1 libffi8 libgmp10 libgnutls30 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 \
+        libkeyutils1 libkrb5-3 libkrb5support0 libldap-2.5-0 libnettle8 libp11-kit0 libpam0g libpq5 libreadline8 \
+        libsasl2-2 libssl3 libstdc++6 libtasn1-6 libtinfo6 libunistring2 libxml2 libc-bin tzdata",
+    paths: "usr/bin/patroni usr/bin/python3.11 usr/bin/locale usr/lib/python3 usr/lib/python3.11 usr/lib/postgresql/15/bin \
+        usr/lib/postgresql/15/lib/dict_snowball.so usr/lib/postgresql/15/lib/libpqwalreceiver.so \
+        usr/lib/postgresql/15/lib/plpgsql.so usr/share/postgresql usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
+    ours: "rig usr",
+    tools: "",
+    command: "/rig/start",
+};
 
 const RECIPES: [Recipe; 5] = [
     Recipe {
@@ -32,6 +27,7 @@ const RECIPES: [Recipe; 5] = [
         packages: "redis-server redis-tools libatomic1 libjemalloc2 liblzf1 libssl3 libstdc++6",
         paths: "usr/bin/redis-server usr/bin/redis-check-rdb usr/bin/redis-cli",
         ours: "usr",
+        tools: "",
         command: "redis-server",
     },
     Recipe {
@@ -41,28 +37,17 @@ const RECIPES: [Recipe; 5] = [
             libxml2 tzdata",
         paths: "usr/bin/php8.2 usr/lib/php usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
         ours: "rig",
+        tools: "",
         command: "php8.2 -d extension=igbinary -d extension=redis -S 0.0.0.0:80 -t /rig",
     },
-    Recipe {
-        name: "patroni",
-        reference: "docker.io/podium-tutorial/patroni:1",
-        packages: "patroni postgresql-15 postgresql-client-15 python3.11-minimal libpython3.11-minimal libpython3.11-stdlib \
-            python3-dateutil python3-psutil python3-psycopg2 python3-six python3-urllib3 python3-yaml libaudit1 libcap-ng0 \
-            libcom-err2 libexpat1 libffi8 libgmp10 libgnutls30 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 \
-            libkeyutils1 libkrb5-3 libkrb5support0 libldap-2.5-0 libnettle8 libp11-kit0 libpam0g libpq5 libreadline8 \
-            libsasl2-2 libssl3 libstdc++6 libtasn1-6 libtinfo6 libunistring2 libxml2 libc-bin tzdata",
-        paths: "usr/bin/patroni usr/bin/python3.11 usr/bin/locale usr/lib/python3 usr/lib/python3.11 usr/lib/postgresql/15/bin \
-            usr/lib/postgresql/15/lib/dict_snowball.so usr/lib/postgresql/15/lib/libpqwalreceiver.so \
-            usr/lib/postgresql/15/lib/plpgsql.so usr/share/postgresql usr/share/zoneinfo/UTC usr/share/zoneinfo/Etc",
-        ours: "rig usr",
-        command: "/rig/start",
-    },
+    PATRONI,
     Recipe {
         name: "shipper",
         reference: "quay.io/podium-tutorial/rsyslog:1",
         packages: "rsyslog libestr0 libfastjson4 libuuid1",
         paths: "usr/sbin/rsyslogd usr/lib/x86_64-linux-gnu/rsyslog",
         ours: "",
+        tools: "",
         command: "rsyslogd -n -iNONE -f /config/shipper.conf",
     },
     Recipe {
@@ -71,45 +56,12 @@ const RECIPES: [Recipe; 5] = [
         packages: "perl-base perl-modules-5.36 libperl5.36 libmath-bigint-gmp-perl libcrypt1 libgmp10",
         paths: "usr/bin/perl usr/share/perl usr/lib/x86_64-linux-gnu/perl usr/lib/x86_64-linux-gnu/perl5",
         ours: "",
+        tools: "",
         command: "perl",
     },
 ];
 
 /// Writes an archive of each image into `.podium/tutorials`.
 pub(crate) fn write() -> anyhow::Result<Vec<PathBuf>> {
-    RECIPES.iter().map(|recipe| recipe.write(&project().join(".podium"))).collect()
-}
-
-impl Recipe {
-    fn write(&self, root: &Path) -> anyhow::Result<PathBuf> {
-        let (cache, folder) = (root.join("cache"), root.join("tutorials"));
-        let _alone = debian::lock_directory(&folder)?;
-        let packages: Vec<&str> = LIBRARIES.split(' ').chain(self.packages.split(' ')).collect();
-        let tree = debian::unpack(&cache, &format!("tutorial-{}", self.name), &packages)?;
-        compile_python(&tree)?;
-        let ours = project().join("qemu-tests/fixtures/tutorial-images").join(self.name);
-        let mut image = busybox_and_libraries(&cache, &tree)?;
-        for (paths, from) in [(self.paths, &tree), (self.ours, &ours)] {
-            for path in paths.split_whitespace() {
-                image = image.with(path, &from.join(path))?;
-            }
-        }
-        image.command = self.command.split(' ').collect();
-        let file = folder.join(format!("{}.tar", self.name));
-        image.write_archive(self.reference, &file)?;
-        Ok(file)
-    }
-}
-
-/// Precompiles Python bytecode, as package installation would. Otherwise every pod compiles it under emulation.
-fn compile_python(tree: &Path) -> anyhow::Result<()> {
-    let python = tree.join("usr/bin/python3.11");
-    if !python.exists() {
-        return Ok(());
-    }
-    let mut compile = Command::new(python);
-    // Image files have no modification times to compare.
-    compile.args(["-B", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash", "-s"]);
-    compile.arg(tree).arg(tree.join("usr/lib"));
-    debian::run(compile).map(drop)
+    RECIPES.iter().map(Recipe::write).collect()
 }
