@@ -78,6 +78,7 @@ use resource_quota::QuotaLocks;
 use store_capacity::CapacityAlarm;
 use write::PendingWrite;
 
+pub(crate) use create::ServedWrite;
 pub use decode::Input;
 pub use delete::DeleteResult;
 pub use options::{

@@ -115,7 +115,7 @@ async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
                 (object::namespace(&object).to_owned(), object::name(&object).to_owned());
             let key = ObjectKey::new(resource, namespace, name);
             let target = Target { name: "", ..target(pipeline, &key, None)? };
-            Ok(pipeline.create(user, &target, object.into(), &options).await?.revision)
+            Ok(pipeline.create_served(user, &target, object.into(), &options).await?.revision)
         }
         Step::Update { key, subresource, object } => {
             update(pipeline, user, &key, subresource, object.into()).await

@@ -1,6 +1,6 @@
 //! Length-prefixed framing: a little-endian u32 length, then the payload.
 //!
-//! Memory is allocated as bytes arrive, never from the declared length. A length above the limit closes the connection.
+//! Beyond a first buffer, memory is allocated as bytes arrive. A declared length above the limit closes the connection.
 
 use std::io;
 use std::time::Duration;
@@ -9,6 +9,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
+
+/// One TLS record.
+const FIRST_BUFFER_BYTES: usize = 16 * 1024;
 
 /// An error from reading or writing a frame.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +67,7 @@ pub(crate) async fn read_body(
     stream: &mut (impl AsyncRead + Unpin),
     bytes: usize,
 ) -> Result<Vec<u8>, FrameError> {
-    let mut body = Vec::new();
+    let mut body = Vec::with_capacity(bytes.min(FIRST_BUFFER_BYTES));
     stream.take(bytes as u64).read_to_end(&mut body).await?;
     if body.len() == bytes { Ok(body) } else { Err(FrameError::Closed) }
 }
@@ -86,7 +89,8 @@ pub async fn send<T: Serialize>(
     time_limit: Duration,
 ) -> Result<(), FrameError> {
     let mut frame = vec![0; 4];
-    frame = postcard::to_extend(value, frame)?;
+    // `to_extend` would copy byte by byte.
+    postcard::to_io(value, &mut frame)?;
     set_length(&mut frame);
     write(stream, &frame, time_limit).await
 }

@@ -170,8 +170,8 @@ pub(crate) fn write<T: StableFormat>(value: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     out.extend_from_slice(&[T::KIND as u8, T::VERSION]);
-    let taken = std::mem::take(out);
-    *out = postcard::to_extend(value, taken).expect("writing to memory does not fail");
+    // `to_extend` would copy byte by byte.
+    postcard::to_io(value, &mut *out).expect("writing to memory does not fail");
     let body = out.len() - start - HEAD_BYTES;
     let length = u32::try_from(body).expect("a frame is far below 4 GiB").to_le_bytes();
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&length), &out[start + HEAD_BYTES..]);

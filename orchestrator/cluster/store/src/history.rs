@@ -165,8 +165,12 @@ impl History {
     }
 }
 
-/// Returns a prefix such as `/registry/apps/deployments/`. Keys with fewer directories share the partition with the empty name.
+/// Returns a prefix such as `/registry/apps/deployments/`. Keys with fewer directories share the partition with the empty name, and so do
+/// address claims: the slash in a CIDR would give every node a partition.
 fn partition_name(key: &str) -> &str {
+    if key.starts_with("/claims/") {
+        return "";
+    }
     key.match_indices('/').nth(3).map_or("", |(index, _)| &key[..=index])
 }
 
@@ -202,5 +206,11 @@ mod tests {
     fn history_is_bounded_by_a_byte_limit_that_grows_with_the_state() {
         assert!((80..100).contains(&kept(10)), "{}", kept(10));
         assert!((700..1000).contains(&kept(4000)), "{}", kept(4000));
+    }
+
+    #[test]
+    fn partitions_do_not_grow_with_the_nodes() {
+        assert_eq!(partition_name("/claims/pod-cidr/10.244.7.0/24"), "");
+        assert_eq!(partition_name("/registry/core/nodes/_/n7"), "/registry/core/nodes/");
     }
 }

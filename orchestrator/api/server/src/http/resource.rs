@@ -12,7 +12,7 @@ use podium_types::{Propagation, Resource, object};
 use serde_json::json;
 
 use crate::pipeline::{
-    DeleteOptions, FieldValidation, ListOptions, ReadOptions, ResourceVersionMatch, ServedObject,
+    DeleteOptions, FieldValidation, ListOptions, ReadOptions, ResourceVersionMatch, ServedWrite,
     Target, WatchOptions, WriteOptions, WriteResult,
 };
 use crate::status::Status;
@@ -162,15 +162,22 @@ impl Server {
         target: &Target<'_>,
         bytes: Bytes,
         options: &WriteOptions,
-    ) -> Result<(u16, WriteResult), Status> {
+    ) -> Result<(u16, ServedWrite), Status> {
         if verb == "patch" {
-            return self.patch(context, target, &bytes, options).await;
+            let (code, written) = self.patch(context, target, &bytes, options).await?;
+            return Ok((code, written.into_served(target)));
         }
         let (input, warning) =
             body::input(context.headers, target.kind(), bytes, options.field_validation)?;
         let (mut written, is_new) = match verb {
-            "create" => (self.pipeline.create(context.user, target, input, options).await?, true),
-            _ => self.pipeline.put(context.user, target, input, options).await?,
+            "create" => {
+                (self.pipeline.create_served(context.user, target, input, options).await?, true)
+            }
+            _ => {
+                let (written, is_new) =
+                    self.pipeline.put(context.user, target, input, options).await?;
+                (written.into_served(target), is_new)
+            }
         };
         written.warnings.extend(warning);
         Ok((if is_new { 201 } else { 200 }, written))
@@ -282,16 +289,10 @@ fn rows_of<'a>(target: &'a Target<'_>) -> Option<&'a Resource> {
     (!travels).then_some(&*target.resource)
 }
 
-fn answer(target: &Target<'_>, view: View, code: u16, written: WriteResult) -> Reply {
-    let is_status = written.object.get("kind").is_some_and(|kind| kind == "Status");
-    let mut reply = if is_status {
-        response::value(code, view.form.encoding, &written.object)
-    } else {
-        view.object(
-            code,
-            rows_of(target),
-            &ServedObject::made(Arc::clone(&target.resource), written.object),
-        )
+fn answer(target: &Target<'_>, view: View, code: u16, written: ServedWrite) -> Reply {
+    let mut reply = match written.object.as_status() {
+        Some(status) => response::value(code, view.form.encoding, status),
+        None => view.object(code, rows_of(target), &written.object),
     };
     response::warn(&mut reply, &written.warnings);
     reply

@@ -32,16 +32,19 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// Default watch timeout, which rebalances clients across servers. Kubernetes uses 30 to 60 minutes.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Events that are already available are sent together, up to this stored size.
-const BATCH_BYTES: usize = 8 * 1024;
-/// A busy watch collects events for this long, because each send costs a TLS record and a system call.
-const BATCH_DELAY: Duration = Duration::from_millis(4);
-/// A watch is busy if it caught up twice within this time.
+const BATCH_BYTES: usize = 32 * 1024;
+/// A busy watch collects events, because each send costs a TLS record and a system call. The delay grows by this step with each batch.
+const DELAY_STEP: Duration = Duration::from_millis(4);
+const DELAY_MAX: Duration = Duration::from_millis(24);
+/// A watch is busy if it has events again within this time.
 const BUSY_INTERVAL: Duration = Duration::from_millis(15);
 
 /// Decides when a watch sends its next batch. Single events and backlogs are never delayed.
 #[derive(Default)]
 struct Pacer {
+    /// When the last delay ended.
     caught_up: Option<Instant>,
+    delay: Duration,
 }
 
 impl Pacer {
@@ -51,7 +54,13 @@ impl Pacer {
             return None;
         }
         let interval = now.duration_since(self.caught_up.replace(now)?);
-        (interval < BUSY_INTERVAL).then(|| now.saturating_add(BATCH_DELAY))
+        if interval >= BUSY_INTERVAL {
+            self.delay = Duration::ZERO;
+            return None;
+        }
+        self.delay = self.delay.saturating_add(DELAY_STEP).min(DELAY_MAX);
+        self.caught_up = Some(now.saturating_add(self.delay));
+        self.caught_up
     }
 }
 
@@ -241,7 +250,9 @@ mod tests {
         assert_eq!(pacer.after_batch(100, at(0)), None);
         assert_eq!(pacer.after_batch(100, at(1)), Some(at(5)));
         assert_eq!(pacer.after_batch(BATCH_BYTES, at(5)), None);
-        assert_eq!(pacer.after_batch(100, at(5)), Some(at(9)));
+        assert_eq!(pacer.after_batch(100, at(5)), Some(at(13)));
         assert_eq!(pacer.after_batch(100, at(100)), None);
+        let sends = std::iter::successors(Some(at(101)), |now| pacer.after_batch(100, *now));
+        assert_eq!(sends.take_while(|time| *time < at(1101)).count(), 45);
     }
 }

@@ -104,7 +104,7 @@ impl Pipeline {
         complete(user, target, &mut wanted.object)?;
         let noted = owners.to_json(definition.forms[0].kind.api_version());
         managed_fields::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
-        self.make_object(user, target, wanted, options).await
+        self.make_object(user, target, wanted, options).await.map(WriteResult::from)
     }
 }
 

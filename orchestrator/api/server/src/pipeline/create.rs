@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::read::check_verb;
 use super::read_basis::ReadBasis;
-use super::served_object::parse;
+use super::served_object::{ServedObject, parse};
 use super::store_capacity::Growth;
 use super::write::PendingWrite;
 use super::{
@@ -51,6 +51,29 @@ struct AdmittedObject<'a> {
     warnings: Vec<String>,
 }
 
+/// The result of a write, whose object may still be encoded.
+pub(crate) struct ServedWrite {
+    pub(crate) object: ServedObject,
+    pub(crate) revision: u64,
+    pub(crate) warnings: Vec<String>,
+}
+
+impl From<ServedWrite> for WriteResult {
+    fn from(ServedWrite { object, revision, warnings }: ServedWrite) -> Self {
+        Self { object: object.value(), revision, warnings }
+    }
+}
+
+impl WriteResult {
+    pub(crate) fn into_served(self, target: &Target<'_>) -> ServedWrite {
+        ServedWrite {
+            object: ServedObject::made(Arc::clone(&target.resource), self.object),
+            revision: self.revision,
+            warnings: self.warnings,
+        }
+    }
+}
+
 impl Pipeline {
     /// Creates an object, or runs a create subresource (`binding`, `eviction`, `token`).
     ///
@@ -63,29 +86,33 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
-        self.authorize_target(user, "create", target).await?;
-        check_verb(target, Verb::Create)?;
-        if let Some(question) = target.resource.definition.question {
-            return self.answer(user, target, question, input, options).await;
-        }
-        match target.action() {
-            None => self.create_object(user, target, input, options).await,
-            Some(Action::Bind) => self.create_binding(user, target, input, options).await,
-            Some(Action::Evict) => self.create_eviction(user, target, input, options).await,
-            Some(Action::IssueToken) => self.create_token(user, target, input, options).await,
-            Some(_) => Err(Status::method_not_allowed(&target.names(), "create")),
-        }
+        self.create_served(user, target, input, options).await.map(WriteResult::from)
     }
 
-    async fn create_object(
+    /// Like [`Self::create`], for callers that do not need the result as a JSON tree.
+    pub(crate) async fn create_served(
         &self,
         user: &User,
         target: &Target<'_>,
         input: Input,
         options: &WriteOptions,
-    ) -> Result<WriteResult, Status> {
-        let wanted = self.decode_new(user, target, input, options)?;
-        self.make_object(user, target, wanted, options).await
+    ) -> Result<ServedWrite, Status> {
+        self.authorize_target(user, "create", target).await?;
+        check_verb(target, Verb::Create)?;
+        let result = match (target.resource.definition.question, target.action()) {
+            (Some(question), _) => self.answer(user, target, question, input, options).await,
+            (None, None) => {
+                let wanted = self.decode_new(user, target, input, options)?;
+                return self.make_object(user, target, wanted, options).await;
+            }
+            (None, Some(Action::Bind)) => self.create_binding(user, target, input, options).await,
+            (None, Some(Action::Evict)) => self.create_eviction(user, target, input, options).await,
+            (None, Some(Action::IssueToken)) => {
+                self.create_token(user, target, input, options).await
+            }
+            (None, Some(_)) => Err(Status::method_not_allowed(&target.names(), "create")),
+        };
+        Ok(result?.into_served(target))
     }
 
     /// Creates a decoded object. Any managed fields in it are kept.
@@ -95,7 +122,7 @@ impl Pipeline {
         target: &Target<'_>,
         wanted: Decoded,
         options: &WriteOptions,
-    ) -> Result<WriteResult, Status> {
+    ) -> Result<ServedWrite, Status> {
         let mut basis = ReadBasis::default();
         loop {
             let result = self.try_make_object(user, target, &wanted, options, &mut basis).await;
@@ -112,7 +139,7 @@ impl Pipeline {
         wanted: &Decoded,
         options: &WriteOptions,
         basis: &mut ReadBasis,
-    ) -> Result<WriteResult, Status> {
+    ) -> Result<ServedWrite, Status> {
         let (wanted, mut warnings) = (&wanted.object, wanted.warnings.clone());
         let generated = object::name(wanted).is_empty();
         let (names, name) = (&target.resource.names, object::name(wanted));
@@ -137,23 +164,34 @@ impl Pipeline {
                     "resourceVersion",
                     object::resource_version(wanted).map(Value::from),
                 );
-                return Ok(result);
+                return Ok(result.into_served(target));
             }
-            if write.operations.len() > 1 {
-                let resource = target.resource.stored_as().clone();
-                let key = podium_types::ObjectKey::new(
-                    resource,
-                    object::namespace(&object),
-                    object::name(&object),
-                );
-                write.finish_with(&key.storage_key());
-            }
+            let key: Arc<str> = target.key_of(object::name(&object)).into();
+            write.finish_with(&key);
+            let value = write.value(&key).cloned().unwrap_or_default();
+            // The response is built from the stored bytes, unless a webhook may have converted them. The next request reuses the tree's memory.
+            let is_converted =
+                target.resource.definition.custom.is_some() && !target.resource.is_stored_form();
+            let unconverted = is_converted.then_some(object);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 warnings.extend(said);
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;
                 }
-                return Ok(self.written(target, object, Some(revision.0), warnings));
+                if let Some(object) = unconverted {
+                    return Ok(self
+                        .written(target, object, Some(revision.0), warnings)
+                        .into_served(target));
+                }
+                let record = Record {
+                    key,
+                    value,
+                    create_revision: revision,
+                    mod_revision: revision,
+                    version: 1,
+                };
+                let object = ServedObject::record(Arc::clone(&target.resource), Arc::new(record));
+                return Ok(ServedWrite { object, revision: revision.0, warnings });
             }
         }
         Err(busy)

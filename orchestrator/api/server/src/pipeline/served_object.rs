@@ -57,6 +57,14 @@ impl ServedObject {
         }
     }
 
+    /// Returns the Status that a write returned instead of an object.
+    pub(crate) fn as_status(&self) -> Option<&Value> {
+        match &self.form {
+            Form::Made(value) if value["kind"] == "Status" => Some(value),
+            Form::Made(_) | Form::Stored(..) => None,
+        }
+    }
+
     /// Returns the stored size, or 0 for an object built in memory.
     #[must_use]
     pub fn stored_bytes(&self) -> usize {

@@ -89,7 +89,7 @@ impl Pipeline {
             complete(user, target, &mut new.object)?;
             match self.make_object(user, target, new, options).await {
                 Err(status) if status.is_already_exists() => {}
-                done => return Ok((done?, true)),
+                done => return Ok((done?.into(), true)),
             }
         }
         Err(Status::modified(names, target.name))
